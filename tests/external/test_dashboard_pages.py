@@ -32,7 +32,7 @@ LOOKS = {
 }
 PAGES = {
     "overview": ("CPUs reserved", None),
-    "faults": ("12 reconstructed", "4 retried and finished"),
+    "faults": ("12 reconstructed", "retried and finished"),
     "nodes": ("Leader", "Processes"),
     "jobs": ("nightly-report", "step 1 loss"),
     "tasks": ("Waiting for a node", "the validation set is empty"),

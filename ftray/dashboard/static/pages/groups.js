@@ -20,10 +20,10 @@ export default {
       none: ["No placement groups", "Create one with `ftray.util.placement_group(bundles)`."],
       columns: [
         idColumn("Group", "groups", "placement_group_id", ""),
-        column("Name", "name", clamped, "text minor"),
+        column("Name", "name", clamped, "text"),
         column("State", "state", (state) => badge(state)),
         column("Strategy", (row) => words(row.strategy), undefined, "minor"),
-        column("Bundles placed", placed, (value, row) => `${value} of ${row.bundles.length}`, "number"),
+        column("Placed", placed, (value, row) => `${value} of ${row.bundles.length}`, "number"),
         idColumn("Job", "jobs", "creator_job_id"),
         column("Reason", "reason", clamped, "text minor"),
       ],
