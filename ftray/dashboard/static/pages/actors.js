@@ -8,6 +8,7 @@ import { workerLogs } from "./logs.js";
 import { taskTable } from "./tasks.js";
 
 const STATES = ["ALIVE", "PENDING_CREATION", "RESTARTING", "DEAD"];
+const reason = (actor) => actor.reason && (actor.state === "ALIVE" ? `Last restart: ${actor.reason}` : actor.reason);
 
 export default {
   title: "Actors",
@@ -43,7 +44,7 @@ export function actorTable(data, controls) {
       column("Restarts", "num_restarts", number, "number"),
       idColumn("Node", "nodes", "node_id"),
       idColumn("Job", "jobs", "job_id"),
-      column("Reason", "reason", clamped, "text minor"),
+      column("Reason", reason, clamped, "text minor"),
     ],
   });
 }
@@ -53,7 +54,7 @@ function details(actor) {
     ({ restart }) => post(`api/v0/actors/${actor.actor_id}/kill`, { restart }), actor.max_restarts ? { restart: "Let it restart" } : {});
   return [
     heading(actor.class_name, actor.name ? `Actor named ${actor.name}` : "Actor", badge(actor.state), actor.state !== "DEAD" && kill),
-    actor.reason && notice(actor.state === "DEAD" ? "bad" : "warn", actor.reason),
+    actor.reason && notice(actor.state === "DEAD" ? "bad" : "warn", reason(actor)),
     card("Details", facts({
       Id: h("code", actor.actor_id),
       Restarts: `${actor.num_restarts} of ${actor.max_restarts < 0 ? "unlimited" : actor.max_restarts}`,

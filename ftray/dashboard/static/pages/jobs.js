@@ -11,6 +11,7 @@ import { progressTable } from "./tasks.js";
 const idOf = (job) => job.submission_id || job.job_id;
 const isActive = (job) => ["PENDING", "RUNNING"].includes(job.status);
 const runTime = (job) => (job.end_time || isActive(job) ? elapsed(job.start_time, job.end_time) : null);
+const remark = (job) => (["RUNNING", "SUCCEEDED"].includes(job.status) ? null : job.message);
 const path = (job, rest) => `api/jobs/${encodeURIComponent(job.submission_id)}/${rest}`;
 
 export default {
@@ -29,7 +30,7 @@ export default {
         column("Entrypoint", "entrypoint", (text) => text && h("code", clamped(text)), "text minor"),
         column("Started", "start_time", clock, "minor"),
         column("Duration", runTime, duration, "number"),
-        column("Message", (row) => (row.status === "SUCCEEDED" ? "" : row.message), clamped, "text minor"),
+        column("Message", (row) => remark(row)?.trim().split("\n").at(-1), clamped, "text minor"),
       ],
     }),
   ],
@@ -70,7 +71,7 @@ function details(job, { tasks, faults, output }) {
     job.status === "FAILED" && card("Error", block(job.message || job.error_type, "Error")),
     card("Details", facts({
       Type: words(job.type),
-      Message: job.status !== "FAILED" && job.message,
+      Message: job.status !== "FAILED" && remark(job),
       "Job id": job.job_id && h("code", job.job_id),
       Started: clock(job.start_time),
       Ended: clock(job.end_time),
