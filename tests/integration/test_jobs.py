@@ -6,6 +6,7 @@ import asyncio
 import io
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -183,7 +184,8 @@ SPAWNS = "setsid sleep 600 & a=$!; timeout 600 sleep 600 & echo $$ $a $! ready; 
 
 @slow
 def test_stop_sends_sigterm_and_then_kills_every_process(client: JobSubmissionClient) -> None:
-    job_id = client.submit_job(entrypoint=f"trap 'echo terminated' TERM; {SPAWNS} while :; do sleep 1; done")
+    child = f"trap 'echo terminated' TERM; {SPAWNS} while :; do sleep 1; done"
+    job_id = client.submit_job(entrypoint=f"trap : TERM; sh -c {shlex.quote(child)}; true")
     pids = read_until(client.follow_job_logs(job_id), "ready").split()[:3]
     assert client.stop_job(job_id)
     job, logs = finished(client, job_id)
