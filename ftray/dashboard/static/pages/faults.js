@@ -12,6 +12,7 @@ const TONES = { recovered: "good", recovering: "warn", lost: "bad" };
 const NODE_LANES_MAX = 8;
 const JOB_LANES_MAX = 3;
 const CARDS_STEP = 20;
+const JOB_ID_LENGTH = 8;
 
 function sentence(text) {
   return text.charAt(0).toUpperCase() + text.slice(1);
@@ -180,7 +181,9 @@ function outcomeTone(kind) {
 
 function examples({ subject, examples: all, lost }, detailed) {
   const page = subject === "drivers" ? "jobs" : subject;
-  const link = (each) => h("a", { href: href(page, subject === "drivers" ? each.name : each.id), title: each.id }, each.name || shortId(page, each.id));
+  // The example of a submitted job has its supervisor's id, and the submission's id as its name.
+  const target = (each) => (subject === "drivers" && each.id.length > JOB_ID_LENGTH ? each.name : each.id);
+  const link = (each) => h("a", { href: href(page, target(each)), title: each.id }, each.name || shortId(page, each.id));
   if (!detailed) {
     const distinct = [...new Map(all.map((each) => [each.name, each])).values()];
     return h("div.small.examples", distinct.slice(0, 3).map((each, index) => [index > 0 && ", ", link(each)]));
