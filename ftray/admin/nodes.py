@@ -18,6 +18,7 @@ from ftray.gcs.state.tables import NodeRecord, NodeState, Table
 
 HEADS_WAIT_S = 3.0
 """How long to wait for a head before settling for the local node."""
+START_TIMES_TIMEOUT_S = 0.5
 
 
 @dataclass(slots=True)
@@ -97,6 +98,12 @@ class Nodes:
             why = "; ".join(map(describe_unanswered, view.unanswered)) or "the cluster has no live node"
             raise FtrayError(f"no node answers: {why}. See logs/raylet.log in their session folders")
         return answers
+
+    def start_times(self, view: ClusterView) -> dict[str, int]:
+        """The start times of live nodes, processes and actors by id. They are optional, so the wait is short."""
+        queries: list[Any] = [(self.endpoint(node), "start_times", {}) for node in view.nodes]
+        replies = self._connection.query(queries, min(self._timeout_s, START_TIMES_TIMEOUT_S))
+        return {key: time_ms for reply in replies if not reply.error for key, time_ms in reply.json().items()}
 
     def head_view(self, view: ClusterView) -> tuple[set[bytes], dict[str, Any]]:
         """The ids of the heads' nodes, and the serving head's answer to `peers`, which is empty if it has none."""

@@ -45,6 +45,12 @@ _decode_tasks = msgspec.json.Decoder(task_rows.NodeTasks).decode
 
 Answers = list[tuple[NodeRecord, Any]]
 Rows = list[Row]
+_END_EVENTS = {
+    "nodes": ("node_dead", "head_lost", "node_drained"),
+    "workers": ("worker_crashed", "worker_out_of_memory", "driver_died"),
+    "actors": ("actor_died", "actors_failed"),
+}
+"""The history's events that give a dead item its end time."""
 
 
 class ClusterState:
@@ -126,8 +132,18 @@ class ClusterState:
                 "leases": lambda: self._of_nodes("status", "leases"),
             }
             view, found = sources[kind]()
+            if kind in _END_EVENTS:
+                self._add_times(kind, view, found)
         found = [row for row in found if all(_admits(each, row) for each in filters)]
         return {"rows": found[:limit], "total": len(found) + unlisted, **extra, **view.caveats()}
+
+    def _add_times(self, kind: str, view: ClusterView, found: Rows) -> None:
+        key, starts = kind_of(kind).id_key, self._nodes.start_times(view)
+        ended = {row[key] for row in found if row["state"] == "DEAD"}
+        events = read_history(self._connection) if ended else []
+        ends = {x[key]: round(x["time_s"] * 1000) for x in events if x["kind"] in _END_EVENTS[kind] and x[key] in ended}
+        for row in found:
+            row["start_time_ms"], row["end_time_ms"] = starts.get(row[key]), ends.get(row[key])
 
     def _tasks(self, filters: Sequence[Filter], limit: int, prefix: str) -> Row:
         filters = [

@@ -105,7 +105,6 @@ class Node:
         reactor = self.reactor = Reactor(config, token, cluster_id, name="node")
         cleanups.append(reactor.close)
         services = self._services = Services(reactor)
-        self._started = system.wall_time()
 
         endpoints = endpoints_of(spec.address) if spec.address and not spec.head else []
         bind, hosting = bind_address(spec), None
@@ -126,6 +125,7 @@ class Node:
         gcs.own_endpoint = spec.head_endpoint or ""
         cleanups.append(gcs.close)
         info = self.info = NodeInfo(
+            started_s=system.wall_time(),
             node_id=node_id, cluster_id=cluster_id, head=spec.head, resources=resources, labels=spec.labels or {},
             session_dir=session_dir, raylet_endpoint=f"unix:{session_dir}/sockets/raylet.sock",
             gcs_endpoints=tuple(endpoints), arena_fd=arena.fd, arena_bytes=arena.size_bytes, token=token, gpus=gpus,
@@ -221,7 +221,7 @@ class Node:
 
     def _announce(self) -> None:
         """Describes this node in its session folder, for discovery."""
-        known = {"started": self._started, "cpus": self.info.resources.get("CPU", 0.0)}
+        known = {"started": self.info.started_s, "cpus": self.info.resources.get("CPU", 0.0)}
         known["head_count"] = len(self.gcs.heads) or 1  # `gcs_endpoints` also has aliases
         if self.spec.of_driver:
             known["private"] = True

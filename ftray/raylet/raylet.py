@@ -271,6 +271,7 @@ class Raylet:
                 "cancel": processes.on_cancel,
                 "runtime_envs": lambda query: query.reply({"runtime_envs": self.environments.rows()}),
                 "peers": state.on_peers,
+                "start_times": lambda query: query.reply(local.start_times()),
                 "relay": lambda query: on_relay(reactor, self.info.address, self.peers, query),
                 "stack": processes.on_stack,
                 "timeline": processes.on_timeline,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 from integration.harness import wait_for_file, wait_until
 from simulated.harness import id_of, simulated
@@ -125,6 +127,7 @@ def test_a_failed_task_outlives_its_owners_node_which_an_operator_kills(cluster)
         assert actions.kill_node(admin, id_of(node)[:8])["killed"]
     assert cluster.wait_for_exit(node) == 0
     assert state.get_node(id_of(node)).state == "DEAD"
+    wait_until(lambda: state.get_node(id_of(node)).end_time_ms, LIMIT_S)
     assert states(state="FAILED") == [("broken", "FAILED")]
 
 
@@ -167,12 +170,15 @@ def test_an_actor_is_killed_by_name_and_restarts_only_on_request(cluster):
     actor = ftray.remote(Sleeper).options(name="cache", max_restarts=5, max_task_retries=-1).remote()
     waiting = ftray.remote(Sleeper).options(resources={"absent": 1}).remote()
     first = ftray.get(actor.pid.remote())
+    started_ms = state.get_actor("cache").start_time_ms
+    assert state.get_node(state.get_actor("cache").node_id).start_time_ms <= started_ms <= time.time() * 1000 + 1
     (row,) = state.list_actors(filters=[("state", "=", "PENDING_CREATION")])
     assert "1 absent" in row.reason and row.node_id is None
     with connection() as admin:
         assert actions.kill_actor(admin, "cache", restart=True)["state"] == "RESTARTING"
         wait_until(lambda: state.get_actor("cache").state == "ALIVE", LIMIT_S)
         assert state.get_actor("cache").pid != first and state.get_actor("cache").num_restarts == 1
+        assert state.get_actor("cache").start_time_ms > started_ms
         assert actions.kill_actor(admin, "cache")["state"] == "DEAD"
         with pytest.raises(actions.NotFoundError, match="ftray list actors"):
             actions.kill_actor(admin, "nobody")

@@ -94,6 +94,15 @@ class LocalStatus:
             "transfers": self._pulls.usage(),
         }
 
+    def start_times(self) -> dict[str, int]:
+        """When this node, its processes and its actors' current incarnations started, in epoch ms by hex id."""
+        times = {self._info.node_id: self._info.started_s}
+        for client in self._clients.by_id.values():
+            times[client.worker_id] = client.started_s
+            if (actor := self._actors.in_worker(client.worker_id)) is not None:
+                times[actor.actor_id] = system.wall_time() - system.monotonic() + client.since_ms / 1000
+        return {key.hex(): round(time_s * 1000) for key, time_s in times.items()}
+
     def _worker_rows(self, running: dict[bytes, str]) -> list[dict[str, Any]]:
         rows = []
         for worker in self._leases.pool.workers.values():

@@ -10,6 +10,7 @@ import enum
 from collections import OrderedDict, deque
 from typing import Any, Protocol
 
+from ftray import system
 from ftray.wire.messages import Message, RegisterClient
 
 JOBS_KEPT = 1_000
@@ -54,7 +55,7 @@ class Client:
     __slots__ = (
         "class_names", "driver", "endpoint", "entrypoint", "exit_code", "exit_reason", "gone", "job_id", "kill_cause",
         "lease_id", "link", "log_to_driver", "node_id", "not_retriable", "pid", "running", "sealed", "since_ms",
-        "spread", "wants_peer_states", "worker_id",
+        "spread", "started_s", "wants_peer_states", "worker_id",
     )  # fmt: skip
 
     def __init__(self, link: ClientLink, hello: RegisterClient, node_id: bytes = b"") -> None:
@@ -64,6 +65,7 @@ class Client:
         self.worker_id, self.pid, self.endpoint = hello.worker_id, hello.pid, hello.endpoint
         self.driver, self.entrypoint, self.log_to_driver = hello.driver, hello.entrypoint, hello.log_to_driver
         self.wants_peer_states = hello.wants_peer_states
+        self.started_s = system.wall_time()
         self.job_id = b""
         self.exit_reason: str | None = None
         """The reason that it announced, if any."""

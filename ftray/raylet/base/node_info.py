@@ -26,6 +26,7 @@ class NodeInfo(msgspec.Struct, kw_only=True):
     arena_bytes: int
     token: bytes
     gpus: Gpus = NO_GPUS
+    started_s: float = 0.0
     address: str = ""
     """The `tcp:HOST:PORT` at which other machines reach this node and its processes. Empty if none may join."""
 

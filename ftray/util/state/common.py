@@ -71,6 +71,8 @@ class ActorState(StateSchema):
     max_restarts: int
     worker_id: str | None
     reason: str
+    start_time_ms: int | None
+    end_time_ms: int | None
 
 
 @dataclass
