@@ -43,6 +43,7 @@ def main() -> None:
     connection = ClusterConnection(ClusterAddress(tuple(session["gcs_endpoints"]), token, session))
     app = build_app(connection, on_loopback=is_loopback(listener.getsockname()[0]))
     gc.freeze()
+    gc.set_threshold(700, 2, 2)  # Connections leave cycles behind, and full collections skip the frozen imports.
     gc.enable()
 
     def tidy() -> None:
