@@ -27,7 +27,7 @@ LOCK := .venv-lock
 FUZZ := .venv-fuzz
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-slow test-external lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo test test-heavy test-slow test-external lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -41,10 +41,13 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 
 # Tests start thousands of processes. Without cached bytecode, each compiles the tests and whatever was edited since the
 # installation.
-test test-slow test-external: export PYTHONDONTWRITEBYTECODE :=
+test test-heavy test-slow test-external: export PYTHONDONTWRITEBYTECODE :=
 
-test: $(DEV) ## all tests but the slow ones (PYTEST_ARGS='-k name' selects among all)
-	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow')
+test: $(DEV) ## all tests but the slow and heavy ones (PYTEST_ARGS='-k name' selects among all)
+	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow and not heavy')
+
+test-heavy: $(DEV) ## modules that need large libraries, namespaces or long searches
+	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m 'heavy and not slow'
 
 test-slow: $(DEV) ## the slow ones: demos, long searches, clusters that are broken (SLOW_TESTS=path selects)
 	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m slow $(SLOW_TESTS)
@@ -81,7 +84,7 @@ test-all: ## all tests on each supported Python that is installed
 	    python=$$(.ci/find-python $$version) || continue; \
 	    found="$$found $$version"; \
 	    echo "== Python $$version: $$python"; \
-	    $(MAKE) --no-print-directory test test-slow VENV=.venv-$$version PYTHON="$$python" || failed="$$failed $$version"; \
+	    $(MAKE) --no-print-directory test test-heavy test-slow VENV=.venv-$$version PYTHON="$$python" || failed="$$failed $$version"; \
 	done; \
 	[ -n "$$found" ] || { echo "no supported Python found" >&2; exit 1; }; \
 	[ -z "$$failed" ] || { echo "failed on Python$$failed (ran on$$found)" >&2; exit 1; }; \

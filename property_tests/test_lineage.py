@@ -126,7 +126,7 @@ def test_arguments_that_are_forgotten_too_early_are_missed(monkeypatch: pytest.M
         if not found.held:
             self._forget(found, gone)
 
-    monkeypatch.setattr(Lineage, "_look", look)
+    monkeypatch.setattr(Lineage, "_check", look)
     planted = settings(max_examples=200, derandomize=True, phases=[Phase.generate], report_multiple_bugs=False)
     with pytest.raises(AssertionError):
         run_state_machine_as_test(Tasks, settings=planted)

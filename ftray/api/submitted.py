@@ -17,6 +17,7 @@ from ftray.admin.job_records import RECORDS, Driver
 from ftray.gcs.state.commands import JobKvPut, KvPut
 from ftray.gcs.state.submissions import SUPERVISED
 from ftray.runtime_env import decode, merge
+from ftray.store.arena import memory_file
 
 if TYPE_CHECKING:
     from ftray.worker.core import Core
@@ -34,7 +35,7 @@ class JobLink(msgspec.Struct, frozen=True):
 
     def save(self) -> str:
         """Returns the path of a file that lasts as long as this process."""
-        fd = os.memfd_create("ftray-job")
+        fd = memory_file("ftray-job")
         with open(fd, "wb", closefd=False) as file:
             file.write(msgspec.msgpack.encode(self))
         return f"/proc/{os.getpid()}/fd/{fd}"

@@ -25,8 +25,7 @@ class TerminationFlags:
     """One byte for the node and one for each pid. The fork server writes, workers read."""
 
     def __init__(self, fd: int = -1) -> None:
-        if fd < 0 and system.owns_interpreter:
-            fd = os.memfd_create("ftray-termination")
+        if fd >= 0:
             os.ftruncate(fd, _PID_LIMIT)
         self.fd = fd
         """For a worker that executes another interpreter, and so loses the mapping."""
@@ -66,5 +65,5 @@ def termination_flags() -> TerminationFlags:
 
 
 def attach_termination_flags(fd: int) -> None:
-    """Maps the fork server's flags again, after `exec`."""
+    """Keeps the flags in a file: a new one in the fork server, and the same one in a worker after `exec`."""
     _state.flags = TerminationFlags(fd)

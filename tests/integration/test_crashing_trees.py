@@ -13,7 +13,7 @@ import pytest
 import ftray
 
 SESSION = {"num_cpus": 1}
-pytestmark = pytest.mark.usefixtures("session")
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
 GET_S = 50.0
 
 Tree = tuple[Any, ...]

@@ -30,7 +30,7 @@ from ftray.util.dask import (
 )
 
 SESSION = {"num_cpus": 3, "resources": {"widget": 1}, "_system_config": {"infeasible_timeout_ms": 100}}
-pytestmark = pytest.mark.usefixtures("session")
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
 
 
 def inc(x: int) -> int:

@@ -18,7 +18,7 @@ from dask.graph_manipulation import bind, clone
 from ftray.util.dask import RayDaskCallback, ftray_dask_get, persist, shuffle
 
 SESSION = {"num_cpus": 2}
-pytestmark = pytest.mark.usefixtures("session")
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
 
 
 @pytest.fixture(autouse=True)

@@ -21,6 +21,8 @@ from ftray.demo import command, job
 from ftray.demo.counting import Counts, differences
 from ftray.demo.killer import WORKER, victims
 
+pytestmark = pytest.mark.heavy
+
 
 class Demo:
     """`python -m ftray.demo` in a process of its own."""

@@ -22,6 +22,8 @@ from ftray.cluster_utils import Cluster
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.job_submission import JobSubmissionClient
 
+pytestmark = pytest.mark.heavy
+
 slow = pytest.mark.slow
 
 

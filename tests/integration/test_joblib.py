@@ -22,7 +22,7 @@ from joblib import Parallel, delayed, parallel_config  # noqa: E402
 from ftray.util.joblib import register_ftray, register_ray  # noqa: E402
 
 SESSION = {"num_cpus": 3, "resources": {"widget": 1}, "_system_config": {"infeasible_timeout_ms": 100}}
-pytestmark = pytest.mark.usefixtures("session")
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
 
 
 @pytest.fixture(autouse=True)

@@ -114,7 +114,8 @@ def task():
     print("from a task")
     return helper.VALUE, shared.VALUE, open("data.txt").read(), os.environ["GIVEN"], os.environ["OWN"]
 
-print(ftray.get(task.remote()), os.environ["GIVEN"], os.environ.get("OMP_NUM_THREADS"))
+line = f"{ftray.get(task.remote())} {os.environ['GIVEN']} {os.environ.get('OMP_NUM_THREADS')}"
+os.write(1, line.encode() + os.linesep.encode())  # In one write: the task's output may arrive at any moment.
 """
 
 

@@ -8,6 +8,8 @@ import pytest
 from control_groups import control_group, why_not
 from integration.harness import Driver, wait_until
 
+pytestmark = pytest.mark.heavy
+
 MIB = 1 << 20
 
 

@@ -15,7 +15,7 @@ from machines import ROOT, Machine, Program, network, why_not
 from raylet_node import wait_gone
 
 WHY_NOT = why_not()
-pytestmark = pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)
+pytestmark = [pytest.mark.heavy, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)]
 
 BEGIN = """
 import socket, sys, time

@@ -38,7 +38,7 @@ def cli(cluster, tmp_path):
 
     def run(*words, exit_code=0):
         where = ["--address", cluster.address, "--session-root", str(tmp_path)]
-        done = CliRunner().invoke(main, [*words, *where], env={"FTRAY_TOKEN": cluster.token})
+        done = CliRunner().invoke(main, [*words, *where], env={"FTRAY_TOKEN": cluster.token, "COLUMNS": None})
         assert done.exit_code == exit_code, done.output
         return json.loads(done.output) if "--json" in words else done.output
 

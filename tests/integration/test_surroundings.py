@@ -15,6 +15,8 @@ from integration.harness import Driver, environ_where_the_folder_is_gone, run_dr
 
 import ftray
 
+pytestmark = pytest.mark.heavy
+
 WHOLE = """
 import numpy as np
 from ftray.util.multiprocessing import Pool

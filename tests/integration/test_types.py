@@ -24,7 +24,7 @@ import pytest
 from integration.harness import ROOT
 from integration.test_docs import snippets
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]  # beside others, and without a cache
+pytestmark = [pytest.mark.heavy, pytest.mark.slow, pytest.mark.timeout(300)]
 
 CHECKERS = ("mypy", "alone", "pyright")
 ERROR = "an error"

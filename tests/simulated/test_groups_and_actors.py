@@ -30,6 +30,8 @@ from ftray.sim.cluster.scenario import Fault, Layout
 from ftray.sim.kernel.scheduler import running
 from ftray.util import get_placement_group, placement_group, remove_placement_group
 
+pytestmark = pytest.mark.heavy
+
 THOROUGH = os.environ.get("HYPOTHESIS_PROFILE") == "thorough"
 SHAPE = Shape(nodes=3, cpus=3, scarce="")
 STEPS = 24

@@ -211,7 +211,7 @@ def test_a_new_attempt_replaces_the_old_bundle(node: Node) -> None:
     node.make(attempt=1, bundles={0: {"CPU": 1.0}, 1: {"CPU": 1.0}})
     assert node.bundles.prepare(G, 0, ONE, 0.0) == []  # long delayed
     effects = node.prepare(attempt=2, bundles={1: {"CPU": 3.0}})
-    assert effects == [BundlesReturned(G, 1, NODE, "its bundles are placed anew"), BundlesPrepared(G, 2, NODE)]
+    assert effects == [BundlesReturned(G, 1, NODE, "its bundles are being rescheduled"), BundlesPrepared(G, 2, NODE)]
     assert node.free == 1.0
     node.make(attempt=3, bundles={5: {"CPU": 1.0}})  # another bundle of the group is no matter
     assert node.free == 0.0

@@ -94,7 +94,8 @@ def imported(tree: ast.AST) -> set[str]:
 
 
 def test_what_ftray_imports_is_installed_with_it() -> None:
-    asked = {canonicalize_name(requirement.name) for requirement in wanted(None)}
+    asked = {canonicalize_name(requirement.name).replace("-", "_") for requirement in wanted(None)}
+    asked = {name.replace("pyyaml", "yaml") for name in asked}
     own = {"ftray", "chaos", "annotationlib"}  # the last is Python's, since 3.14
     for path in (ROOT / "ftray").rglob("*.py"):
         foreign = imported(ast.parse(path.read_text("utf-8"))) - sys.stdlib_module_names - own

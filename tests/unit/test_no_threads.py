@@ -105,7 +105,7 @@ def test_a_worker_exits_without_new_threads(no_threads: pytest.MonkeyPatch) -> N
     """Inside the runtime the signal is deferred, and the loop resends it."""
     core = Core()
     came: list[int] = []
-    collaborators: list[Any] = [core, SimpleNamespace(main_thread=threading.get_ident()), *[None] * 10]
+    collaborators: list[Any] = [core, SimpleNamespace(main_thread=threading.get_ident()), *[None] * 11]
     shutdown = Shutdown(*collaborators)
     before = signal.signal(signal.SIGUSR1, lambda signum, frame: came.append(signum))
     try:

@@ -65,13 +65,15 @@ def test_waiters_keep_waiting_if_an_earlier_one_finds_the_object_lost():
 
 def state_writes(source):
     """Lines that assign to the state or value of an entry, or any object state to an attribute."""
-    lines = set()
-    for node in ast.walk(ast.parse(source)):
+    lines, nodes = set(), list(ast.walk(ast.parse(source)))
+    imports = [x for x in nodes if isinstance(x, ast.ImportFrom) and x.module == "ftray.ownership.objects"]
+    imported = {alias.name for each in imports for alias in each.names}
+    for node in nodes:
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr in ("state", "value"):
             if any(word in ast.unparse(node.value) for word in ("entry", "entries")):
                 lines.add(node.lineno)
-        elif isinstance(node, ast.Assign) and "ownership.objects import" in source:
-            names = {x.id for x in ast.walk(node.value) if isinstance(x, ast.Name)}
+        elif isinstance(node, ast.Assign):
+            names = {x.id for x in ast.walk(node.value) if isinstance(x, ast.Name)} & imported
             fields = {x.attr for target in node.targets for x in ast.walk(target) if isinstance(x, ast.Attribute)}
             if "state" in fields and names & set(ObjectState.__members__):
                 lines.add(node.lineno)

@@ -444,7 +444,7 @@ def test_a_closed_port_is_an_error_at_once_or_a_closed_link(world: World) -> Non
     except ConnectionRefusedError:
         return
     while not user.closed:
-        select.select([world.client.fileno()], [], [], 10)
+        select.select([world.client.fileno()], [], [], min(10, world.client.next_timer_s()))
         world.settle()
     assert "cannot connect" in user.closed[0]
 

@@ -40,7 +40,7 @@ class Kept:
         self._seeds_max = seeds_max
         self._interrupt = interrupt
 
-    def begun(self, seed: int) -> None:
+    def started(self, seed: int) -> None:
         self.running.append(seed)
 
     def found(self, outcome: Outcome) -> None:
@@ -278,7 +278,7 @@ def test_a_schedule_that_cannot_be_written_is_shown(tmp_path: Path) -> None:
 def test_an_interrupted_batch_reports_the_seeds_that_ran(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(seeds: range, search: HeadSearch, listener: Any, **more: Any) -> None:
         for seed in range(3):
-            listener.begun(seed)
+            listener.started(seed)
         listener.done(run_seed(0, SHORT))
         listener.found(Outcome(search.options, [], seed=1, kind=SAFETY, message="wrong\nvery"))
         listener.shrinking(1, "shrinking: 9 faults -> 3, 12 runs")

@@ -21,6 +21,8 @@ from ftray.sim import batch, input_files, program_search, scenario_files
 from ftray.sim.cluster.scenario import Choices, Fault, Layout, Scenario, draw_scenario
 from ftray.wire.user_files import Document
 
+pytestmark = pytest.mark.heavy
+
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = ("--heads", "1", "--nodes", "1", "--calls", "3", "--faults", "none")
 STEPS = (Put(0), Call(1, args=(Arg("r0"),)), Actor(2), Group(3), Pause(4), Drop(5, "r0"), Read(6, ("r1",)))

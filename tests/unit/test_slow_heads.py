@@ -25,6 +25,8 @@ from ftray.sim.runner import run_seed
 from ftray.sim.search import LIVENESS
 from ftray.sim.world import Options
 
+pytestmark = pytest.mark.heavy
+
 COMPACT_BYTES = 1_000
 
 

@@ -55,7 +55,7 @@ ALLOWED = {
     "session/addresses.py": {"os.path.abspath"},  # of a path on the command line
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server
     "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node
-    "wire/termination.py": {"os.memfd_create", "os.ftruncate"},  # if it owns the interpreter
+    "wire/termination.py": {"os.ftruncate"},  # if it owns the interpreter
     "wire/resolver.py": {"open", "socket.getaddrinfo"},  # DNS
     "worker/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import
     "worker/execution/shutdown.py": {"threading.local"},  # created after the simulator has replaced the class

@@ -40,7 +40,8 @@ import msgspec
 
 from ftray import system
 from ftray.raylet.workers import other_python
-from ftray.wire.termination import termination_flags
+from ftray.store.arena import memory_file
+from ftray.wire.termination import attach_termination_flags, termination_flags
 from ftray.wire.threads import explained
 
 MESSAGE_BYTES_MAX = 1 << 16
@@ -125,6 +126,8 @@ class ForkServer:
         self._stopping = False
         self._pid = system.getpid()
         self._node_pid = system.getppid()
+        if system.owns_interpreter:
+            attach_termination_flags(memory_file("ftray-termination"))
         self._termination = termination_flags()
 
     def run(self) -> NoReturn:

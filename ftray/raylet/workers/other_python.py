@@ -18,6 +18,7 @@ from typing import NoReturn
 import msgspec
 
 from ftray import system
+from ftray.store.arena import memory_file
 from ftray.wire.termination import attach_termination_flags
 
 
@@ -25,7 +26,7 @@ def execute(
     python: str, entry: str, start_type: str, start: bytes, flags_fd: int, kept_fds: tuple[int, ...]
 ) -> NoReturn:
     """`start` holds the cluster's token, so it is passed in a file. Raises OSError."""
-    start_fd = os.memfd_create("ftray-worker-start")
+    start_fd = memory_file("ftray-worker-start")
     os.pwrite(start_fd, start, 0)
     fds = (start_fd, flags_fd, *kept_fds)
     for fd in fds:
