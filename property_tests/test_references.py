@@ -371,7 +371,7 @@ class TellsEverythingAgain(Outbox[Message]):
 
 
 class TellsNothingAgain(Outbox[Message]):
-    def again(self) -> list[Message]:
+    def to_resend(self) -> list[Message]:
         return []
 
 

@@ -183,10 +183,10 @@ def copies_are_not_freed_with_their_object():
 @defect("never released", 2200, "cut", calls=6, nodes=2)
 def fenced_node_keeps_its_workers_and_actors():
     @wrap(Raylet, "on_fenced")
-    def on_fenced(original, raylet, reason):
+    def on_fenced(original, raylet, *args):
         clients = raylet.clients
         kept, clients.by_id = clients.by_id, {}
-        original(raylet, reason)
+        original(raylet, *args)
         clients.by_id = kept
 
 
