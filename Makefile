@@ -46,7 +46,7 @@ test test-heavy test-slow test-external: export PYTHONDONTWRITEBYTECODE :=
 test: $(DEV) ## all tests but the slow and heavy ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow and not heavy')
 
-test-heavy: $(DEV) ## modules that need large libraries, namespaces or long searches
+test-heavy: $(DEV) ## modules that need large libraries, namespaces, many node starts or long searches
 	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m 'heavy and not slow'
 
 test-slow: $(DEV) ## the slow ones: demos, long searches, clusters that are broken (SLOW_TESTS=path selects)

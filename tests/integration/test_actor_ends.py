@@ -34,7 +34,7 @@ from ftray.api.context import ask_raylet
 from ftray.wire.messages import ClientReply
 from ftray.worker.core import get_core
 
-pytestmark = pytest.mark.usefixtures("session")
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
 
 MODES = pytest.mark.parametrize("mode", ["serial", "threads", "asyncio", "trio"])
 

@@ -20,6 +20,8 @@ from integration.harness import environ_where_the_folder_is_gone, environ_withou
 from ftray.session.dir_lock import start_ticks
 from ftray.session.folders import find_sessions
 
+pytestmark = pytest.mark.heavy
+
 TIMEOUT_S = 40
 
 

@@ -23,6 +23,8 @@ from ftray.exceptions import ActorUnavailableError
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
+pytestmark = pytest.mark.heavy
+
 LIMIT_S = 30.0
 LARGE = 300_000
 """Floats: more than travels in messages."""

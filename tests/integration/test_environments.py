@@ -29,7 +29,7 @@ from ftray.worker.core import get_core
 from ftray.worker.runtime.waiting import Answer, block
 
 SESSION = {"num_cpus": 2, "runtime_env": {"env_vars": {"WHOSE": "job", "JOB": "yes"}}}
-pytestmark = pytest.mark.usefixtures("session")
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
 
 
 @ftray.remote

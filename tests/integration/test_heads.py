@@ -25,6 +25,8 @@ from ftray.gcs.state.tables import Code, Result, Table, kv_key
 from ftray.session.folders import read_session
 from ftray.worker.core import get_core
 
+pytestmark = pytest.mark.heavy
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:

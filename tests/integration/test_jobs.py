@@ -33,6 +33,8 @@ from ftray.job_submission import JobDetails, JobStatus, JobSubmissionClient, Job
 from ftray.jobs import submitter, uploads
 from ftray.jobs.submitter import JobSubmitter
 
+pytestmark = pytest.mark.heavy
+
 slow = pytest.mark.slow
 
 

@@ -34,6 +34,8 @@ from integration.harness import (
 import ftray
 from ftray import exceptions
 
+pytestmark = pytest.mark.heavy
+
 
 @pytest.fixture(autouse=True)
 def _no_session_left() -> Iterator[None]:

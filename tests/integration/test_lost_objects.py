@@ -13,6 +13,8 @@ from integration.harness import wait_for_file, wait_until
 import ftray
 from ftray.cluster_utils import Cluster, NodeProcess
 
+pytestmark = pytest.mark.heavy
+
 LIMIT_S = 20.0
 LARGE = 300_000
 

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from integration.harness import ROOT, Driver, run_driver, wait_until
 
+pytestmark = pytest.mark.heavy
+
 
 def test_prints_reach_the_terminal_with_a_prefix() -> None:
     code = """

@@ -23,6 +23,8 @@ from ftray.util.scheduling_strategies import (
 )
 from ftray.worker.core import get_core
 
+pytestmark = pytest.mark.heavy
+
 LIMIT_S = 20.0
 
 

@@ -21,7 +21,7 @@ STORE = 32 * MB
 SIZE = 4 * MB
 COUNT = 3 * STORE // SIZE
 SESSION = {"num_cpus": 2, "object_store_memory": STORE, "_system_config": {"store_room_wait_ms": 400}}
-pytestmark = pytest.mark.usefixtures("session")
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
 
 
 def block(number: int) -> Any:

@@ -14,6 +14,8 @@ from ftray.gcs.state.commands import DeathCauseRecord, MarkNodeDead
 from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
 from ftray.wire.messages import ToolQuery
 
+pytestmark = pytest.mark.heavy
+
 
 class Cluster:
     """A head and one other node, and what the head's GCS says of the nodes."""

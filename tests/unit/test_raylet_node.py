@@ -21,6 +21,8 @@ from ftray.wire import messages as m
 from ftray.wire.handshake import ROLE_CLIENT, ROLE_TOOL
 from ftray.wire.store_messages import DISK_FULL, IN_FILE
 
+pytestmark = pytest.mark.heavy
+
 Connect = Callable[..., Driver]
 
 

@@ -26,6 +26,8 @@ from ftray.sim.kernel.processes import Machine
 from ftray.sim.kernel.scheduler import Scheduler
 from ftray.sim.kernel.syscalls import install
 
+pytestmark = pytest.mark.heavy
+
 TIMEOUT_S = 20.0
 BRIEF_S = 0.005
 ALL_EVENTS = POLLIN | POLLOUT | POLLRDHUP
