@@ -27,7 +27,7 @@ ESCAPE = "\x1b[2J"
 def cluster():
     with Cluster(heads=1, nodes=0) as cluster:
         cluster.add_node(2, resources={"there": 1})
-        cluster.connect()
+        cluster.connect(log_to_driver=False)  # forwarded output would mix with a command's
         yield cluster
         ftray.shutdown()
 
