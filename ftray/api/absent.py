@@ -25,7 +25,6 @@ ABSENT = {
     "ftray.dag": _CALLS,
     "ftray.workflow": f"{_CALLS}, and keep results that must last in files",
     "ftray.experimental": "what is settled of it is in `ftray` and `ftray.util`",
-    "ftray.autoscaler": "add nodes with `ftray start --address HOST:PORT`",
     "ftray.data": f"{_LIBRARY}; `ftray.util.dask` runs Dask's data frames and arrays",
     "ftray.train": f"{_LIBRARY}; run the loop of your training in actors, with torch.distributed between them",
     "ftray.tune": f"{_LIBRARY}; run trials as tasks, and let a library such as Optuna choose their parameters",

@@ -100,6 +100,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     **layered("ftray.raylet", RAYLET_LAYERS, (*CORE, "ftray.session")),
     **layered("ftray.worker", WORKER_LAYERS, (*CORE, "ftray.serialization")),
     "ftray.admin": (*CORE, "ftray.session"),
+    "ftray.autoscaler": (*CORE, "ftray.session"),
     "ftray.api": BELOW_API,
     "ftray.util": ("ftray", "ftray.api", *BELOW_API),
     "ftray.jobs": ("ftray.api", *BELOW_API),

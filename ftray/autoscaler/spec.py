@@ -1,0 +1,40 @@
+"""The autoscaler's configuration: node types, limits and the provider.
+
+Role: pure data. `cluster_file.py` reads it from a user's file.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+
+class NodeType(msgspec.Struct, kw_only=True, frozen=True):
+    """A kind of node that the autoscaler may launch."""
+
+    name: str
+    resources: dict[str, float]
+    """What one node offers: `CPU`, `GPU`, `memory` in bytes, and custom resources."""
+    labels: dict[str, str] = {}
+    min_nodes: int = 0
+    max_nodes: int = 0
+    object_store_bytes: int | None = None
+    options: dict[str, Any] = {}
+    """Settings for the provider, valid as its `NodeOptions`."""
+
+
+class ClusterSpec(msgspec.Struct, kw_only=True, frozen=True):
+    """What the autoscaler may launch, and where."""
+
+    name: str
+    node_types: tuple[NodeType, ...]
+    provider: str = "local"
+    provider_options: dict[str, Any] = {}
+    """Settings for the provider, valid as its `Options`."""
+    max_nodes: int | None = None
+    """The limit for all types together."""
+    idle_timeout_s: float = 60.0
+    """How long a node stays without work."""
+    join_timeout_s: float = 300.0
+    """How long a running machine may take to join the cluster."""
