@@ -71,6 +71,8 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     dashboard_host: str = "127.0.0.1"
     dashboard_port: int | None = None
     """0 for any. None: the default port, or the next free one."""
+    autoscaling: dict[str, Any] | None = None
+    """For a head: the autoscaler's `ClusterSpec` as plain data. It replaces the stored one when this head starts."""
     join_timeout_ms: float | None = None
     """How long the node may take to join its cluster."""
     lifeline: bool = False

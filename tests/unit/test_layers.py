@@ -59,7 +59,9 @@ CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
     "ftray.store", "ftray.gcs", "ftray.history",
 )  # fmt: skip
-BELOW_API = (*CORE, "ftray.serialization", "ftray.session", "ftray.raylet", "ftray.worker", "ftray.admin")
+BELOW_API = (
+    *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
+)  # fmt: skip
 WORKER_LAYERS = ("runtime", "rpc", "objects", "submission", "execution", "actor_host", "diagnostics")
 RAYLET_LAYERS = ("base", "workers", "cluster", "objects", "runtime_envs", "leasing", "drain", "admin")
 
@@ -97,9 +99,9 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.history": (*LEAVES, "ftray.gcs.state", "ftray.wire.placement"),
     "ftray.serialization": (*LEAVES, SYSTEM, "ftray.wire"),
     "ftray.session": CORE,
-    **layered("ftray.raylet", RAYLET_LAYERS, (*CORE, "ftray.session")),
+    **layered("ftray.raylet", RAYLET_LAYERS, (*CORE, "ftray.session", "ftray.autoscaler")),
     **layered("ftray.worker", WORKER_LAYERS, (*CORE, "ftray.serialization")),
-    "ftray.admin": (*CORE, "ftray.session"),
+    "ftray.admin": (*CORE, "ftray.session", "ftray.autoscaler"),
     "ftray.autoscaler": (*CORE, "ftray.session"),
     "ftray.api": BELOW_API,
     "ftray.util": ("ftray", "ftray.api", *BELOW_API),

@@ -1,0 +1,93 @@
+"""Configures and inspects a cluster's autoscaler.
+
+Role: shell. The configuration is in the GCS; the status comes from the head that leads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from ftray import system
+from ftray.admin.connection import ClusterConnection
+from ftray.autoscaler.records import LAUNCH_PREFIX, NAMESPACE, SPEC_KEY, StoredSpec, decode, encode
+from ftray.autoscaler.spec import ClusterSpec
+from ftray.autoscaler.status import Status
+from ftray.exceptions import FtrayError
+from ftray.gcs.state.tables import Table, kv_key
+
+QUERY_TIMEOUT_S = 3.0
+POLL_S = 0.05
+
+
+def read_spec(connection: ClusterConnection) -> ClusterSpec | None:
+    """The autoscaler's configuration, or None if the cluster has none."""
+    stored = _stored(connection)
+    return stored.spec if stored is not None else None
+
+
+def store_spec(connection: ClusterConnection, spec: ClusterSpec) -> None:
+    """Starts the autoscaler, or replaces its configuration. Raises FtrayError."""
+    old = read_spec(connection)
+    if not _head_ports(connection):
+        raise FtrayError("this cluster's head has no TCP port, so no node can join: start it with `ftray start --head`")
+    if old is not None and (old.name, old.provider) != (spec.name, spec.provider):
+        if connection.kv_scan(NAMESPACE, LAUNCH_PREFIX):
+            raise FtrayError(
+                f"the cluster {old.name!r} has machines from the provider {old.provider!r}, which would be lost if its "
+                "name or provider changed: run `ftray down` first"
+            )
+    connection.kv_put(NAMESPACE, SPEC_KEY, encode(StoredSpec(spec)))
+
+
+def read_status(connection: ClusterConnection, timeout_s: float = QUERY_TIMEOUT_S) -> dict[str, Any] | None:
+    """`autoscaler.status.Status` as plain data, or None if the cluster has no autoscaler."""
+    rows = connection.read_all(Table.KV, cached=True, prefix=kv_key(NAMESPACE, SPEC_KEY))
+    if not rows:
+        return None
+    spec = decode(next(iter(rows.values())).value, StoredSpec).spec
+    error = "no head leads"
+    for reply in connection.query([(each, "autoscaler", {}) for each in _head_ports(connection)], timeout_s):
+        if not reply.error:
+            found: dict[str, Any] = reply.json()
+            return found
+        error = "the leading head runs an older release" if "unknown query" in reply.error else reply.error
+    unknown = Status(name=spec.name, provider=spec.provider, state="unknown", error=error, max_nodes=spec.max_nodes)
+    return dict(msgspec.to_builtins(unknown))
+
+
+def remove_machines(
+    connection: ClusterConnection, timeout_s: float = 120.0,
+    on_progress: Callable[[dict[str, Any]], None] = lambda status: None,
+) -> int:  # fmt: skip
+    """Terminates all launched machines without draining them, and launches no more until the next `store_spec`.
+
+    Returns how many there were, once they are gone. Raises FtrayError at the timeout; the removal then continues.
+    """
+    stored = _stored(connection)
+    if stored is None:
+        return 0
+    count = len(connection.kv_scan(NAMESPACE, LAUNCH_PREFIX))
+    connection.kv_put(NAMESPACE, SPEC_KEY, encode(StoredSpec(stored.spec, stopped=True)))
+    deadline = system.monotonic() + timeout_s
+    while (status := read_status(connection)) is not None and status["state"] != "stopped":
+        if system.monotonic() >= deadline:
+            why = status["error"] or f"{status['machines']} machines are still terminating"
+            raise FtrayError(f"the machines were not all removed within {timeout_s:g} s: {why}")
+        on_progress(status)
+        system.sleep(POLL_S)
+    return count
+
+
+def _stored(connection: ClusterConnection) -> StoredSpec | None:
+    data = connection.kv_get(NAMESPACE, SPEC_KEY)
+    return decode(data, StoredSpec) if data is not None else None
+
+
+def _head_ports(connection: ClusterConnection) -> list[str]:
+    """Where the leader may answer queries. The GCS's unix socket does not."""
+    served_by, _ = connection.heads()
+    known = [served_by] if served_by.startswith("tcp:") else connection.head_endpoints
+    return [each for each in dict.fromkeys(known) if each.startswith("tcp:")]

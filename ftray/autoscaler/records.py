@@ -1,0 +1,80 @@
+"""The autoscaler's state in the GCS key-value table, and its encoding.
+
+Role: pure data. Each value is one byte of format version and a MessagePack map. Readers ignore unknown fields, so
+adding one needs no new version.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import TypeVar
+
+import msgspec
+
+from ftray.autoscaler.spec import ClusterSpec, NodeType
+from ftray.exceptions import FtrayError
+from ftray.wire.placement import LabelRule
+
+NAMESPACE = "autoscaler"
+SPEC_KEY, REQUEST_KEY, ORIGIN_KEY, LAUNCH_PREFIX = b"spec", b"request", b"origin", b"launch/"
+VERSION = 1
+LAUNCH_LABEL, TYPE_LABEL = "ftray.io/launch-id", "ftray.io/node-type"
+"""Labels of every launched node."""
+
+T = TypeVar("T")
+
+
+class StoredSpec(msgspec.Struct, frozen=True):
+    spec: ClusterSpec
+    stopped: bool = False
+    """All machines are to be removed, and none launched."""
+
+
+class Origin(msgspec.Struct, frozen=True):
+    prefix: str
+    """Starts every launch id of this cluster, so its machines are recognised even without their records."""
+
+
+class Phase(enum.StrEnum):
+    """A launch only moves down this list."""
+
+    REQUESTED = "requested"
+    JOINED = "joined"
+    DRAINING = "draining"
+    TERMINATING = "terminating"
+
+
+class LaunchRecord(msgspec.Struct, frozen=True):
+    launch_id: str
+    node_type: NodeType
+    """As it was at the launch."""
+    phase: Phase
+    reason: str
+    created_s: float
+    """Seconds since the epoch, only for display."""
+
+
+class RequestedBundle(msgspec.Struct, frozen=True):
+    resources: dict[str, float]
+    rules: tuple[LabelRule, ...]
+    count: int
+
+
+class ResourceRequest(msgspec.Struct, frozen=True):
+    """The last call of `request_resources`."""
+
+    bundles: tuple[RequestedBundle, ...] = ()
+
+
+def encode(value: msgspec.Struct) -> bytes:
+    return bytes([VERSION]) + msgspec.msgpack.encode(value)
+
+
+def decode(data: bytes, kind: type[T]) -> T:
+    """Raises FtrayError."""
+    if data[:1] != bytes([VERSION]):
+        raise FtrayError("the autoscaler's state was stored by a newer release of ftray: upgrade this machine")
+    try:
+        return msgspec.msgpack.decode(data[1:], type=kind)
+    except (ValueError, RecursionError) as error:
+        raise FtrayError(f"the autoscaler's state in the GCS is invalid: {error}") from None
