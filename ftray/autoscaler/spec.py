@@ -5,9 +5,12 @@ Role: pure data. `cluster_file.py` reads it from a user's file.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
+
+FilePath = Annotated[str, msgspec.Meta(extra={"path": True})]
+"""The type of a setting that names a file or folder. In a cluster file it may be relative to that file."""
 
 
 class NodeType(msgspec.Struct, kw_only=True, frozen=True):

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import math
 import os
-import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -21,27 +20,21 @@ if TYPE_CHECKING:
 else:  # older versions of click are not generic
     _ParamType = click.ParamType
 
-_SUFFIXES = {
-    "": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12, "ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40,
-}  # fmt: skip
-_SIZE = re.compile(r"(\d+(?:\.\d+)?|\.\d+)\s*([kmgt]i?)?b?", re.IGNORECASE)
-
 
 class ByteSize(_ParamType):
-    """`1048576`, `512MB`, `2GiB`, `1.5g`: suffixes are powers of 1000, or of 1024 with an i."""
+    """A size such as `512MB` or `2GiB`, in bytes."""
 
     name = "bytes"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
-        match = _SIZE.fullmatch(str(value).strip())
-        if match is None:
-            self.fail(f"{value!r} is not a size: write a number of bytes, or 512MB, 2GiB, 1.5GB", param, ctx)
-        size = int(float(match[1]) * _SUFFIXES[(match[2] or "").lower()])
-        if size <= 0:
-            self.fail("a size must be positive", param, ctx)
-        return size
+        from ftray.wire.sizes import parse_size
+
+        try:
+            return parse_size(str(value))
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 class Amount(_ParamType):

@@ -1,0 +1,33 @@
+"""A machine of the local provider: records itself in its folder, then runs an `ftray` command.
+
+Role: shell. The arguments are the folder and the command's. The command runs in this process, which saves the start of
+an interpreter. The process holds the lock that it inherited until it exits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import runpy
+import signal
+import sys
+from pathlib import Path
+
+from ftray.session import dir_lock
+
+PROCESS, EXIT_CODE = "process", "exit-code"
+
+
+def main() -> None:
+    folder, pid = Path(sys.argv.pop(1)), os.getpid()
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # The head may ignore or block it.
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    process = {"pid": pid, "start_ticks": dir_lock.start_ticks(pid), "processes": dir_lock.processes()}
+    (folder / PROCESS).write_text(json.dumps(process), "ascii")  # Fails if the machine has been terminated.
+    try:
+        runpy.run_module("ftray.cli", run_name="__main__")
+    except SystemExit as stop:
+        with contextlib.suppress(OSError):
+            (folder / EXIT_CODE).write_text(str(stop.code or 0), "ascii")
+        raise
