@@ -13,6 +13,7 @@ import click
 
 from ftray.cli.sim_options import batch_options, chosen_seeds, fault_kinds, seed_options
 from ftray.cli.sim_programs import programs
+from ftray.cli.sim_scale import scale
 from ftray.cli.sim_week import week
 
 if TYPE_CHECKING:
@@ -51,7 +52,8 @@ class _Finite(click.FloatRange):
 def command() -> None:
     """Run a cluster in virtual time, under faults drawn from a seed, and check it.
 
-    `programs` runs random programs on whole clusters. `run` tests Raft and the GCS with many clients.
+    `programs` runs random programs on whole clusters. `run` tests Raft and the GCS with many clients. `scale` counts
+    the traffic of large clusters.
 
     \b
     Examples:
@@ -68,6 +70,7 @@ def command() -> None:
 
 
 command.add_command(programs)
+command.add_command(scale)
 command.add_command(week)
 
 

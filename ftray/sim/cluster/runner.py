@@ -25,7 +25,7 @@ from ftray.api import joining
 from ftray.chaos.programs import Probe, Run, Shape, judge, run_program
 from ftray.sim.cluster import invariants
 from ftray.sim.cluster.injector import Injector
-from ftray.sim.cluster.isolation import RunAbortedError, isolated
+from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated
 from ftray.sim.cluster.nodes import TOKEN, Host, SimCluster
 from ftray.sim.cluster.scenario import Fault, Layout, Scenario
 from ftray.sim.engine import Simulation
@@ -243,7 +243,7 @@ def run_scenario(scenario: Scenario, prepare: Callable[[], object] = bool, log_l
 
 def simulate(
     driver: Callable[[World], object], *, seed: int = 0, layout: Layout | None = None, shape: Shape | None = None,
-    prepare: Callable[[], object] = bool, log_level: int = logging.INFO,
+    prepare: Callable[[], object] = bool, log_level: int = logging.INFO, cpu_limit_s: float = CPU_LIMIT_S,
 ) -> Report:  # fmt: skip
     """Runs `driver(world)` in a driver that is connected to a simulated cluster. It calls `world.inject` for faults.
 
@@ -254,16 +254,16 @@ def simulate(
         world = World(seed, layout or Layout(), shape or Shape(), (), log_level)
         return world.run(partial(driver, world))
 
-    return _isolated(run, prepare)
+    return _isolated(run, prepare, cpu_limit_s)
 
 
-def _isolated(run: Callable[[], Report], prepare: Callable[[], object]) -> Report:
+def _isolated(run: Callable[[], Report], prepare: Callable[[], object], cpu_limit_s: float = CPU_LIMIT_S) -> Report:
     def child() -> Report:
         prepare()
         return run()
 
     try:
-        return isolated(child)
+        return isolated(child, cpu_limit_s)
     except RunAbortedError as error:
         return Report(CRASH, str(error), "aborted")
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import errno
 import socket
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from ftray.sim.engine import Simulation
@@ -56,8 +56,15 @@ class Network:
         """The chance that a write is partial, and that a segment arrives in two parts."""
         self.delays: list[tuple[Machine, float]] = []
         """Machines, each with a delay that is added to all its traffic."""
+        self.on_connection: Callable[[Machine, Machine], None] = lambda client, server: None
+        self.on_data: Callable[[Machine, Machine, int], None] = lambda source, target, size_bytes: None
         self._cuts: Counter[Direction] = Counter()
         self._streams: dict[Endpoint, _Stream] = {}
+
+    def connections(self) -> Counter[Machine]:
+        """How many connections to other machines each machine has open."""
+        ends = [end for end in self._streams if not end.gone and end.peer and end.peer.machine is not end.machine]
+        return Counter(end.machine for end in ends)
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -135,6 +142,7 @@ class Network:
             self.sim.later(delay_ms, partial(client.receive_end, errno.ECONNREFUSED))
             return
         server = listener.accept_from(client)
+        self.on_connection(client.machine, target)
         self._streams[client], self._streams[server] = _Stream(client), _Stream(server)
         self._streams[server].last_due_ms = self.sim.now_ms + delay_ms
         self.sim.later(delay_ms, partial(_connected, client))
@@ -147,6 +155,7 @@ class Network:
         assert sender.peer is not None
         delay_ms = self._delay_ms(sender.machine, sender.peer.machine)
         if isinstance(payload, bytes):
+            self.on_data(sender.machine, sender.peer.machine, len(payload))
             delay_ms += (len(payload) >> 16) * MS_PER_MEGABYTE / 16
             if self.fragmentation and self.rng.random() < self.fragmentation:
                 cut = int(len(payload) * self.rng.random())

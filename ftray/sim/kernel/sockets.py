@@ -209,6 +209,11 @@ class Socket:
     def __exit__(self, *exc_info: object) -> None:
         self.close()
 
+    @property
+    def endpoint(self) -> Endpoint:
+        """The kernel's side, for tools that watch the network."""
+        return self._end
+
     def fileno(self) -> int:
         return self._fd
 
