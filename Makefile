@@ -21,13 +21,15 @@ PIP_INSTALL := -m pip --disable-pip-version-check install --quiet
 RUNTIME := $(VENV)/.installed-runtime
 DEV := $(VENV)/.installed-dev
 EXTERNAL := $(VENV)/.installed-external
+KUBERNETES := $(VENV)/.installed-kubernetes
+SERVERS := .providers
 LOWER := .venv-lower
 NEWEST := .venv-newest
 LOCK := .venv-lock
 FUZZ := .venv-fuzz
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-heavy test-slow test-external lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo test test-heavy test-slow test-external install-providers test-providers lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -41,7 +43,7 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 
 # Tests start thousands of processes. Without cached bytecode, each compiles the tests and whatever was edited since the
 # installation.
-test test-heavy test-slow test-external: export PYTHONDONTWRITEBYTECODE :=
+test test-heavy test-slow test-external test-providers: export PYTHONDONTWRITEBYTECODE :=
 
 test: $(DEV) ## all tests but the slow and heavy ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow and not heavy')
@@ -54,6 +56,12 @@ test-slow: $(DEV) ## the slow ones: demos, long searches, clusters that are brok
 
 test-external: $(EXTERNAL) ## tests with other programs: Chromium, Ray's job client, Prometheus (PYTEST_ARGS selects)
 	$(VENV)/bin/python -m pytest tests/external $(PYTEST_ARGS)
+
+install-providers: $(DEV) $(KUBERNETES) ## only install the servers of test-providers; needs micromamba and root
+	.ci/install-provider-servers $(CURDIR)/$(SERVERS)
+
+test-providers: install-providers ## tests with real Kubernetes and Slurm servers, as root (PYTEST_ARGS selects)
+	$(VENV)/bin/python -m pytest tests/providers $(PYTEST_ARGS)
 
 lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 	$(VENV)/bin/ruff check .
@@ -104,7 +112,7 @@ lock: ## lock the newest versions of all dependencies (LOCK_ARGS= keeps those th
 	.ci/renew-lock $(LOCK)/bin $(LOCK_ARGS)
 
 clean: ## remove the environments and caches that these targets made
-	rm -rf .venv .venv-3.11 .venv-3.12 .venv-3.13 $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
+	rm -rf .venv .venv-3.11 .venv-3.12 .venv-3.13 $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
 	find ftray chaos fuzz tests property_tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Makes the environment $(1), unless it is there and its interpreter still runs, with the Python that the command $(2) prints.
@@ -144,6 +152,10 @@ $(DEV): pyproject.toml .ci/lock/dev.txt .ci/lock/build.txt
 
 $(EXTERNAL): pyproject.toml .ci/lock/external.txt .ci/lock/build.txt
 	$(call install_locked,external)
+	@touch $@ $(RUNTIME)
+
+$(KUBERNETES): pyproject.toml .ci/lock/kubernetes.txt .ci/lock/build.txt
+	$(call install_locked,kubernetes)
 	@touch $@ $(RUNTIME)
 
 # On the oldest Python, whose wheels every oldest version has.

@@ -15,7 +15,7 @@ import hypothesis_profiles
 import pytest
 import side_by_side
 
-collect_ignore = ["external"]  # `make test-external` names it.
+collect_ignore = ["external", "providers"]  # `make test-external` and `make test-providers` name them.
 
 hypothesis_profiles.load()
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -1,0 +1,220 @@
+"""The Kubernetes provider's settings, the pod for a launch, and what a pod's status means.
+
+Nothing here does I/O. Pods are the API's JSON objects.
+
+Rejected: a Deployment or Job for each node type. The autoscaler must choose which node ends, and it replaces dead
+nodes itself.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from ftray.autoscaler.provider import ClusterAccess, Launch, Machine, MachineState
+from ftray.autoscaler.spec import NodeType
+
+CLUSTER_LABEL = "ftray.io/cluster"
+CLUSTER_ID_LABEL = "ftray.io/cluster-id"
+LAUNCH_LABEL = "ftray.io/launch-id"
+NODE_TYPE_LABEL = "ftray.io/node-type"
+CONTAINER = "ftray"
+PORT = 6380
+TLS_DIR = "/etc/ftray/tls"
+NAME_LENGTH_MAX = 63
+"""Of label values and host names."""
+CANNOT_START = ("ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "CreateContainerConfigError")
+"""Kubernetes keeps such a pod pending for ever."""
+
+Json = dict[str, Any]
+Text = Annotated[str, msgspec.Meta(min_length=1)]
+Name = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?\Z", max_length=253)]
+
+
+class PodOptions(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=True):
+    """Settings for all node types, which each type can override."""
+
+    image_pull_policy: Literal["Always", "IfNotPresent", "Never"] | None = None
+    service_account: Name | None = None
+    node_selector: dict[str, str] = {}
+    tolerations: list[Json] = []
+    pod_template: Json = {}
+    """A pod's `metadata` and `spec`, merged over the generated ones."""
+
+    def __post_init__(self) -> None:
+        _check_template(self.pod_template)
+
+
+class Options(PodOptions, kw_only=True, frozen=True):
+    """The table `[provider]` of a cluster file."""
+
+    image: Text
+    token_secret: Name
+    """The Secret with the cluster's token."""
+    token_key: Text = "token"
+    tls_secret: Name | None = None
+    namespace: Name | None = None
+    """By default that of the credentials."""
+    kubeconfig: Text | None = None
+    context: Text | None = None
+    owner_config_map: Name | None = None
+    """Kubernetes deletes the pods when this ConfigMap is deleted."""
+    termination_grace_s: Annotated[int, msgspec.Meta(ge=1, le=86_400)] = 60
+    request_timeout_s: Annotated[float, msgspec.Meta(gt=0, le=600)] = 10.0
+    page_size: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 250
+
+
+class NodeOptions(PodOptions, kw_only=True, frozen=True):
+    """The table `[node_types.NAME.provider]`."""
+
+    image: Text | None = None
+    gpu_resource: Text = "nvidia.com/gpu"
+
+
+def _check_template(template: Json) -> None:
+    """Checks the parts that `manifest` reads. The API server checks the rest."""
+    for key, value in template.items():
+        if key not in ("metadata", "spec") or not isinstance(value, dict):
+            raise ValueError(f"pod_template may have only the tables `metadata` and `spec`, and `{key}` is neither")
+    containers = template.get("spec", {}).get("containers", [])
+    if not _all_named(containers):
+        raise ValueError(
+            f"pod_template.spec.containers must be a list of tables with names; the node's is {CONTAINER!r}"
+        )
+
+
+def _all_named(items: object) -> bool:
+    return isinstance(items, list) and all(
+        isinstance(each, dict) and isinstance(each.get("name"), str) for each in items
+    )
+
+
+def merge(base: Any, over: Any) -> Any:
+    """Merges tables by key and lists of named tables by name. Any other value of `over` replaces that of `base`."""
+    if isinstance(base, dict) and isinstance(over, dict):
+        return base | {key: merge(base.get(key), value) for key, value in over.items()}
+    if _all_named(base) and _all_named(over):
+        names = {each["name"] for each in base}
+        named = {each["name"]: each for each in over}
+        kept = [merge(each, named.get(each["name"], {})) for each in base]
+        return kept + [each for each in over if each["name"] not in names]
+    return over
+
+
+def _dns_label(text: str, length_max: int = NAME_LENGTH_MAX) -> str:
+    return re.sub(r"[^a-z0-9]+", "-", text.lower())[:length_max].strip("-") or "ftray"
+
+
+def pod_name(access: ClusterAccess, launch_id: str) -> str:
+    """The same for each attempt, so the API server refuses a second pod for a launch."""
+    return f"{_dns_label(access.name, max(1, NAME_LENGTH_MAX - len(launch_id) - 1))}-{launch_id}"
+
+
+def cluster_labels(access: ClusterAccess) -> dict[str, str]:
+    """The name is among them because clusters that share a token also share an id."""
+    return {CLUSTER_LABEL: _dns_label(access.name), CLUSTER_ID_LABEL: access.cluster_id[:NAME_LENGTH_MAX]}
+
+
+def _resources(node_type: NodeType, gpu_resource: str) -> Json:
+    amounts = {}
+    if cpus := node_type.resources.get("CPU"):
+        amounts["cpu"] = f"{math.ceil(round(cpus * 1_000, 6))}m"
+    if memory := node_type.resources.get("memory"):
+        amounts["memory"] = str(math.ceil(memory) + (node_type.object_store_bytes or 0))
+    if gpus := node_type.resources.get("GPU"):
+        amounts[gpu_resource] = str(math.ceil(gpus))
+    return {"requests": amounts, "limits": amounts}
+
+
+def manifest(options: Options, access: ClusterAccess, launch: Launch, owner_uid: str | None = None) -> Json:
+    """The pod for a launch. Raises msgspec.ValidationError for invalid options of the node type."""
+    own = msgspec.convert(launch.node_type.options, NodeOptions)
+    container: Json = {
+        "name": CONTAINER,
+        "image": own.image or options.image,
+        "command": ["ftray"],
+        # Kubernetes expands $(NAME), and reads $$ as $.
+        "args": [*(each.replace("$", "$$") for each in launch.arguments), "--host", "$(POD_IP)", "--port", str(PORT)],
+        "ports": [{"name": "ftray", "containerPort": PORT}],
+        "env": [
+            {"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}},
+            {
+                "name": "FTRAY_TOKEN",
+                "valueFrom": {"secretKeyRef": {"name": options.token_secret, "key": options.token_key}},
+            },
+        ],
+        "resources": _resources(launch.node_type, own.gpu_resource),
+        "volumeMounts": [{"name": "tmp", "mountPath": "/tmp"}],
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+    }
+    spec: Json = {
+        "containers": [container],
+        "volumes": [{"name": "tmp", "emptyDir": {}}],
+        "automountServiceAccountToken": False,
+        "enableServiceLinks": False,  # A Service named ftray would set variables that start with FTRAY_.
+        "terminationGracePeriodSeconds": options.termination_grace_s,
+        "nodeSelector": options.node_selector | own.node_selector,
+        "tolerations": options.tolerations + own.tolerations,
+    }
+    if policy := own.image_pull_policy or options.image_pull_policy:
+        container["imagePullPolicy"] = policy
+    if account := own.service_account or options.service_account:
+        spec["serviceAccountName"] = account
+    if options.tls_secret:
+        container["env"].append({"name": "FTRAY_TLS_DIR", "value": TLS_DIR})
+        container["volumeMounts"].append({"name": "tls", "mountPath": TLS_DIR, "readOnly": True})
+        spec["volumes"].append({"name": "tls", "secret": {"secretName": options.tls_secret}})
+
+    labels = {LAUNCH_LABEL: launch.launch_id, NODE_TYPE_LABEL: _dns_label(launch.node_type.name)}
+    metadata: Json = {"name": pod_name(access, launch.launch_id), "labels": cluster_labels(access) | labels}
+    if owner_uid is not None:
+        owner = {"apiVersion": "v1", "kind": "ConfigMap", "name": options.owner_config_map, "uid": owner_uid}
+        metadata["ownerReferences"] = [owner]
+    # The autoscaler depends on these, so no template changes them.
+    fixed = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"restartPolicy": "Never"}}
+    pod: Json = merge(merge(merge({"spec": spec}, options.pod_template), own.pod_template), fixed)
+    return pod
+
+
+def machine_of(access: ClusterAccess, pod: Json) -> Machine | None:
+    """None for a pod that this cluster did not create, such as a copy of one of its pods."""
+    name, labels = pod["metadata"]["name"], pod["metadata"].get("labels", {})
+    launch_id = labels.get(LAUNCH_LABEL)
+    if not launch_id or name != pod_name(access, launch_id) or not cluster_labels(access).items() <= labels.items():
+        return None
+    state, reason = _state(pod)
+    return Machine(launch_id=launch_id, name=name, state=state, reason=reason)
+
+
+def _state(pod: Json) -> tuple[MachineState, str]:
+    status = pod.get("status", {})
+    states = {each["name"]: each.get("state", {}) for each in status.get("containerStatuses", ())}
+    node = states.get(CONTAINER, {})
+    if status.get("phase") == "Failed" and status.get("reason"):  # Evicted, for example.
+        return MachineState.ENDED, _reason(status)
+    if ended := node.get("terminated"):  # A sidecar may keep the pod running.
+        return MachineState.ENDED, f"the node exited with code {ended.get('exitCode')} ({_reason(ended)})"
+    if status.get("phase") in ("Succeeded", "Failed"):
+        return MachineState.ENDED, f"the pod is in phase {status['phase']}"
+    if "deletionTimestamp" in pod["metadata"]:
+        return MachineState.ENDED, "the pod is being deleted"
+    if "running" in node:
+        return MachineState.RUNNING, ""
+    initial = [each.get("state", {}) for each in status.get("initContainerStatuses", ())]
+    waiting = [each["waiting"] for each in (*initial, node) if "waiting" in each]
+    for each in waiting:
+        if each.get("reason") in CANNOT_START:
+            return MachineState.ENDED, f"the pod cannot start ({_reason(each)}); check its image and Secrets"
+    for condition in status.get("conditions", ()):
+        if condition["type"] == "PodScheduled" and condition["status"] == "False":
+            return MachineState.PENDING, _reason(condition)
+    return MachineState.PENDING, _reason(waiting[0]) if waiting else "waiting for Kubernetes to start the pod"
+
+
+def _reason(status: Json) -> str:
+    message = " ".join(status.get("message", "").split())[-500:]  # The end of a container's output has its error.
+    return ": ".join(filter(None, (status.get("reason"), message)))
