@@ -137,8 +137,8 @@ BENCHMARKS: tuple[Benchmark, ...] = (
         timeout_s=240.0, ours_alone=True,
     ),
     of_nodes(
-        "machines-transfer", "100 MB over TCP, between network namespaces", "GB/s", machines.transfer, True,
-        namespaces=True,
+        "machines-transfer", "100 MB over TCP, between network namespaces", "GB/s", machines.transfer, True, None,
+        {SOCKET: 0.9}, namespaces=True,
     ),
     of_nodes(
         "machines-retry", "task's retry after a power loss", "ms", machines.retry, False, 2_000, namespaces=True,

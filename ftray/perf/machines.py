@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import socket
 import tempfile
 import time
 from collections.abc import Iterator
@@ -18,7 +19,7 @@ from typing import Any
 from ftray.chaos.machines import Machines, MachinesError, why_not
 from ftray.perf import remote
 from ftray.perf.measures import PUT_BYTES, Samples, pid_in
-from ftray.perf.nodes import READY_S, SPARE, Nodes, reconstructions, transfers
+from ftray.perf.nodes import READY_S, SPARE, Nodes, reconstructions, socket_transfers, transfers
 
 
 class NodesOnMachines(Nodes):
@@ -60,10 +61,16 @@ class NodesOnMachines(Nodes):
 
 
 @contextlib.contextmanager
-def _nodes(system: Any) -> Iterator[NodesOnMachines]:
+def _machines() -> Iterator[Machines]:
     if reason := why_not():
         raise MachinesError(f"this benchmark needs network namespaces: {reason}")
     with contextlib.closing(Machines()) as machines:
+        yield machines
+
+
+@contextlib.contextmanager
+def _nodes(system: Any) -> Iterator[NodesOnMachines]:
+    with _machines() as machines:
         nodes = NodesOnMachines(system, machines)
         try:
             yield nodes
@@ -77,6 +84,17 @@ def transfer(system: Any) -> Samples:
         for count, rate in enumerate(transfers(nodes), start=1):
             assert nodes.received_bytes("node2") >= count * PUT_BYTES, "the object did not cross the network"
             yield rate
+
+
+def bare_socket() -> Samples:
+    """Gigabytes per second over a plain connection between two machines."""
+    with _machines() as machines:
+        with machines.inside("node1"):
+            listener = socket.create_server((machines.address("node1"), 0))
+        with listener, machines.inside("node2"):
+            receiver = socket.create_connection(listener.getsockname())
+            sender, _ = listener.accept()
+        yield from socket_transfers(sender, receiver)
 
 
 def retry(system: Any) -> Samples:

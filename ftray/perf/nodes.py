@@ -215,21 +215,29 @@ def reconstructions(nodes: Nodes) -> Samples:
 
 
 def bare_socket() -> Samples:
-    """Gigabytes per second over a socket, from one shared memory region into another."""
+    """Gigabytes per second over a loopback connection."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        sender = socket.create_connection(listener.getsockname())
+        receiver, _ = listener.accept()
+    yield from socket_transfers(sender, receiver)
+
+
+def socket_transfers(sender: socket.socket, receiver: socket.socket) -> Samples:
+    """Gigabytes per second over a connection, from one shared memory region into another."""
     source, target = (memory_file(name, PUT_BYTES) for name in ("ftray-perf-from", "ftray-perf-to"))
     for fd in (source, target):
         os.ftruncate(fd, PUT_BYTES)
     with mmap.mmap(source, PUT_BYTES) as mapped:
         mapped[:] = remote.make_block(PUT_BYTES).data
-    listener = socket.create_server(("127.0.0.1", 0))
     if not os.fork():
-        with socket.create_connection(listener.getsockname()) as sender:
+        receiver.close()
+        with sender:
             while sender.recv(1):
                 offset = 0
                 while offset < PUT_BYTES:
                     offset += os.sendfile(sender.fileno(), source, offset, PUT_BYTES - offset)
         os._exit(0)
-    receiver, _ = listener.accept()
+    sender.close()
     with receiver, mmap.mmap(target, PUT_BYTES) as mapped, memoryview(mapped) as view:
         view[:] = bytes(PUT_BYTES)  # touch its pages, as in an object store in use
         while True:

@@ -13,10 +13,10 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ProcessPoolExecutor
 
+from ftray.perf import machines, nodes
 from ftray.perf.broadcasts import copies
 from ftray.perf.definitions import COPIES, EXECUTOR, MEMCPY, POOL, SOCKET
 from ftray.perf.measures import IN_FLIGHT, PUT_BYTES, SETTLE_S, Samples, rates
-from ftray.perf.nodes import bare_socket
 from ftray.perf.remote import make_block, nothing
 from ftray.store.arena import memory_file
 
@@ -72,7 +72,7 @@ PEERS: Mapping[str, Mapping[str, Callable[[], Samples]]] = {
     EXECUTOR: {"tasks-sync": executor_sync, "tasks-1000": executor_in_flight},
     POOL: {"tasks-sync": pool_sync, "tasks-1000": pool_in_flight},
     MEMCPY: {"put-100mb": copy_warm},
-    SOCKET: {"nodes-transfer": bare_socket},
+    SOCKET: {"nodes-transfer": nodes.bare_socket, "machines-transfer": machines.bare_socket},
     COPIES: {"nodes-broadcast": copies},
 }
 """Baseline -> benchmark name -> its equivalent measurement."""

@@ -25,10 +25,10 @@ class Source:
         self.events = events
         self.chunks = list(CHUNKS)
 
-    async def receive_exactly(self, count: int) -> bytes:
+    async def receive_exactly(self, count: int, following_bytes: int = 0) -> bytes:
         return CHUNK.pack(len(self.chunks[0]), xxh3_64_intdigest(self.chunks[0]))
 
-    async def receive_into(self, view: memoryview) -> None:
+    async def receive_into(self, view: memoryview, following_bytes: int = 0) -> None:
         view[:] = self.chunks.pop(0)
         self.events.append("in")
 

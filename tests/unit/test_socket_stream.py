@@ -6,9 +6,10 @@ import socket
 
 import pytest
 import trio
+import trio.testing
 from trio.testing import MockClock
 
-from ftray.raylet.objects.socket_stream import SILENCE_S, Stream
+from ftray.raylet.objects.socket_stream import BATCH_BYTES, SILENCE_S, Stream, tune
 
 
 def test_a_sender_waits_for_as_long_as_its_data_is_acknowledged() -> None:
@@ -30,3 +31,39 @@ def test_a_sender_waits_for_as_long_as_its_data_is_acknowledged() -> None:
         sender.setblocking(False)
         with server.accept()[0] as receiver:
             trio.run(main, sender, receiver, clock=MockClock(autojump_threshold=0))
+
+
+@pytest.fixture
+def ends():
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as near:
+        far, _ = listener.accept()
+        with far:
+            near.setblocking(False)
+            yield near, far
+
+
+def test_data_is_delivered_although_the_rest_of_its_batch_never_comes(ends):
+    near, far = ends
+
+    async def send_when_awaited():
+        await trio.testing.wait_all_tasks_blocked()
+        far.sendall(b"head")
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(send_when_awaited)
+            return await Stream(near).receive_exactly(4, following_bytes=10 * BATCH_BYTES)
+
+    assert trio.run(main) == b"head"
+    assert near.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == 1
+
+
+def test_buffer_sizes_are_left_to_the_kernel(ends):
+    near, _ = ends
+
+    def sizes():
+        return [near.getsockopt(socket.SOL_SOCKET, option) for option in (socket.SO_SNDBUF, socket.SO_RCVBUF)]
+
+    before = sizes()
+    tune(near)
+    assert sizes() == before

@@ -83,12 +83,13 @@ class PartialObject:
         if fetch.path and self._file is None:
             self._file = await on_disk(self._services, _NewFile, fetch.path)
         while not plan.whole:
-            length, checksum = CHUNK.unpack(await stream.receive_exactly(CHUNK.size))
             missing = plan.size - plan.have
+            batch = 0 if self._fed else missing  # Batching would delay the nodes that wait for forwarded chunks.
+            length, checksum = CHUNK.unpack(await stream.receive_exactly(CHUNK.size, batch))
             if not 0 < length <= min(missing, CHUNK_BYTES_MAX):
                 raise OSError(f"a chunk of {length:,} bytes where {missing:,} are missing")
             chunk = memoryview(bytearray(length)) if fetch.path else self.next_view(length)
-            await stream.receive_into(chunk)
+            await stream.receive_into(chunk, max(batch - length, 0))
             if xxh3_64_intdigest(chunk) != checksum:
                 raise OSError("a chunk was damaged in transit")
             if self._file is not None:

@@ -25,8 +25,8 @@ _NO_SENDFILE = frozenset((errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EOPNOTS
 """Errors that mean that `sendfile` is unsupported, for this file and socket or at all."""
 YIELD_BYTES = 4 << 20
 """A transfer lets other tasks run after so many bytes, which take one or two milliseconds."""
-SOCKET_BYTES = 4 << 20
-"""The requested socket buffer size; the system may cap it."""
+BATCH_BYTES, BATCH_BYTES_MIN = 2 << 20, 64 << 10
+BATCH_WAIT_S = 0.005
 
 
 class Stream:
@@ -40,14 +40,14 @@ class Stream:
         self._moved = 0
         """Bytes since the task last yielded."""
 
-    async def receive_into(self, view: memoryview) -> None:
-        """Receives until the view is full."""
+    async def receive_into(self, view: memoryview, following_bytes: int = 0) -> None:
+        """Receives until the view is full. `following_bytes` more are on their way, and may be awaited with these."""
         at = 0
         while at < view.nbytes:
             try:
                 count = self.sock.recv_into(view[at:])
             except BlockingIOError:
-                await self._wait(writable=False)
+                await self._wait_for_data(view.nbytes - at + following_bytes)
                 continue
             if not count:
                 raise OSError("the connection was closed")
@@ -55,9 +55,9 @@ class Stream:
             self.on_received()
         await self._count(at)
 
-    async def receive_exactly(self, count: int) -> bytes:
+    async def receive_exactly(self, count: int, following_bytes: int = 0) -> bytes:
         data = bytearray(count)
-        await self.receive_into(memoryview(data))
+        await self.receive_into(memoryview(data), following_bytes)
         return bytes(data)
 
     async def send_all(self, data: bytes | memoryview) -> None:
@@ -93,6 +93,19 @@ class Stream:
         if self._moved >= YIELD_BYTES:
             self._moved = 0
             await trio.lowlevel.checkpoint()
+
+    async def _wait_for_data(self, expected_bytes: int) -> None:
+        """Waits briefly for a whole batch, then for any data. Waking for each packet costs a third more CPU."""
+        if expected_bytes >= BATCH_BYTES_MIN:
+            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(expected_bytes, BATCH_BYTES))
+            try:
+                with trio.move_on_after(BATCH_WAIT_S):
+                    await trio.lowlevel.wait_readable(self.sock)
+                    self._moved = 0
+                    return
+            finally:
+                self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+        await self._wait(writable=False)
 
     async def _wait(self, writable: bool) -> None:
         """Acknowledgements count as progress: on a slow network the send buffer takes over `SILENCE_S` to drain."""
@@ -131,8 +144,6 @@ def is_here(sock: system.Socket) -> bool:
 
 
 def tune(sock: system.Socket) -> None:
-    """Sets buffers and delays for large transfers."""
+    """Sets the options of a transfer connection. Buffer sizes are left alone: setting one turns off its autotuning."""
     if sock.family != socket.AF_UNIX:
         tcp.configure(sock, ROLE_TRANSFER)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BYTES)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BYTES)
