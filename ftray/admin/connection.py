@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from ftray import system
+from ftray.admin.node_queries import NodeReply, query_nodes
 from ftray.config import CLUSTER_NAMESPACE, Config, config_from, settings_of_cluster
 from ftray.exceptions import (
     AuthenticationError,
@@ -30,13 +31,11 @@ from ftray.gcs.state.tables import Code, Result, Table, kv_key
 from ftray.session.addresses import AUTO, sessions_at
 from ftray.session.folders import default_root, find_sessions
 from ftray.session.spec import endpoints_of
-from ftray.wire.handshake import ANY_CLUSTER, ROLE_TOOL
-from ftray.wire.messages import Message, ToolQuery, ToolReply
-from ftray.wire.reactor import Link, Reactor
+from ftray.wire.handshake import ANY_CLUSTER
+from ftray.wire.reactor import Reactor
 
 TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 2.0
-RELAY_AFTER_S = 0.25
 LEADER_WAIT_S = 1.0
 POLL_MAX_S = 0.05
 READER_WAIT_S = 0.002
@@ -80,63 +79,6 @@ def locate(address: str | None = None, session_root: str | None = None) -> Clust
     except ValueError:
         raise ValueError("FTRAY_TOKEN must be the hexadecimal text of the cluster's token file") from None
     return ClusterAddress(tuple(endpoints_of(address)), secret)
-
-
-class NodeReply:
-    """The reply to one query of a raylet: `error`, or else the JSON in `payload`."""
-
-    def __init__(self) -> None:
-        self.done = False
-        self.error = ""
-        self.payload = b""
-
-    def json(self) -> Any:
-        """The decoded reply. Raises FtrayError if there is none."""
-        if self.error:
-            raise FtrayError(self.error)
-        return msgspec.json.decode(self.payload) if self.payload else None
-
-    def fail(self, error: str) -> None:
-        if not self.done:
-            self.error, self.done = error, True
-
-
-class _Route:
-    """One way to a raylet, direct or through a head. It handles its link."""
-
-    def __init__(self, reactor: Reactor, endpoint: str, query: ToolQuery) -> None:
-        self.reply = NodeReply()
-        self.answered = self.opened = False
-        self.link: Link | None = None
-        try:
-            self.link = reactor.connect(endpoint, ROLE_TOOL, self, self._on_open)
-        except (OSError, ValueError) as error:
-            self.reply.fail(f"cannot connect: {error}")
-        else:
-            self.link.send(query)
-
-    def _on_open(self, link: Link) -> None:
-        self.opened = True
-
-    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        if isinstance(message, ToolReply) and not self.reply.done:
-            self.reply.payload, self.answered = bytes(payload), True
-            self.reply.fail(message.error)
-
-    def on_closed(self, link: Link, reason: str) -> None:
-        self.reply.fail(reason)
-
-
-def _outcome(routes: Sequence[_Route]) -> NodeReply | None:
-    """The reply of the direct route, which is the first, or of the relay. None while one may still succeed."""
-    direct, last = routes[0], routes[-1]
-    if direct.answered or (direct.opened and direct.reply.done):
-        return direct.reply
-    if last.answered and not last.reply.error:
-        return last.reply
-    if not all(route.reply.done for route in routes):
-        return None
-    return last.reply if last.answered and "unknown query 'relay'" not in last.reply.error else direct.reply
 
 
 class ClusterConnection:
@@ -282,39 +224,7 @@ class ClusterConnection:
         A raylet that is not reached at once is also asked through a head, so it may get a query twice. One that is
         frozen or cut off costs only `connect_timeout_s`.
         """
-        reactor, began = self._reactor, system.monotonic()
-        connect_timeout_s = min(connect_timeout_s, timeout_s)
-        with reactor.lock:
-            routes = [[_Route(reactor, endpoint, ToolQuery(1, *query))] for endpoint, *query in queries]  # type: ignore[arg-type]
-
-        def wait(done: Callable[[list[_Route]], object], until_s: float) -> None:
-            self._wait(lambda: all(map(done, routes)), began + until_s - system.monotonic())
-
-        def ended(each: list[_Route]) -> bool:
-            return _outcome(each) is not None
-
-        try:
-            wait(lambda each: each[0].opened or each[0].reply.done, min(RELAY_AFTER_S, timeout_s))
-            with reactor.lock:
-                head = self._gcs.served_by
-                for (endpoint, what, arguments), each in zip(queries, routes):
-                    if not each[0].opened and head and endpoint != head and endpoint.startswith("tcp:"):
-                        relayed = {"endpoint": endpoint, "what": what, "arguments": arguments, "timeout_s": timeout_s}
-                        relayed["connect_timeout_s"] = connect_timeout_s
-                        each.append(_Route(reactor, head, ToolQuery(1, "relay", relayed)))
-            wait(ended, connect_timeout_s)
-            self._fail([route for each in routes for route in each if not route.opened], connect_timeout_s)
-            wait(ended, timeout_s)
-        finally:
-            self._fail([route for each in routes for route in each], timeout_s)
-        return [_outcome(each) or each[0].reply for each in routes]
-
-    def _fail(self, routes: list[_Route], timeout_s: float) -> None:
-        with self._reactor.lock:
-            for route in routes:
-                route.reply.fail(f"no reply within {timeout_s:g} s")
-                if route.link is not None:
-                    route.link.close("the query has ended")
+        return query_nodes(self._reactor, self._gcs, self._wait, queries, timeout_s, connect_timeout_s)
 
     # --- waiting ------------------------------------------------------------------------------------------------------
 

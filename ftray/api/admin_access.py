@@ -10,7 +10,8 @@ from typing import Any
 
 import msgspec
 
-from ftray.admin.connection import TIMEOUT_S, ClusterAddress, ClusterConnection, NodeReply, Tables
+from ftray.admin.connection import TIMEOUT_S, ClusterAddress, ClusterConnection, Tables
+from ftray.admin.node_queries import NodeReply
 from ftray.api.local.core import LocalCore
 from ftray.gcs.state.tables import Table
 from ftray.worker.core import Core
