@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from ftray.job_submission import JobDetails, JobSubmissionClient
 
 POLL_S = 0.1
+STOP_WAIT_S = 120.0
 INTERRUPTED = 130
 ENV_FILE_BYTES_MAX = 1 << 20
 Answer = dict[str, Any]
@@ -277,7 +278,13 @@ def stop(connect: Callable[[], JobSubmissionClient], as_json: bool, job_id: str,
     """Stop a job: SIGTERM to all its processes, and SIGKILL 3 s later."""
     client = connect()
     stopped = client.stop_job(job_id)
+    deadline = time.monotonic() + STOP_WAIT_S
     while not (job := client.get_job_info(job_id)).status.is_terminal() and not no_wait:
+        if time.monotonic() > deadline:
+            raise Failure(
+                f"job {visible(job_id)} has not stopped within {STOP_WAIT_S:g} s; its node may be unreachable",
+                "the request stays in effect: check with `ftray job status` and `ftray status`",
+            )
         time.sleep(POLL_S)
     return {**job.model_dump(), "stopped": stopped}
 
