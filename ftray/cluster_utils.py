@@ -29,10 +29,14 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import FtrayError
 from ftray.session import launcher, scratch, signals
+
+if TYPE_CHECKING:
+    from ftray.autoscaler.provider import Provider
+    from ftray.autoscaler.spec import ClusterSpec
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0
@@ -42,6 +46,8 @@ NUM_CPUS = 2.0
 RAY_NUM_CPUS = 1.0
 """The default for a node of Ray's test clusters."""
 RAY_STORE_BYTES = 150 << 20
+RAY_MAX_WORKERS = 8
+RAY_IDLE_MINUTES = 0.1
 
 
 class ClusterError(FtrayError):
@@ -107,7 +113,8 @@ class Cluster:
     `num_cpus` is the CPUs of each of the `nodes` (default 2), `head_num_cpus` those of each head. `config` holds
     settings, like `_system_config`. With `fsync=False` writes survive process crashes but not machine crashes. `hooks`
     maps a process name to its `NodeSpec.hooks`. `node_args` are the defaults of `add_node`. With
-    `include_dashboard` each head serves a dashboard on a free port.
+    `include_dashboard` each head serves a dashboard on a free port. `autoscaling_config`, a cluster file, turns the
+    autoscaler on; `shutdown` removes its machines.
 
     Without arguments, three heads start immediately. With Ray's arguments, nothing runs until `add_node` starts the
     single head. `initialize_head=True` does that immediately, with `head_node_args`; `connect=True` then joins it.
@@ -131,6 +138,7 @@ class Cluster:
         hooks: Callable[[str], list[tuple[str, str]]] | None = None,
         node_args: Mapping[str, Any] | None = None,
         include_dashboard: bool = False,
+        autoscaling_config: str | os.PathLike[str] | ClusterSpec | None = None,
         initialize_head: bool | None = None,
         connect: bool | None = None,
         head_node_args: Mapping[str, Any] | None = None,
@@ -156,6 +164,12 @@ class Cluster:
         if not initialize_head and (connect or head_node_args):
             what = "connect" if connect else "head_node_args"
             raise ValueError(f"{what} needs initialize_head=True: there is no head")
+        if isinstance(autoscaling_config, str | os.PathLike):
+            from ftray.autoscaler.cluster_file import read_cluster_file
+
+            autoscaling_config = read_cluster_file(autoscaling_config).spec
+        self._autoscaling = autoscaling_config
+        self._cluster_id = ""
         self.token = secrets.token_hex(32)
         self.session_root = scratch.make()
         self._common: dict[str, Any] = {
@@ -244,11 +258,7 @@ class Cluster:
         try:
             return ftray.init(address=address, namespace=namespace, **arguments)
         finally:
-            for name, value in former.items():
-                if value is None:
-                    del os.environ[name]
-                else:
-                    os.environ[name] = value
+            _restore_environment(former)
 
     # --- nodes --------------------------------------------------------------------------------------------------------
 
@@ -347,6 +357,7 @@ class Cluster:
         head, self.heads[index] = self.heads[index], None
         if head is None:
             raise ValueError(f"head {index} is not running")
+        self._cluster_id = head.ready.get("cluster_id", self._cluster_id)
         head.stop(signum)
 
     def restart_head(self, index: int, **spec: Any) -> NodeProcess:
@@ -374,6 +385,10 @@ class Cluster:
         own |= {"host": self.host_of(name), "hooks": self.hooks_of(name)}
         if spec.get("include_dashboard", self._include_dashboard):
             own |= {"include_dashboard": True, "dashboard_host": self.host_of(name), "dashboard_port": 0}
+        if self._autoscaling is not None:
+            import msgspec
+
+            own["autoscaling"] = msgspec.to_builtins(self._autoscaling)
         with self.inside(name):
             head = self.heads[index] = NodeProcess({**self._common, **own, **spec}, name)
         return head
@@ -417,6 +432,19 @@ class Cluster:
                 raise ClusterError(f"no leader was elected within {timeout_s:g} s")
             time.sleep(POLL_S)
 
+    def provider(self) -> Provider | None:
+        """The provider of `autoscaling_config`, to list or terminate its machines. None until a head has been ready."""
+        ids = [head.ready.get("cluster_id") for head in self.heads if head is not None]
+        cluster_id = next(filter(None, ids), self._cluster_id)
+        if self._autoscaling is None or not cluster_id:
+            return None
+        from ftray.autoscaler.provider import ClusterAccess
+        from ftray.autoscaler.providers import create_provider
+
+        name, root = self._autoscaling.name, self.session_root
+        access = ClusterAccess(name=name, cluster_id=cluster_id, token=self.token, session_root=root)
+        return create_provider(self._autoscaling, access)
+
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def shutdown(self) -> None:
@@ -436,7 +464,13 @@ class Cluster:
         for head in self.heads:
             if head is not None:
                 head.stop(signal.SIGKILL)  # no head remains to take over
-        scratch.remove(self.session_root)
+        try:
+            if (provider := self.provider()) is not None:
+                from ftray.autoscaler.teardown import terminate_all
+
+                terminate_all(provider)
+        finally:
+            scratch.remove(self.session_root)
 
     def __enter__(self) -> Cluster:
         return self
@@ -445,6 +479,86 @@ class Cluster:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.shutdown()
+
+
+class AutoscalingCluster:
+    """Ray's test cluster with an autoscaler: one head, and local processes as machines. Between `start` and `shutdown`,
+    `ftray.init(address="auto")` finds it, here and in child processes.
+
+    `worker_node_types` maps a name to its `resources`, `labels`, `min_workers` and `max_workers`. Of Ray's other
+    settings, `max_workers` and `idle_timeout_minutes` are used. Raises TypeError or ValueError for invalid resources.
+    """
+
+    def __init__(
+        self, head_resources: Mapping[str, float], worker_node_types: Mapping[str, Mapping[str, Any]],
+        autoscaler_v2: bool = False, **config_kwargs: Any,
+    ) -> None:  # fmt: skip
+        from ftray.autoscaler.spec import ClusterSpec, NodeType
+        from ftray.scheduling.resources import parse_resources
+
+        limit = config_kwargs.get("max_workers", RAY_MAX_WORKERS)
+        types = []
+        for name, given in worker_node_types.items():
+            arguments = _node_arguments(given["resources"])
+            store_bytes = int(arguments.pop("object_store_memory") or RAY_STORE_BYTES)
+            node_type = NodeType(
+                name=name, resources=parse_resources(**arguments), labels=dict(given.get("labels", {})),
+                min_nodes=given.get("min_workers", 0), max_nodes=given.get("max_workers", limit),
+                object_store_bytes=store_bytes,
+            )  # fmt: skip
+            if not 0 <= node_type.min_nodes <= node_type.max_nodes:
+                raise ValueError(f"node type {name!r}: min_workers must be from 0 to max_workers")
+            types.append(node_type)
+        idle_s = 60.0 * config_kwargs.get("idle_timeout_minutes", RAY_IDLE_MINUTES)
+        self._spec = ClusterSpec(name="test", node_types=tuple(types), max_nodes=limit, idle_timeout_s=idle_s)
+        self._head = {key: value for key, value in _node_arguments(head_resources).items() if value is not None}
+        self._former: dict[str, str | None] = {}
+        self.cluster: Cluster | None = None
+        """The running cluster."""
+
+    def start(
+        self, _system_config: dict[str, Any] | None = None, override_env: Mapping[str, str] | None = None
+    ) -> None:
+        """Starts the head, with `override_env` added to the environment. Raises ClusterError."""
+        self.shutdown()
+        try:
+            self._set_environment(override_env or {})
+            self.cluster = Cluster(
+                initialize_head=True, head_node_args=self._head, config=_system_config, autoscaling_config=self._spec
+            )
+            self._set_environment(self.cluster.environ)
+        except BaseException:
+            self.shutdown()
+            raise
+
+    def shutdown(self) -> None:
+        """Stops the head and all machines, and restores the environment. Idempotent."""
+        cluster, self.cluster = self.cluster, None
+        _restore_environment(self._former)
+        self._former = {}
+        if cluster is not None:
+            cluster.shutdown()
+
+    def _set_environment(self, values: Mapping[str, str]) -> None:
+        self._former = {name: os.environ.get(name) for name in values} | self._former
+        os.environ.update(values)
+
+
+def _node_arguments(resources: Mapping[str, float]) -> dict[str, Any]:
+    """Splits the resources of Ray's node types into the arguments of `add_node`."""
+    custom = dict(resources)
+    return {
+        "num_cpus": custom.pop("CPU", 0), "num_gpus": custom.pop("GPU", 0), "memory": custom.pop("memory", None),
+        "object_store_memory": custom.pop("object_store_memory", None), "resources": custom,
+    }  # fmt: skip
+
+
+def _restore_environment(former: Mapping[str, str | None]) -> None:
+    for name, value in former.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
 
 
 def free_ports(count: int) -> list[int]:

@@ -22,9 +22,11 @@ from ftray.session.launcher import NodeProcess
 from ftray.session.own_address import ANYWHERE, address_for_peers, interface_addresses
 from ftray.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
 from ftray.wire.resolver import NAMES
+from ftray.wire.text import visible
 
 DEFAULT_PORT = 6380
 WAIT_S = 45
+LOG_TAIL_BYTES = 16_384
 DEFAULT_HOST = "127.0.0.1"
 HEADS_JOURNAL = "heads.journal"
 """As in `gcs/raft_host.py`, which would be slow to import."""
@@ -87,7 +89,12 @@ HEADS_JOURNAL = "heads.journal"
     type=click.IntRange(0, 65535),
     help="Port of the dashboard; 0 takes any free one.  [default: 8265, or the next free one]",
 )
-@click.option("--block", is_flag=True, help="Stay in the foreground; Ctrl-C or SIGTERM stops the node.")
+@click.option(
+    "--autoscaling-config",
+    metavar="FILE",
+    help="With --head: run the autoscaler with this cluster file. Its [head] table is not used.",
+)
+@click.option("--block", is_flag=True, help="Stay in the foreground; SIGTERM drains the node, and Ctrl-C stops it.")
 @session_root_option
 @json_option
 def command(**options: Any) -> None:
@@ -111,8 +118,8 @@ def command(**options: Any) -> None:
 
     \b
     Exit codes:
-      0  the node is ready (with --block: it was stopped)
-      1  it did not start; the message gives the cause and a remedy
+      0  the node is ready (with --block: it was stopped or drained)
+      1  it did not start (with --block: or it failed later); the message gives the cause and a remedy
       2  usage error
       3  no head answers at --address
     """
@@ -156,6 +163,7 @@ def _spec(options: dict[str, Any]) -> dict[str, Any]:
     return {
         **_head_spec(options, listed, address),
         **_dashboard_spec(options),
+        **_autoscaling_spec(options),
         "advertise": options["advertise"],
         "head": head,
         "address": "" if head else ",".join(address),
@@ -184,6 +192,21 @@ def _dashboard_spec(options: dict[str, Any]) -> dict[str, Any]:
         except click.BadParameter:
             raise click.UsageError(f"FTRAY_INCLUDE_DASHBOARD must be true or false, not {default!r}") from None
     return {"include_dashboard": True, **given} if include else {}
+
+
+def _autoscaling_spec(options: dict[str, Any]) -> dict[str, Any]:
+    if options["autoscaling_config"] is None:
+        return {}
+    if not options["head"]:
+        raise click.UsageError("only a head runs the autoscaler: add --head, or leave --autoscaling-config out")
+    import msgspec
+
+    from ftray.autoscaler.cluster_file import ClusterFileError, read_cluster_file
+
+    try:
+        return {"autoscaling": msgspec.to_builtins(read_cluster_file(options["autoscaling_config"]).spec)}
+    except ClusterFileError as error:
+        raise click.BadParameter(str(error), param_hint="--autoscaling-config") from None
 
 
 def _addresses(text: str | None, option: str) -> list[str]:
@@ -387,6 +410,9 @@ def _block(spec: dict[str, Any], as_json: bool, wait_s: float) -> None:
     except Failure as failure:
         report(as_json, failure)
         sys.exit(failure.exit_code)
+    except KeyboardInterrupt:  # A stop that was asked for is no failure, however early.
+        report(as_json, Failure("the node was stopped before it was ready"))
+        sys.exit(0)
     process = node.process
     assert process.stdin is not None
     # Containers and services stop with SIGTERM. Forward it, so that the node drains.
@@ -396,11 +422,25 @@ def _block(spec: dict[str, Any], as_json: bool, wait_s: float) -> None:
             click.echo(json.dumps({"ok": True, **answer}))
         else:
             _show(answer, blocking=True)
-        code = process.wait()
+        while (child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)) and child.si_pid != process.pid:
+            os.waitpid(child.si_pid, 0)  # PID 1 inherits the container's orphans.
+    except ChildProcessError:  # The signal handler has reaped the node.
+        pass
     except KeyboardInterrupt:
         process.stdin.close()  # the lifeline
-        code = process.wait()
-    if code:
+    if code := process.wait():
         how = f"by signal {-code}" if code < 0 else f"with exit code {code}"
-        click.secho(f"Error: the node exited {how}; see {answer['session_dir']}/logs/raylet.log", err=True, fg="red")
+        log = f"{answer['session_dir']}/logs/raylet.log"
+        click.secho(f"Error: the node exited {how}{_stop_reason(log)}; see {log}", err=True, fg="red")
     sys.exit(FAILED if code else 0)
+
+
+def _stop_reason(log: str) -> str:
+    """Why the node stopped, in brackets, if its log says so. A container's log files end with it."""
+    try:
+        with open(log, "rb") as file:
+            file.seek(max(0, os.fstat(file.fileno()).st_size - LOG_TAIL_BYTES))
+            _, found, rest = file.read().decode("utf-8", "replace").rpartition(" stopping: ")
+    except OSError:
+        return ""
+    return f" ({visible(rest.splitlines()[0])})" if found and rest else ""

@@ -12,11 +12,14 @@ import os
 import runpy
 import signal
 import sys
+import threading
+import time
 from pathlib import Path
 
 from ftray.session import dir_lock
 
 PROCESS, EXIT_CODE = "process", "exit-code"
+HOLDER_POLL_S = 1.0
 
 
 def main() -> None:
@@ -25,9 +28,19 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     process = {"pid": pid, "start_ticks": dir_lock.start_ticks(pid), "processes": dir_lock.processes()}
     (folder / PROCESS).write_text(json.dumps(process), "ascii")  # Fails if the machine has been terminated.
+    root = str(folder.parents[2])
+    if dir_lock.state_of(root) is not None:
+        threading.Thread(target=_end_with_holder, args=(root,), daemon=True).start()
     try:
         runpy.run_module("ftray.cli", run_name="__main__")
     except SystemExit as stop:
         with contextlib.suppress(OSError):
             (folder / EXIT_CODE).write_text(str(stop.code or 0), "ascii")
         raise
+
+
+def _end_with_holder(root: str) -> None:
+    """A test cluster's session root belongs to one program (`session/scratch.py`), and its nodes end with that."""
+    while dir_lock.state_of(root) is dir_lock.State.HERE:
+        time.sleep(HOLDER_POLL_S)
+    os.kill(os.getpid(), signal.SIGKILL)  # This closes the node's lifeline.
