@@ -48,7 +48,7 @@ def spawn(spec: dict[str, Any]) -> tuple[NodeProcess, dict[str, Any]]:
         raise Failure(str(error)) from None
     try:
         node.begin(spec)
-        return node, node.ready(READY_TIMEOUT_S)
+        return node, node.ready(READY_TIMEOUT_S + spec.get("join_timeout_ms", 0) / 1_000)
     except NotStartedError as error:
         if error.reported:
             raise explained(error.reported, error.kind, spec) from None

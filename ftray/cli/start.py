@@ -26,6 +26,9 @@ from ftray.wire.text import visible
 
 DEFAULT_PORT = 6380
 WAIT_S = 45
+MAJORITY_WAIT_S = 50
+"""A head's default, as in `raylet/joining.py`. A longer --wait extends it."""
+MAJORITY_WAIT_MAX_S = 7 * 86_400
 LOG_TAIL_BYTES = 16_384
 DEFAULT_HOST = "127.0.0.1"
 HEADS_JOURNAL = "heads.journal"
@@ -319,6 +322,8 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
             launch.check_heads(spec["heads"], bytes.fromhex(spec["token"]), wait_s, echo)
         if "head_endpoint" in spec and (spec["join"] or not spec["heads"]):
             _name_unlisted_head(spec)
+        if "head_endpoint" in spec and wait_s > MAJORITY_WAIT_S:
+            spec["join_timeout_ms"] = min(wait_s, MAJORITY_WAIT_MAX_S) * 1_000
     else:
         new = False
         spec["token"] = _token_for(spec).hex()
