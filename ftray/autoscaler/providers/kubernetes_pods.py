@@ -8,6 +8,7 @@ nodes itself.
 
 from __future__ import annotations
 
+import functools
 import math
 import re
 from typing import Annotated, Any, Literal
@@ -15,7 +16,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from ftray.autoscaler.provider import ClusterAccess, Launch, Machine, MachineState
-from ftray.autoscaler.spec import NodeType
+from ftray.autoscaler.spec import FilePath, NodeType
 
 CLUSTER_LABEL = "ftray.io/cluster"
 CLUSTER_ID_LABEL = "ftray.io/cluster-id"
@@ -41,11 +42,16 @@ class PodOptions(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_field
     service_account: Name | None = None
     node_selector: dict[str, str] = {}
     tolerations: list[Json] = []
-    pod_template: Json = {}
-    """A pod's `metadata` and `spec`, merged over the generated ones."""
+    pod_template: Json | list[Json] = {}
+    """A pod's `metadata` and `spec`, merged over the generated ones. Several are merged in order."""
 
     def __post_init__(self) -> None:
-        _check_template(self.pod_template)
+        for template in self.templates:
+            _check_template(template)
+
+    @property
+    def templates(self) -> list[Json]:
+        return self.pod_template if isinstance(self.pod_template, list) else [self.pod_template]
 
 
 class Options(PodOptions, kw_only=True, frozen=True):
@@ -58,7 +64,7 @@ class Options(PodOptions, kw_only=True, frozen=True):
     tls_secret: Name | None = None
     namespace: Name | None = None
     """By default that of the credentials."""
-    kubeconfig: Text | None = None
+    kubeconfig: FilePath | None = None
     context: Text | None = None
     owner_config_map: Name | None = None
     """Kubernetes deletes the pods when this ConfigMap is deleted."""
@@ -92,16 +98,19 @@ def _all_named(items: object) -> bool:
     )
 
 
-def merge(base: Any, over: Any) -> Any:
-    """Merges tables by key and lists of named tables by name. Any other value of `over` replaces that of `base`."""
+def merge(base: Any, over: Any, field: str = "") -> Any:
+    """Merges tables by key, and lists of named tables by name. Any other value of `over` replaces that of `base`."""
     if isinstance(base, dict) and isinstance(over, dict):
-        return base | {key: merge(base.get(key), value) for key, value in over.items()}
-    if _all_named(base) and _all_named(over):
-        names = {each["name"] for each in base}
-        named = {each["name"]: each for each in over}
-        kept = [merge(each, named.get(each["name"], {})) for each in base]
-        return kept + [each for each in over if each["name"] not in names]
-    return over
+        return base | {key: merge(base.get(key), value, key) for key, value in over.items()}
+    if not _all_named(base) or not _all_named(over):
+        return over
+    key = "mountPath" if field == "volumeMounts" else "name"
+    items = {str(each.get(key)): each for each in base}
+    for each in over:
+        name = str(each.get(key))
+        # A variable or volume has exactly one source, so it is replaced whole.
+        items[name] = each if field in ("env", "volumes") else merge(items.get(name), each)
+    return list(items.values())
 
 
 def _dns_label(text: str, length_max: int = NAME_LENGTH_MAX) -> str:
@@ -176,7 +185,7 @@ def manifest(options: Options, access: ClusterAccess, launch: Launch, owner_uid:
         metadata["ownerReferences"] = [owner]
     # The autoscaler depends on these, so no template changes them.
     fixed = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"restartPolicy": "Never"}}
-    pod: Json = merge(merge(merge({"spec": spec}, options.pod_template), own.pod_template), fixed)
+    pod: Json = functools.reduce(merge, (*options.templates, *own.templates, fixed), {"spec": spec})
     return pod
 
 

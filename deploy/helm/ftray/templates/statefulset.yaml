@@ -1,0 +1,156 @@
+{{- $name := include "ftray.name" . }}
+{{- $heads := .Values.heads }}
+{{- $scheme := .Values.tls.existingSecret | empty | ternary "HTTP" "HTTPS" }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-head" $name) }}
+{{- $installed := dig "metadata" "annotations" "ftray.io/heads" "" . }}
+{{- if ne $installed (toString $heads.replicas) }}
+{{- fail (printf "heads.replicas must stay %s, since the heads' volumes record the membership. For another number, install a new release and restore a backup into it" $installed) }}
+{{- end }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}-head
+  labels:
+    {{- include "ftray.labels" . | nindent 4 }}
+  annotations:
+    ftray.io/heads: {{ $heads.replicas | quote }}
+spec:
+  replicas: {{ $heads.replicas }}
+  serviceName: {{ $name }}-heads
+  # The first head cannot become ready alone.
+  podManagementPolicy: Parallel
+  persistentVolumeClaimRetentionPolicy:
+    whenDeleted: {{ $heads.storage.keep | ternary "Retain" "Delete" }}
+    whenScaled: Retain
+  selector:
+    matchLabels:
+      {{- include "ftray.headLabels" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "ftray.headLabels" . | nindent 8 }}
+      annotations:
+        # Heads read the cluster file when they start.
+        ftray.io/cluster-file: {{ include "ftray.clusterFile" . | sha256sum | quote }}
+        {{- with $heads.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      serviceAccountName: {{ $name }}-head
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: {{ include "ftray.graceSeconds" . }}
+      securityContext: {{ toJson .Values.podSecurityContext }}
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: {{ toJson . }}
+      {{- end }}
+      {{- with $heads.nodeSelector }}
+      nodeSelector: {{ toJson . }}
+      {{- end }}
+      {{- with $heads.tolerations }}
+      tolerations: {{ toJson . }}
+      {{- end }}
+      {{- with $heads.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
+      affinity:
+        podAntiAffinity:
+          {{- $selector := dict "matchLabels" (include "ftray.headLabels" . | fromYaml) }}
+          {{- $machine := dict "labelSelector" $selector "topologyKey" "kubernetes.io/hostname" }}
+          {{- if eq $heads.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {{ toJson $machine }}
+          {{- end }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {{ toJson $machine }}
+            - weight: 50
+              podAffinityTerm: {{ toJson (dict "labelSelector" $selector "topologyKey" "topology.kubernetes.io/zone") }}
+      containers:
+        - name: ftray
+          image: {{ include "ftray.image" . | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command: [ftray]
+          args:
+            - start
+            - --head
+            - --block
+            - --heads={{ include "ftray.heads" . }}
+            - --host=$(POD_IP)
+            - --advertise=$(POD_NAME){{ include "ftray.headSuffix" . }}
+            - --gcs-dir=/var/lib/ftray/gcs
+            # Heads that gave up on a majority would restart with backoff, and could miss each other.
+            - --wait=86400
+            - --num-cpus={{ $heads.cpus }}
+            - --object-store-memory={{ $heads.objectStoreMemory | toJson | trimAll "\"" }}
+            - {{ printf "--dashboard-host=%s" $heads.dashboardHost | quote }}
+            - --dashboard-port=8265
+            {{- if compact (values (.Values.nodeTypes | default dict)) }}
+            - --autoscaling-config=/etc/ftray/config/cluster.toml
+            {{- end }}
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - name: FTRAY_TOKEN
+              valueFrom:
+                secretKeyRef:
+                  name: {{ include "ftray.tokenSecret" . | quote }}
+                  key: {{ .Values.token.key | quote }}
+            - name: FTRAY_STOP_DRAIN_MS
+              value: {{ mul .Values.drainSeconds 1000 | quote }}
+            {{- if .Values.tls.existingSecret }}
+            - name: FTRAY_TLS_DIR
+              value: /etc/ftray/tls
+            {{- end }}
+            {{- range .Values.env }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - {name: ftray, containerPort: 6380}
+            - {name: dashboard, containerPort: 8265}
+          # A starting head serves HTTP once it has met a majority. This probe outlasts --wait, so it kills no head.
+          startupProbe:
+            httpGet: {path: /healthz, port: dashboard, scheme: {{ $scheme }}}
+            periodSeconds: 2
+            timeoutSeconds: 3
+            failureThreshold: 45000
+          # It asks only this head, so the loss of a majority restarts none.
+          livenessProbe:
+            httpGet: {path: /api/local_raylet_healthz, port: dashboard, scheme: {{ $scheme }}}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: dashboard, scheme: {{ $scheme }}}
+            periodSeconds: 3
+            timeoutSeconds: 5
+            failureThreshold: 3
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources: {{ toJson $heads.resources }}
+          securityContext: {{ toJson .Values.securityContext }}
+          volumeMounts:
+            - {name: state, mountPath: /var/lib/ftray}
+            - {name: tmp, mountPath: /tmp}
+            - {name: config, mountPath: /etc/ftray/config, readOnly: true}
+            {{- if .Values.tls.existingSecret }}
+            - {name: tls, mountPath: /etc/ftray/tls, readOnly: true}
+            {{- end }}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - {name: config, configMap: {name: {{ $name }}}}
+        {{- with .Values.tls.existingSecret }}
+        - {name: tls, secret: {secretName: {{ quote . }}}}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: state
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $heads.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ $heads.storage.size }}
