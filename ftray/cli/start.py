@@ -198,7 +198,7 @@ def _dashboard_spec(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _autoscaling_spec(options: dict[str, Any]) -> dict[str, Any]:
-    if options["autoscaling_config"] is None:
+    if options.get("autoscaling_config") is None:
         return {}
     if not options["head"]:
         raise click.UsageError("only a head runs the autoscaler: add --head, or leave --autoscaling-config out")
