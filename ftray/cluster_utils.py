@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import FtrayError
 from ftray.session import launcher, scratch, signals
+from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
 
 if TYPE_CHECKING:
     from ftray.autoscaler.provider import Provider
@@ -85,7 +86,7 @@ class NodeProcess:
 
     @property
     def dashboard_url(self) -> str:
-        """`http://host:port` for a head with a dashboard, else empty."""
+        """`http://host:port` (`https` with TLS) for a head with a dashboard, else empty."""
         return str(self.ready.get("dashboard_url", ""))
 
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
@@ -114,7 +115,8 @@ class Cluster:
     settings, like `_system_config`. With `fsync=False` writes survive process crashes but not machine crashes. `hooks`
     maps a process name to its `NodeSpec.hooks`. `node_args` are the defaults of `add_node`. With
     `include_dashboard` each head serves a dashboard on a free port. `autoscaling_config`, a cluster file, turns the
-    autoscaler on; `shutdown` removes its machines.
+    autoscaler on; `shutdown` removes its machines. With `tls_dir` (default: FTRAY_TLS_DIR), a folder from
+    `ftray certs create`, the cluster uses TLS.
 
     Without arguments, three heads start immediately. With Ray's arguments, nothing runs until `add_node` starts the
     single head. `initialize_head=True` does that immediately, with `head_node_args`; `connect=True` then joins it.
@@ -139,6 +141,7 @@ class Cluster:
         node_args: Mapping[str, Any] | None = None,
         include_dashboard: bool = False,
         autoscaling_config: str | os.PathLike[str] | ClusterSpec | None = None,
+        tls_dir: str | os.PathLike[str] | None = None,
         initialize_head: bool | None = None,
         connect: bool | None = None,
         head_node_args: Mapping[str, Any] | None = None,
@@ -171,11 +174,12 @@ class Cluster:
         self._autoscaling = autoscaling_config
         self._cluster_id = ""
         self.token = secrets.token_hex(32)
+        self.tls_dir = tls_dir_of(environ=os.environ if tls_dir is None else {TLS_DIR_VARIABLE: os.fspath(tls_dir)})
         self.session_root = scratch.make()
         self._common: dict[str, Any] = {
             "token": self.token, "session_root": self.session_root, "lifeline": True, "memory": 1 << 30,
             "object_store_bytes": object_store_bytes or (RAY_STORE_BYTES if self._ray_style else 64 << 20),
-            "config": config or {}, "fsync": fsync,
+            "config": config or {}, "fsync": fsync, "tls_dir": self.tls_dir,
         }  # fmt: skip
         self._head_num_cpus = head_num_cpus or 0.0
         cpus = num_cpus if num_cpus is not None else RAY_NUM_CPUS if self._ray_style else NUM_CPUS
@@ -244,7 +248,13 @@ class Cluster:
     @property
     def environ(self) -> dict[str, str]:
         """Environment variables that point another program or the CLI at this cluster."""
-        return {"FTRAY_SESSION_ROOT": self.session_root, "FTRAY_ADDRESS": self.address, "FTRAY_TOKEN": self.token}
+        tls = {TLS_DIR_VARIABLE: self.tls_dir} if self.tls_dir or tls_dir_of() else {}
+        return {
+            "FTRAY_SESSION_ROOT": self.session_root,
+            "FTRAY_ADDRESS": self.address,
+            "FTRAY_TOKEN": self.token,
+            **tls,
+        }
 
     def connect(self, namespace: str | None = None, **arguments: Any) -> Any:
         """Calls `ftray.init` with this cluster's address. `shutdown` ends that session too."""
@@ -413,7 +423,9 @@ class Cluster:
         """Queries one head, as `ftray heads` does. Raises OSError or FtrayError if it does not respond."""
         from ftray.wire.tool_client import ToolClient
 
-        with ToolClient(self.endpoints[index], bytes.fromhex(self.token), timeout_s=timeout_s) as client:
+        with ToolClient(
+            self.endpoints[index], bytes.fromhex(self.token), timeout_s=timeout_s, tls_dir=self.tls_dir
+        ) as client:
             return client.query(what, **arguments)
 
     def leader(self, timeout_s: float = 10.0) -> int:

@@ -608,6 +608,10 @@ class AuthenticationError(ConnectionRefused):
     """The cluster token was refused. Set FTRAY_TOKEN to the token of the cluster you mean."""
 
 
+class TlsError(AuthenticationError):
+    """A certificate is unusable or was refused, or only one side of a connection uses TLS."""
+
+
 class ProtocolVersionError(ConnectionRefused):
     """The other side speaks another version of the protocol. Install the same ftray on both."""
 

@@ -33,6 +33,7 @@ from ftray.session.folders import default_root, find_sessions
 from ftray.session.spec import endpoints_of
 from ftray.wire.handshake import ANY_CLUSTER
 from ftray.wire.reactor import Reactor
+from ftray.wire.tls_setting import tls_dir_of
 
 TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 2.0
@@ -51,6 +52,8 @@ class ClusterAddress:
     heads: tuple[str, ...]
     token: bytes
     session: Mapping[str, Any] | None = None
+    tls_dir: str | None = None
+    """The folder of certificates, or '' for no TLS. None: FTRAY_TLS_DIR, or else that of `session`."""
 
 
 def locate(address: str | None = None, session_root: str | None = None) -> ClusterAddress:
@@ -88,7 +91,8 @@ class ClusterConnection:
     def __init__(self, address: ClusterAddress, timeout_s: float = TIMEOUT_S) -> None:
         self.address = address
         self.timeout_s = timeout_s
-        self._reactor = Reactor(Config(), address.token, ANY_CLUSTER, name="admin")
+        tls_dir = tls_dir_of(address.session) if address.tls_dir is None else address.tls_dir
+        self._reactor = Reactor(Config(), address.token, ANY_CLUSTER, name="admin", tls_dir=tls_dir)
         self._gcs = GcsClient(self._reactor, address.heads, system.urandom(16))
 
     # --- the GCS ------------------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from ftray.wire.resolver import look_up
 class Dashboard:
     node_id: str
     url: str
-    """`http://host:port`."""
+    """`http://host:port`, or `https://host:port` with TLS."""
     reachable: bool
     """False if it listens on the loopback interface of another machine: here, that URL leads to something else."""
 
@@ -37,7 +37,7 @@ def find_dashboards(connection: ClusterConnection, cached: bool = False) -> list
             continue
         try:
             url = msgspec.msgpack.decode(value, type=DashboardRecord).url
-            private = is_loopback(split_address(url.removeprefix("http://"))[0])
+            private = is_loopback(split_address(url.rpartition("://")[2])[0])
         except ValueError:
             continue
         here = _is_here(node.endpoint)

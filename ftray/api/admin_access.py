@@ -26,7 +26,7 @@ def session_connection(core: Core, timeout_s: float = TIMEOUT_S) -> ClusterConne
     node = {"node_id": runtime.node_id.hex(), "raylet_endpoint": runtime.raylet_endpoint, "session_dir": session_dir}
     with runtime.lock:
         heads = tuple(core.gcs.client.endpoints)
-    return ClusterConnection(ClusterAddress(heads, runtime.token, node), timeout_s)
+    return ClusterConnection(ClusterAddress(heads, runtime.token, node, runtime.reactor.tls_dir), timeout_s)
 
 
 class _LocalConnection(ClusterConnection):

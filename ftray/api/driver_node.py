@@ -18,6 +18,7 @@ from ftray.exceptions import (
     FtrayError,
     GcsUnavailableError,
     ProtocolVersionError,
+    TlsError,
 )
 from ftray.session.launcher import NotStartedError
 from ftray.wire.endpoints import split_advertised
@@ -28,7 +29,7 @@ JOIN_TIMEOUT_MS = 5_000
 TOKEN_REMEDY = "set FTRAY_TOKEN to the content of the file `token` in a head's session folder"
 _ERRORS = {
     kind.__name__: kind
-    for kind in (AuthenticationError, ClusterNotFoundError, GcsUnavailableError, ProtocolVersionError)
+    for kind in (AuthenticationError, ClusterNotFoundError, GcsUnavailableError, ProtocolVersionError, TlsError)
 }
 
 

@@ -80,7 +80,9 @@ def _report(runtime: Runtime, endpoints: Sequence[str], error_id: int, pid: int)
     for endpoint in endpoints:
         with (
             contextlib.suppress(OSError, FtrayError),
-            ToolClient(endpoint, runtime.token, runtime.cluster_id, timeout_s=REPORT_TIMEOUT_S) as node,
+            ToolClient(
+                endpoint, runtime.token, runtime.cluster_id, timeout_s=REPORT_TIMEOUT_S, tls_dir=runtime.reactor.tls_dir
+            ) as node,
         ):
             node.query("record_history", batch=batch)
             return

@@ -15,7 +15,7 @@ from ftray.api.job_outcome import job_failed
 from ftray.api.output import OutputPrinter
 from ftray.api.trace_files import TraceFiles
 from ftray.config import Config
-from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError, LocalRayletDiedError
+from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError, LocalRayletDiedError, TlsError
 from ftray.ids import driver_prefix
 from ftray.runtime_env import THREAD_VARIABLES, decode
 from ftray.serialization.codec import set_default_ref_loader
@@ -29,6 +29,7 @@ from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Handler, Link
 from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
+from ftray.wire.tls_setting import tls_dir_of
 from ftray.worker import core as core_module
 from ftray.worker.assembly import assemble
 from ftray.worker.core import Core
@@ -72,7 +73,10 @@ def join(
     paths, cwd = _import_paths_and_cwd()
     if submitted is not None and submitted.has_working_dir:
         cwd = ""  # Each node has its own copy of that folder.
-    core = assemble(Runtime(Config(), token, cluster_id, worker_id, endpoint, is_driver=True), session_dir)
+    runtime = Runtime(
+        Config(), token, cluster_id, worker_id, endpoint, is_driver=True, tls_dir=_tls_dir(info, own_node)
+    )
+    core = assemble(runtime, session_dir)
     core.runtime.raylet_endpoint = info["raylet_endpoint"]
     NAMES.share(session_dir)
     printer = OutputPrinter() if log_to_driver else None
@@ -82,7 +86,7 @@ def join(
         return core.peers if link.role == ROLE_PEER else None
 
     try:
-        core.runtime.reactor.listen(endpoint, Arrivals(core.runtime.reactor, accept).accept)
+        core.runtime.reactor.listen(endpoint, Arrivals(core.runtime.reactor, accept, worker_id).accept)
         core.raylet.connect(
             info["raylet_endpoint"],
             RegisterClient(
@@ -160,6 +164,24 @@ def _arena(core: Core, size_bytes: int, timeout_s: float) -> Arena:
     except BaseException:
         system.close(fd)
         raise
+
+
+def _tls_dir(info: Mapping[str, Any], own_node: bool) -> str:
+    """A driver uses its node's certificates. Raises TlsError if they are unusable, or FTRAY_TLS_DIR contradicts
+    them."""
+    folder: str = info.get("tls_dir", "")
+    if own_node:
+        return folder
+    wanted = tls_dir_of(info)
+    if folder:
+        from ftray.wire.tls_folder import check_same_authority
+
+        check_same_authority(wanted, folder)
+    elif wanted and any(each.startswith("tcp:") for each in info.get("gcs_endpoints", ())):
+        raise TlsError(
+            "FTRAY_TLS_DIR is set, but the cluster does not use TLS: start its nodes with --tls-dir, or unset it"
+        )
+    return folder
 
 
 def _import_paths_and_cwd() -> tuple[tuple[str, ...], str]:

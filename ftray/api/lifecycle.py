@@ -72,10 +72,10 @@ class Session:
             from ftray.admin.connection import ClusterAddress, ClusterConnection
             from ftray.admin.dashboards import find_dashboards
 
-            cluster = ClusterAddress(tuple(self._info["gcs_endpoints"]), bytes.fromhex(self._info["token"]))
+            cluster = ClusterAddress(tuple(self._info["gcs_endpoints"]), bytes.fromhex(self._info["token"]), self._info)
             with ClusterConnection(cluster) as connection:
                 url = next((each.url for each in find_dashboards(connection, cached=True) if each.reachable), "")
-        return url.removeprefix("http://")
+        return url.rpartition("://")[2]
 
     def __getitem__(self, name: str) -> Any:
         return self.address_info[name]
@@ -125,6 +125,7 @@ def init(
     - "host:port" (for several heads "host:port,host:port") joins that cluster's node on this machine. Without one, it
       starts a private node that runs no work and ends with this program. That needs the cluster's token in FTRAY_TOKEN,
       and connections in both directions; FTRAY_NODE_HOST, FTRAY_NODE_PORT and FTRAY_NODE_ADVERTISE set its address.
+      A cluster with TLS also needs FTRAY_TLS_DIR.
     - "auto" joins the newest node from `ftray start` on this machine, or else another program's newest session.
     - "local" starts a new node, regardless of the environment.
 

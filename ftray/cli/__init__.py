@@ -34,6 +34,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "status": ("ftray.cli.status", "Show the nodes, resources, jobs and actors of the cluster."),
     "dashboard": ("ftray.cli.dashboard", "Print the dashboard's URL and a login link."),
     "heads": ("ftray.cli.heads", "Show or change the heads of a cluster; back up or restore their state."),
+    "certs": ("ftray.cli.certs", "Create, renew or show the certificates for TLS."),
     "job": ("ftray.cli.job", "Submit a program to a cluster, and follow, stop or delete it."),
     "list": ("ftray.cli.listing", "List tasks, actors, jobs, workers, nodes or objects."),
     "get": ("ftray.cli.get", "Show all details of one task, actor, job, node or object."),

@@ -103,6 +103,7 @@ def _drain(
     echo: Callable[[str], None],
 ) -> dict[str, Any]:  # fmt: skip
     from ftray.cli.find import ask, local_session
+    from ftray.wire.tls_setting import tls_dir_of
 
     session = local_session(root, address)
     gcs = ask(session, "status")["gcs"]
@@ -113,7 +114,9 @@ def _drain(
     answer = {"node_id": node["node_id"], "hostname": node["hostname"], "endpoint": node["endpoint"]}
     token, cluster = bytes.fromhex(session["token"]), bytes.fromhex(session["cluster_id"])
     try:
-        with ToolClient(node["endpoint"], token, cluster, timeout_s=ASK_TIMEOUT_S) as client:
+        with ToolClient(
+            node["endpoint"], token, cluster, timeout_s=ASK_TIMEOUT_S, tls_dir=tls_dir_of(session)
+        ) as client:
             state = client.query("drain", deadline_s=deadline_s, reason=reason)
             echo(f"{who} is being drained" + (" already; the deadline was reset" if state["again"] else ""))
             left: dict[str, int] = {}

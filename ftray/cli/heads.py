@@ -23,9 +23,12 @@ from ftray.cli.find import connect, local_session
 from ftray.cli.launch import TOKEN_REMEDY
 from ftray.cli.options import addresses, json_option, session_root_option
 from ftray.cli.output import NOT_FOUND, Failure, finish
-from ftray.exceptions import AuthenticationError, FtrayError, GcsUnavailableError, ProtocolError
+from ftray.exceptions import AuthenticationError, FtrayError, GcsUnavailableError, ProtocolError, TlsError
 from ftray.gcs.state.tables import Code
+from ftray.session.addresses import sessions_at
+from ftray.session.folders import default_root
 from ftray.wire.messages import NO_CANDIDATE
+from ftray.wire.tls_setting import tls_dir_of
 from ftray.wire.tool_client import ToolClient, ToolError
 
 ASK_TIMEOUT_S = 3.0
@@ -196,10 +199,12 @@ class _Heads:
                 self.endpoints = addresses(address)
             except ValueError as error:
                 raise Failure(str(error), exit_code=2) from None
+            session = next(iter(sessions_at(address, root or default_root())), {})
         else:
             session = local_session(root, address)
             token = session["token"]
             self.endpoints = [each for each in session.get("gcs_endpoints", ()) if each.startswith("tcp:")]
+        self.tls_dir = tls_dir_of(session)
         if not self.endpoints:
             raise Failure(
                 "this node was started by ftray.init(): its cluster has one head, which is not replicated",
@@ -220,7 +225,7 @@ class _Heads:
         """Queries the status at an address, or requests a change from a specific head, with a longer timeout."""
         route, wait_s = (head, ASK_TIMEOUT_S) if what == "heads" else (self._routes.get(head, head), CHANGE_TIMEOUT_S)
         for _ in range(ALIAS_TRIES):
-            with ToolClient(route, self.token, timeout_s=wait_s) as client:
+            with ToolClient(route, self.token, timeout_s=wait_s, tls_dir=self.tls_dir) as client:
                 if route == head or client.query("heads")["endpoint"] == head:
                     return client.query(what, **arguments)
         raise ConnectionError(f"{_short(route)} no longer leads to {_short(head)}")
@@ -257,6 +262,8 @@ class _Heads:
     def _status(self, endpoint: str) -> dict[str, Any] | None:
         try:
             status: dict[str, Any] = self.ask(endpoint, "heads")
+        except TlsError as error:
+            raise Failure(str(error)) from None
         except AuthenticationError:
             raise Failure(f"the head at {_short(endpoint)} does not accept the token", TOKEN_REMEDY) from None
         except (OSError, FtrayError) as error:

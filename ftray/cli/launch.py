@@ -14,7 +14,14 @@ from collections.abc import Callable
 from typing import Any
 
 from ftray.cli.output import NOT_FOUND, USAGE, Failure
-from ftray.exceptions import AuthenticationError, FtrayError, GcsUnavailableError, ProtocolError, ProtocolVersionError
+from ftray.exceptions import (
+    AuthenticationError,
+    FtrayError,
+    GcsUnavailableError,
+    ProtocolError,
+    ProtocolVersionError,
+    TlsError,
+)
 from ftray.session.launcher import FOLDERS, NodeProcess, NotStartedError
 from ftray.session.own_address import listen_address
 from ftray.wire.endpoints import family_of, is_name, tcp_endpoint
@@ -164,22 +171,28 @@ def _holder(port: int) -> tuple[str, int | None]:
 
 
 def check_heads(
-    endpoints: list[str], token: bytes, wait_s: float = 0.0, echo: Callable[[str], object] = lambda text: None
+    endpoints: list[str],
+    token: bytes,
+    wait_s: float = 0.0,
+    echo: Callable[[str], object] = lambda text: None,
+    tls_dir: str | None = None,
 ) -> None:
     """Waits until a head answers, and reports once that it waits.
 
     Raises Failure after `wait_s`, or if a head refuses permanently.
     """
-    retry(lambda: _ask_heads(endpoints, token), wait_s, echo)
+    retry(lambda: _ask_heads(endpoints, token, tls_dir), wait_s, echo)
 
 
-def _ask_heads(endpoints: list[str], token: bytes) -> None:
+def _ask_heads(endpoints: list[str], token: bytes, tls_dir: str | None) -> None:
     tried = []
     for endpoint in endpoints:
         where = endpoint.removeprefix("tcp:")
         try:
-            ToolClient(endpoint, token, role=ROLE_GCS, timeout_s=PROBE_TIMEOUT_S).close()
+            ToolClient(endpoint, token, role=ROLE_GCS, timeout_s=PROBE_TIMEOUT_S, tls_dir=tls_dir).close()
             return
+        except TlsError as error:
+            raise Failure(str(error)) from None
         except AuthenticationError:
             raise Failure(f"the head at {where} does not accept the token", TOKEN_REMEDY) from None
         except ProtocolVersionError as error:

@@ -104,13 +104,44 @@ class Folder(click.Path):
 
 
 def session_root_option(function: F) -> F:
-    """`--session-root`, passed as `session_root` (None for the default)."""
+    """`--session-root`, passed as `session_root` (None for the default), and `--tls-dir`."""
     return click.option(
         "--session-root",
         type=Folder(),
         envvar="FTRAY_SESSION_ROOT",
         help="Folder of the sessions; FTRAY_SESSION_ROOT sets it for programs too.  [default: /tmp/ftray-UID]",
+    )(tls_dir_option(function))
+
+
+def tls_dir_option(function: F) -> F:
+    """`--tls-dir`, which sets FTRAY_TLS_DIR for this command and the processes that it starts."""
+    return click.option(
+        "--tls-dir",
+        type=Folder(),
+        expose_value=False,
+        callback=_export_tls_dir,
+        help="Use TLS, with the ca.crt, tls.crt and tls.key of this folder.  [default: FTRAY_TLS_DIR, or that of the "
+        "cluster's node on this machine]",
     )(function)
+
+
+def _export_tls_dir(ctx: click.Context, param: click.Parameter, folder: str | None) -> None:
+    from ftray.wire.tls_setting import TLS_DIR_VARIABLE
+
+    if folder is None:
+        return
+    if not folder.strip():  # An unset shell variable must not turn TLS off.
+        raise click.BadParameter("it is empty")
+    former = os.environ.get(TLS_DIR_VARIABLE)
+    os.environ[TLS_DIR_VARIABLE] = folder
+
+    def restore() -> None:
+        if former is None:
+            os.environ.pop(TLS_DIR_VARIABLE, None)
+        else:
+            os.environ[TLS_DIR_VARIABLE] = former
+
+    ctx.find_root().call_on_close(restore)
 
 
 def address_option(function: F) -> F:

@@ -23,6 +23,7 @@ from ftray.session.own_address import ANYWHERE, address_for_peers, interface_add
 from ftray.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
 from ftray.wire.resolver import NAMES
 from ftray.wire.text import visible
+from ftray.wire.tls_setting import tls_dir_of
 
 DEFAULT_PORT = 6380
 WAIT_S = 45
@@ -308,6 +309,7 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
         if not as_json:
             click.echo(text, err=True)
 
+    spec["tls_dir"] = _tls_dir_for(spec)
     launch.check_text(spec)
     if spec["advertise"]:
         launch.retry(lambda: launch.check_name(split_advertised(spec["advertise"])[0]), wait_s, echo)
@@ -319,7 +321,7 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
         new = bool(spec.get("join")) and not os.path.exists(os.path.join(spec["gcs_dir"], HEADS_JOURNAL))
         if new:
             # Only a new head needs an answer; an existing member resumes from its journal.
-            launch.check_heads(spec["heads"], bytes.fromhex(spec["token"]), wait_s, echo)
+            launch.check_heads(spec["heads"], bytes.fromhex(spec["token"]), wait_s, echo, spec["tls_dir"])
         if "head_endpoint" in spec and (spec["join"] or not spec["heads"]):
             _name_unlisted_head(spec)
         if "head_endpoint" in spec and wait_s > MAJORITY_WAIT_S:
@@ -328,7 +330,7 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
         new = False
         spec["token"] = _token_for(spec).hex()
         heads = spec["address"].split(",")
-        launch.check_heads(heads, bytes.fromhex(spec["token"]), wait_s, echo)
+        launch.check_heads(heads, bytes.fromhex(spec["token"]), wait_s, echo, spec["tls_dir"])
     node, ready = launch.spawn(spec)
     if not spec["lifeline"]:
         node.detach()
@@ -352,9 +354,16 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
         "raylet_endpoint": ready["raylet_endpoint"],
         "gcs_endpoints": ready["gcs_endpoints"],
         "dashboard_url": ready.get("dashboard_url", ""),
+        **({"tls_dir": spec["tls_dir"]} if spec["tls_dir"] else {}),
         **({"warning": ready["warning"]} if ready["warning"] else {}),
     }
     return node, answer
+
+
+def _tls_dir_for(spec: dict[str, Any]) -> str:
+    """The folder of certificates: the given one, or that of a local node of the cluster that this node joins."""
+    joins = spec["address"] or (",".join(spec["heads"]) if spec.get("join") else "")
+    return tls_dir_of(next(iter(sessions_at(joins, spec["session_root"])), None) if joins else None)
 
 
 def _token_for(spec: dict[str, Any]) -> bytes:
@@ -385,7 +394,10 @@ def _show(answer: dict[str, Any], blocking: bool) -> None:
     click.secho(f"The {kind} is ready: {answer['node_id'][:12]}, process {answer['pid']}.", bold=True)
     lines = [("Use it from Python", 'ftray.init(address="auto")')]
     if answer["address"]:
-        lines.append(("Join another node", f"FTRAY_TOKEN=$(cat TOKEN_FILE) ftray start --address {answer['address']}"))
+        options = f"--address {answer['address']}" + (" --tls-dir DIR" if "tls_dir" in answer else "")
+        lines.append(("Join another node", f"FTRAY_TOKEN=$(cat TOKEN_FILE) ftray start {options}"))
+    if "tls_dir" in answer:
+        lines.append(("The TLS folder", f"{answer['tls_dir']} (copy it securely to machines that join)"))
     if answer["waits_as"]:
         at = answer["waits_as"]
         lines.insert(0, ("It has no vote yet", f"ftray heads add {at}, or ftray heads replace OLD {at}"))

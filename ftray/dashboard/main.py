@@ -51,4 +51,4 @@ def main() -> None:
             forget_dead_dashboards(connection)
 
     threading.Thread(target=tidy, daemon=True).start()
-    trio.run(serve, app, listener)
+    trio.run(serve, app, listener, session.get("tls_dir", ""))

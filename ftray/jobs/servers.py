@@ -1,7 +1,8 @@
 """Resolves a job client's address to the URLs of dashboards, and to the token for each.
 
 Role: shell. Rule: a token that was read from a local session goes only to the dashboards that this session's cluster
-has published. Other servers get `FTRAY_TOKEN`, which the user has set for that purpose, or no token.
+has published. Other servers get `FTRAY_TOKEN`, which the user has set for that purpose, or no token. A cluster that
+is known to use TLS is addressed with https, also if the user wrote http, so that the token never travels in the clear.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from urllib.parse import urlsplit
 from ftray.exceptions import ClusterNotFoundError, FtrayError
 from ftray.session.folders import default_root, find_sessions
 from ftray.session.own_address import is_loopback
+from ftray.wire.tls_setting import tls_dir_of
 
 DASHBOARD_PORT = 8265
 LOCAL_TIMEOUT_S = 2.0
@@ -23,6 +25,8 @@ LOCAL_TIMEOUT_S = 2.0
 class Server(NamedTuple):
     url: str
     token: str
+    tls_dir: str = ""
+    """The folder whose CA has signed its certificate, if its cluster uses TLS."""
 
 
 def find_servers(address: str | None, session_root: str | None = None, has_token: bool = False) -> list[Server]:
@@ -37,8 +41,21 @@ def find_servers(address: str | None, session_root: str | None = None, has_token
     token = os.environ.get("FTRAY_TOKEN", "").strip()
     if not token.isascii() or not token.isprintable():
         raise ValueError("FTRAY_TOKEN must be the hexadecimal text of the cluster's token file")
-    known = {} if token or has_token else _local_tokens(urls, root)
-    return [Server(url, known.get(canonical(url), token)) for url in urls]
+    local = _local_servers(urls, root, ask_heads=not (token or has_token))
+    servers = []
+    for url in urls:
+        known = local.get(_place(url), Server(url, ""))
+        tls_dir = tls_dir_of() or known.tls_dir
+        servers.append(Server(_secured(url, tls_dir), token if token or has_token else known.token, tls_dir))
+    return servers
+
+
+def _secured(url: str, tls_dir: str) -> str:
+    return f"https://{url.partition('://')[2]}" if tls_dir else url
+
+
+def _place(url: str) -> str:
+    return canonical(url).partition("://")[2]
 
 
 def canonical(url: str) -> str:
@@ -53,9 +70,9 @@ def further_servers(known: list[Server], asked: Server, published: Iterable[str]
     """The other heads that a server has named. Its loopback URLs count only if we reach it without a tunnel."""
     urls, have = list(published), {canonical(each.url) for each in known}
     direct = canonical(asked.url) in urls
-    if asked.url.startswith("https:"):  # Behind a proxy: the token must not travel in the clear.
-        return []
-    return [Server(url, asked.token) for url in urls if url not in have and (direct or not is_on_loopback(url))]
+    if asked.url.startswith("https:"):  # Maybe behind a proxy: the token must not travel in the clear.
+        urls = [url for url in urls if asked.tls_dir and url.startswith("https:")]
+    return [asked._replace(url=url) for url in urls if url not in have and (direct or not is_on_loopback(url))]
 
 
 def _own_session() -> str:
@@ -88,11 +105,12 @@ def _of_cluster(address: str, root: str) -> list[Server]:
     from ftray.admin.dashboards import find_dashboards
 
     cluster = locate(address, root)
+    tls_dir = tls_dir_of(cluster.session)
     if cluster.session is not None and (url := cluster.session.get("dashboard_url")):
-        return [Server(_url(url), cluster.token.hex())]  # It names the other heads.
+        return [Server(_secured(_url(url), tls_dir), cluster.token.hex(), tls_dir)]  # It names the other heads.
     with ClusterConnection(cluster) as connection:
         dashboards = find_dashboards(connection, cached=True)
-    if servers := [Server(each.url, cluster.token.hex()) for each in dashboards if each.reachable]:
+    if servers := [Server(each.url, cluster.token.hex(), tls_dir) for each in dashboards if each.reachable]:
         return servers
     if dashboards:
         raise ClusterNotFoundError(
@@ -105,14 +123,20 @@ def _of_cluster(address: str, root: str) -> list[Server]:
     )
 
 
-def _local_tokens(urls: list[str], root: str) -> dict[str, str]:
-    """Canonical URLs of the local sessions' dashboards -> token."""
+def _local_servers(urls: list[str], root: str, ask_heads: bool) -> dict[str, Server]:
+    """The dashboards of the local sessions by host and port; with `ask_heads`, also their clusters' other ones."""
+
+    def described(session: Mapping[str, Any], urls: Iterable[str]) -> dict[str, Server]:
+        return {_place(url): Server(url, session["token"], session.get("tls_dir", "")) for url in urls}
+
     sessions = find_sessions(root)
-    tokens = {canonical(_url(each["dashboard_url"])): each["token"] for each in sessions if each.get("dashboard_url")}
+    found: dict[str, Server] = {}
+    for session in sessions:
+        found |= described(session, [_url(session["dashboard_url"])] if session.get("dashboard_url") else [])
     for session in {each["cluster_id"]: each for each in sessions}.values():
-        if not tokens.keys() >= set(map(canonical, urls)):
-            tokens = dict.fromkeys(_published(session), session["token"]) | tokens
-    return tokens
+        if (ask_heads or session.get("tls_dir")) and not found.keys() >= set(map(_place, urls)):
+            found = described(session, _published(session)) | found
+    return found
 
 
 def _published(session: Mapping[str, Any]) -> list[str]:
@@ -122,6 +146,6 @@ def _published(session: Mapping[str, Any]) -> list[str]:
     cluster = ClusterAddress(tuple(session["gcs_endpoints"]), bytes.fromhex(session["token"]), session)
     try:
         with ClusterConnection(cluster, LOCAL_TIMEOUT_S) as connection:
-            return [canonical(each.url) for each in find_dashboards(connection, cached=True) if each.reachable]
+            return [each.url for each in find_dashboards(connection, cached=True) if each.reachable]
     except FtrayError:
         return []

@@ -81,7 +81,10 @@ class _Supervision:
         self._runtime, self._execution, self._submission = core.runtime, core.execution, submission
         self._incarnation = core.execution.state.incarnation
         self._gcs = core.gcs.client
-        self._connection = ClusterConnection(ClusterAddress(tuple(self._gcs.endpoints), core.runtime.reactor.token))
+        reactor = core.runtime.reactor
+        self._connection = ClusterConnection(
+            ClusterAddress(tuple(self._gcs.endpoints), reactor.token, None, reactor.tls_dir)
+        )
         self._table = JobTable(self._connection)
         self._changed = threading.Event()
         self._actor: ActorRecord | None = None

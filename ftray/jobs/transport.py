@@ -13,7 +13,7 @@ from typing import Any
 
 import httpx
 
-from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError
+from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError, TlsError
 from ftray.jobs.servers import Server, further_servers, is_on_loopback
 from ftray.wire.text import visible
 
@@ -81,7 +81,8 @@ class Transport:
         timeout = httpx.Timeout(timeout_s, connect=CONNECT_TIMEOUT_S)
         deadline = None
         while True:
-            failures, servers, refusal = [], self._servers, None
+            failures, servers = [], self._servers
+            refusal: AuthenticationError | None = None
             for index, server in enumerate(servers):
                 headers = {"Authorization": f"Bearer {server.token}"} if server.token and not self._authorized else {}
                 try:
@@ -89,6 +90,9 @@ class Transport:
                         method, server.url + path, headers=headers, timeout=timeout, **options
                     )
                 except (httpx.TransportError, httpx.InvalidURL) as error:
+                    if (mistrust := _tls_failure(server, error)) is not None:
+                        refusal = mistrust
+                        continue
                     failures.append(f"{server.url} ({str(error) or type(error).__name__})")
                     continue
                 if response.status_code in _UNAVAILABLE:
@@ -124,9 +128,29 @@ def _reason(response: httpx.Response) -> str:
         return visible(response.text, 500)
 
 
+def _tls_failure(server: Server, error: BaseException | None) -> TlsError | None:
+    """The error to raise if a request failed for a reason of TLS that a retry does not change."""
+    while error is not None and not isinstance(error, ssl.SSLError):
+        error = error.__cause__ or error.__context__
+    if isinstance(error, ssl.SSLCertVerificationError):
+        from ftray.wire.tls_folder import reason_of, verification_failure
+
+        unknown = f"its certificate is not trusted ({reason_of(error)}): set FTRAY_TLS_DIR to the cluster's TLS folder"
+        why = verification_failure(error, server.tls_dir) if server.tls_dir else unknown
+    elif error is not None and error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
+        why = "it does not use TLS: start its head with --tls-dir, or use http:// without --tls-dir and FTRAY_TLS_DIR"
+    else:
+        return None
+    return TlsError(f"no secure connection to the dashboard at {server.url}: {why}")
+
+
 def _tls(verify: str | bool, servers: list[Server]) -> ssl.SSLContext | bool:
     if isinstance(verify, str):
         return ssl.create_default_context(**{"capath" if os.path.isdir(verify) else "cafile": verify})  # type: ignore[arg-type]
+    if verify and (tls_dir := next((each.tls_dir for each in servers if each.tls_dir), "")):
+        from ftray.wire.tls_folder import trusting
+
+        return trusting(tls_dir)
     if any(each.url.startswith("https:") for each in servers):
         return verify
     return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Loading certificates takes longer than a submission.

@@ -62,7 +62,7 @@ class DashboardSupervisor:
     @property
     def url(self) -> str:
         node_host = split_address(self._info.address)[0] if self._info.address else ""
-        return url_of(self._spec.dashboard_host, self._port, node_host)
+        return url_of(self._spec.dashboard_host, self._port, node_host, bool(self._info.tls_dir))
 
     def publish(self) -> None:
         """Called at each registration of the node, since the records of dead nodes are removed."""

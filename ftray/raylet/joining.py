@@ -22,6 +22,7 @@ from ftray.exceptions import (
     GcsUnavailableError,
     ProtocolError,
     ProtocolVersionError,
+    TlsError,
 )
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
@@ -137,6 +138,9 @@ class Joiner:
         final = all(isinstance(error, AuthenticationError | ProtocolVersionError) for error in errors)
         if errors and final:
             return errors[0]
+        others = [error for endpoint, error in zip(self._gcs.endpoints, errors) if endpoint != self._gcs.own_endpoint]
+        if len(others) > 1 and all(isinstance(error, TlsError) for error in others):
+            return others[0]  # This head differs from all others.
         if not self._spec.of_driver or self._info.cluster_id != ANY_CLUSTER:
             return None
         # A program does not wait for heads to start.

@@ -96,8 +96,9 @@ def run() -> int:
     """Runs a node; returns the process's exit code."""
     gc.disable()  # imports create no garbage, and collections would cost a tenth of the start
     from ftray.raylet.node import Node
-    from ftray.session.spec import parse_spec, run_hooks
+    from ftray.session.spec import checked_tls_dir, parse_spec, run_hooks
     from ftray.session.terminal import leave_terminal
+    from ftray.wire.tls_setting import TLS_DIR_VARIABLE
 
     leave_terminal()
     system.set_process_name("ftray:node")
@@ -105,6 +106,10 @@ def run() -> int:
         set_descriptor_limit()
         spec = parse_spec(read_spec(0))
         run_hooks(spec.hooks)
+        if tls_dir := checked_tls_dir(spec, os.environ):
+            os.environ[TLS_DIR_VARIABLE] = tls_dir  # For workers, jobs and the dashboard.
+        else:
+            os.environ.pop(TLS_DIR_VARIABLE, None)
         node = Node(spec, os.environ)
     except (FtrayError, OSError) as error:
         reply_failure(error)

@@ -34,7 +34,16 @@ from ftray.session import dir_lock
 from ftray.session.gpus import Gpus
 from ftray.session.node_storage import LocalStorage, NodeStorage
 from ftray.session.own_address import LOOPBACK
-from ftray.session.spec import NodeSpec, SpecError, endpoints_of, gpus_of, resources_of, store_bytes_of, token_of
+from ftray.session.spec import (
+    NodeSpec,
+    SpecError,
+    checked_tls_dir,
+    endpoints_of,
+    gpus_of,
+    resources_of,
+    store_bytes_of,
+    token_of,
+)
 from ftray.store.arena import Arena
 from ftray.wire.endpoints import tcp_endpoint
 from ftray.wire.handshake import ANY_CLUSTER, PYTHON_MINOR, cluster_id_of
@@ -48,6 +57,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.raylet")
 
 TIDY_PERIOD_MS = 1_000
+CERTIFICATE_CHECK_MS = 3_600_000
 HEAD_BEAT_SHARE = 0.4
 """The heartbeat period of a head's own node, as a fraction of `node_late_ms`."""
 HEADS_BEAT_SHARE = 0.2
@@ -65,6 +75,7 @@ class Node:
         self._cleanups: list[Callable[[], None]] = []
         """Run in reverse order."""
         token = token_of(spec, environ)
+        self._tls_dir = checked_tls_dir(spec, environ)
         try:
             config = config_from(environ, spec.config)
         except ValueError as error:
@@ -102,7 +113,7 @@ class Node:
             # An id that a journal keeps, or that several heads share, is derived from the token.
             shared = spec.head_endpoint is not None or spec.gcs_dir is not None
             cluster_id = cluster_id_of(token) if shared else system.urandom(len(ANY_CLUSTER))
-        reactor = self.reactor = Reactor(config, token, cluster_id, name="node")
+        reactor = self.reactor = Reactor(config, token, cluster_id, name="node", tls_dir=self._tls_dir)
         cleanups.append(reactor.close)
         services = self._services = Services(reactor)
 
@@ -129,7 +140,7 @@ class Node:
             node_id=node_id, cluster_id=cluster_id, head=spec.head, resources=resources, labels=spec.labels or {},
             session_dir=session_dir, raylet_endpoint=f"unix:{session_dir}/sockets/raylet.sock",
             gcs_endpoints=tuple(endpoints), arena_fd=arena.fd, arena_bytes=arena.size_bytes, token=token, gpus=gpus,
-            address=address,
+            address=address, tls_dir=self._tls_dir,
         )  # fmt: skip
 
         store = StoreService(reactor, services, arena, node_id, os.path.join(session_dir, "spill"))
@@ -182,6 +193,8 @@ class Node:
         async with self._services.running():
             try:
                 self.warning = await self._joiner.join(self.raylet.leases.dispatch_soon)
+                if self._tls_dir:
+                    self._watch_certificates()
                 if self.dashboard is not None:
                     await self.dashboard.start()
                 self._announce()
@@ -194,6 +207,19 @@ class Node:
             with self._services.locked():
                 self.raylet.history.flush()
             await self._shutdown.run()
+
+    def _watch_certificates(self) -> None:
+        """Warns of a near expiry: the user who starts the node, and later the log."""
+        from ftray.wire.tls_folder import tls_folder
+
+        folder = tls_folder(self._tls_dir)
+
+        def check() -> None:
+            if warning := folder.expiry_warning(system.wall_time()):
+                log.warning("%s", warning)
+
+        self.warning = "; ".join(filter(None, (self.warning, folder.expiry_warning(system.wall_time()))))
+        self._services.every(CERTIFICATE_CHECK_MS, check)
 
     def _clean_up(self) -> None:
         while self._cleanups:
@@ -216,6 +242,7 @@ class Node:
             "session_dir": info.session_dir,
             "head": info.head,
             "python_minor": PYTHON_MINOR,
+            **({"tls_dir": info.tls_dir} if info.tls_dir else {}),
             **({"dashboard_url": self.dashboard.url} if self.dashboard is not None else {}),
         }
 

@@ -74,11 +74,11 @@ def _listen(address: str, port: int) -> socket.socket:
     return listener
 
 
-def url_of(host: str, port: int, node_host: str) -> str:
+def url_of(host: str, port: int, node_host: str, tls: bool = False) -> str:
     """The URL of a dashboard that listens on `host`. `node_host` is the host that its head advertises."""
     if host.strip("[]") in ANYWHERE:
         host = default_route_address(host != "0.0.0.0") if is_loopback(node_host or LOOPBACK) else node_host
-    return "http://" + tcp_endpoint(host, port).removeprefix("tcp:")
+    return ("https://" if tls else "http://") + tcp_endpoint(host, port).removeprefix("tcp:")
 
 
 class DashboardProcess:

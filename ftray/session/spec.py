@@ -24,6 +24,8 @@ from ftray.session.machine import mapping_limit, memory_limit, usable_cpus
 from ftray.wire.endpoints import split_advertised
 from ftray.wire.paths import received
 from ftray.wire.placement import is_driver_node
+from ftray.wire.text import is_text
+from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
 
 TOKEN_BYTES = 32
 STORE_SHARE = 0.3
@@ -79,6 +81,8 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Stop when standard input closes, without a grace period for workers."""
     token: str | None = None
     """Hex."""
+    tls_dir: str | None = None
+    """The folder of certificates, or '' for no TLS. None: FTRAY_TLS_DIR."""
     config: dict[str, Any] = {}
     fsync: bool | None = None
     """Whether GCS writes survive a power cut; by default, if others can join."""
@@ -167,6 +171,18 @@ def token_of(spec: NodeSpec, environ: Mapping[str, str]) -> bytes:
         return bytes.fromhex(text.strip())
     except ValueError:
         raise SpecError("the cluster token must be hexadecimal, as in the head's token file") from None
+
+
+def checked_tls_dir(spec: NodeSpec, environ: Mapping[str, str]) -> str:
+    """The node's folder of certificates, or ''. Raises SpecError, TlsError."""
+    folder = tls_dir_of(environ=environ if spec.tls_dir is None else {TLS_DIR_VARIABLE: spec.tls_dir})
+    if not is_text(folder):
+        raise SpecError(f"the TLS folder {folder!r} is not valid UTF-8: choose another one")
+    if folder:
+        from ftray.wire.tls_folder import tls_folder
+
+        tls_folder(folder).contexts()
+    return folder
 
 
 def endpoints_of(address: str) -> list[str]:

@@ -5,6 +5,10 @@ Role: shell, both ends, under the reactor's lock. A remote peer connects to the 
 for each process ever requested. `Arrivals` receives the socket and sends the handshake's last reply. The two processes
 then communicate directly.
 
+A TLS session cannot be passed on. The node still authenticates the peer, and gives its verdict inside that session, so
+only members reach a process and nobody else can report one missing. After HANDED_OVER the peer begins a new session,
+with the process, on the same connection.
+
 Rules: the node reports a missing process at once, and that proves its death. A process that is stopped, or busy in a
 long call, accepts its connections later, as on its own socket. If too many are waiting, the excess ones are closed and
 their peers redial.
@@ -15,12 +19,13 @@ twice more).
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from functools import partial
 
 from ftray import system
 from ftray.wire.descriptors import receive_fds
-from ftray.wire.handshake import NO_PROCESS, ROLE_HANDOVER
+from ftray.wire.handshake import ACCEPTED, HANDED_OVER, NO_PROCESS, ROLE_HANDOVER
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.values import Message
 
@@ -130,6 +135,9 @@ class Handover:
         except OSError:
             self._refuse(link)
             return
+        if self._reactor.tls_dir:
+            with contextlib.suppress(OSError):  # The process notices too.
+                link.sock.send(bytes([HANDED_OVER]))
         self._reactor.detach(link)
         link.closed = True
         link.sock.close()  # the process has its own descriptor
@@ -147,9 +155,11 @@ class Handover:
 
 
 class Arrivals:
-    """The driver's or worker's side. `accept` picks a connection's handler by role, as for `Reactor.listen`."""
+    """The driver's or worker's side. `accept` picks a connection's handler by role, as for `Reactor.listen`.
+    `process` is this process's id."""
 
-    def __init__(self, reactor: Reactor, accept: Callable[[Link], Handler | None]) -> None:
+    def __init__(self, reactor: Reactor, accept: Callable[[Link], Handler | None], process: bytes = b"") -> None:
+        self._process = process
         self._reactor = reactor
         self._accept = accept
 
@@ -167,6 +177,13 @@ class Arrivals:
     def on_closed(self, link: Link, reason: str) -> None:
         """There is no state to release."""
 
+    def _accept_secured(self, link: Link) -> Handler | None:
+        """Ends the second handshake. All processes have the same certificate, so the peer names this one again."""
+        handler = self._accept(link) if link.process == self._process else None
+        if handler is not None:
+            link.out[:0] = bytes([ACCEPTED])
+        return handler
+
     def _start_receiving(self, link: Link) -> None:
         if not link.closed:
             self._reactor.detach(link)
@@ -182,6 +199,9 @@ class Arrivals:
         if not roles:
             self._reactor.unwatch(sock.fileno())
         for role, fd in zip(roles, fds):
-            self._reactor.adopt(system.Socket(fileno=fd), role, self._accept)
+            if self._reactor.tls_dir:
+                self._reactor.authenticate(system.Socket(fileno=fd), self._accept_secured)
+            else:
+                self._reactor.adopt(system.Socket(fileno=fd), role, self._accept)
         for fd in fds[len(roles) :]:
             system.close(fd)  # no role came with it, so it would leak

@@ -11,6 +11,9 @@ the peer has proved that it knows the cluster token:
 Each proof is HMAC-SHA256(token, direction + both nonces + role + cluster), so it cannot be reflected or replayed.
 Comparison takes constant time. A cluster id of zeros matches any cluster (the CLI's first call).
 
+With TLS this runs inside the session. A node then answers HANDED_OVER for one of its processes, and both handshakes are
+repeated with that process. A listener tells a peer that differs from it in the use of TLS so, in the clear.
+
 Rejected: sending the token (a fake listener on a stale socket path would learn it); TLS as the only option (`init()` on
 a laptop would need a certificate); MessagePack here (a parser before authentication).
 """
@@ -23,7 +26,7 @@ import sys
 from struct import Struct
 
 from ftray.config import PROTOCOL_VERSION
-from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError
+from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError, TlsError
 from ftray.ids import WORKER_ID_BYTES
 
 MAGIC = b"FTRY"
@@ -35,6 +38,8 @@ NONCE_BYTES = 32
 PYTHON_MINOR = sys.version_info.minor
 
 ACCEPTED, WRONG_TOKEN, WRONG_VERSION, WRONG_CLUSTER, NO_PROCESS = 0, 1, 2, 3, 4
+HANDED_OVER, TLS_REQUIRED, NO_TLS = 5, 6, 7
+_TLS_HANDSHAKE = b"\x16"
 
 ROLE_CLIENT = 1
 """Driver or worker to its raylet."""
@@ -58,6 +63,15 @@ ROLE_TRANSFER = 9
 
 class NoProcessError(ProtocolError):
     """The node has no such process (any more)."""
+
+
+class HandedOverError(ProtocolError):
+    """The node has passed the connection to the process, which expects a new TLS session."""
+
+
+def refusal_of(status: int) -> bytes:
+    """A server's first reply, if it refuses."""
+    return CHALLENGE.pack(status, PROTOCOL_VERSION, 0, bytes(32), bytes(32))
 
 
 def cluster_id_of(token: bytes) -> bytes:
@@ -85,7 +99,7 @@ class ClientHandshake:
     """The connecting side. Send `hello`, then feed received bytes until `done`; `receive` returns the bytes to send.
 
     `process` is the id of the worker or driver to which a node should pass the connection, if any. `receive` raises
-    AuthenticationError, ProtocolVersionError, NoProcessError or ProtocolError.
+    AuthenticationError, ProtocolVersionError, NoProcessError, HandedOverError or ProtocolError.
     """
 
     __slots__ = (
@@ -119,6 +133,11 @@ class ClientHandshake:
                 )
             if status == WRONG_CLUSTER:
                 raise AuthenticationError("the address belongs to a different cluster")
+            if status == TLS_REQUIRED:
+                raise TlsError(
+                    "it uses TLS, but this side does not: give --tls-dir, or set FTRAY_TLS_DIR, to a copy of the "
+                    "cluster's TLS folder"
+                )
             if status != ACCEPTED:
                 raise ProtocolError("the peer does not use ftray's protocol")
             expected = _proof(self._token, b"server", self._nonce, server_nonce, self._role, self._cluster)
@@ -132,6 +151,8 @@ class ClientHandshake:
         if self._buffer:
             if self._buffer[0] == NO_PROCESS:
                 raise NoProcessError("its node reports that it has exited")
+            if self._buffer[0] == HANDED_OVER:
+                raise HandedOverError("its node expects a TLS session")
             if self._buffer[0] != ACCEPTED:
                 raise AuthenticationError("the cluster token was refused")
             self.done = True
@@ -164,12 +185,15 @@ class ServerHandshake:
         self.refusal = b""
 
     def _refuse(self, status: int) -> None:
-        self.refusal = CHALLENGE.pack(status, PROTOCOL_VERSION, 0, bytes(32), bytes(32))
+        self.refusal = refusal_of(status)
 
     def receive(self, data: bytes) -> bytes:
         self._buffer += data
         out = b""
         if self._hello is None:
+            if self._buffer.startswith(_TLS_HANDSHAKE):
+                self._refuse(NO_TLS)
+                raise ProtocolError("a peer connected with TLS, which this node does not use (wrong magic)")
             if self._buffer[:4] != MAGIC[: len(self._buffer)]:
                 raise ProtocolError("the peer does not use ftray's protocol (wrong magic)")
             if len(self._buffer) < HELLO.size:

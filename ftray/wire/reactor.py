@@ -28,7 +28,7 @@ import msgspec
 
 from ftray import system
 from ftray.config import Config
-from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError
+from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError, TlsError
 from ftray.wire import tcp
 from ftray.wire.busy_poll import BusyPoller
 from ftray.wire.connector import Connector
@@ -43,6 +43,7 @@ from ftray.wire.handshake import (
     ROLE_PEER,
     ROLE_TASK,
     ClientHandshake,
+    HandedOverError,
     NoProcessError,
     ServerHandshake,
 )
@@ -61,6 +62,7 @@ _BACKPRESSURED_ROLES = frozenset((ROLE_CLIENT, ROLE_PEER, ROLE_TASK))
 RECEIVE_BYTES = 65536
 """Below malloc's mmap threshold: a larger buffer costs page faults on each receive."""
 REST_READS_MAX = 64
+TLS_WARNING_PAUSE_MS = 60_000
 
 
 class Handler(Protocol):
@@ -89,9 +91,9 @@ class Link:
     """One connection. `send` queues; the reactor flushes. `peer` and `tag` are the handler's to use."""
 
     __slots__ = (
-        "accept_handler", "closed", "decoder", "dirty", "error", "fd", "handler", "handshake", "incoming",
-        "on_drained", "on_failed", "on_open", "out", "peer", "process", "python_minor", "reached", "reactor",
-        "refused", "role", "sock", "tag", "watchdog", "writing",
+        "accept_handler", "closed", "decoder", "dirty", "endpoint", "error", "fd", "handler", "handshake",
+        "incoming", "on_drained", "on_failed", "on_open", "out", "peer", "process", "python_minor", "reached",
+        "reactor", "refused", "role", "sock", "tag", "watchdog", "writing",
     )  # fmt: skip
 
     def __init__(self, reactor: Reactor, sock: system.Socket | None, handler: Handler | None, role: int) -> None:
@@ -104,6 +106,8 @@ class Link:
         self.peer: Any = None
         self.tag: Any = None
         self.incoming = False
+        self.endpoint = ""
+        """Where an outgoing link leads."""
         self.process = b""
         """The target process, if the connection goes to a node that passes it on (`handover.py`)."""
         self.reached = False
@@ -222,10 +226,15 @@ class Link:
 class Reactor:
     """Multiplexes links, listeners, other descriptors and timers.
 
-    `accept_handler(link)` picks the handler of an authenticated incoming link by its role.
+    `accept_handler(link)` picks the handler of an authenticated incoming link by its role. With a `tls_dir`, all TCP
+    links use TLS.
     """
 
-    def __init__(self, config: Config, token: bytes, cluster_id: bytes, lock: Any = None, name: str = "") -> None:
+    def __init__(
+        self, config: Config, token: bytes, cluster_id: bytes, lock: Any = None, name: str = "", tls_dir: str = ""
+    ) -> None:
+        self.tls_dir = tls_dir
+        self._tls_quiet_until_ms = float("-inf")
         self.config = config
         self.token = token
         self.cluster_id = cluster_id
@@ -390,8 +399,8 @@ class Reactor:
     def _connect(self, link: Link, endpoint: str) -> None:
         """Starts to connect a link. Raises OSError, ValueError."""
         family, address = parse_endpoint(endpoint)
-        link.refused = False
-        link.handshake = ClientHandshake(self.token, link.role, self.cluster_id, self.draw(NONCE_BYTES), link.process)
+        link.refused, link.endpoint = False, endpoint
+        link.handshake = self._client_handshake(link)
         if family != socket.AF_UNIX:
             host, port = address
             connector = Connector(host, port, self.config.handshake_timeout_ms / 1000, link.on_failed is not None)
@@ -408,6 +417,9 @@ class Reactor:
             sock.close()
             raise
 
+    def _client_handshake(self, link: Link) -> ClientHandshake:
+        return ClientHandshake(self.token, link.role, self.cluster_id, self.draw(NONCE_BYTES), link.process)
+
     def _advance(self, link: Link) -> None:
         connector, timer = self.connecting[link]
         timer.cancel()
@@ -419,9 +431,32 @@ class Reactor:
                 return
             self._stop_connecting(link)
             self._configure(sock, link.role)
-            self._start_handshake(link, sock)
+            self._start_handshake(link, self.secured(sock, server_side=False))
         except OSError as error:
             self._on_connect_failed(link, error)
+
+    def secured(self, sock: system.Socket, server_side: bool) -> Any:
+        """The socket to use in place of a new connection's: a `TlsSocket` if it needs one."""
+        if not self.tls_dir or sock.family == socket.AF_UNIX:
+            return sock
+        from ftray.wire.tls_socket import TlsSocket
+
+        return TlsSocket(sock, self.tls_dir, server_side)
+
+    def _on_tls_failed(self, link: Link, error: Exception) -> None:
+        """A link that is being dialled keeps its messages and backs off, since the certificates may be renewed."""
+        self.refused += 1
+        reason = str(error)
+        if not link.incoming and isinstance(error, TlsError):
+            reason = f"no secure connection to {link.endpoint.removeprefix('tcp:')}: {error}"
+            error = TlsError(reason)
+            if self.name != "admin" and self.now_ms() >= self._tls_quiet_until_ms:  # An admin client raises it.
+                self._tls_quiet_until_ms = self.now_ms() + TLS_WARNING_PAUSE_MS
+                log.warning("%s", reason)
+        if link.on_failed is None:
+            self.drop(link, reason, error)
+        else:
+            self._on_connection_lost(link, reason)
 
     def _stop_connecting(self, link: Link) -> None:
         if link in self.connecting:
@@ -450,6 +485,8 @@ class Reactor:
             self._watch_handshake(link)
         try:
             sock.send(link.handshake.hello)
+        except TlsError as error:
+            self._on_tls_failed(link, error)
         except OSError:
             pass  # already closed: the next poll notifies the handler
 
@@ -479,18 +516,22 @@ class Reactor:
                 log.warning("%s: accept failed, retrying: %s", self.name, error)
                 return
             self._accept_failing = False
-            conn.setblocking(False)
-            if conn.family != socket.AF_UNIX:
-                conn.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            link = Link(self, conn, None, 0)
-            link.incoming = True
-            link.handshake = ServerHandshake(self.token, self.cluster_id, self.draw(NONCE_BYTES))
-            link.accept_handler = accept_handler
-            self.links[link.fd] = link
-            self._epoll.register(link.fd, EPOLLIN)
-            self._watch_handshake(link)
-            if (oldest := self.unauthenticated.add(link)) is not None:
-                self.drop(oldest, "too many unauthenticated connections")
+            self.authenticate(conn, accept_handler)
+
+    def authenticate(self, conn: system.Socket, accept_handler: Callable[[Link], Handler | None]) -> None:
+        """Takes over an accepted connection whose handshake has not begun."""
+        conn.setblocking(False)
+        if conn.family != socket.AF_UNIX:
+            conn.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        link = Link(self, self.secured(conn, server_side=True), None, 0)
+        link.incoming = True
+        link.handshake = ServerHandshake(self.token, self.cluster_id, self.draw(NONCE_BYTES))
+        link.accept_handler = accept_handler
+        self.links[link.fd] = link
+        self._epoll.register(link.fd, EPOLLIN)
+        self._watch_handshake(link)
+        if (oldest := self.unauthenticated.add(link)) is not None:
+            self.drop(oldest, "too many unauthenticated connections")
 
     def _pause_accepting(self, listener: system.Socket) -> None:
         def resume() -> None:
@@ -507,6 +548,9 @@ class Reactor:
         try:
             data = link.sock.recv(RECEIVE_BYTES)
         except BlockingIOError:
+            return
+        except (TlsError, ProtocolError) as error:
+            self._on_tls_failed(link, error)
             return
         except OSError as error:
             self._on_connection_lost(link, f"read failed: {error}")
@@ -532,6 +576,8 @@ class Reactor:
                 if not data:
                     return
             link.frames(data)
+        except TlsError as error:
+            self._on_tls_failed(link, error)
         except (ProtocolError, ProtocolVersionError, AuthenticationError) as error:
             self.refused += 1
             refusal = getattr(link.handshake, "refusal", b"")
@@ -558,6 +604,12 @@ class Reactor:
             link.refused = True
             self._on_connection_lost(link, str(error))
             return b""
+        except HandedOverError:
+            if not self.tls_dir:
+                raise
+            link.sock.restart()
+            handshake = link.handshake = self._client_handshake(link)
+            answer = handshake.hello
         if answer:
             try:
                 link.sock.send(answer)  # at most 100 bytes into an empty buffer

@@ -5,6 +5,7 @@ Role: shell, on one blocking socket. Uses the standard handshake, frames and mes
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import socket
@@ -14,13 +15,14 @@ from types import TracebackType
 from typing import Any
 
 from ftray.config import Config
-from ftray.exceptions import FtrayError, ProtocolError
+from ftray.exceptions import FtrayError, ProtocolError, TlsError
 from ftray.wire import tcp
 from ftray.wire.connector import connect_blocking
 from ftray.wire.endpoints import parse_endpoint
 from ftray.wire.frames import FrameDecoder, encode_frame
 from ftray.wire.handshake import ANY_CLUSTER, NONCE_BYTES, ROLE_TOOL, ClientHandshake
 from ftray.wire.messages import Message, ToolQuery, ToolReply, decode, encode
+from ftray.wire.tls_setting import tls_dir_of
 
 
 class ToolError(FtrayError):
@@ -36,6 +38,7 @@ class ToolClient:
 
     The constructor raises OSError if the node is unreachable, AuthenticationError for the wrong token or cluster,
     ProtocolVersionError, ProtocolError if the peer is not ftray, TimeoutError, or ValueError for a bad endpoint.
+    `tls_dir` is by default FTRAY_TLS_DIR; TlsError is an AuthenticationError.
     """
 
     def __init__(
@@ -45,6 +48,7 @@ class ToolClient:
         cluster: bytes = ANY_CLUSTER,
         role: int = ROLE_TOOL,
         timeout_s: float = 10.0,
+        tls_dir: str | None = None,
     ) -> None:
         self.endpoint = endpoint
         self._timeout_s = timeout_s
@@ -53,17 +57,28 @@ class ToolClient:
         self._request = 0
         family, address = parse_endpoint(endpoint)
         local = family == socket.AF_UNIX
-        self._socket = socket.socket(family) if local else connect_blocking(address[0], address[1], timeout_s)
+        tls_dir = "" if local else tls_dir_of() if tls_dir is None else tls_dir
+        if tls_dir:
+            from ftray.wire.tls_folder import tls_folder
+            from ftray.wire.tls_socket import TlsSocket
+
+            tls_folder(tls_dir).contexts()
+        self._socket: Any = socket.socket(family) if local else connect_blocking(address[0], address[1], timeout_s)
         try:
             self._socket.settimeout(timeout_s)
             if local:
                 self._socket.connect(address)
             else:
                 tcp.configure(self._socket, ROLE_TOOL)
+            if tls_dir:
+                self._socket = TlsSocket(self._socket, tls_dir, server_side=False)
             handshake = ClientHandshake(token, role, cluster, os.urandom(NONCE_BYTES))
             self._socket.sendall(handshake.hello)
             while not handshake.done:
                 self._socket.sendall(handshake.receive(self._receive()))
+        except TlsError as error:
+            self._socket.close()
+            raise TlsError(f"no secure connection to {endpoint.removeprefix('tcp:')}: {error}") from None
         except BaseException:
             self._socket.close()
             raise
@@ -96,12 +111,17 @@ class ToolClient:
             self._frames = self._decoder.feed(self._receive())
 
     def _receive(self) -> bytes:
+        while True:
+            with contextlib.suppress(BlockingIOError):  # A part of a TLS record.
+                return self._receive_once()
+
+    def _receive_once(self) -> bytes:
         left_s = self._deadline - time.monotonic()
         if left_s <= 0:
             raise TimeoutError(f"no answer from {self.endpoint} within {self._timeout_s:g} s")
         self._socket.settimeout(left_s)
         try:
-            data = self._socket.recv(65536)
+            data: bytes = self._socket.recv(65536)
         except TimeoutError:
             raise TimeoutError(f"no answer from {self.endpoint} within {self._timeout_s:g} s") from None
         if not data:

@@ -62,7 +62,9 @@ def worker_main(start: WorkerStart) -> None:
         debugging.install(f"{start.session_dir}/sockets")
         install_stack_signal()
     endpoint = f"unix:{start.session_dir}/sockets/w-{start.worker_id.hex()[:12]}.sock"
-    runtime = Runtime(start.config, start.token, start.cluster_id, start.worker_id, endpoint, is_driver=False)
+    runtime = Runtime(
+        start.config, start.token, start.cluster_id, start.worker_id, endpoint, is_driver=False, tls_dir=start.tls_dir
+    )
     core = assemble(runtime, start.session_dir)
     runtime.node_id = start.node_id
     runtime.raylet_endpoint = start.raylet_endpoint
@@ -79,7 +81,7 @@ def worker_main(start: WorkerStart) -> None:
             return execution.receiver.accept(link)
         return core.peers if link.role == ROLE_PEER else None
 
-    runtime.reactor.listen(endpoint, Arrivals(runtime.reactor, accept).accept)
+    runtime.reactor.listen(endpoint, Arrivals(runtime.reactor, accept, start.worker_id).accept)
     core_module.set_core(core)
     import_paths.install(runtime, core.peers)
     hello = RegisterClient(start.worker_id, system.getpid(), endpoint, driver=False)

@@ -33,6 +33,7 @@ NOT_SIMULATED = {
         "api/lifecycle.py", "session/launcher.py", "session/terminal.py", "worker/runtime/fork_guard.py",
     ),
     "submitted jobs": ("api/submitted.py", "raylet/admin/job_logs.py"),
+    "TLS": ("wire/tls_setting.py", "wire/tls_folder.py"),
     "the dashboard": ("session/dashboard.py",),
     "clients outside the cluster": ("session/signals.py", "wire/tool_client.py"),
     "session directories": ("session/dir_lock.py", "session/scratch.py", "session/folders.py", "session/legacy.py"),

@@ -36,7 +36,7 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
             raise HTTPException(401, "this is not the cluster's token: copy it from a head's token file")
         cookie = credentials.cookie(now_s, os.urandom(12))
         reply = json_reply({"key": credentials.key(cookie)})
-        secure = request.headers.get("origin", "").startswith("https:")
+        secure = request.scope["scheme"] == "https" or request.headers.get("origin", "").startswith("https:")
         reply.set_cookie(
             cookie_name(request), cookie, SESSION_LIFETIME_S, httponly=True, samesite="strict", secure=secure
         )

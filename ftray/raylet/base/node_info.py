@@ -25,6 +25,7 @@ class NodeInfo(msgspec.Struct, kw_only=True):
     arena_fd: int
     arena_bytes: int
     token: bytes
+    tls_dir: str = ""
     gpus: Gpus = NO_GPUS
     started_s: float = 0.0
     address: str = ""

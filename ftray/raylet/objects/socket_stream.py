@@ -23,6 +23,8 @@ SILENCE_S = 10.0
 """A peer without progress for this long is abandoned; the requester looks for the object elsewhere."""
 _NO_SENDFILE = frozenset((errno.EINVAL, errno.ENOSYS, errno.EPERM, errno.EOPNOTSUPP))
 """Errors that mean that `sendfile` is unsupported, for this file and socket or at all."""
+ENCRYPTED_BYTES = 112 << 10
+"""With TLS the data passes through this process, in pieces that stay in the processor's cache."""
 YIELD_BYTES = 4 << 20
 """A transfer lets other tasks run after so many bytes, which take one or two milliseconds."""
 BATCH_BYTES, BATCH_BYTES_MIN = 2 << 20, 64 << 10
@@ -70,6 +72,8 @@ class Stream:
 
     async def copy(self, fd: int, offset: int, count: int) -> None:
         """Sends a part of a file, or of shared memory."""
+        if getattr(self.sock, "encrypted", False):
+            return await self._copy_encrypted(fd, offset, count)
         while count:
             try:
                 sent = system.sendfile(self.sock.fileno(), fd, offset, count)
@@ -87,6 +91,20 @@ class Stream:
             offset += sent
             count -= sent
             await self._count(sent)
+
+    async def _copy_encrypted(self, fd: int, offset: int, count: int) -> None:
+        end = offset + count
+        while offset < end:
+            if not (data := system.pread(fd, min(end - offset, ENCRYPTED_BYTES), offset)):
+                raise OSError("the file is truncated")
+            await self.send_all(data)
+            offset += len(data)
+            await self._count(len(data))
+
+    async def wait_for_input(self) -> None:
+        """Waits, without a timeout, until the peer has sent something or closed the connection."""
+        if not getattr(self.sock, "buffered", False):
+            await trio.lowlevel.wait_readable(self.sock)
 
     async def _count(self, moved: int) -> None:
         self._moved += moved

@@ -9,7 +9,7 @@ So they all copy from the source. Other machines forward their chunks to each ot
 
 Rules
 - The kernel copies from shared memory to the socket (`sendfile`), and from there to the destination (`recv_into`). This
-  process reads the data only for checksums.
+  process reads the data only for checksums and for TLS.
 - The kernel may read sent memory until the receiver has the data; only then may that space be reused.
 - A connection carries one object after another, and is closed after any error.
 - If the source is lost, received data is kept. Another node sends the rest, after checking that it has the same value.
@@ -324,7 +324,7 @@ class Transfers:
 
     async def _connect(self, address: str) -> Stream:
         """A new connection, authenticated. Raises OSError, FtrayError."""
-        sock = await connect(address)
+        sock = self._reactor.secured(await connect(address), server_side=False)
         stream, reactor = Stream(sock), self._reactor
         try:
             tune(sock)
@@ -350,7 +350,7 @@ class Transfers:
             node_id = await stream.receive_exactly(NODE_ID_BYTES)
             while True:
                 with trio.move_on_after(IDLE_S) as idle:
-                    await trio.lowlevel.wait_readable(sock)
+                    await stream.wait_for_input()
                 if idle.cancelled_caught:
                     return
                 await self._answer(stream, await chunk_protocol.receive_request(stream), node_id)

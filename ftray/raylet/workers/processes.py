@@ -105,7 +105,9 @@ class Processes:
         self.by_id[worker_id] = Process(worker_id, out_r, err_r)
         shared = ("raylet_endpoint", "token", "cluster_id", "node_id", "arena_fd", "arena_bytes", "session_dir")
         start = {name: getattr(self._info, name) for name in shared}
-        start.update(worker_id=worker_id, config=self._reactor.config, is_successor=successor)
+        start.update(
+            worker_id=worker_id, config=self._reactor.config, is_successor=successor, tls_dir=self._reactor.tls_dir
+        )
         self.forker.send(Fork(worker_id, msgspec.msgpack.encode(start), python), (out_w, err_w))
         return True
 

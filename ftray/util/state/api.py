@@ -76,7 +76,9 @@ def _open(address: str | None, timeout_s: float) -> ClusterConnection:
         if core is None or not address or os.sep in address.removeprefix("ftray://"):
             raise
         heads = tuple(endpoints_of(address.removeprefix("ftray://")))  # probably this session's own
-        return ClusterConnection(ClusterAddress(heads, core.runtime.token), timeout_s)
+        return ClusterConnection(
+            ClusterAddress(heads, core.runtime.token, None, core.runtime.reactor.tls_dir), timeout_s
+        )
 
 
 def _session_serving(url: str) -> str:

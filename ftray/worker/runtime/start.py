@@ -24,3 +24,4 @@ class WorkerStart(msgspec.Struct, frozen=True):
     config: Config
     is_successor: bool = False
     """The worker succeeds an exited process, and ignores peers until it has that process's state."""
+    tls_dir: str = ""

@@ -51,8 +51,9 @@ class Runtime:
     hooks: RuntimeHooks
 
     def __init__(
-        self, config: Config, token: bytes, cluster_id: bytes, worker_id: bytes, endpoint: str, is_driver: bool
-    ) -> None:
+        self, config: Config, token: bytes, cluster_id: bytes, worker_id: bytes, endpoint: str, is_driver: bool,
+        tls_dir: str = "",
+    ) -> None:  # fmt: skip
         self.config = config
         self.token = token
         self.cluster_id = cluster_id
@@ -64,7 +65,7 @@ class Runtime:
         self.inside: Callable[[], bool] = self.lock._is_owned  # type: ignore[attr-defined]
         """Whether this thread is already inside the runtime, interrupted by a user finaliser or signal handler. Every
         public API call checks this to avoid a self-deadlock."""
-        self.reactor = Reactor(config, token, cluster_id, self.lock, "driver" if is_driver else "worker")
+        self.reactor = Reactor(config, token, cluster_id, self.lock, "driver" if is_driver else "worker", tls_dir)
         self.table = ReferenceTable(worker_id)
         self.entries = self.table.entries
         self.states = ObjectTable(self.entries)

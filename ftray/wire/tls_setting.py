@@ -1,0 +1,20 @@
+"""The one option that turns TLS on: a folder of certificates.
+
+Role: shell. It does not import `ssl`; `tls_folder.py` and `tls_socket.py` are loaded only if there is a folder.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+TLS_DIR_VARIABLE = "FTRAY_TLS_DIR"
+CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
+"""As in a Kubernetes TLS Secret."""
+
+
+def tls_dir_of(session: Mapping[str, Any] | None = None, environ: Mapping[str, str] = os.environ) -> str:
+    """The absolute path of FTRAY_TLS_DIR, or else the folder of a local node's session; '' without TLS."""
+    given = environ.get(TLS_DIR_VARIABLE, "")
+    return os.path.abspath(given) if given.strip() else str((session or {}).get("tls_dir", ""))

@@ -1,0 +1,199 @@
+"""A TCP socket that encrypts, with the calls that links, transfers and the CLI use on a plain one.
+
+Role: shell. The TLS handshake runs inside the first calls: what is sent before it ends is held back until then.
+
+Rules
+- `recv` returns all complete records, so no data waits here while epoll reports nothing. `recv_into` may leave some,
+  which `buffered` tells.
+- `send` counts bytes only when their records have reached the kernel. Callers therefore see back pressure as on a plain
+  socket, and must offer the uncounted bytes again.
+- No close_notify is sent or expected: frames and transfers carry their lengths, so a cut stream is noticed.
+
+Rejected: `ssl.SSLSocket` (two system calls for each record, and hidden input that epoll does not report).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import ssl
+from typing import Any
+
+from ftray import system
+from ftray.exceptions import ProtocolError, TlsError
+from ftray.wire.handshake import MAGIC, NO_TLS, TLS_REQUIRED, refusal_of
+from ftray.wire.tls_folder import RENEW, reason_of, tls_folder, verification_failure
+
+RECORD_BYTES = 16384
+BATCH_BYTES = 7 * RECORD_BYTES
+"""Encrypted or read at a time. Below malloc's mmap threshold."""
+_ALERT, _HANDSHAKE = 0x15, 0x16
+
+
+class TlsSocket:
+    """Wraps a connected socket; other attributes are the socket's. Calls raise OSError as on that socket, TlsError if
+    a certificate is refused or only one side uses TLS, and ProtocolError if the peer is something else."""
+
+    encrypted = True
+
+    def __init__(self, sock: system.Socket, folder: str, server_side: bool) -> None:
+        self._sock, self._folder, self._server_side = sock, folder, server_side
+        self._lock = system.Lock()
+        """A link that moves between reactors is briefly used by two threads, and OpenSSL runs without the GIL."""
+        self.restart()
+
+    def restart(self) -> None:
+        """Forgets the session; the next call begins a new one on the same connection."""
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._session: Any = None
+        self._heard = self._established = False
+        self._held = b""
+        """What was sent before the handshake ended."""
+        self._unsent: bytes | memoryview = b""
+        self._uncounted = 0
+        """The plain bytes that `_unsent` completes."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith(("send", "recv")):  # They would bypass the encryption.
+            raise AttributeError(name)
+        return getattr(self._sock, name)
+
+    @property
+    def buffered(self) -> bool:
+        """Whether input has been read from the kernel, but not yet returned."""
+        return bool(self._incoming.pending or (self._established and self._session.pending()))
+
+    def send(self, data: bytes | bytearray | memoryview) -> int:
+        with self._lock:
+            if not self._established:
+                self._held += data
+                self._shake_hands()
+                return len(data)
+            sent, size = 0, len(data)
+            while sent < size:
+                if not self._unsent:
+                    end = min(size, sent + BATCH_BYTES)
+                    at = sent + self._session.write(data if size <= RECORD_BYTES and not sent else data[sent:end])
+                    while at < end:
+                        at += self._session.write(data[at:end])
+                    self._unsent, self._uncounted = self._outgoing.read(), end - sent
+                try:
+                    count = self._sock.send(self._unsent)
+                except BlockingIOError:
+                    if sent:
+                        break
+                    raise
+                if count < len(self._unsent):
+                    self._unsent = memoryview(self._unsent)[count:]
+                else:
+                    self._unsent = b""
+                    sent += self._uncounted
+            return sent
+
+    def sendall(self, data: bytes) -> None:
+        """For a blocking socket."""
+        view = memoryview(data)
+        while view:
+            view = view[self.send(view) :]
+
+    def recv(self, size_bytes: int) -> bytes:
+        """Reads the socket once. May return a record more than asked for, or raise BlockingIOError on a blocking
+        socket."""
+        with self._lock:
+            if not self._fill(size_bytes):
+                return b""
+            records: list[bytes] = []
+            try:
+                while self._incoming.pending:
+                    if not (record := self._session.read(RECORD_BYTES)):
+                        return b"".join(records)  # close_notify
+                    records.append(record)
+            except ssl.SSLWantReadError:
+                pass
+            except ssl.SSLError as error:
+                raise self._failure(error) from None
+            if not records:
+                raise BlockingIOError(errno.EAGAIN, "the TLS record is incomplete")
+            return b"".join(records)
+
+    def recv_into(self, view: memoryview) -> int:
+        with self._lock:
+            at, size = 0, view.nbytes
+            while not at:
+                try:
+                    while at < size and self._established:
+                        if not (count := self._session.read(min(size - at, RECORD_BYTES), view[at:])):
+                            return at  # close_notify
+                        at += count
+                except ssl.SSLWantReadError:
+                    pass
+                except ssl.SSLError as error:
+                    raise self._failure(error) from None
+                if not at and not self._fill(BATCH_BYTES):
+                    break
+            return at
+
+    def _fill(self, size_bytes: int) -> bool:
+        """Reads the socket once; False at its end. Raises BlockingIOError until the handshake is over."""
+        data = self._sock.recv(size_bytes)
+        if not data:
+            return False
+        self._incoming.write(data)
+        if not self._established:
+            if not self._heard:
+                self._heard = True
+                self._check_protocol(data[0])
+            self._shake_hands()
+            if not self._established:
+                raise BlockingIOError(errno.EAGAIN, "the TLS handshake is incomplete")
+        return True
+
+    def _check_protocol(self, first: int) -> None:
+        if first in (_HANDSHAKE, _ALERT):
+            return
+        if self._server_side and first == MAGIC[0]:
+            with contextlib.suppress(OSError):
+                self._sock.send(refusal_of(TLS_REQUIRED))
+            raise TlsError("a peer connected without TLS")
+        if not self._server_side and first == NO_TLS:
+            raise TlsError(
+                f"it does not use TLS, but this side does (with {self._folder}): give --tls-dir or FTRAY_TLS_DIR on "
+                "all machines of a cluster, or on none"
+            )
+        raise ProtocolError("the peer uses neither TLS nor ftray's protocol")
+
+    def _shake_hands(self) -> None:
+        if self._session is None:
+            contexts = tls_folder(self._folder).contexts()
+            context = contexts.server if self._server_side else contexts.client
+            self._session = context.wrap_bio(self._incoming, self._outgoing, self._server_side)
+        try:
+            self._session.do_handshake()
+            self._established = True
+            if self._held:
+                self._session.write(self._held)
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError as error:
+            with contextlib.suppress(OSError):
+                self._sock.send(self._outgoing.read())  # The alert tells the peer why.
+            raise self._failure(error) from None
+        flight = self._outgoing.read()
+        while flight:  # A few kilobytes into an empty buffer.
+            try:
+                flight = flight[self._sock.send(flight) :]
+            except BlockingIOError:
+                raise OSError(errno.EMSGSIZE, "the TLS handshake does not fit the socket's buffer") from None
+
+    def _failure(self, error: ssl.SSLError) -> Exception:
+        if isinstance(error, ssl.SSLCertVerificationError):
+            return TlsError(verification_failure(error, self._folder))
+        reason = reason_of(error)
+        if "alert certificate expired" in reason:
+            return TlsError(f"it refuses the TLS certificate in {self._folder} as expired: {RENEW}")
+        if "alert" in reason and any(word in reason for word in ("certificate", "unknown ca", "decrypt error")):
+            return TlsError(
+                f"it refuses the TLS certificate in {self._folder} ({reason}): use a copy of the cluster's TLS folder "
+                "on every machine, and check their clocks"
+            )
+        return OSError(errno.EPROTO, f"TLS failed: {reason}")
