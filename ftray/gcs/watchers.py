@@ -11,6 +11,9 @@ Rules
 - While more than `backlog_bytes_max` is queued for a watcher, it is sent nothing. Later it gets the missed changes in
   batches, or a snapshot. It may miss intermediate states, never the newest.
 - A change is encoded once. Its cost depends on its own watchers, not on all of them.
+- Every raylet watches the nodes, so N joins would cost N x N messages. In a large cluster the first change goes out at
+  once, and those that follow within a pause are *held* and sent together. A watcher gets its held changes before any
+  other message, so the order stays that of the revisions.
 
 Rejected: a queue per watcher (unbounded, or with gaps); sending every revision to all watchers (most watch a few actors
 out of thousands).
@@ -18,7 +21,7 @@ out of thousands).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from ftray.gcs.codec import encode_change, join_changes
 from ftray.gcs.state.state import COMPACTED, GcsState
@@ -28,6 +31,10 @@ from ftray.wire.reactor import Link, Reactor
 
 CATCH_UP_MS = 20
 """Poll interval for watchers that are behind."""
+PAUSE_MS_PER_WATCHER = 0.1
+"""The pause after node changes were sent to all: several times what the sending takes."""
+PAUSE_MS_MIN = 2.0
+"""No shorter pause is made, so a small cluster has none."""
 
 Item = tuple[Table, bytes]
 
@@ -58,7 +65,7 @@ class WatchHub:
 
     __slots__ = (
         "_behind", "_by_key", "_by_table", "_replicated", "_reactor", "backlog_bytes_max", "follows", "snapshots",
-        "tellings_following",
+        "tellings_following", "_held", "_held_revision", "_owed", "_pausing",
     )  # fmt: skip
 
     def __init__(self, reactor: Reactor, backlog_bytes_max: int, replicated: bool = False) -> None:
@@ -74,11 +81,18 @@ class WatchHub:
         self._by_table: dict[Table, dict[Watcher, None]] = {table: {} for table in Table}
         self._by_key: dict[Item, dict[Watcher, None]] = {}
         self._behind: dict[Watcher, None] = {}
+        self._pausing = False
+        self._held: list[bytes] = []
+        """The encoded node changes of this pause, up to `_held_revision`."""
+        self._held_revision = 0
+        self._owed: dict[Watcher, int] = {}
+        """The position of the first held change that each watcher lacks."""
 
     # --- watching -----------------------------------------------------------------------------------------------------
 
     def add(self, state: GcsState, watcher: Watcher, tables: Sequence[Table], keys: Sequence[Item], since: int) -> None:
         """Watches whole tables, and keys in others. `since` is -1 or the revision to resume from."""
+        self._release(watcher)
         concerned = {*tables, *(table for table, _ in keys)}
         missed = state.changes_since(since, concerned) if 0 <= since <= state.revision else COMPACTED
         self._index(watcher, tables, keys)
@@ -134,6 +148,7 @@ class WatchHub:
         watcher.tables, watcher.keys = set(), set()
         watcher.unconfirmed_keys.clear()
         self._behind.pop(watcher, None)
+        self._owed.pop(watcher, None)
 
     def _unindex(self, watcher: Watcher, item: Item) -> None:
         watchers = self._by_key.get(item)
@@ -146,6 +161,15 @@ class WatchHub:
 
     def publish(self, changes: Sequence[Change], revision: int) -> None:
         """The state has changed up to `revision`."""
+        if any(change.table is Table.NODES for change in changes):
+            if self._pausing:
+                self._publish_and_hold(changes, revision)
+                return
+            self._start_pause()
+        self._send_parts(self._parts(changes), revision)
+
+    def _parts(self, changes: Sequence[Change], among: Collection[Watcher] | None = None) -> dict[Watcher, list[bytes]]:
+        """The encoded changes for each watcher. Watchers of the whole node table are left out unless `among` these."""
         parts: dict[Watcher, list[bytes]] = {}
         for change in changes:
             by_key = self._by_key.get((change.table, change.key))
@@ -153,20 +177,58 @@ class WatchHub:
             if not by_key and not by_table:
                 continue
             encoded = encode_change(change)
-            for watcher in by_table:
+            is_held = among is not None and change.table is Table.NODES
+            for watcher in [each for each in among or () if each in by_table] if is_held else by_table:
                 parts.setdefault(watcher, []).append(encoded)
             for watcher in by_key or ():
                 if watcher.unconfirmed_keys:
                     watcher.unconfirmed_keys.discard((change.table, change.key))
                 if watcher not in by_table:
                     parts.setdefault(watcher, []).append(encoded)
+        return parts
+
+    def _send_parts(self, parts: dict[Watcher, list[bytes]], revision: int) -> None:
         for watcher, encoded_changes in parts.items():
-            if watcher.behind:
-                continue
-            if len(watcher.link.out) > self.backlog_bytes_max:
-                self._mark_lagging(watcher)
-            else:
+            self._release(watcher)
+            if self._keeps_up(watcher):
                 self._send(watcher, encoded_changes, revision)
+
+    def _keeps_up(self, watcher: Watcher) -> bool:
+        if not watcher.behind and len(watcher.link.out) > self.backlog_bytes_max:
+            self._mark_lagging(watcher)
+        return not watcher.behind
+
+    def _publish_and_hold(self, changes: Sequence[Change], revision: int) -> None:
+        """Holds the node changes for those who watch that whole table, unless other changes concern them too."""
+        parts = self._parts(changes, among=())
+        if not parts.keys().isdisjoint(self._by_table[Table.NODES]):
+            parts = self._parts(changes, among=parts)
+        self._send_parts(parts, revision)
+        for watcher in self._by_table[Table.NODES]:
+            if watcher not in parts and not watcher.behind:
+                self._owed.setdefault(watcher, len(self._held))
+        self._held += [encode_change(change) for change in changes if change.table is Table.NODES]
+        self._held_revision = revision
+
+    def _start_pause(self) -> None:
+        pause_ms = len(self._by_table[Table.NODES]) * PAUSE_MS_PER_WATCHER
+        self._pausing = pause_ms >= PAUSE_MS_MIN
+        if self._pausing:
+            self._reactor.call_later(pause_ms, self._end_pause)
+
+    def _end_pause(self) -> None:
+        for watcher in list(self._owed):
+            self._release(watcher)
+        self._pausing = False
+        if self._held:
+            self._held = []
+            self._start_pause()
+
+    def _release(self, watcher: Watcher) -> None:
+        """Sends the watcher its held changes."""
+        first = self._owed.pop(watcher, None)
+        if first is not None and self._keeps_up(watcher):
+            self._send(watcher, self._held[first:], self._held_revision)
 
     def _send(
         self, watcher: Watcher, encoded: list[bytes], revision: int, whole: Iterable[Table] = (), snapshot: bool = False
@@ -178,6 +240,7 @@ class WatchHub:
     def _mark_lagging(self, watcher: Watcher) -> None:
         watcher.behind = True
         self._behind[watcher] = None
+        self._owed.pop(watcher, None)
 
     def catch_up(self, state: GcsState) -> None:
         """Sends missed changes to lagging watchers whose backlog has drained."""
@@ -194,6 +257,7 @@ class WatchHub:
         return bool(self._behind)
 
     def _catch_up(self, state: GcsState, watcher: Watcher) -> None:
+        self._release(watcher)
         if len(watcher.link.out) > self.backlog_bytes_max:
             self._mark_lagging(watcher)
             return

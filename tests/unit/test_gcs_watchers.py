@@ -168,3 +168,35 @@ def test_a_raising_callback_affects_no_other(world: World) -> None:
     assert events.of("change")
     assert client.reactor.handler_errors == ["RuntimeError('a bug')"]
     client.reactor.handler_errors.clear()
+
+
+def test_node_changes_in_a_large_cluster_are_sent_together_and_in_order(world: World) -> None:
+    writer, watchers = world.client(b"writer"), [RawClient(world, b"watcher %d" % number) for number in range(25)]
+    for each in watchers:
+        each.send(m.GcsWatch((Table.NODES.value,)))
+    plain, keyed, late = watchers[:3]
+    keyed.send(m.GcsWatch((), keys=((Table.KV.value, kv_key("ns", b"k")),)))
+    ids = [bytes([number]) * 16 for number in range(5)]
+
+    def keys(watcher: RawClient) -> list[list[bytes]]:
+        return [[change.key for change in decode_changes(payload)[1]] for _, payload in watcher.received()]
+
+    try:
+        for each in (plain, keyed, late):
+            each.received()
+        for node_id in ids[:3]:
+            world.add_node(writer, node_id)
+        assert keys(plain) == [ids[:1]], "the first change goes out at once"
+        world.run(writer, put(b"k"))
+        assert keys(keyed) == [ids[:1], ids[1:3], [kv_key("ns", b"k")]], "held changes precede later ones"
+        late.send(m.GcsWatch((Table.JOBS.value,)))
+        assert keys(late) == [ids[:1], ids[1:3], []]
+        world.add_node(writer, ids[3])
+        world.settle(10)
+        assert (keys(plain), keys(keyed), keys(late)) == ([ids[1:4]], [ids[3:4]], [ids[3:4]])
+        world.settle(10)
+        world.add_node(writer, ids[4])
+        assert keys(plain) == [ids[4:]], "after a quiet pause nothing is held"
+    finally:
+        for each in watchers:
+            each.close()
