@@ -9,6 +9,7 @@ Rules
 - A probe that reaches the leader replaces the link in one step. One that reaches a follower stays open for a while,
   because heads announce changes of the leader. It replaces a link that is silent, or behind what the client has seen.
 - A head that stays silent is also dialled again: after an outage, a new connection is faster than TCP's backoff.
+- A driver or worker with no request and no watch does not ping: a cluster has far more of them than nodes.
 - An alias that leads to a follower is dialled again, since a load balancer may then choose another head.
 
 Rejected: closing a silent link before another one works (on a slow or lossy network no connection lasts long enough).
@@ -110,6 +111,8 @@ class HeadLinks:
         """The link's partial input and unsent output at that check."""
         self._silent_since_ms = NEVER_MS
         self._idle = False
+        self._dormant = False
+        """Pings have stopped until the next request or watch."""
 
     @property
     def open(self) -> bool:
@@ -124,6 +127,9 @@ class HeadLinks:
         """Whether there is a link. If not, this starts to connect, and `on_opened` follows."""
         if self.link is None and self._search_timer is None and not self._probes:
             self._search()
+        elif self._dormant:
+            self._dormant = False
+            self._ping_timer = self._reactor.call_later(0, self._check_silence)  # once the request has been sent
         return self.link is not None
 
     def close(self) -> None:
@@ -252,7 +258,7 @@ class HeadLinks:
         if self._ping_timer is not None:
             self._ping_timer.cancel()
         self._ping_timer = self._ping_sent_ms = self._named_leader = None
-        self.leads = self._idle = False
+        self.leads = self._idle = self._dormant = False
         self._silent_since_ms = NEVER_MS
         if link is not None:
             link.close(reason)
@@ -265,8 +271,11 @@ class HeadLinks:
     def _check_silence(self) -> None:
         """Pings the head, and starts a search if the last ping is overdue: a frozen process keeps its connections."""
         link, now_ms = self.link, self._reactor.now_ms()
-        self._ping_timer = None
+        self._ping_timer, self._dormant = None, False
         if link is None or self.is_local or not (self.several or (self._node_id and link.peer.startswith("tcp:"))):
+            return
+        if self._idle and self._ping_sent_ms is None and not self._owner.needs_link():
+            self._idle, self._dormant = False, True
             return
         # A large message in transit delays the pong, but shows that the head is there.
         (received, unsent), self._buffered_bytes = self._buffered_bytes, (link.decoder.pending_bytes, len(link.out))

@@ -284,6 +284,25 @@ def test_a_client_that_only_watches_notices_a_frozen_follower(play: Play) -> Non
     play.until(lambda: play.client.served_by not in ("", first.endpoint), limit_ms=12 * SILENCE_MS)
 
 
+@pytest.mark.parametrize("wakes_by", ["watch", "command"])
+def test_a_client_without_requests_stops_pinging_and_still_leaves_a_frozen_leader(play: Play, wakes_by: str) -> None:
+    first, second, third = play.heads
+    first.role = play.leads(0)
+    play.client.cancel_read(play.client.read(Table.KV, b"k", lambda record: None))
+    play.settle(10 * SILENCE_MS)
+    assert play.client.served_by == first.endpoint
+    pings = len(first.of(GcsPing))
+    play.settle(10 * SILENCE_MS)
+    assert len(first.of(GcsPing)) == pings
+    freeze(first)
+    second.role, third.role = play.leads(1), play.follows(1)
+    if wakes_by == "watch":
+        play.client.watch([Table.KV], None, lambda change: None)
+    else:
+        play.client.command(put(b"k"), lambda result: None)
+    play.until(lambda: play.client.served_by == second.endpoint, (6 if wakes_by == "watch" else 2) * SILENCE_MS)
+
+
 def freeze(head: Scripted) -> None:
     head.awake, head.role = False, None
 
