@@ -223,10 +223,10 @@ class ClusterConnection:
         self, queries: Sequence[tuple[str, str, dict[str, Any]]], timeout_s: float,
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
     ) -> list[NodeReply]:  # fmt: skip
-        """Sends each `(endpoint, query, arguments)` to its raylet, all at once, and returns the replies in order.
+        """Sends each `(endpoint, query, arguments)` to its raylet, and returns the replies in order.
 
-        A raylet that is not reached at once is also asked through a head, so it may get a query twice. One that is
-        frozen or cut off costs only `connect_timeout_s`.
+        Up to `QUERIES_AT_ONCE` run at a time, each with its own timeouts. A raylet that is not reached at once is also
+        asked through a head, so it may get a query twice. One that is frozen or cut off costs only `connect_timeout_s`.
         """
         return query_nodes(self._reactor, self._gcs, self._wait, queries, timeout_s, connect_timeout_s)
 

@@ -5,6 +5,8 @@ Role: shell. `connection.py` owns the reactor and drives it.
 
 from __future__ import annotations
 
+import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -18,6 +20,8 @@ from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.reactor import Link, Reactor
 
 RELAY_AFTER_S = 0.25
+QUERIES_AT_ONCE = 128
+"""Each takes up to four descriptors, and the usual limit of a process is 1,024."""
 
 
 class NodeReply:
@@ -53,6 +57,11 @@ class _Route:
         else:
             self.link.send(query)
 
+    def end(self, reason: str) -> None:
+        self.reply.fail(reason)
+        if self.link is not None:
+            self.link.close(reason)
+
     def _on_open(self, link: Link) -> None:
         self.opened = True
 
@@ -65,16 +74,50 @@ class _Route:
         self.reply.fail(reason)
 
 
-def _outcome(routes: Sequence[_Route]) -> NodeReply | None:
-    """The reply of the direct route, which is the first, or of the relay. None while one may still succeed."""
-    direct, last = routes[0], routes[-1]
-    if direct.answered or (direct.opened and direct.reply.done):
-        return direct.reply
-    if last.answered and not last.reply.error:
-        return last.reply
-    if not all(route.reply.done for route in routes):
-        return None
-    return last.reply if last.answered and "unknown query 'relay'" not in last.reply.error else direct.reply
+class _Query:
+    """One query to a raylet: the direct route, and a relay through a head if that does not open at once."""
+
+    def __init__(
+        self, reactor: Reactor, endpoint: str, what: str, arguments: dict[str, Any], timeout_s: float,
+        connect_timeout_s: float,
+    ) -> None:  # fmt: skip
+        self._reactor, self._began_s = reactor, system.monotonic()
+        self._endpoint, self._what, self._arguments = endpoint, what, arguments
+        self._timeout_s, self._connect_timeout_s = timeout_s, connect_timeout_s
+        self._routes = [_Route(reactor, endpoint, ToolQuery(1, what, arguments))]
+        self._relay_decided = False
+
+    def advance(self, now_s: float, head: str) -> NodeReply | None:
+        """The reply, or None while a route may still succeed. `head` would relay the query."""
+        direct, age_s = self._routes[0], now_s - self._began_s
+        if not self._relay_decided:
+            if not (direct.opened or direct.reply.done or age_s >= min(RELAY_AFTER_S, self._timeout_s)):
+                return None
+            self._relay_decided = True
+            if not direct.opened and head and self._endpoint != head and self._endpoint.startswith("tcp:"):
+                relayed = {
+                    "endpoint": self._endpoint, "what": self._what, "arguments": self._arguments,
+                    "timeout_s": self._timeout_s, "connect_timeout_s": self._connect_timeout_s,
+                }  # fmt: skip
+                self._routes.append(_Route(self._reactor, head, ToolQuery(1, "relay", relayed)))
+        for route in self._routes:
+            if age_s >= (limit_s := self._timeout_s if route.opened else self._connect_timeout_s):
+                route.end(f"no reply within {limit_s:g} s")
+        return self._outcome()
+
+    def _outcome(self) -> NodeReply | None:
+        direct, last = self._routes[0], self._routes[-1]
+        if direct.answered or (direct.opened and direct.reply.done):
+            return direct.reply
+        if last.answered and not last.reply.error:
+            return last.reply
+        if not all(route.reply.done for route in self._routes):
+            return None
+        return last.reply if last.answered and "unknown query 'relay'" not in last.reply.error else direct.reply
+
+    def close(self) -> None:
+        for route in self._routes:
+            route.end("the query has ended")
 
 
 def query_nodes(
@@ -82,37 +125,29 @@ def query_nodes(
     queries: Sequence[tuple[str, str, dict[str, Any]]], timeout_s: float, connect_timeout_s: float,
 ) -> list[NodeReply]:  # fmt: skip
     """See `ClusterConnection.query`. `drive(done, timeout_s)` runs the reactor until `done()` or the timeout."""
-    began = system.monotonic()
-    connect_timeout_s = min(connect_timeout_s, timeout_s)
-    with reactor.lock:
-        routes = [[_Route(reactor, endpoint, ToolQuery(1, what, arguments))] for endpoint, what, arguments in queries]
+    limits_s = timeout_s, min(connect_timeout_s, timeout_s)
+    waiting = deque(enumerate(queries))
+    running: dict[int, _Query] = {}
+    replies: dict[int, NodeReply] = {}
 
-    def wait(done: Callable[[list[_Route]], object], until_s: float) -> None:
-        drive(lambda: all(map(done, routes)), began + until_s - system.monotonic())
+    def advance(number: int, query: _Query) -> None:
+        if (reply := query.advance(system.monotonic(), gcs.served_by)) is not None:
+            replies[number] = reply
+            running.pop(number).close()
 
-    def ended(each: list[_Route]) -> bool:
-        return _outcome(each) is not None
+    def advance_all() -> bool:
+        for number, query in list(running.items()):
+            advance(number, query)
+        while waiting and len(running) < QUERIES_AT_ONCE:
+            number, asked = waiting.popleft()
+            running[number] = _Query(reactor, *asked, *limits_s)
+            advance(number, running[number])
+        return not running
 
     try:
-        wait(lambda each: each[0].opened or each[0].reply.done, min(RELAY_AFTER_S, timeout_s))
-        with reactor.lock:
-            head = gcs.served_by
-            for (endpoint, what, arguments), each in zip(queries, routes):
-                if not each[0].opened and head and endpoint != head and endpoint.startswith("tcp:"):
-                    relayed = {"endpoint": endpoint, "what": what, "arguments": arguments, "timeout_s": timeout_s}
-                    relayed["connect_timeout_s"] = connect_timeout_s
-                    each.append(_Route(reactor, head, ToolQuery(1, "relay", relayed)))
-        wait(ended, connect_timeout_s)
-        _fail(reactor, [route for each in routes for route in each if not route.opened], connect_timeout_s)
-        wait(ended, timeout_s)
+        drive(advance_all, math.inf)
     finally:
-        _fail(reactor, [route for each in routes for route in each], timeout_s)
-    return [_outcome(each) or each[0].reply for each in routes]
-
-
-def _fail(reactor: Reactor, routes: list[_Route], timeout_s: float) -> None:
-    with reactor.lock:
-        for route in routes:
-            route.reply.fail(f"no reply within {timeout_s:g} s")
-            if route.link is not None:
-                route.link.close("the query has ended")
+        with reactor.lock:
+            for query in running.values():
+                query.close()
+    return [replies[number] for number in range(len(queries))]

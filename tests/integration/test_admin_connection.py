@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -10,6 +11,7 @@ from ftray.admin.connection import ClusterAddress, ClusterConnection, locate
 from ftray.cluster_utils import Cluster, free_ports
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError
 from ftray.gcs.state.tables import Table
+from ftray.wire.reactor import Reactor
 
 
 def test_a_machine_without_a_node_reaches_the_gcs_and_the_raylets(tmp_path, monkeypatch):
@@ -32,6 +34,19 @@ def test_a_machine_without_a_node_reaches_the_gcs_and_the_raylets(tmp_path, monk
             *replies, missing = connection.query([(endpoint, "node", {}) for endpoint in endpoints], 20)
             assert [reply.json()["node"]["node_id"] for reply in replies] == [node_id.hex() for node_id in nodes]
             assert missing.error
+
+            descriptors, connect = [], Reactor.connect
+
+            def counted(*arguments, **more):
+                descriptors.append(len(os.listdir("/proc/self/fd")))
+                return connect(*arguments, **more)
+
+            with monkeypatch.context() as patch:
+                patch.setattr(Reactor, "connect", counted)
+                patch.setattr("ftray.admin.node_queries.QUERIES_AT_ONCE", 4)
+                replies = connection.query([(endpoint, "node", {}) for endpoint in endpoints[:2] * 50], 20, 20)
+            assert [reply.json()["node"]["node_id"] for reply in replies] == [each.hex() for each in nodes] * 50
+            assert max(descriptors) - descriptors[0] < 40, "a large cluster must not exhaust the descriptors"
 
         with ClusterConnection(ClusterAddress(address.heads, bytes(32))) as stranger:
             with pytest.raises(AuthenticationError):
