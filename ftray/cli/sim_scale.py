@@ -29,6 +29,7 @@ _TITLES = {
     "tasks": ("Tasks of one driver", "task"),
     "nested": ("Tasks of one owner per five nodes", "task"),
     "actors": ("One actor per node", "actor"),
+    "group": ("A placement group with one bundle per node", "bundle"),
     "loss": ("A tenth of the nodes lose power during a job", "task"),
 }
 
@@ -56,7 +57,7 @@ def _sizes(ctx: click.Context, param: click.Parameter, value: str) -> list[int]:
 def scale(sizes: list[int], seed: int, with_types: bool, as_json: bool) -> None:
     """Count messages, bytes and connections in simulated clusters of several sizes.
 
-    At each size the nodes join, idle, run three jobs, and lose a tenth of their number during a fourth. A hundred nodes
+    At each size the nodes join, idle, run four jobs, and lose a tenth of their number during a fifth. A hundred nodes
     take some seconds; a thousand take some minutes and a few GB of memory.
 
     \b

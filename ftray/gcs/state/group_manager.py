@@ -16,6 +16,7 @@ Rules
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
+from itertools import groupby
 from math import inf
 
 from ftray.gcs.state.commands import AnyCommand, GroupInfeasible, GroupPlacing
@@ -109,10 +110,11 @@ class GroupManager:
 
     def on_changes(self, changes: Iterable[Change]) -> None:
         """The tables have changed. Notify the actor manager first."""
-        for change in changes:
-            if change.table is Table.PLACEMENT_GROUPS:
-                assert change.record is None or isinstance(change.record, GroupRecord)
-                self._on_record(change.key, change.record)
+        of_groups = (change for change in changes if change.table is Table.PLACEMENT_GROUPS)
+        # Each node's reply changes the whole record. Of consecutive ones in the same phase, only the last matters.
+        for _, (*_, change) in groupby(of_groups, _phase):
+            assert change.record is None or isinstance(change.record, GroupRecord)
+            self._on_record(change.key, change.record)
 
     def on_result(self, state: GcsState, command: AnyCommand, result: Result) -> None:
         """The result of a submitted command. A rejected one is reconsidered in the next plan."""
@@ -380,6 +382,11 @@ class GroupManager:
         elif tracked.report_ms <= now_ms:
             tracked.report_ms = now_ms + self._infeasible_after_ms
             effects.append(Submit(GroupInfeasible(group.group_id, group.attempt, lacks)))
+
+
+def _phase(change: Change) -> Hashable:
+    group = change.record
+    return change.key, (group.state, group.attempt) if isinstance(group, GroupRecord) else None
 
 
 def _kind(group: GroupRecord) -> Hashable:

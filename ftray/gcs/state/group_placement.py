@@ -397,8 +397,12 @@ def _strict_spread(kinds: list[_Kind], rooms: list[_Capacity]) -> dict[int, byte
     """By node: its bundle, as a position in `wanted`."""
     wanted = [number for number, kind in enumerate(kinds) for _ in kind.indices]
     indices = [index for kind in kinds for index in kind.indices]
-    for bundle in range(len(wanted)):
-        if not _augment(bundle, wanted, fitting, taken):
+    untried = [iter(each) for each in fitting]
+    for bundle, number in enumerate(wanted):
+        free = next((at for at in untried[number] if at not in taken), None)  # A taken node never becomes free again.
+        if free is not None:
+            taken[free] = bundle
+        elif not _augment(bundle, wanted, fitting, taken):
             return None
     return {indices[bundle]: rooms[at].node_id for at, bundle in taken.items()}
 

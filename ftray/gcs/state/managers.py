@@ -14,6 +14,7 @@ the actors table (every raylet would read every actor).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from math import inf
 
 from ftray.gcs.state.commands import ActorDied, ActorPlacing, AnyCommand, DeathCauseRecord
 from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode
@@ -82,7 +83,7 @@ class ActorManager:
 
     __slots__ = (
         "_dirty", "_infeasible_after_ms", "_lost", "_placement", "_queued", "_capacity_freed", "_seen", "_waiting",
-        "_tracked",
+        "_tracked", "_wake_at_ms",
     )  # fmt: skip
 
     def __init__(self, state: GcsState, *, infeasible_after_ms: float = INFEASIBLE_AFTER_MS) -> None:
@@ -93,6 +94,8 @@ class ActorManager:
         self._dirty: dict[bytes, None] = {}
         self._waiting: dict[bytes, None] = {}
         """Actors that did not fit, or whose restart is delayed."""
+        self._wake_at_ms: float | None = None
+        """The earliest timer in `_waiting` after the last plan; infinite if there is none, None if stale."""
         self._capacity_freed = False
         """More resources may be free since `_waiting` was last scanned."""
         self._seen = 0
@@ -206,6 +209,7 @@ class ActorManager:
 
     def _forget(self, actor_id: bytes) -> None:
         self._tracked.pop(actor_id, None)
+        self._wake_at_ms = None
         self._dirty.pop(actor_id, None)
         self._waiting.pop(actor_id, None)
 
@@ -214,7 +218,7 @@ class ActorManager:
     def plan(self, state: GcsState, now_ms: float) -> list[Effect]:
         """Returns the effects that are due. Call it after events, and by `next_wake_ms`."""
         effects, self._queued = self._queued, []
-        no_room: set[Shape] = set()
+        no_room: dict[Shape, str] = {}  # with `Placement.missing`
         to_reconcile: dict[bytes, None] = {}
         room = self._capacity_freed or self._placement.changes != self._seen
         if self._waiting and (room or self._is_due(now_ms)):
@@ -223,6 +227,7 @@ class ActorManager:
         to_reconcile.update(self._dirty)
         self._dirty.clear()
         for actor_id in to_reconcile:
+            self._wake_at_ms = None
             actor = state.store.actors.get(actor_id)
             if actor is None:
                 self._forget(actor_id)
@@ -238,10 +243,10 @@ class ActorManager:
 
     def next_wake_ms(self) -> float | None:
         """When `plan` has work without a further event, or None."""
-        times = [
-            time_ms for actor_id in self._waiting if (time_ms := self._wake_ms(self._tracked[actor_id])) is not None
-        ]
-        return min(times) if times else None
+        if self._wake_at_ms is None:
+            times = (self._wake_ms(self._tracked[actor_id]) for actor_id in self._waiting)
+            self._wake_at_ms = min((time_ms for time_ms in times if time_ms is not None), default=inf)
+        return self._wake_at_ms if self._wake_at_ms < inf else None
 
     @property
     def tracked_count(self) -> int:
@@ -269,7 +274,7 @@ class ActorManager:
         tracked: _Tracked,
         now_ms: float,
         effects: list[Effect],
-        no_room: set[Shape],
+        no_room: dict[Shape, str],
     ) -> None:
         left = actor.leftover
         if left is not None:
@@ -305,7 +310,7 @@ class ActorManager:
         tracked: _Tracked,
         now_ms: float,
         effects: list[Effect],
-        no_room: set[Shape],
+        no_room: dict[Shape, str],
     ) -> None:
         if tracked.waits != actor.incarnation:
             tracked.waits = actor.incarnation
@@ -332,9 +337,10 @@ class ActorManager:
             self._waiting.pop(actor.actor_id, None)
             effects.append(Submit(ActorPlacing(actor.actor_id, actor.incarnation, node_id)))
             return
-        no_room.add(shape)
+        if shape not in no_room:
+            no_room[shape] = self._placement.missing(asked, actor.where)
         self._waiting[actor.actor_id] = None
-        missing = self._placement.missing(asked, actor.where)
+        missing = no_room[shape]
         group_id = group_among(asked) if missing else None
         if group_id is not None:
             group = state.group(group_id)  # not removed, or the actor would have ended with it

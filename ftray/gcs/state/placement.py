@@ -15,17 +15,25 @@ owner's node; the lowest id.
 
 Amounts are counted in ten-thousandths, because sums of floats drift: 0.1 + 0.2 - 0.1 - 0.2 is not 0.
 
-Rejected: two random choices (needs randomness, and clusters are small enough to scan all nodes).
+Equal requests share a `_Ranking`, so a choice costs only the nodes that have changed since the last one.
+
+Rejected: two random choices (needs randomness, and ignores most of the order above).
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping
+from heapq import heapify, heappop, heappush
 
 from ftray.wire.placement import LabelRule, Where, is_driver_node, labels_of
 
 UNITS = 10_000
 CPU = "CPU"
+RANKINGS_MAX = 16
+"""Kinds of requests whose ranking is kept. Each change of a node is noted in all of them."""
+
+Rank = tuple[bool, bool, bool, bool, float, int, bool, bytes]
+"""The order of preference, with the node's id last. The lowest is best."""
 
 
 def to_units(amounts: Mapping[str, float]) -> dict[str, int]:
@@ -50,7 +58,10 @@ class _Node:
         self.avoided = False
 
     def could_hold(self, asked: dict[str, int]) -> bool:
-        return all(self.total.get(name, 0) >= amount for name, amount in asked.items())
+        for name, amount in asked.items():
+            if self.total.get(name, 0) < amount:
+                return False
+        return True
 
     def has_room(self, asked: dict[str, int]) -> bool:
         if self.silent or self.leaving:
@@ -72,16 +83,72 @@ class _Node:
             worst = max(worst, (used + amount) / total)
         return round(worst, 4)
 
+    def rank(self, node_id: bytes, asked: dict[str, int], preferred: bool = False, crashed: bool = False) -> Rank:
+        lacks_cpus = CPU not in asked and CPU not in self.own
+        busy = not self.reports_capacity(asked)
+        return lacks_cpus, self.avoided, busy, crashed, self.pressure(asked), self.actors, not preferred, node_id
+
+
+class _Ranking:
+    """The nodes that have room for one kind of request, in order of preference. `allowed` are those that may hold
+    it."""
+
+    __slots__ = ("_asked", "_heap", "_ranks", "allowed", "stale")
+
+    def __init__(self, asked: dict[str, int], allowed: dict[bytes, _Node]) -> None:
+        self.allowed = allowed
+        self.stale = dict.fromkeys(allowed)
+        """Nodes whose rank may have changed."""
+        self._asked = asked
+        self._ranks: dict[bytes, Rank] = {}
+        self._heap: list[Rank] = []
+        """It also has outdated ranks, which are dropped when they reach the top."""
+
+    def choose(self, prefer: bytes, crashed_on: str) -> bytes | None:
+        self._refresh()
+        best = self._best()
+        if best is None:
+            return None
+        candidates = [best, *([prefer] if prefer in self._ranks else ())]
+        if best.hex() == crashed_on:
+            rank = self._ranks.pop(best)
+            candidates += filter(None, [self._best()])
+            self._ranks[best] = rank
+            heappush(self._heap, rank)
+        return min(self.allowed[x].rank(x, self._asked, x == prefer, x.hex() == crashed_on) for x in candidates)[-1]
+
+    def _refresh(self) -> None:
+        for node_id in self.stale:
+            node = self.allowed.get(node_id)
+            if node is None or not node.has_room(self._asked):
+                self._ranks.pop(node_id, None)
+            elif (rank := node.rank(node_id, self._asked)) != self._ranks.get(node_id):
+                self._ranks[node_id] = rank
+                heappush(self._heap, rank)
+        self.stale.clear()
+        if len(self._heap) > 2 * len(self._ranks):
+            self._heap = list(self._ranks.values())
+            heapify(self._heap)
+
+    def _best(self) -> bytes | None:
+        heap = self._heap
+        while heap and self._ranks.get(heap[0][-1]) != heap[0]:
+            heappop(heap)
+        return heap[0][-1] if heap else None
+
 
 class Placement:
     """The resources of live nodes, and the holds of actors and bundles."""
 
-    __slots__ = ("_holds", "_nodes", "_offers", "changes")
+    __slots__ = ("_holds", "_nodes", "_offers", "_rankings", "_silent", "changes")
 
     def __init__(self) -> None:
         self._nodes: dict[bytes, _Node] = {}
         self._holds: dict[Hashable, tuple[bytes, dict[str, int]]] = {}
         self._offers: dict[Hashable, tuple[bytes, dict[str, int]]] = {}
+        self._rankings: dict[Hashable, _Ranking] = {}
+        """By request, the least recently used first. Dropped when the nodes that may hold a request can change."""
+        self._silent: set[bytes] = set()
         self.changes = 0
         """Incremented when resources may have been freed or offers withdrawn, so waiting work is reconsidered."""
 
@@ -93,6 +160,7 @@ class Placement:
         if node is not None and node.own == own and node.labels == labels:
             return
         self.changes += 1
+        self._rankings.clear()
         if node is None:
             self._nodes[node_id] = node = _Node(own)
             for held_at, asked in self._holds.values():
@@ -104,16 +172,22 @@ class Placement:
                 _add(node.total, offered, 1)
 
     def drop_node(self, node_id: bytes) -> None:
+        self._silent.discard(node_id)
         if self._nodes.pop(node_id, None) is not None:
             self.changes += 1
+            self._rankings.clear()
 
     def report(self, node_id: bytes, available: Mapping[str, float], avoided: bool = False) -> None:
         """Records the node's reported free resources, counting tasks. An avoided node is chosen last."""
         node = self._nodes.get(node_id)
         if node is not None:
-            node.reported, node.avoided = ({} if avoided else to_units(available)), avoided
+            reported = {} if avoided else to_units(available)
+            if node.silent or reported != node.reported or avoided != node.avoided:
+                node.reported, node.avoided = reported, avoided
+                self._rerank(node_id)
             if node.silent:
                 node.silent = False
+                self._silent.remove(node_id)
                 self.changes += 1
 
     def leave(self, node_id: bytes, leaving: bool = True) -> None:
@@ -121,6 +195,7 @@ class Placement:
         node = self._nodes.get(node_id)
         if node is not None and node.leaving != leaving:
             node.leaving = leaving
+            self._rankings.clear()
             self.changes += 1
 
     def silence(self, node_id: bytes) -> None:
@@ -128,6 +203,12 @@ class Placement:
         node = self._nodes.get(node_id)
         if node is not None:
             node.silent = True
+            self._silent.add(node_id)
+            self._rerank(node_id)
+
+    def _rerank(self, node_id: bytes) -> None:
+        for ranking in self._rankings.values():
+            ranking.stale[node_id] = None
 
     @property
     def hold_count(self) -> int:
@@ -136,7 +217,7 @@ class Placement:
 
     def silent(self) -> int:
         """The number of silent nodes."""
-        return sum(node.silent for node in self._nodes.values())
+        return len(self._silent)
 
     def hold(self, holder: Hashable, node_id: bytes, asked: dict[str, int]) -> None:
         """The actor or bundle holds `asked` on the node, instead of what it held before."""
@@ -149,6 +230,7 @@ class Placement:
         node = self._nodes.get(node_id)
         if node is not None:
             self._count(node, asked, 1)
+            self._rerank(node_id)
 
     def release(self, holder: Hashable) -> bool:
         """Releases the holder's resources. Returns whether it held any."""
@@ -159,6 +241,7 @@ class Placement:
         node = self._nodes.get(held[0])
         if node is not None:
             self._count(node, held[1], -1)
+            self._rerank(held[0])
         return True
 
     def offer(self, bundle: Hashable, node_id: bytes, offered: dict[str, int]) -> None:
@@ -169,6 +252,7 @@ class Placement:
             node = self._nodes.get(node_id)
             if node is not None:
                 _add(node.total, offered, 1)
+                self._rankings.clear()
 
     def withdraw(self, bundle: Hashable) -> None:
         """Withdraws the bundle's offer."""
@@ -178,12 +262,16 @@ class Placement:
             node = self._nodes.get(was[0])
             if node is not None:
                 _add(node.total, was[1], -1)
+                self._rankings.clear()
 
     def _allowed(self, asked: dict[str, int], where: Where | None) -> dict[bytes, _Node]:
         """The live nodes that could ever hold this; only the preferred ones, if there are any."""
         named = where.node if where is not None else b""
+        nodes = self._nodes
+        if where is not None and named and not where.soft:
+            nodes = {named: nodes[named]} if named in nodes else {}
         able = {
-            node_id: node for node_id, node in self._nodes.items()
+            node_id: node for node_id, node in nodes.items()
             if node.could_hold(asked) and (node_id == named or not is_driver_node(node.labels))
         }  # fmt: skip
         if where is None:
@@ -199,27 +287,18 @@ class Placement:
 
         `crashed_on` is the hexadecimal id of the node where its last process died.
         """
-        best: tuple[bool, bool, bool, bool, float, int, bool, bytes] | None = None
-        no_cpu = CPU not in asked
-        for node_id, node in (self._nodes if where is None else self._allowed(asked, where)).items():
-            if node.has_room(asked) and (where is not None or not is_driver_node(node.labels)):
-                rank = (
-                    no_cpu and CPU not in node.own,
-                    node.avoided,
-                    not node.reports_capacity(asked),
-                    bool(crashed_on) and node_id.hex() == crashed_on,
-                    node.pressure(asked),
-                    node.actors,
-                    node_id != prefer,
-                    node_id,
-                )
-                if best is None or rank < best:
-                    best = rank
-        return best[-1] if best is not None else None
+        return self._ranking(asked, where).choose(prefer, crashed_on)
+
+    def _ranking(self, asked: dict[str, int], where: Where | None) -> _Ranking:
+        key = frozenset(asked.items()), where
+        ranking = self._rankings[key] = self._rankings.pop(key, None) or _Ranking(asked, self._allowed(asked, where))
+        if len(self._rankings) > RANKINGS_MAX:
+            del self._rankings[next(iter(self._rankings))]
+        return ranking
 
     def missing(self, asked: dict[str, int], where: Where | None = None) -> str:
         """Why no live node could ever hold this, or '' if one could."""
-        if self._allowed(asked, where):
+        if self._ranking(asked, where).allowed:
             return ""
         if where is not None and str(where) and any(node.could_hold(asked) for node in self._nodes.values()):
             return f"it may only run where {where}, which is true of no live node that has what it needs"

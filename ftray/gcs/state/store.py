@@ -99,15 +99,16 @@ class Store:
         else:
             rows[key] = record
         if before != after:
+            had, has = set(before), set(after)  # A placement group has a key for each of its nodes.
             for index_key in before:
-                if index_key not in after:
+                if index_key not in has:
                     members = self._index[index_key]
                     members.discard(key)
                     if not members:
                         del self._index[index_key]
                         self._update_job_ended(index_key)
             for index_key in after:
-                if index_key not in before:
+                if index_key not in had:
                     self._index.setdefault(index_key, set()).add(key)
                     self._update_job_ended(index_key)
         if table in ENDED_MAX:

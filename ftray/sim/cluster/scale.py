@@ -22,11 +22,13 @@ from typing import Any
 import ftray
 from ftray import system
 from ftray.chaos.programs import Shape
+from ftray.gcs.state.group_handlers import BUNDLES_MAX
 from ftray.gcs.state.tables import NodeState
 from ftray.sim.cluster.nodes import Host
 from ftray.sim.cluster.runner import CRASH, LIVENESS, SAFETY, Report, World, simulate
 from ftray.sim.cluster.scenario import Layout
 from ftray.sim.cluster.traffic import Meter, Traffic
+from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 
 HEADS = 3
 JOIN_S = 1.0
@@ -54,7 +56,7 @@ class Rates:
 
 @dataclass(frozen=True)
 class Phase:
-    """The traffic of one phase. Its `units` are nodes, tasks, actors or, for an idle cluster, node-seconds."""
+    """The traffic of one phase. Its `units` are nodes, tasks, actors, bundles or, for an idle cluster, node-seconds."""
 
     units: float
     seconds: float
@@ -123,7 +125,15 @@ def _actors(nodes: int) -> list[str]:
     return list(ftray.get([actor.node.remote() for actor in actors]))
 
 
-JOBS: dict[str, Callable[[int], list[str]]] = {"tasks": _flat, "nested": _nested, "actors": _actors}
+def _group(nodes: int) -> list[str]:
+    group = placement_group([{"CPU": 1}] * min(nodes, BUNDLES_MAX), strategy="STRICT_SPREAD")
+    ftray.get(group.ready())
+    places = list(placement_group_table(group)["bundles_to_node_id"].values())
+    remove_placement_group(group)
+    return places
+
+
+JOBS: dict[str, Callable[[int], list[str]]] = {"tasks": _flat, "nested": _nested, "actors": _actors, "group": _group}
 
 
 # --- the run ----------------------------------------------------------------------------------------------------------
