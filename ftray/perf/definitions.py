@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ftray.perf import broadcasts, dashboard, drains, gcs, jobs, listing, machines, nodes
+from ftray.perf import broadcasts, cluster_size, dashboard, drains, gcs, jobs, listing, machines, nodes
 from ftray.perf import measures as m
 from ftray.perf.figures import Limit
 
@@ -135,6 +135,14 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     Benchmark(
         "nodes-drain", "node with 1 GB of results drained", "ms", drains.drain, False, rounds=3, session=None,
         timeout_s=240.0, ours_alone=True,
+    ),
+    of_nodes(
+        "size-task", "raylet and head CPU per task at 60 nodes, of that at 6", "×", cluster_size.per_task, False, 1.3,
+        rounds=3, timeout_s=300.0, ours_alone=True,
+    ),
+    of_nodes(
+        "size-idle", "idle CPU per node at 60 nodes, of that at 6", "×", cluster_size.idle, False, 1.3, rounds=3,
+        timeout_s=300.0, ours_alone=True,
     ),
     of_nodes(
         "machines-transfer", "100 MB over TCP, between network namespaces", "GB/s", machines.transfer, True, None,
