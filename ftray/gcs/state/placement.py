@@ -291,7 +291,8 @@ class Placement:
 
     def _ranking(self, asked: dict[str, int], where: Where | None) -> _Ranking:
         key = frozenset(asked.items()), where
-        ranking = self._rankings[key] = self._rankings.pop(key, None) or _Ranking(asked, self._allowed(asked, where))
+        known = self._rankings.pop(key, None)
+        ranking = self._rankings[key] = known if known is not None else _Ranking(asked, self._allowed(asked, where))
         if len(self._rankings) > RANKINGS_MAX:
             del self._rankings[next(iter(self._rankings))]
         return ranking
