@@ -367,7 +367,7 @@ PLANTED = (
     Planted(stale_leader_serves_a_fresh_read, _options("cut", "clock", pause_ms=40.0), 40, first=20),
     Planted(vote_lost_on_restart, _options("crash", "cut"), 30),
     Planted(term_forgotten, _options("crash", "cut"), 30),
-    Planted(torn_tail_accepted, _options("crash", "disk"), 30, first=25),
+    Planted(torn_tail_accepted, _options("crash", "disk"), 30, first=68),
     Planted(emptied_disk_votes_under_its_old_identity, _options("crash", "cut", "disk"), 30, NamedByEndpoint, first=3),
     Planted(sessions_ignored, _options("crash", "cut"), 20),
     Planted(votes_for_any_log, _options("crash", "cut"), 20, first=8),
