@@ -53,7 +53,16 @@ _WHERE = {
     "available_resources": "ftray.api.context",
     "timeline": "ftray.api.timeline",
 }
-_MODULES = ("exceptions", "actor", "cloudpickle", "remote_function", "runtime_context", "runtime_env", "util")
+_MODULES = (
+    "exceptions",
+    "actor",
+    "autoscaler",
+    "cloudpickle",
+    "remote_function",
+    "runtime_context",
+    "runtime_env",
+    "util",
+)
 
 __all__ = ["__version__", *_WHERE]
 

@@ -12,7 +12,7 @@ import msgspec
 
 from ftray import system
 from ftray.admin.connection import ClusterConnection
-from ftray.autoscaler.records import LAUNCH_PREFIX, NAMESPACE, SPEC_KEY, StoredSpec, decode, encode
+from ftray.autoscaler.records import LAUNCH_PREFIX, NAMESPACE, SPEC_KEY, StoredSpec, check_replacement, decode, encode
 from ftray.autoscaler.spec import ClusterSpec
 from ftray.autoscaler.status import Status
 from ftray.exceptions import FtrayError
@@ -30,15 +30,10 @@ def read_spec(connection: ClusterConnection) -> ClusterSpec | None:
 
 def store_spec(connection: ClusterConnection, spec: ClusterSpec) -> None:
     """Starts the autoscaler, or replaces its configuration. Raises FtrayError."""
-    old = read_spec(connection)
+    rows = connection.read_all(Table.KV, prefix=kv_key(NAMESPACE, b""))
     if not _head_ports(connection):
         raise FtrayError("this cluster's head has no TCP port, so no node can join: start it with `ftray start --head`")
-    if old is not None and (old.name, old.provider) != (spec.name, spec.provider):
-        if connection.kv_scan(NAMESPACE, LAUNCH_PREFIX):
-            raise FtrayError(
-                f"the cluster {old.name!r} has machines from the provider {old.provider!r}, which would be lost if its "
-                "name or provider changed: run `ftray down` first"
-            )
+    check_replacement(rows.values(), spec)
     connection.kv_put(NAMESPACE, SPEC_KEY, encode(StoredSpec(spec)))
 
 

@@ -1,5 +1,7 @@
 """The interface between the autoscaler and the systems that supply machines.
 
+Role: pure data.
+
 A provider keeps no state of its own: another head, with a new instance, finds the same machines with `machines()`.
 Its calls may block, and each ends within a time limit of its own. The autoscaler retries them, with backoff.
 """

@@ -7,19 +7,21 @@ adding one needs no new version.
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 from typing import TypeVar
 
 import msgspec
 
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.exceptions import FtrayError
+from ftray.gcs.state.tables import KvRecord
+from ftray.wire.placement import LAUNCH_LABEL as LAUNCH_LABEL
+from ftray.wire.placement import TYPE_LABEL as TYPE_LABEL
 from ftray.wire.placement import LabelRule
 
 NAMESPACE = "autoscaler"
 SPEC_KEY, REQUEST_KEY, ORIGIN_KEY, LAUNCH_PREFIX = b"spec", b"request", b"origin", b"launch/"
 VERSION = 1
-LAUNCH_LABEL, TYPE_LABEL = "ftray.io/launch-id", "ftray.io/node-type"
-"""Labels of every launched node."""
 
 T = TypeVar("T")
 
@@ -78,3 +80,19 @@ def decode(data: bytes, kind: type[T]) -> T:
         return msgspec.msgpack.decode(data[1:], type=kind)
     except (ValueError, RecursionError) as error:
         raise FtrayError(f"the autoscaler's state in the GCS is invalid: {error}") from None
+
+
+def check_replacement(rows: Iterable[KvRecord], spec: ClusterSpec) -> None:
+    """Raises FtrayError if storing `spec` would hide the machines that these rows record."""
+    values = {each.key: each.value for each in rows if each.namespace == NAMESPACE}
+    if SPEC_KEY in values and any(key.startswith(LAUNCH_PREFIX) for key in values):
+        old = decode(values[SPEC_KEY], StoredSpec).spec
+        if _location(old) != _location(spec):
+            raise FtrayError(
+                f"the cluster {old.name!r} has machines from the provider {old.provider!r}, which would be lost if its "
+                "name, provider or namespace changed: run `ftray down` first"
+            )
+
+
+def _location(spec: ClusterSpec) -> tuple[object, ...]:
+    return spec.name, spec.provider, spec.provider_options.get("namespace")

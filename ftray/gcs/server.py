@@ -23,7 +23,7 @@ has enough state); spreading clients over all heads (each would see its own writ
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -102,6 +102,8 @@ class GcsServer:
         self.config = config
         self.heads = heads
         self.observer: GcsObserver | None = None
+        self.on_leading: Callable[[Leader | None], None] = lambda leader: None
+        """Gets the managers when this head starts to lead, and None when it stops."""
         limit = lambda: self.config.output_backlog_bytes_max  # noqa: E731  (the cluster's settings may come later)
         self.serving = ReadService(reactor, replica, limit, heads is not None, self._when_confirmed)
         self.watchers = self.serving.watchers
@@ -441,6 +443,7 @@ class GcsServer:
                 self._leader.on_node_connected(node_id)
             if self.heads is not None:
                 self._notify_clients()  # before the managers send anything: raylets drop a follower's requests
+            self.on_leading(self._leader)
         elif not leads:
             self._end_leader()
             if self.heads is not None:
@@ -451,6 +454,7 @@ class GcsServer:
         leader, self._leader = self._leader, None
         if leader is not None:
             leader.end()
+            self.on_leading(None)
 
     def _tick(self) -> None:
         self._tick_timer = None

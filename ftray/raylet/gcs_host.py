@@ -79,6 +79,7 @@ class GcsHost:
     ) -> None:  # fmt: skip
         self.host: RaftHost | None = None
         self.replica: Replica
+        self.server: GcsServer
         self._files, self._listen, self._others = files, listen, others
         self.listens = ""
         """The endpoint for other machines; empty if there is none."""
@@ -115,7 +116,7 @@ class GcsHost:
             files=self._files,
         )  # fmt: skip
         cleanups.append(replica.close)
-        server = GcsServer(reactor, replica, reactor.config)
+        self.server = server = GcsServer(reactor, replica, reactor.config)
         cleanups.append(server.close)
         _keep_history(server)
         self.endpoints.append(reactor.listen(endpoint, server.accept))
@@ -135,7 +136,7 @@ class GcsHost:
         )  # fmt: skip
         cleanups.append(host.close)
         _keep_history(host.server)
-        self.replica = host.replica
+        self.replica, self.server = host.replica, host.server
         host.node_query_handler = self._others
         _, (_, port) = parse_endpoint(endpoint)
         self._listen(spec.port or port, lambda link: self._accept(link) or self._others(link))

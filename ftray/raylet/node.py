@@ -52,6 +52,7 @@ from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
 
 if TYPE_CHECKING:
+    from ftray.raylet.autoscaling.host import AutoscalerHost
     from ftray.raylet.dashboard import DashboardSupervisor
 
 log = logging.getLogger("ftray.raylet")
@@ -72,6 +73,7 @@ class Node:
         self.warning = ""
         """For the user who starts the node."""
         self.dashboard: DashboardSupervisor | None = None
+        self.autoscaler: AutoscalerHost | None = None
         self._cleanups: list[Callable[[], None]] = []
         """Run in reverse order."""
         token = token_of(spec, environ)
@@ -99,6 +101,7 @@ class Node:
         fork_server_spec = ForkServerSpec(arena.fd, self.log_path, spec.worker_entry, spec.worker_start)
         fork_server = start_by_fork(fork_server_spec)
         # Imported after the fork, since the fork server does not need them.
+        from ftray.raylet.autoscaling.host import AutoscalerHost
         from ftray.raylet.cluster.membership import Membership
         from ftray.raylet.gcs_events import GcsEvents
         from ftray.raylet.joining import Joiner, bind_address, listen_tcp
@@ -166,6 +169,9 @@ class Node:
             raylet.client_server, raylet.drain,
         )  # fmt: skip
         gcs.on_heads = events.on_heads
+        if hosting is not None:
+            self.autoscaler = AutoscalerHost(hosting.server, services, info, raylet.history)
+            raylet.query_server.register("autoscaler", self.autoscaler.on_query)
         if spec.head and spec.include_dashboard:
             from ftray.raylet.dashboard import DashboardSupervisor
 
@@ -195,6 +201,8 @@ class Node:
                 self.warning = await self._joiner.join(self.raylet.leases.dispatch_soon)
                 if self._tls_dir:
                     self._watch_certificates()
+                if self.autoscaler is not None and self.spec.autoscaling is not None:
+                    await self.autoscaler.store(self.gcs, self.spec.autoscaling)
                 if self.dashboard is not None:
                     await self.dashboard.start()
                 self._announce()

@@ -25,6 +25,7 @@ from ftray.raylet.admin.reclaim import Reclaimer
 from ftray.raylet.admin.task_queries import TaskQueries
 from ftray.raylet.admin.task_store import TaskStore
 from ftray.raylet.admin.worker_queries import WorkerQueries
+from ftray.raylet.autoscaling.usage_reports import UsageReports
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.history import HistoryWriter
 from ftray.raylet.base.logs import LogHub
@@ -137,6 +138,7 @@ class Raylet:
         self.worker_queries = WorkerQueries(reactor, self.task_store)
         self.task_queries = TaskQueries(clients, actors, self.worker_queries, self.task_store)
         self.metrics = NodeMetrics(reactor, clients, store, pulls, leases, self.memory, self.worker_queries)
+        self.usage = UsageReports(reactor, clients, leases, actors, groups, demand)
         self.query_server = self._query_server(control)
 
         self._route_clients()
@@ -263,6 +265,7 @@ class Raylet:
                 "record_history": self.history.on_query,
                 "drain": self.drain.on_drain_query,
                 "drain_watch": self.drain.on_watch_query,
+                "usage": self.usage.on_query,
                 "metrics": self.metrics.on_query,
                 "utilization": self.metrics.utilization.on_query,
                 "memory": processes.on_memory,
@@ -329,13 +332,16 @@ class Raylet:
         successors.on_abandoned.subscribe(self.liveness.on_death)
         self.drain.on_started.subscribe(partial(demand.avoid_draining, node_id), leases.serve_own_workers_only)
         self.migration.on_refused.subscribe(self.drain.on_object_refused)
-        self.query_server.on_disconnected.subscribe(self.drain.on_watcher_gone)
+        self.query_server.on_disconnected.subscribe(self.drain.on_watcher_gone, self.usage.on_disconnected)
+        self.dispatcher.on_dispatched.subscribe(self.usage.on_changed)
+        demand.on_divided.subscribe(self.usage.on_changed)
 
     def _subscribe_to_peer_events(self) -> None:
         peers, server, relay, leases, demand = self.peers, self.peer_server, self.relay, self.leases, self.demand
         transfers, copies = self.pulls.transfers, self.copies
         stop_waiting = (self.loads.queries.on_disconnected, relay.output_queries.on_disconnected, copies.on_unreachable)
         peers.on_record.subscribe(demand.on_record)
+        peers.on_joined.subscribe(lambda record: self.usage.on_node_joined())
         peers.on_joined.subscribe(demand.on_joined)
         peers.on_connected.subscribe(
             demand.on_connected, lambda peer: self.prefetches.on_connected(peer.node_id), relay.on_connected
@@ -418,6 +424,7 @@ class Raylet:
         self.leases.tidy(self.reactor.now_ms())
         self.groups.tidy(self.reactor.now_ms())
         self.metrics.utilization.tick()
+        self.usage.on_tick()
 
     def close(self) -> None:
         """Ends all workers. Call it without the lock, when the reactor no longer runs."""

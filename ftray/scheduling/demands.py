@@ -125,6 +125,20 @@ class Demands:
             demand.turns.clear()
         self._unmet[key] = None
 
+    def usage(self) -> Iterable[tuple[dict[str, float], Where | None, int, dict[bytes, int]]]:
+        """For each class in use: its resources, its constraints, its missing leases, and its leases by node."""
+        for key, demand in self._demands.items():
+            own = self._own_held(*key)
+            if demand.want or demand.held or own:
+                held = {**demand.held, self.view.own: own} if own else dict(demand.held)
+                yield demand.request.amounts(), demand.where, max(0, demand.want - sum(held.values())), held
+
+    def reconsider_infeasible(self) -> None:
+        """What `lost` returns has changed. Call it between two calls of `divide`."""
+        self.awaiting.clear()
+        for key in self._unmet:
+            self._demands[key].unsatisfiable = False
+
     def set_avoided(self, node_id: bytes, reason: str) -> None:
         """A node asks for no new work; with an empty reason it takes work again."""
         if reason != self.avoided.get(node_id, ""):

@@ -12,6 +12,8 @@ IN, NOT_IN, EXISTS, ABSENT = 0, 1, 2, 3
 NODE_ID_LABELS = ("ftray.io/node-id", "ray.io/node-id")
 """Labels that every node has, with its id in hexadecimal."""
 DRIVER_NODE_LABEL = "ftray.io/driver-node"
+LAUNCH_LABEL, TYPE_LABEL = "ftray.io/launch-id", "ftray.io/node-type"
+"""Labels of every node that the autoscaler has launched."""
 
 
 def is_driver_node(labels: Mapping[str, str]) -> bool:

@@ -63,7 +63,7 @@ BELOW_API = (
     *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
 )  # fmt: skip
 WORKER_LAYERS = ("runtime", "rpc", "objects", "submission", "execution", "actor_host", "diagnostics")
-RAYLET_LAYERS = ("base", "workers", "cluster", "objects", "runtime_envs", "leasing", "drain", "admin")
+RAYLET_LAYERS = ("base", "workers", "cluster", "objects", "runtime_envs", "leasing", "drain", "autoscaling", "admin")
 
 
 def layered(parent: str, layers: tuple[str, ...], below: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
@@ -93,6 +93,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "ftray.wire.messages",
         "ftray.wire.group_messages",
         "ftray.wire.values",
+        "ftray.wire.usage",
         "ftray.wire.placement",
     ),
     "ftray.gcs": (*LEAVES, SYSTEM, "ftray.gcs.state", "ftray.wire"),
@@ -103,6 +104,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     **layered("ftray.worker", WORKER_LAYERS, (*CORE, "ftray.serialization")),
     "ftray.admin": (*CORE, "ftray.session", "ftray.autoscaler"),
     "ftray.autoscaler": (*CORE, "ftray.session"),
+    "ftray.autoscaler.sdk": ("ftray.api",),
     "ftray.api": BELOW_API,
     "ftray.util": ("ftray", "ftray.api", *BELOW_API),
     "ftray.jobs": ("ftray.api", *BELOW_API),
@@ -258,6 +260,7 @@ def test_no_package_is_part_of_an_import_cycle() -> None:
     located = {
         name: name.removeprefix("ftray.") if ROOT / "chaos" in path.parents else name for name, path in MODULES.items()
     }
+    located["ftray.autoscaler.sdk"] = "ftray.sdk"  # Public names, which are in that package only to match Ray's.
     edges = {
         (located[module], located[item.target])
         for module, path in MODULES.items()

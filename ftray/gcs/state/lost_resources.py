@@ -1,4 +1,5 @@
-"""Resources that the cluster once had. Work that needs them waits for a replacement node instead of failing.
+"""Resources that the cluster once had, or that its autoscaler can launch. Work that needs them waits instead of
+failing.
 
 Role: pure. It is derived from the records of dead nodes, which are replicated and so survive restarts of the heads. A
 replacement has the resources and labels of the dead node but a new id, so work pinned to that id does not wait.
@@ -11,24 +12,28 @@ from collections.abc import Hashable, Iterable, Mapping
 from ftray.gcs.state.placement import show_units, to_units
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.ids import short
-from ftray.wire.placement import Where, labels_of
+from ftray.wire.placement import LAUNCH_LABEL, Where, labels_of
+from ftray.wire.usage import Launchable
 
 KINDS_MAX = 1_000
 """Distinct combinations of resources and labels that are remembered."""
+TYPES_SHOWN = 10
 
 
 class LostResources:
-    """The most recent dead node of each kind."""
+    """The most recent dead node of each kind, and the autoscaler's node types, which stand for the nodes it
+    launched."""
 
-    __slots__ = ("_kinds",)
+    __slots__ = ("_kinds", "launchable")
 
     def __init__(self, nodes: Iterable[NodeRecord] = ()) -> None:
         self._kinds: dict[Hashable, NodeRecord] = {}
+        self.launchable: tuple[Launchable, ...] = ()
         for node in nodes:
             self.on_node(node)
 
     def on_node(self, node: NodeRecord) -> None:
-        if node.state is NodeState.DEAD:
+        if node.state is NodeState.DEAD and LAUNCH_LABEL not in node.labels:
             kind = frozenset(node.resources.items()), frozenset(node.labels.items())
             self._kinds.pop(kind, None)
             self._kinds[kind] = node
@@ -38,12 +43,24 @@ class LostResources:
     def reason(self, resources: Mapping[str, float], where: Where | None) -> str:
         """What a request that fits no live node waits for; '' if it never fitted."""
         asked = to_units(resources)
-        for node in reversed(self._kinds.values()):
+        kinds: list[Launchable | NodeRecord] = [*self.launchable, *reversed(self._kinds.values())]
+        for node in kinds:
             if _fits(node, b"", asked, where):
-                need = ", ".join(f"{show_units(units)} {name}" for name, units in sorted(asked.items()))
-                text = (f" with {need}" if need else "") + (f" where {where}" if where and str(where) else "")
+                text = (f" with {_show(asked)}" if asked else "") + (f" where {where}" if where and str(where) else "")
+                if isinstance(node, Launchable):
+                    return f"waits for the autoscaler to launch a node{text}"
                 return f"waits for a node{text} to join: node {short(node.node_id)} on {node.hostname} was lost"
         return ""
+
+    def explained(self, missing: str) -> str:
+        """Adds the autoscaler's node types, if any, to the reason why a request fits nowhere."""
+        if not self.launchable or not missing:
+            return missing
+        types = "; ".join(
+            f"{each.name} has {_show(to_units(each.resources))}" for each in self.launchable[:TYPES_SHOWN]
+        )
+        more = "; ..." if self.launchable[TYPES_SHOWN:] else ""
+        return f"{missing}, and none of the autoscaler's node types fits it ({types}{more})"
 
 
 class NodeTable:
@@ -74,7 +91,11 @@ def never_fitted(missing: str, timeout_ms: float) -> str:
     )
 
 
-def _fits(node: NodeRecord, node_id: bytes, asked: Mapping[str, int], where: Where | None) -> bool:
+def _show(asked: Mapping[str, int]) -> str:
+    return ", ".join(f"{show_units(units)} {name}" for name, units in sorted(asked.items()))
+
+
+def _fits(node: NodeRecord | Launchable, node_id: bytes, asked: Mapping[str, int], where: Where | None) -> bool:
     total = to_units(node.resources)
     if any(total.get(name, 0) < units for name, units in asked.items()):
         return False

@@ -40,6 +40,7 @@ from ftray.gcs.state.tables import (
 from ftray.ids import group_among
 from ftray.wire.messages import JobEnded, StartActor, StopActor
 from ftray.wire.placement import Where
+from ftray.wire.usage import Launchable
 
 INFEASIBLE_AFTER_MS = 2_000
 QUICK_FAILURE_MS = 300
@@ -128,6 +129,10 @@ class ActorManager:
     def on_load(self, node_id: bytes, available: Mapping[str, float], avoided: bool = False) -> None:
         """A node's available resources, from a heartbeat. Used to rank nodes, and lost with the leader."""
         self._placement.report(node_id, available, avoided)
+
+    def set_launchable(self, types: tuple[Launchable, ...]) -> None:
+        """Actors that one of the autoscaler's node types fits wait for it."""
+        self._lost.launchable, self._capacity_freed = types, True
 
     def on_result(self, command: AnyCommand, result: Result) -> None:
         """The result of a submitted command. A rejected one is reconsidered in the next plan."""
@@ -360,7 +365,7 @@ class ActorManager:
         if awaited := self._lost.reason(actor.resources, actor.where):
             tracked.infeasible_ms, tracked.reported, tracked.reason = None, False, awaited
             return
-        tracked.reason = missing
+        tracked.reason = missing = self._lost.explained(missing)
         if tracked.infeasible_ms is None:
             tracked.infeasible_ms = now_ms
         if not tracked.reported and now_ms - tracked.infeasible_ms >= self._infeasible_after_ms:

@@ -34,6 +34,9 @@ class QueryServer:
         self._handlers = handlers
         self.on_disconnected: Event[[Link]] = Event()
 
+    def register(self, what: str, handler: Callable[[Query], None]) -> None:
+        self._handlers[what] = handler
+
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if type(message) is not ToolQuery:
             raise ProtocolError(f"a raylet does not accept {type(message).__name__} from a CLI client")

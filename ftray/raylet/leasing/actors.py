@@ -27,7 +27,7 @@ import msgspec
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorMoved, ActorUnplaced, DeathCauseRecord
 from ftray.gcs.state.tables import Code, Result
-from ftray.ids import short
+from ftray.ids import group_among, short
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.leasing.leases import Leases
@@ -235,6 +235,17 @@ class Actors:
         if actor is not None:
             self._forget(actor)
             self._report_unplaced(actor, missing)
+
+    def queued(self) -> list[HostedActor]:
+        """The actors that wait for resources."""
+        return [each for each in self.hosted.values() if each.stage is Stage.QUEUED and each.resources]
+
+    def give_back_queued(self, reason: str) -> None:
+        """Has the GCS choose again for the actors that wait for resources and could run elsewhere."""
+        for actor in self.queued():
+            if group_among(actor.resources) is None and (actor.where is None or not actor.where.node):
+                self._forget(actor)
+                self._report_unplaced(actor, reason)
 
     def on_worker_found(self, token: Hashable, worker: Worker, client: Client) -> None:
         """The pool has provided a worker."""

@@ -18,7 +18,7 @@ from typing import Any
 from ftray.gcs.state.lost_resources import LostResources
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.raylet.base.clients import Client, Clients
-from ftray.raylet.base.events import Debounced
+from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.peers import Peer, PeerNodes
@@ -33,6 +33,7 @@ from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseGrante
 from ftray.wire.node_messages import LeasesEnded, LeaseUnreachable, NodeLoad
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import RemoteLocation
+from ftray.wire.usage import ClassUsage, Launchable
 
 NOTHING: Mapping[bytes, RemoteLocation] = {}
 AWAITING_SHOWN = 10
@@ -59,6 +60,8 @@ class ClusterDemand:
         self._written_off: dict[bytes, list[tuple[bytes, int]]] = {}
         """Unreachable node -> (client, lease). These are still reported as held, so that the node kills their workers
         on request and does not treat them as idle."""
+        self.on_divided: Event[[]] = Event()
+        """Demand or leases may have changed."""
         self._divide_soon = Debounced(reactor, self._divide_again).schedule
 
     # --- from local clients ------------------------------------------------------------------------------------------
@@ -268,6 +271,22 @@ class ClusterDemand:
         self.report_own()
         return self.view.missing(ResourceSet.of(resources))
 
+    # --- for the autoscaler -------------------------------------------------------------------------------------------
+
+    def usage(self) -> tuple[ClassUsage, ...]:
+        return tuple(ClassUsage(*each) for each in self._demands.usage())
+
+    def set_launchable(self, types: tuple[Launchable, ...]) -> None:
+        """Tasks that one of these node types fits wait for it."""
+        if types != self._lost_resources.launchable:
+            self._divide()
+            self._lost_resources.launchable = types
+            self._demands.reconsider_infeasible()
+            self._divide()
+
+    def explained(self, missing: str) -> str:
+        return self._lost_resources.explained(missing)
+
     # --- dividing ----------------------------------------------------------------------------------------------------
 
     def _divide_again(self) -> None:
@@ -282,6 +301,7 @@ class ClusterDemand:
         levels = self._demands.divide()
         for level in levels:
             self._send(level, arguments if len(levels) == 1 else NOTHING)
+        self.on_divided.emit()
         if self._demands.impossible:
             self._report_infeasible()
         possible = self._demands.possible
@@ -300,7 +320,8 @@ class ClusterDemand:
                 client.link.send(LeaseInfeasible(key[1], missing, waits=True))
             elif client is not None:
                 why = self._peers.dead.get(where.node) if where is not None else None
-                client.link.send(LeaseInfeasible(key[1], f"{missing}: {why}" if why else missing, why is not None))
+                text = f"{missing}: {why}" if why else missing if where and where.node else self.explained(missing)
+                client.link.send(LeaseInfeasible(key[1], text, why is not None))
 
     def _send(self, level: LeaseTarget, arguments: Mapping[bytes, RemoteLocation] = NOTHING) -> None:
         client = self._clients.by_id.get(level.key[0])

@@ -84,7 +84,7 @@ class Dispatcher:
     def _report_infeasible(self) -> None:
         for found in self._leases.scheduler.infeasible():
             if not isinstance(found, DedicatedInfeasible):
-                missing = self._demand.missing(found.resources) or found.missing
+                missing = self._demand.explained(self._demand.missing(found.resources) or found.missing)
                 self._leases.infeasible[found.client, found.class_id] = missing
                 self._clients.send(found.client, LeaseInfeasible(found.class_id, missing))
             elif type(found.token) is BundleToken:

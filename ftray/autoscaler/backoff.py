@@ -1,0 +1,34 @@
+"""Exponential backoff after failures.
+
+Role: pure.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+FIRST_MS = 1_000.0
+
+
+class Backoff:
+    """The first `free` failures cause no delay."""
+
+    def __init__(self, max_ms: float, free: int = 0) -> None:
+        self._max_ms, self._free = max_ms, free
+        self.failures = 0
+        self.failed_ms = self.until_ms = -inf
+        self.reason = ""
+
+    def fail(self, now_ms: float, began_ms: float, reason: str, at_least_ms: float = 0.0) -> None:
+        """Attempts that began before the last failure are part of it, so a failed batch counts once."""
+        if began_ms >= self.failed_ms:
+            self.failures, self.failed_ms = self.failures + 1, now_ms
+        doublings = min(self.failures - self._free - 1, 20)
+        delay_ms = min(FIRST_MS * 2**doublings, self._max_ms) if doublings >= 0 else 0.0
+        self.until_ms, self.reason = max(self.until_ms, now_ms + max(delay_ms, at_least_ms)), reason
+
+    def reset(self) -> None:
+        self.failures, self.until_ms, self.reason = 0, -inf, ""
+
+    def left_s(self, now_ms: float) -> float:
+        return round(max(0.0, self.until_ms - now_ms) / 1000.0, 3)

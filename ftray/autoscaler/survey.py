@@ -1,0 +1,104 @@
+"""Derives the planner's input from the GCS tables and the nodes' usage reports.
+
+Role: pure. A node's free resources are its total, less its actors, its bundles and the leases that owners report. Work
+inside a placement group asks for nothing: its group does.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+from ftray.autoscaler.planner import ACTOR, GROUP, REQUEST, TASK, Bin, Demand, Need
+from ftray.autoscaler.records import ResourceRequest
+from ftray.gcs.state.lifecycle import ON_NODE, WAITING
+from ftray.gcs.state.placement import to_units
+from ftray.gcs.state.tables import ActorRecord, BundleState, GroupRecord, GroupState, NodeRecord, NodeState, Strategy
+from ftray.ids import group_among
+from ftray.wire.placement import LAUNCH_LABEL, Where, is_driver_node, labels_of
+from ftray.wire.usage import NodeUsage
+
+
+@dataclass(slots=True)
+class Survey:
+    bins: dict[bytes, Bin] = field(default_factory=dict)
+    """The nodes that take new work."""
+    demands: Counter[Demand] = field(default_factory=Counter)
+    launched: dict[str, NodeRecord] = field(default_factory=dict)
+    """By launch id, dead nodes too."""
+    idle: set[bytes] = field(default_factory=set)
+
+
+def survey(
+    nodes: Iterable[NodeRecord], actors: Iterable[ActorRecord], groups: Iterable[GroupRecord],
+    usage: Mapping[bytes, NodeUsage], request: ResourceRequest,
+) -> Survey:  # fmt: skip
+    found = Survey(idle={node_id for node_id, report in usage.items() if not report.busy})
+    free: dict[bytes, dict[str, int]] = {}
+    for node in nodes:
+        alive, launch_id = node.state is NodeState.ALIVE, node.labels.get(LAUNCH_LABEL, "")
+        if launch_id and (alive or launch_id not in found.launched):
+            found.launched[launch_id] = node
+        if alive and not node.draining and not is_driver_node(node.labels):
+            total, labels = to_units(node.resources), labels_of(node.node_id, node.labels)
+            free[node.node_id] = dict(total)
+            found.bins[node.node_id] = Bin(total, free[node.node_id], labels, node.node_id, launch_id)
+
+    def hold(node_id: bytes, resources: Mapping[str, float], count: int = 1) -> None:
+        found.idle.discard(node_id)
+        if (left := free.get(node_id)) is not None:
+            for name, units in to_units(resources).items():
+                if name in left:
+                    left[name] = max(0, left[name] - units * count)
+
+    def ask(kind: str, resources: Mapping[str, float], where: Where | None, count: int = 1) -> None:
+        if not count or group_among(resources) is not None:
+            return
+        if where is not None and where.node:
+            named = found.bins.get(where.node)
+            if not where.soft or (named is not None and named.room(Need.of(resources), named.total, 1)):
+                found.idle.discard(where.node)
+                return  # It waits for that node, however many others there are.
+        found.demands[Demand(kind, ((Need.of(resources, where and Where(hard=where.hard)), 1),))] += count
+
+    for report in usage.values():
+        for each in report.classes:
+            ask(TASK, each.resources, each.where, each.waiting)
+            for node_id, count in each.held.items():
+                hold(node_id, each.resources, count)
+    queued = {actor_id for report in usage.values() for actor_id in report.queued_actors}
+    for actor in actors:
+        if actor.state in WAITING or (actor.state in ON_NODE and actor.actor_id in queued):
+            ask(ACTOR, actor.resources, actor.where)
+        elif actor.state in ON_NODE:
+            hold(actor.node_id, actor.resources)
+        if actor.leftover is not None and actor.state not in WAITING:
+            found.idle.discard(actor.leftover.node_id)
+    for group in groups:
+        if group.state is not GroupState.REMOVED:
+            for bundle in group.bundles:
+                hold(bundle.node_id, bundle.resources if bundle.state > BundleState.PREPARED else {})
+            if (demand := _demand_of(group)) is not None:
+                found.demands[demand] += 1
+    for asked in request.bundles:
+        ask(REQUEST, asked.resources, Where(hard=asked.rules), asked.count)
+    return found
+
+
+def _demand_of(group: GroupRecord) -> Demand | None:
+    """The bundles that are not decided yet: those being prepared may be waiting for tasks to end."""
+    open_ = [each for each in group.bundles if each.state <= BundleState.PREPARED]
+    if not open_:
+        return None
+    if group.strategy is Strategy.STRICT_PACK:
+        total: Counter[str] = Counter()
+        for bundle in open_:
+            total.update(to_units(bundle.resources))
+        rules = tuple(dict.fromkeys(rule for bundle in open_ for rule in bundle.where))
+        return Demand(GROUP, ((Need(tuple(sorted(total.items())), Where(hard=rules) if rules else None), 1),))
+    needs = tuple(Counter(Need.of(each.resources, Where(hard=each.where)) for each in open_).items())
+    if group.strategy is not Strategy.STRICT_SPREAD:
+        return Demand(GROUP, needs)
+    taken = frozenset(each.node_id for each in group.bundles if each.state > BundleState.PREPARED)
+    return Demand(GROUP, needs, True, taken)

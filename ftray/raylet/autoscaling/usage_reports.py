@@ -1,0 +1,74 @@
+"""Reports this node's demand and idleness to the autoscaler.
+
+Role: shell, under the reactor's lock. The autoscaler's `usage` query names the node types that it may launch, and is
+answered again after each change. Without such a query, nothing is measured or sent.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from ftray.raylet.base.clients import Clients
+from ftray.raylet.base.events import Debounced
+from ftray.raylet.base.query_server import Query
+from ftray.raylet.leasing.actors import Actors
+from ftray.raylet.leasing.cluster_demand import ClusterDemand
+from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.leasing.placement_groups import PlacementGroups
+from ftray.wire.reactor import Link, Reactor
+from ftray.wire.usage import Launchable, NodeUsage
+
+BATCH_MS = 100.0
+
+
+class UsageReports:
+    def __init__(
+        self, reactor: Reactor, clients: Clients, leases: Leases, actors: Actors, groups: PlacementGroups,
+        demand: ClusterDemand,
+    ) -> None:  # fmt: skip
+        self._clients, self._leases, self._actors, self._groups, self._demand = clients, leases, actors, groups, demand
+        self._queries: dict[Link, Query] = {}
+        """A deposed leader's may stay for a while."""
+        self._sent: NodeUsage | None = None
+        self._worked = False
+        self._send_soon = Debounced(reactor, self._send).schedule
+
+    def on_query(self, query: Query) -> None:
+        types = msgspec.convert(query.arguments.get("node_types"), tuple[Launchable, ...])
+        self._demand.set_launchable(types)
+        self._queries[query.link], self._sent = query, None
+        self._send()
+
+    def on_disconnected(self, link: Link) -> None:
+        self._queries.pop(link, None)
+
+    def on_changed(self) -> None:
+        if self._queries:
+            self._worked = self._worked or bool(self._leases.by_id)
+            self._send_soon(BATCH_MS)
+
+    def on_tick(self) -> None:
+        """Notices drivers that come and go without work."""
+        if self._queries and self._sent is not None and self._sent.busy != self._is_busy():
+            self._send_soon()
+
+    def on_node_joined(self) -> None:
+        """The new node may have been launched for the actors that wait here."""
+        if self._queries:
+            self._actors.give_back_queued("it waited for resources, and another node has joined")
+
+    def _is_busy(self) -> bool:
+        holds = bool(self._leases.by_id or self._actors.hosted or self._groups.bundles.held())
+        return holds or any(client.driver for client in self._clients.by_id.values())
+
+    def _send(self) -> None:
+        busy = self._is_busy()
+        queued = tuple(actor.actor_id for actor in self._actors.queued())
+        usage = NodeUsage(busy or self._worked, self._demand.usage(), queued)
+        if self._worked and not busy:
+            self._send_soon(BATCH_MS)
+        self._worked = False
+        if usage != self._sent:
+            self._sent, payload = usage, msgspec.msgpack.encode(usage)
+            for query in self._queries.values():
+                query.reply_encoded(payload)
