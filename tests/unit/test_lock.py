@@ -53,7 +53,8 @@ def test_each_supported_python_has_what_the_project_asks_for() -> None:
     assert PYTHONS[0] == "3.11" and len(PYTHONS) >= 3
     for python in PYTHONS:
         runtime, dev = locked("runtime.txt", python), locked("dev.txt", python)
-        for found, requirements in ((runtime, wanted(None)), (dev, wanted(None) + wanted("dev"))):
+        image = locked("kubernetes.txt", python), wanted(None) + wanted("kubernetes")
+        for found, requirements in ((runtime, wanted(None)), (dev, wanted(None) + wanted("dev")), image):
             for requirement in requirements:
                 version = found.get(canonicalize_name(requirement.name))
                 assert version is not None and version in requirement.specifier, (
@@ -63,7 +64,7 @@ def test_each_supported_python_has_what_the_project_asks_for() -> None:
         assert not runtime.keys() & {"pytest", "hypothesis", "numpy", "mypy"}
 
 
-@pytest.mark.parametrize("name", ["runtime.txt", "dev.txt", "fuzz.txt", "build.txt"])
+@pytest.mark.parametrize("name", ["runtime.txt", "dev.txt", "fuzz.txt", "kubernetes.txt", "build.txt"])
 def test_the_lock_names_no_host_and_no_path_of_a_machine(name: str) -> None:
     text = (LOCK / name).read_text()
     assert not re.search(r"://|(^|\s)/|--(extra-)?index|--find-links|--trusted", text)
@@ -72,7 +73,7 @@ def test_the_lock_names_no_host_and_no_path_of_a_machine(name: str) -> None:
         assert len(packages) > 10 and all("--hash=sha256:" in each for each in packages)
 
 
-OF_WHO_USES_THEM = {"dask", "greenlet", "hypothesis", "joblib", "mypy", "numpy", "pytest"}
+OF_WHO_USES_THEM = {"dask", "greenlet", "hypothesis", "joblib", "kubernetes", "mypy", "numpy", "pytest"}
 """Imported only by what is for their users, or says that they are missing."""
 
 
