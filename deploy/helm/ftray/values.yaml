@@ -23,6 +23,8 @@ env: []
 
 heads:
   replicas: 3  # fixed at installation
+  # Lets a head with an empty volume join the running cluster, for `ftray heads replace`. Not for a first installation.
+  rejoin: false
   cpus: 0  # offered to tasks
   objectStoreMemory: 256MiB
   resources:
@@ -51,7 +53,7 @@ autoscaling:
   joinTimeoutSeconds: 300
 
 # Each type takes resources, labels, minNodes, maxNodes, objectStoreMemory, image, nodeSelector, tolerations,
-# serviceAccount, gpuResource and podTemplate. `default: null` removes this one.
+# imagePullPolicy, serviceAccount, gpuResource and podTemplate. `default: null` removes this one.
 nodeTypes:
   default:
     resources: {CPU: 2, memory: 4GiB}

@@ -53,6 +53,7 @@ type = "kubernetes"
 [node_types.{{ toJson $type }}.provider]
 {{- include "ftray.table" (dict
   "image" $own.image
+  "image_pull_policy" $own.imagePullPolicy
   "node_selector" $own.nodeSelector
   "tolerations" $own.tolerations
   "service_account" $own.serviceAccount

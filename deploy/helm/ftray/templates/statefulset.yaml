@@ -75,8 +75,9 @@ spec:
             - start
             - --head
             - --block
-            - --heads={{ include "ftray.heads" . }}
+            - {{ $heads.rejoin | ternary "--address" "--heads" }}={{ include "ftray.heads" . }}
             - --host=$(POD_IP)
+            - --port=6380
             - --advertise=$(POD_NAME){{ include "ftray.headSuffix" . }}
             - --gcs-dir=/var/lib/ftray/gcs
             # Heads that gave up on a majority would restart with backoff, and could miss each other.
