@@ -106,6 +106,7 @@ class Families:
 def build(
     tables: Mapping[Table, Sequence[Any]] | None, heads: Mapping[str, Mapping[str, Any] | None],
     nodes: Mapping[str, Mapping[str, Any] | None], tasks: Mapping[str, task_rows.NodeTasks],
+    autoscaler: Mapping[str, Any] | None = None,
 ) -> list[Family]:  # fmt: skip
     """`tables` has the records of the GCS. `heads` (by endpoint), `nodes` and `tasks` (by node id) have the replies.
     None stands for one that did not answer."""
@@ -115,6 +116,8 @@ def build(
         _add_tables(families, tables)
         _add_tasks(families, tasks)
     _add_heads(families, heads)
+    if autoscaler is not None:
+        _add_autoscaler(families, autoscaler)
     for node_id, reply in nodes.items():
         families.gauge("node_up", "1 if this live node has answered.", reply is not None, node_id=node_id)
     replies = {node_id: reply for node_id, reply in sorted(nodes.items()) if reply is not None}
@@ -151,6 +154,27 @@ def _add_tables(families: Families, tables: Mapping[Table, Sequence[Any]]) -> No
         if node.condition != "DEAD":
             labels = {"node_id": node.node_id.hex(), "hostname": node.hostname, "address": _address(node.endpoint)}
             families.gauge("node_info", "Always 1. Its labels describe a live node.", 1, **labels)
+
+
+def _add_autoscaler(families: Families, status: Mapping[str, Any]) -> None:
+    works = status["state"] == "running" and not status["error"]
+    families.gauge("autoscaler_up", "1 if the autoscaler runs and can use its provider.", works)
+    if status["state"] == "unknown":
+        return
+    for each in status["node_types"]:
+        name = each["name"]
+        for state in ("launching", "running", "idle", "removing"):
+            count = each[state] - (each["idle"] if state == "running" else 0)
+            families.gauge("autoscaler_machines", "Launched machines by state.", count, node_type=name, state=state)
+        families.gauge("autoscaler_machines_max", "A node type's max_nodes.", each["max_nodes"], node_type=name)
+        description = "The time until a node type is launched again, after a failure."
+        families.gauge("autoscaler_backoff_seconds", description, each["backoff_s"], node_type=name)
+    for state in ("waiting", "infeasible"):
+        description = "Tasks, actors, placement groups and requested bundles that no running node serves."
+        families.gauge("autoscaler_demand", description, sum(row["count"] for row in status[state]), state=state)
+    events = Descriptor("autoscaler_machine_events", "counter", "Machines launched, failed and removed by this leader.")
+    for event in ("launched", "failed", "removed"):
+        families.add(events, {"event": event}, [status["totals"].get(event, 0)])
 
 
 def _add_tasks(families: Families, tasks: Mapping[str, task_rows.NodeTasks]) -> None:

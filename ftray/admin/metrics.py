@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from ftray.admin.autoscaling import read_status
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.metric_families import Family, build
 from ftray.admin.task_rows import NodeTasks
@@ -31,6 +32,7 @@ def collect(connection: ClusterConnection) -> list[Family]:
     """All metrics of the runtime and of applications."""
     try:
         tables, _ = connection.read_tables(_TABLES, TIMEOUT_S)
+        autoscaler = read_status(connection, TIMEOUT_S)
     except GcsUnavailableError:
         return build(None, {}, {}, {})
     endpoints = {node.node_id.hex(): node.endpoint for node in _live(tables[Table.NODES].values())}
@@ -47,6 +49,7 @@ def collect(connection: ClusterConnection) -> list[Family]:
         {at: answer(at, "heads") for at in heads} or {serving: _SINGLE_HEAD},
         {node_id: answer(at, QUERY) for node_id, at in endpoints.items()},
         {node_id: tasks for node_id, at in endpoints.items() if (tasks := answer(at, "tasks", NodeTasks))},
+        autoscaler,
     )
 
 

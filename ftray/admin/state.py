@@ -17,6 +17,7 @@ import msgspec
 
 from ftray import system
 from ftray.admin import memory_report, rows, task_rows
+from ftray.admin.autoscaling import read_status
 from ftray.admin.connection import TIMEOUT_S, ClusterConnection
 from ftray.admin.history import failed_tasks, job_outcomes, read_history
 from ftray.admin.jobs import JobTable
@@ -209,7 +210,8 @@ class ClusterState:
             "store": _sum(each["store"] for each in answers),
         }
         first = next(filter(None, gcs), None)
-        return {**answers[0], "gcs": first, "cluster": cluster, "nodes": answers, "unanswered": view.unanswered}
+        whole = {"gcs": first, "cluster": cluster, "nodes": answers, "unanswered": view.unanswered}
+        return {**answers[0], **whole, "autoscaler": read_status(self._connection) if view.tables else None}
 
     def pending(self, limit: int = LIMIT) -> Row:
         """Each process's first `limit` unfinished tasks, and its blocked calls of `get` and `wait`."""

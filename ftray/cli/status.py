@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ftray.cli import status_autoscaler
 from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import finish
 from ftray.cli.tables import Rows, amount, console, size
@@ -31,7 +32,7 @@ INTERVAL_S = 2.0
 @session_root_option
 @json_option
 def command(address: str | None, watch: bool, interval: float | None, session_root: str | None, as_json: bool) -> None:
-    """Show the nodes, resources, workers, jobs and actors of the cluster.
+    """Show the nodes, resources, workers, jobs and actors of the cluster, and what its autoscaler does.
 
     Queries the cluster of the newest node on this machine, or the one at --address. On a machine without a node, set
     FTRAY_TOKEN.
@@ -126,6 +127,8 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
         yield f"and {len(unfinished) - GROUPS_SHOWN} more placement groups (ftray list placement-groups)"
     for row in _all(answers, "infeasible"):
         yield Text.assemble(("infeasible:", "red"), f" {visible(row['name']) or 'a task'}: {visible(row['missing'])}")
+    if status.get("autoscaler"):
+        yield from status_autoscaler.parts(status["autoscaler"])
 
 
 def _all(answers: list[dict[str, Any]], key: str) -> list[dict[str, Any]]:

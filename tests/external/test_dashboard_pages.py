@@ -15,6 +15,8 @@ from external.dashboard_scene import MARKUP, Cache, featurize, play
 from integration.harness import freeze
 
 import ftray
+from ftray.autoscaler.sdk import request_resources
+from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.cluster_utils import Cluster
 from ftray.dashboard.credentials import Credentials
 
@@ -34,6 +36,7 @@ PAGES = {
     "overview": ("CPUs reserved", None),
     "faults": ("12 reconstructed", "retried and finished"),
     "nodes": ("Leader", "Processes"),
+    "autoscaler": ("has no autoscaler", None),
     "jobs": ("nightly-report", "step 1 loss"),
     "tasks": ("Waiting for a node", "the validation set is empty"),
     "actors": ("ParameterServer", "2 of 2"),
@@ -307,3 +310,23 @@ def test_empty_pages_silent_nodes_and_a_dead_head_are_explained(browser):
             cluster.kill_head(0)
             expect(page.locator(".notices")).to_contain_text("The dashboard does not answer")
             assert not inspect(page, "light-trouble")
+
+
+def test_the_autoscalers_page_gives_its_reasons(browser):
+    small = NodeType(name="small", resources={"CPU": 1}, max_nodes=1, object_store_bytes=64 << 20)
+    broken = NodeType(name="broken", resources={"disk": 1}, min_nodes=1, max_nodes=1, object_store_bytes=1 << 59)
+    spec = ClusterSpec(name="lab", node_types=(small, broken))
+    with Cluster(heads=1, include_dashboard=True, fsync=False, autoscaling_config=spec) as cluster:
+        cluster.connect()
+        tasks = [ftray.remote(time.sleep).remote(600) for _ in range(3)]
+        request_resources(bundles=[{"<b>tape</b>": 1}])
+        for look in LOOKS:
+            with opened(browser, cluster.dashboard_urls[0], cluster.token, look) as page:
+                visit(page, "autoscaler")
+                for title, text in [
+                    ("Demand", "1 CPU"), ("Demand", "<b>tape</b>"), ("Machines", "Running"),
+                    ("Decisions", "object_store_memory"),
+                ]:  # fmt: skip
+                    expect(page.locator(f"section[aria-label={title}]")).to_contain_text(text, timeout=60_000)
+                assert not inspect(page, f"{look}-autoscaler")
+        del tasks

@@ -108,6 +108,7 @@ def test_an_actors_log_is_followed_its_crash_is_an_incident_and_it_is_killed(ses
 def test_status_heads_and_utilization(session, api):
     assert api.get("/api/cluster").json()["cluster"]["resources"]["total"]["CPU"] == 2
     assert [head["role"] for head in api.get("/api/heads").json()["heads"]] == ["leader"]
+    assert api.get("/api/autoscaler").json() == {"autoscaler": None}
     for parameters in ({}, {"node_id": session.node_id}):
         assert api.get("/api/utilization", params=parameters).json()["samples"][-1]["resources_total"]["CPU"] == 2
 

@@ -13,6 +13,7 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
 from ftray.admin.actions import cancel_task, kill_actor
+from ftray.admin.autoscaling import read_status
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.heads import read_heads
 from ftray.admin.kinds import KINDS
@@ -59,7 +60,11 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
     def heads(request: Request) -> Response:
         return json_reply(read_heads(connection))
 
+    def autoscaler(request: Request) -> Response:
+        return json_reply({"autoscaler": read_status(connection)})
+
     return [
+        Route("/api/autoscaler", autoscaler),
         Route("/api/cluster", status),
         Route("/api/heads", heads),
         Route("/api/v0/tasks/{id}/cancel", cancel, methods=["POST"]),

@@ -3,6 +3,7 @@
 import { post } from "./api.js";
 import { h, patch } from "./dom.js";
 import actors from "./pages/actors.js";
+import autoscaler from "./pages/autoscaler.js";
 import faults from "./pages/faults.js";
 import groups from "./pages/groups.js";
 import jobs from "./pages/jobs.js";
@@ -14,7 +15,7 @@ import tasks from "./pages/tasks.js";
 import { empty, gaps, heading, icon, notice, prose } from "./parts.js";
 import { href, poll, readRoute, refresh, store } from "./store.js";
 
-const PAGES = new Map(Object.entries({ overview, faults, nodes, jobs, tasks, actors, objects, groups, logs }));
+const PAGES = new Map(Object.entries({ overview, faults, nodes, autoscaler, jobs, tasks, actors, objects, groups, logs }));
 const NOT_FOUND = {
   title: "Not found",
   sources: () => ({}),

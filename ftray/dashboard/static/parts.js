@@ -7,6 +7,7 @@ const ICONS = {
   overview: "M3 3h7v9H3zM14 3h7v5h-7zM14 12h7v9h-7zM3 16h7v5H3z",
   faults: "M13 2 4 14h7l-1 8 9-12h-7z",
   nodes: "M3 4h18v6H3zM3 14h18v6H3zM7 7h.01M7 17h.01",
+  autoscaler: "M3 21v-6h4v6zM10 21V10h4v11zM17 21V4h4v17z",
   jobs: "M3 4h18v16H3zM7 9l3 3-3 3M13 15h4",
   tasks: "M3 6l2 2 3-4M3 16l2 2 3-4M12 6h9M12 16h9",
   actors: "M6 6h12v12H6zM10 10h4v4h-4zM9 2v4M15 2v4M9 18v4M15 18v4M2 9h4M2 15h4M18 9h4M18 15h4",
