@@ -454,7 +454,9 @@ class Cluster:
         from ftray.autoscaler.providers import create_provider
 
         name, root = self._autoscaling.name, self.session_root
-        access = ClusterAccess(name=name, cluster_id=cluster_id, token=self.token, session_root=root)
+        access = ClusterAccess(
+            name=name, cluster_id=cluster_id, token=self.token, session_root=root, tls_dir=self.tls_dir or None
+        )
         return create_provider(self._autoscaling, access)
 
     # --- the end ------------------------------------------------------------------------------------------------------

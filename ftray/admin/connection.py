@@ -182,6 +182,13 @@ class ClusterConnection:
         stored = msgspec.msgpack.decode(record.value)[1] if record is not None else {}
         return config_from({}, settings_of_cluster(stored))
 
+    def cluster_id(self) -> bytes:
+        """Raises FtrayError while no head has been ready."""
+        record = self.read(Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"))
+        if record is None:
+            raise FtrayError("the cluster is still starting: try again")
+        return bytes(msgspec.msgpack.decode(record.value)[0])
+
     def suggest_heads(self, endpoints: Sequence[str]) -> None:
         """For a connection that was idle while the heads were replaced. Ignored while it has a leader."""
         with self._reactor.lock:

@@ -30,6 +30,8 @@ Exit codes:
 COMMANDS: dict[str, tuple[str, str]] = {
     "start": ("ftray.cli.start", "Start a node on this machine: the head of a new cluster, or one that joins."),
     "stop": ("ftray.cli.stop", "Stop the nodes that were started on this machine."),
+    "up": ("ftray.cli.up", "Start a cluster that grows and shrinks with its work, from a cluster file."),
+    "down": ("ftray.cli.down", "Remove the machines and heads of a cluster that `ftray up` started."),
     "drain": ("ftray.cli.drain", "Move a node's work and objects to other nodes, then stop it."),
     "status": ("ftray.cli.status", "Show the nodes, resources, jobs and actors of the cluster."),
     "dashboard": ("ftray.cli.dashboard", "Print the dashboard's URL and a login link."),

@@ -12,6 +12,8 @@ it. Other nodes stop before heads, so that they can deregister.
 
 from __future__ import annotations
 
+import contextlib
+import os
 import signal
 import time
 from collections.abc import Callable
@@ -39,7 +41,8 @@ def command(force: bool, session_root: str | None, as_json: bool) -> None:
 
     A node stops gracefully, workers first. It may take a few seconds (stop_drain_ms) to transfer anything that programs
     on other machines need; `ftray drain` allows more time. Nodes from ftray.init() are skipped: they end with their
-    program.
+    program. If an autoscaler's heads stop, so do its local machines; `ftray down` also removes those of other
+    providers.
 
     \b
     Examples:
@@ -66,6 +69,33 @@ def _stop(root: str | None, force: bool) -> dict[str, Any]:
             others if _started(where, State.ELSEWHERE) else "",
             NOT_FOUND,
         )
+    stopped = stop_sessions(sessions, force)
+    ended = {each["cluster_id"] for each in sessions if each.get("head") and _how(each, sessions) == signal.SIGINT}
+    return {"stopped": stopped, **_after_autoscaler(where, ended)}
+
+
+def _after_autoscaler(root: str, ended: set[str]) -> dict[str, Any]:
+    """Ends the local machines that an autoscaler launched until its heads stopped, and warns of other providers'."""
+    if not any(os.path.isdir(os.path.join(root, name)) for name in ("machines", "clusters")):
+        return {}
+    from ftray.autoscaler.teardown import terminate_local
+    from ftray.cli import up_record
+
+    for cluster_id in ended:
+        terminate_local(root, cluster_id)
+    warnings = []
+    for name in up_record.names(root):
+        with contextlib.suppress(Failure):  # A damaged record must not fail the stop.
+            record = up_record.load(root, name)
+            if record is not None and record.cluster_id in ended and record.spec.provider != "local":
+                warnings.append(
+                    f"{record.spec.provider} may still run machines: remove them with `ftray down -n {name}`"
+                )
+    return {"warnings": warnings} if warnings else {}
+
+
+def stop_sessions(sessions: list[dict[str, Any]], force: bool) -> list[dict[str, Any]]:
+    """Stops the nodes of these sessions, and describes them. Raises Failure."""
     stopped: list[dict[str, Any]] = []
     left: list[dict[str, Any]] = []
     for heads in (False, True):
@@ -82,7 +112,7 @@ def _stop(root: str | None, force: bool) -> dict[str, Any]:
         pids = ", ".join(str(row["pid"]) for row in left)
         remedy = "" if force else "run `ftray stop --force` to kill them"
         raise Failure(f"these nodes have not stopped: {pids}", remedy, stopped=stopped, left=left)
-    return {"stopped": stopped}
+    return stopped
 
 
 def _how(session: dict[str, Any], stopped: list[dict[str, Any]]) -> signal.Signals:
@@ -115,6 +145,8 @@ def _started(root: str, state: State) -> list[dict[str, Any]]:
 
 
 def _show(answer: dict[str, Any]) -> None:
+    for warning in answer.get("warnings", ()):
+        click.secho(f"Warning: {warning}", err=True, fg="yellow")
     for row in answer["stopped"]:
         kind = "head node" if row["head"] else "node"
         click.echo(f"Stopped {kind} {row['node_id'][:12]}, process {row['pid']}.")

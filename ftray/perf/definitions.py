@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ftray.perf import broadcasts, cluster_size, dashboard, drains, gcs, jobs, listing, machines, nodes
+from ftray.perf import autoscaling, broadcasts, cluster_size, dashboard, drains, gcs, jobs, listing, machines, nodes
 from ftray.perf import measures as m
 from ftray.perf.figures import Limit
 
@@ -135,6 +135,14 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     Benchmark(
         "nodes-drain", "node with 1 GB of results drained", "ms", drains.drain, False, rounds=3, session=None,
         timeout_s=240.0, ours_alone=True,
+    ),
+    Benchmark(
+        "autoscaler-launch", "demand to launch request", "ms", autoscaling.launch, False, 1_000, session=None,
+        ours_alone=True,
+    ),
+    Benchmark(
+        "autoscaler-result", "zero nodes to the first result, local processes", "ms", autoscaling.first_result, False,
+        3_000, session=None, ours_alone=True,
     ),
     of_nodes(
         "size-task", "raylet and head CPU per task at 60 nodes, of that at 6", "×", cluster_size.per_task, False, 1.3,

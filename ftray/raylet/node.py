@@ -256,10 +256,12 @@ class Node:
 
     def _announce(self) -> None:
         """Describes this node in its session folder, for discovery."""
-        known = {"started": self.info.started_s, "cpus": self.info.resources.get("CPU", 0.0)}
+        known: dict[str, Any] = {"started": self.info.started_s, "cpus": self.info.resources.get("CPU", 0.0)}
         known["head_count"] = len(self.gcs.heads) or 1  # `gcs_endpoints` also has aliases
         if self.spec.of_driver:
             known["private"] = True
+        if self.spec.gcs_dir:
+            known["gcs_dir"] = self.spec.gcs_dir
         self._storage.announce({**self.ready(), **known})
 
     def _on_registered(self, first: bool) -> None:

@@ -79,6 +79,8 @@ def _explained(text: str, at: int, reason: str) -> str:
     rest = text[at : at + 20]
     if rest[:1] in set(QUOTES) - {"'"}:
         return f'TOML strings need straight quotes ("), not {rest[0]}'
+    if rest[:1].isspace() and not rest[0].isascii():
+        return f"this is the special space U+{ord(rest[0]):04X}, which TOML does not allow: type a plain space"
     if re.search(r"=\s*[+-]?\d+$", text[:at]) and re.match(r",\d", rest):
         return "TOML numbers use a decimal point, not a comma"
     word = re.match(r"[^\W\d][\w.-]*", rest)

@@ -48,6 +48,7 @@ def test_a_file_is_read_however_it_was_saved(encoding: str) -> None:
     ("old", "new", "line", "words"),
     [
         ('"lab"', '"My Lab"', 1, "name: use up to 40"),
+        ("max_nodes = 8", "max_nodes =\u00a08", 2, "special space U+00A0"),
         ("max_nodes = 8", "max_workers = 8", 2, "max_workers: unknown key; did you mean 'max_nodes'?"),
         ("max_nodes = 8", "max_nodes = -1", 2, "max_nodes: "),
         ("max_nodes = 8", "max_nodes = 1000000", 2, "100000"),
@@ -109,6 +110,11 @@ def test_a_providers_settings_are_checked_and_resolved(monkeypatch: pytest.Monke
         read('config = "c"\nrate = 10')
     with pytest.raises(UserFileError, match=r"line 18.*did you mean 'source'"):
         read('mounts = [{ sorce = "m" }]')
+
+
+def test_the_example_is_valid() -> None:
+    file = read_cluster_file(Path(__file__).parents[2] / "docs" / "examples" / "cluster.toml")
+    assert [each.max_nodes for each in file.spec.node_types] == [4, 1]
 
 
 def test_files_that_are_no_cluster_files(tmp_path: Path) -> None:

@@ -1,0 +1,152 @@
+"""`ftray down`: removes the machines that the autoscaler launched, and the heads that `ftray up` started.
+
+Role: shell. The heads remove the machines if they can. Otherwise this command calls the provider itself, after it has
+stopped its own heads. The record stays until all is gone, so a failed run can be repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+import click
+
+from ftray.admin.autoscaling import read_spec, remove_machines
+from ftray.admin.connection import ClusterConnection
+from ftray.autoscaler.cluster_file import Head
+from ftray.autoscaler.provider import ProviderError
+from ftray.autoscaler.providers import create_provider
+from ftray.autoscaler.teardown import TIMEOUT_S, terminate_all
+from ftray.cli import up_record
+from ftray.cli.find import connect
+from ftray.cli.options import Amount, json_option, session_root_option
+from ftray.cli.output import NOT_FOUND, USAGE, Failure, finish
+from ftray.cli.stop import stop_sessions
+from ftray.cli.up import read_file, record_of, with_certificates, yes_option
+from ftray.cli.up_record import Record
+from ftray.exceptions import FtrayError
+from ftray.session.addresses import AUTO
+from ftray.session.folders import default_root
+from ftray.wire.text import visible
+
+HEADS_TIMEOUT_S = 5.0
+
+
+@click.command("down")
+@click.argument("cluster_file", required=False)
+@click.option("-n", "--cluster-name", metavar="NAME", help="The cluster's name, instead of its file.")
+@click.option("--address", metavar="HOST:PORT[,..]", help="The cluster's heads, if `ftray up` did not run here.")
+@click.option("--timeout", type=Amount(), default=TIMEOUT_S, metavar="SECONDS",
+              help=f"How long to wait for the machines to end.  [default: {TIMEOUT_S:g}]")  # fmt: skip
+@yes_option
+@session_root_option
+@json_option
+def command(
+    cluster_file: str | None, cluster_name: str | None, address: str | None, timeout: float, session_root: str | None,
+    as_json: bool,
+) -> None:  # fmt: skip
+    """Remove every machine that the autoscaler launched, and stop the heads that `ftray up` started.
+
+    Running work is lost. Heads and nodes that were started in another way keep running, without an autoscaler. It also
+    works when the heads are dead. CLUSTER_FILE is needed only if this machine has several clusters.
+
+    \b
+    Examples:
+      ftray down
+      ftray down cluster.toml
+      FTRAY_TOKEN=... ftray down --address 10.0.0.5:6380
+
+    \b
+    Exit codes:
+      0  all is removed, or there was nothing to remove
+      1  something is left; the message gives the cause, and the command can be repeated
+      2  usage error, or a mistake in the file
+      3  no cluster was found at the address
+    """
+
+    def body() -> dict[str, Any]:
+        if address is not None and not address.strip():
+            raise Failure("--address is empty", exit_code=USAGE)
+        root, name, head = session_root or default_root(), cluster_name, Head()
+        if cluster_file is not None and name is None:
+            file = read_file(cluster_file)
+            name, head = file.spec.name, file.head
+        head = with_certificates(head)
+        with up_record.locked(root):
+            record = _find(root, name, head, address)
+            if record is None:
+                return {"name": name, "found": False, "machines_removed": 0, "stopped": [], "warnings": []}
+            return _down(root, record, timeout)
+
+    finish(as_json, body, _show)
+
+
+def _find(root: str, name: str | None, head: Head, address: str | None) -> Record | None:
+    known = up_record.names(root)
+    if address is None:
+        if name is None and len(known) > 1:
+            remedy = "give the cluster's file, or its name with -n"
+            raise Failure(f"this machine has several clusters: {', '.join(known)}", remedy, USAGE)
+        wanted = known[0] if name is None and known else name
+        if wanted is not None and (wanted in known or head.gcs_dir):
+            if record := up_record.load(root, wanted, head.gcs_dir):
+                return record
+    address = address or head.address
+    try:
+        with connect(root, address or AUTO) as connection:
+            spec = read_spec(connection)
+            if spec is None or name not in (None, spec.name):
+                return None
+            found = record_of(connection, spec, Head(address=address or AUTO))
+    except Failure as failure:
+        if failure.exit_code == NOT_FOUND and address in (None, AUTO):
+            return None
+        raise
+    own = up_record.load(root, spec.name) if spec.name in known else None
+    return own if own is not None and own.cluster_id == found.cluster_id else found
+
+
+def _down(root: str, record: Record, timeout_s: float) -> dict[str, Any]:
+    removed, by_heads, warnings = 0, False, []
+    if record.cluster_id and (not record.owns_heads or record.running_heads(root)):
+        try:
+            with ClusterConnection(record.cluster_address(), HEADS_TIMEOUT_S) as connection:
+                if connection.cluster_id().hex() == record.cluster_id:  # Another cluster may have the address now.
+                    record.spec = read_spec(connection) or record.spec
+                    removed, by_heads = remove_machines(connection, timeout_s), True
+        except FtrayError as error:
+            if not record.owns_heads:
+                warnings.append(f"the heads did not remove the machines, and may launch others: {visible(str(error))}")
+    stopped = _stop_heads(root, record)
+    if record.cluster_id and not by_heads:
+        try:
+            removed = terminate_all(create_provider(record.spec, record.access(root)), timeout_s)
+        except ProviderError as error:
+            remedy = "fix the cause, and run `ftray down` again"
+            raise Failure(f"machines may be left: {visible(str(error))}", remedy, stopped=stopped) from None
+    own = up_record.load(root, record.spec.name)
+    if own is not None and own.cluster_id == record.cluster_id:
+        up_record.remove(root, record)
+    answer = {"name": record.spec.name, "found": True, "machines_removed": removed}
+    return {**answer, "stopped": stopped, "warnings": warnings}
+
+
+def _stop_heads(root: str, record: Record) -> list[dict[str, Any]]:
+    heads = list(record.running_heads(root).values())
+    with contextlib.suppress(Failure):
+        return stop_sessions(heads, force=False)
+    return stop_sessions(heads, force=True)
+
+
+def _show(answer: dict[str, Any]) -> None:
+    for warning in answer["warnings"]:
+        click.secho(f"Warning: {warning}", err=True, fg="yellow")
+    if not answer["found"]:
+        named = f"named {visible(answer['name'])}" if answer["name"] else "with an autoscaler"
+        click.echo(f"There is no cluster {named}: nothing to remove.")
+        return
+    machines, heads = answer["machines_removed"], len(answer["stopped"])
+    click.echo(
+        f"The cluster {visible(answer['name'])} is down: removed {machines} machine{'s' * (machines != 1)}, "
+        f"stopped {heads} head{'s' * (heads != 1)}."
+    )

@@ -1,0 +1,121 @@
+"""What `ftray up` remembers about a cluster, so that it can update it and `ftray down` can remove it without its heads.
+
+Role: shell. The record is `<session root>/clusters/<name>/cluster.json`, written before anything is started. It holds
+the token, so only its owner can read it. A `gcs_dir` gets a copy, since it outlives the session root.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from ftray.admin.connection import ClusterAddress
+from ftray.autoscaler.cluster_file import Head
+from ftray.autoscaler.provider import ClusterAccess
+from ftray.autoscaler.spec import ClusterSpec
+from ftray.cli.output import Failure
+from ftray.session.folders import checked_root, find_sessions, remove_tree
+
+VERSION = 1
+FILE = "cluster.json"
+
+
+class Record(msgspec.Struct, kw_only=True):
+    version: int = VERSION
+    spec: ClusterSpec
+    head: Head
+    endpoints: list[str]
+    """Of all heads."""
+    token: str
+    cluster_id: str = ""
+    """Empty until the heads have been ready; no machine is launched before."""
+
+    @property
+    def owns_heads(self) -> bool:
+        return self.head.address is None
+
+    @property
+    def address(self) -> str:
+        return ",".join(each.removeprefix("tcp:") for each in self.endpoints)
+
+    def cluster_address(self) -> ClusterAddress:
+        return ClusterAddress(tuple(self.endpoints), bytes.fromhex(self.token), tls_dir=self.head.tls_dir or "")
+
+    def access(self, root: str) -> ClusterAccess:
+        return ClusterAccess(
+            name=self.spec.name, cluster_id=self.cluster_id, token=self.token, tls_dir=self.head.tls_dir,
+            session_root=root,
+        )  # fmt: skip
+
+    def gcs_dir(self, root: str, index: int) -> str:
+        return os.path.realpath(os.path.join(self.head.gcs_dir or folder_of(root, self.spec.name), f"head-{index}"))
+
+    def running_heads(self, root: str) -> dict[int, dict[str, Any]]:
+        """The sessions of the heads that `ftray up` started, by index."""
+        by_folder = {each.get("gcs_dir"): each for each in find_sessions(root) if each["token"] == self.token}
+        folders = [self.gcs_dir(root, index) for index in range(self.head.count)] if self.owns_heads else []
+        return {index: by_folder[folder] for index, folder in enumerate(folders) if folder in by_folder}
+
+
+def folder_of(root: str, name: str) -> str:
+    return os.path.join(root, "clusters", name)
+
+
+def names(root: str) -> list[str]:
+    """The clusters that have a record."""
+    try:
+        found = os.listdir(folder_of(root, ""))
+    except OSError:
+        return []
+    return sorted(name for name in found if os.path.exists(os.path.join(folder_of(root, name), FILE)))
+
+
+@contextlib.contextmanager
+def locked(root: str) -> Iterator[None]:
+    """Lets one `ftray up` or `ftray down` run at a time. Raises Failure for an OSError in the block."""
+    try:
+        os.makedirs(folder_of(checked_root(root), ""), 0o700, exist_ok=True)
+        with open(folder_of(root, ".lock"), "wb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+    except OSError as error:
+        raise Failure(f"cannot use {error.filename or root}: {error.strerror}") from None
+
+
+def load(root: str, name: str, gcs_dir: str | None = None) -> Record | None:
+    for folder in filter(None, (folder_of(root, name), gcs_dir)):
+        path = os.path.join(folder, FILE)
+        try:
+            with open(path, "rb") as file:
+                record = msgspec.json.decode(file.read(), type=Record)
+        except FileNotFoundError:
+            continue
+        except msgspec.DecodeError as error:
+            raise Failure(f"{path} is damaged ({error})", "end the cluster with `ftray stop`, and delete it") from None
+        if record.version > VERSION:
+            raise Failure(f"{path} was written by a newer release of ftray", "use that release")
+        if record.spec.name != name:
+            raise Failure(f"{folder} belongs to the cluster {record.spec.name!r}", "choose another gcs_dir")
+        return record
+    return None
+
+
+def save(root: str, record: Record) -> None:
+    for folder in filter(None, (record.head.gcs_dir, folder_of(root, record.spec.name))):
+        os.makedirs(folder, 0o700, exist_ok=True)
+        path = os.path.join(folder, FILE)
+        with open(path + ".new", "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            file.write(msgspec.json.encode(record))
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(path + ".new", path)
+
+
+def remove(root: str, record: Record) -> None:
+    """Also removes the heads' state, unless it is in a `gcs_dir` of the user's."""
+    remove_tree(folder_of(root, record.spec.name))
