@@ -6,9 +6,11 @@ how to use and stop it.
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import os
 import signal
+import socket
 import sys
 from typing import Any
 
@@ -422,6 +424,7 @@ def _block(spec: dict[str, Any], as_json: bool, wait_s: float) -> None:
 
     # PID 1 in a container receives only signals that it handles.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    service_manager = os.environ.pop("NOTIFY_SOCKET", "")  # Not for the programs that tasks start.
     try:
         node, answer = _start(spec, as_json, wait_s)
     except Failure as failure:
@@ -435,6 +438,7 @@ def _block(spec: dict[str, Any], as_json: bool, wait_s: float) -> None:
     # Containers and services stop with SIGTERM. Forward it, so that the node drains.
     signal.signal(signal.SIGTERM, lambda signum, frame: process.send_signal(signum))
     try:
+        _notify_ready(service_manager)
         if as_json:
             click.echo(json.dumps({"ok": True, **answer}))
         else:
@@ -450,6 +454,13 @@ def _block(spec: dict[str, Any], as_json: bool, wait_s: float) -> None:
         log = f"{answer['session_dir']}/logs/raylet.log"
         click.secho(f"Error: the node exited {how}{_stop_reason(log)}; see {log}", err=True, fg="red")
     sys.exit(FAILED if code else 0)
+
+
+def _notify_ready(address: str) -> None:
+    """Tells systemd that a service of `Type=notify` has started."""
+    if address:
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
+            notifier.sendto(b"READY=1", socket.MSG_DONTWAIT, "\0" + address[1:] if address[0] == "@" else address)
 
 
 def _stop_reason(log: str) -> str:
