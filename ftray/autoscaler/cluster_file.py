@@ -20,8 +20,9 @@ from msgspec import inspect
 from ftray.autoscaler import providers
 from ftray.autoscaler.spec import ClusterSpec, FilePath, NodeType
 from ftray.exceptions import FtrayError
+from ftray.scheduling.memory import STORE_BYTES_MIN
 from ftray.scheduling.resources import CPU, GPU, MEMORY, parse_resources
-from ftray.session.spec import STORE_BYTES_MIN, SpecError, endpoints_of
+from ftray.session.spec import SpecError, endpoints_of
 from ftray.wire.endpoints import split_advertised
 from ftray.wire.placement import NODE_ID_LABELS
 from ftray.wire.sizes import parse_size

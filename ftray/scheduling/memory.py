@@ -23,6 +23,11 @@ MIB, GIB = 1 << 20, 1 << 30
 IDLE_BYTES_MIN = 128 << 20
 """An idle worker with less memory than this is not worth killing."""
 LISTED_MAX = 5
+STORE_SHARE = 0.3
+"""The fraction of memory for the object store."""
+STORE_BYTES_MIN = 1 << 20
+HEAP_SHARE = 0.6
+"""The fraction of memory that tasks may request."""
 
 
 class Candidate(NamedTuple):

@@ -18,6 +18,7 @@ import msgspec
 
 from ftray import system
 from ftray.exceptions import FtrayError
+from ftray.scheduling.memory import HEAP_SHARE, STORE_BYTES_MIN, STORE_SHARE
 from ftray.scheduling.resources import parse_resources
 from ftray.session.gpus import NO_GPUS, Gpus, find_gpus
 from ftray.session.machine import mapping_limit, memory_limit, usable_cpus
@@ -28,11 +29,6 @@ from ftray.wire.text import is_text
 from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
 
 TOKEN_BYTES = 32
-STORE_SHARE = 0.3
-"""The fraction of memory for the object store."""
-STORE_BYTES_MIN = 1 << 20
-HEAP_SHARE = 0.6
-"""The fraction of memory that tasks may request."""
 
 
 class SpecError(FtrayError):

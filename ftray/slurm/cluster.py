@@ -1,0 +1,194 @@
+"""A cluster on all nodes of the enclosing allocation, with one program that uses it.
+
+Role: shell. `srun` starts `agent.py` on each node. Agents' reports, signals and exits arrive in one queue, which the
+main thread reads. Closing srun's stdin stops the cluster, so it also ends when this process is killed.
+
+Rejected: one job step for each node (a load on slurmctld, which limits their number).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import queue
+import secrets
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from ftray.session.launcher import python_command
+from ftray.session.spec import TOKEN_BYTES
+from ftray.slurm.agent import REPORT_PREFIX, Plan, Report
+from ftray.slurm.allocation import step_environment
+from ftray.slurm.commands import SlurmError, not_installed
+from ftray.slurm.node import STOP_TIMEOUT_S, session_root
+from ftray.slurm.program import FORWARDED, Program
+
+NAMES_SHOWN_MAX = 10
+SRUN_EXIT_S = 5.0
+
+
+class _Signal(NamedTuple):
+    number: int
+
+
+class _Exit(NamedTuple):
+    process: subprocess.Popen[bytes]
+
+
+class _InterruptedError(Exception):
+    def __init__(self, signum: int) -> None:
+        self.signum = signum
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = len(names) - NAMES_SHOWN_MAX
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+class AllocationCluster:
+    """Use it once, in the main thread: it takes over the process's signals."""
+
+    def __init__(self, plan: Plan, environ: Mapping[str, str], say: Callable[[str], None]) -> None:
+        self._plan, self._say = plan, say
+        self._environ = {**environ, "FTRAY_TOKEN": secrets.token_hex(TOKEN_BYTES)}
+        self._events: queue.SimpleQueue[Report | _Signal | _Exit] = queue.SimpleQueue()
+        self._steps: list[subprocess.Popen[bytes]] = []
+
+    def run(self, sruns: Sequence[Sequence[str]], program: Sequence[str], timeout_s: float, stdout: int | None) -> int:
+        """Returns the program's exit code, or 128 plus the signal that ended it. Raises FtrayError."""
+        for signum in FORWARDED:
+            if signal.getsignal(signum) is not signal.SIG_IGN:  # As under nohup.
+                signal.signal(signum, lambda signum, frame: self._events.put(_Signal(signum)))
+        try:
+            for srun in sruns:
+                self._start_step(srun)
+            address, roots = self._form(timeout_s)
+            heads = self._plan.heads
+            self._say(f"{len(roots)} node(s) ready; heads: {_listed(heads)}; address: {address}")
+            with contextlib.ExitStack() as cleanup:
+                root = self._local_root(roots) or cleanup.enter_context(session_root(None))
+                return self._run_program(program, {"FTRAY_ADDRESS": address, "FTRAY_SESSION_ROOT": root}, stdout)
+        except _InterruptedError as interrupted:
+            self._say(f"{signal.Signals(interrupted.signum).name} arrived before the program started")
+            return 128 + interrupted.signum
+        finally:
+            self._stop()
+
+    def _start_step(self, srun: Sequence[str]) -> None:
+        try:
+            step = subprocess.Popen(
+                [*srun, *python_command("ftray.slurm.agent")],
+                env=step_environment(self._environ),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                start_new_session=True,  # Ctrl-C is for the program.
+            )
+        except OSError as error:
+            raise not_installed("srun", error) from None
+        self._steps.append(step)
+        threading.Thread(target=self._read_reports, args=(step,), daemon=True).start()
+
+    def _read_reports(self, step: subprocess.Popen[bytes]) -> None:
+        assert step.stdout is not None
+        for line in step.stdout:
+            try:
+                self._events.put(msgspec.json.decode(line.partition(REPORT_PREFIX)[2], type=Report))
+            except msgspec.DecodeError:  # Such as the output of a site's task prolog.
+                sys.stderr.write(line.decode(errors="replace"))
+        step.wait()
+        self._events.put(_Exit(step))
+
+    def _tell_agents(self, line: bytes) -> None:
+        def write(step: subprocess.Popen[bytes]) -> None:
+            assert step.stdin is not None
+            rest = memoryview(line + b"\n")
+            with contextlib.suppress(OSError, ValueError):  # srun has exited, which is an event of its own.
+                while rest:
+                    rest = rest[os.write(step.stdin.fileno(), rest) :]
+
+        for step in self._steps:  # The plan of a large job exceeds the pipe, which a waiting srun does not read.
+            threading.Thread(target=write, args=(step,), daemon=True).start()
+
+    def _form(self, timeout_s: float) -> tuple[str, dict[str, str]]:
+        """Returns the cluster's address, and the session root of each node."""
+        plan, deadline = self._plan, time.monotonic() + timeout_s
+        self._tell_agents(msgspec.json.encode(plan))
+        reports: dict[str, dict[str, str]] = {"listening": {}, "ready": {}, "signalled": {}}
+
+        def collect(event: str, nodes: Sequence[str]) -> dict[str, str]:
+            while len(reports[event]) < len(nodes):
+                try:
+                    arrived = self._events.get(timeout=max(0.0, deadline - time.monotonic()))
+                except queue.Empty:
+                    raise SlurmError(
+                        f"{_listed([each for each in nodes if each not in reports[event]])} did not join the cluster "
+                        f"within {timeout_s:g} s: check the node with `sinfo` and the network between the nodes, "
+                        "exclude it with `sbatch --exclude`, or allow more time with --timeout"
+                    ) from None
+                if isinstance(arrived, _Signal):
+                    raise _InterruptedError(arrived.number)
+                if isinstance(arrived, _Exit):
+                    raise SlurmError(
+                        f"srun exited with code {arrived.process.returncode} before the cluster was ready; see its "
+                        f"output above. Each node must be up, and have ftray and {sys.executable}"
+                    )
+                if arrived.event == "ended":
+                    raise SlurmError(f"cannot start the node on {arrived.node}: {arrived.text or 'it was stopped'}")
+                reports[arrived.event][arrived.node] = arrived.text
+            return reports[event]
+
+        listening = collect("listening", plan.heads)
+        address = ",".join(listening[head] for head in plan.heads)
+        self._tell_agents(address.encode())
+        return address, collect("ready", list(plan.options))
+
+    def _local_root(self, roots: Mapping[str, str]) -> str | None:
+        """The session root of this machine's node. There is none on a login machine."""
+        for name in (self._environ.get("SLURMD_NODENAME", ""), socket.gethostname().split(".")[0]):
+            if name in roots and os.path.isdir(roots[name]):
+                return roots[name]
+        return None
+
+    def _run_program(self, command: Sequence[str], variables: Mapping[str, str], stdout: int | None) -> int:
+        with contextlib.closing(Program(command, {**self._environ, **variables}, stdout)) as program:
+
+            def wait() -> None:
+                program.process.wait()
+                self._events.put(_Exit(program.process))
+
+            threading.Thread(target=wait, daemon=True).start()
+            while (event := self._events.get()) != _Exit(program.process):
+                if isinstance(event, _Signal):
+                    program.forward(event.number)
+                elif isinstance(event, _Exit):
+                    continue
+                elif event.event == "signalled" and event.node == next(iter(self._plan.options)):
+                    program.warn(int(event.text))
+                elif event.event == "ended" and event.text:
+                    self._say(f"lost {event.node}: {event.text}; the program goes on")
+        code = program.process.returncode
+        return 128 - code if code < 0 else code
+
+    def _stop(self) -> None:
+        for step in self._steps:
+            assert step.stdin is not None
+            step.stdin.close()
+        deadline = time.monotonic() + STOP_TIMEOUT_S + SRUN_EXIT_S
+        for step in self._steps:
+            try:
+                step.wait(max(0.0, deadline - time.monotonic()))
+            except subprocess.TimeoutExpired:
+                self._say("a node does not stop: asking Slurm to kill it")
+                step.terminate()
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    step.wait(SRUN_EXIT_S)
+                step.kill()
+                step.wait()

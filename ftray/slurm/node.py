@@ -1,0 +1,98 @@
+"""One node in a Slurm job: `ftray start --block` with a private session root on the machine's own disk.
+
+Role: shell. Jobs that share a machine never see each other's sessions, and the folder ends with the node.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from ftray.session import folders, scratch
+from ftray.session.launcher import python_command
+from ftray.session.signals import tied
+from ftray.slurm.commands import SlurmError, one_line
+
+STOP_TIMEOUT_S = 15.0
+WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
+"""What `sbatch --signal` usually sends, to every process of a job step."""
+
+
+@contextlib.contextmanager
+def session_root(parent: str | None) -> Iterator[str]:
+    """A private folder. Variables in `parent` are this machine's. Raises FtrayError."""
+    if parent is None:
+        with scratch.folder() as root:
+            yield root
+        return
+    parent = os.path.expandvars(parent)
+    try:
+        root = tempfile.mkdtemp(prefix="ftray", dir=parent)
+    except OSError as error:
+        raise SlurmError(f"cannot create a folder in {parent}: {error.strerror}; choose another one") from None
+    try:
+        yield root
+    finally:
+        folders.remove_tree(root)
+
+
+class Node:
+    """Create it in the main thread. The node stops if this process is killed."""
+
+    def __init__(self, arguments: Sequence[str], root: str) -> None:
+        """`arguments` are those of `ftray`, with `start` and `--block`."""
+        self.root = root
+        tie = tied(signal.SIGINT)
+
+        def prepare() -> None:
+            tie()
+            signal.signal(signal.SIGINT, signal.SIG_DFL)  # A shell ignores it in background commands.
+            for signum in WARNINGS:
+                signal.signal(signum, signal.SIG_IGN)
+
+        self.process = subprocess.Popen(
+            [*python_command("ftray.cli"), *arguments, "--json", f"--session-root={root}"],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            preexec_fn=prepare,
+        )
+
+    def wait_until_ready(self) -> dict[str, Any]:
+        """The answer of `ftray start --json`. Raises SlurmError."""
+        assert self.process.stdout is not None
+        with self.process.stdout as output:
+            line = output.readline()
+        try:
+            answer: dict[str, Any] = json.loads(line)
+        except ValueError:
+            raise SlurmError(f"the node exited with code {self.process.wait()} before it was ready") from None
+        if not answer["ok"]:
+            raise SlurmError(one_line("; ".join(filter(None, (answer["error"], answer["remedy"])))))
+        return answer
+
+    def stop(self) -> None:
+        """Stops it without a drain."""
+        self.process.send_signal(signal.SIGINT)
+        try:
+            self.process.wait(STOP_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+            self.process.wait()
+        for session in folders.folders(self.root):
+            folders.clean_session(session)  # A killed node may have spilled objects elsewhere.
+
+    def save_logs(self, destination: str) -> None:
+        for session in folders.folders(self.root):
+            try:
+                shutil.copytree(Path(session, "logs"), destination, dirs_exist_ok=True)
+            except OSError as error:
+                print(f"ftray: cannot save the node's logs in {destination}: {error}", file=sys.stderr)
