@@ -71,6 +71,7 @@ lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 sim: $(DEV) ## longer searches in the simulator (SIM_ARGS='--heads 5' for heads, SIM_PROGRAMS_ARGS='--seeds 0..9999' for programs)
 	$(VENV)/bin/ftray sim run $(SIM_ARGS)
 	$(VENV)/bin/ftray sim programs $(SIM_PROGRAMS_ARGS)
+	$(VENV)/bin/ftray sim autoscaling
 
 sim-coverage: $(DEV) ## branch coverage of recovery, ownership and pulls in the simulator (COVERAGE_ARGS='--seeds 150')
 	$(VENV)/bin/python tests/sim_coverage.py $(COVERAGE_ARGS)

@@ -108,6 +108,21 @@ def launchable_types(spec: ClusterSpec) -> list[NodeType]:
     return [each for each in spec.node_types if each.max_nodes > 0 and spec.max_nodes != 0]
 
 
+def cpus_max(spec: ClusterSpec) -> float:
+    """The most CPUs that are launched for work without GPUs."""
+    types = [each for each in launchable_types(spec) if each.resources.get("CPU")]
+    cpus, left = 0.0, sum(each.max_nodes for each in types) if spec.max_nodes is None else spec.max_nodes
+    for each in sorted(_without_gpus(types), key=lambda each: -each.resources["CPU"]):
+        count = min(each.max_nodes, left)
+        cpus, left = cpus + count * each.resources["CPU"], left - count
+    return cpus
+
+
+def _without_gpus(types: list[NodeType]) -> list[NodeType]:
+    """All of them, if all have GPUs."""
+    return [each for each in types if not each.resources.get("GPU")] or types
+
+
 def plan(
     spec: ClusterSpec, bins: Sequence[Bin], demands: Mapping[Demand, int], machines: Mapping[str, int],
     staying: Mapping[str, int], allowed: Mapping[str, int],
@@ -157,8 +172,7 @@ class _Packing:
         return [each for each in self.types if (model := self._models[each.name]).room(need, model.total, 1)]
 
     def _candidates(self, need: Need) -> list[NodeType]:
-        fitting = self._fitting(need)
-        return [each for each in fitting if not each.resources.get("GPU")] or fitting
+        return _without_gpus(self._fitting(need))
 
     # --- limits -------------------------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ftray.cli.sim_autoscaling import autoscaling
 from ftray.cli.sim_options import batch_options, chosen_seeds, fault_kinds, seed_options
 from ftray.cli.sim_programs import programs
 from ftray.cli.sim_scale import scale
@@ -53,7 +54,7 @@ def command() -> None:
     """Run a cluster in virtual time, under faults drawn from a seed, and check it.
 
     `programs` runs random programs on whole clusters. `run` tests Raft and the GCS with many clients. `scale` counts
-    the traffic of large clusters.
+    the traffic of large clusters. `autoscaling` grows and shrinks a cluster.
 
     \b
     Examples:
@@ -69,6 +70,7 @@ def command() -> None:
     """
 
 
+command.add_command(autoscaling)
 command.add_command(programs)
 command.add_command(scale)
 command.add_command(week)

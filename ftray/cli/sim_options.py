@@ -5,6 +5,7 @@ Role: shell (the command line).
 
 from __future__ import annotations
 
+import importlib.util
 import re
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -42,24 +43,39 @@ def chosen_seeds(seeds: range | None, seed: int | None, default: range = DEFAULT
     return range(seed, seed + 1) if seed is not None else default if seeds is None else seeds
 
 
-def batch_options(command: F) -> F:
-    """Adds the keyword arguments of `sim_batch.run_search`."""
+def run_options(command: F) -> F:
+    """Adds the keyword arguments of `sim_batch.run_search`, except those for shrinking."""
     options: list[Callable[[F], F]] = [
         click.option("--twice", is_flag=True, help="Run each seed twice, with other hash seeds; compare traces."),
-        click.option(
-            "--jobs", type=click.IntRange(1, 256), help="Seeds run in parallel. [one per CPU]"
-        ),
-        click.option("--no-shrink", is_flag=True, help="Don't shrink failing runs."),
-        click.option(
-            "--out", type=click.Path(file_okay=False, path_type=Path), default=".", show_default=True, metavar="DIR",
-            help="Folder for failure files.",
-        ),
+        click.option("--jobs", type=click.IntRange(1, 256), help="Seeds run in parallel. [one per CPU]"),
         click.option("--fail-fast", is_flag=True, help="Stop at the first failure."),
         json_option,
-    ]  # fmt: skip
+    ]
     for option in reversed(options):
         command = option(command)
     return command
+
+
+def batch_options(command: F) -> F:
+    """Adds all keyword arguments of `sim_batch.run_search`."""
+    no_shrink = click.option("--no-shrink", is_flag=True, help="Don't shrink failing runs.")
+    out = click.option(
+        "--out", type=click.Path(file_okay=False, path_type=Path), default=".", show_default=True, metavar="DIR",
+        help="Folder for failure files.",
+    )  # fmt: skip
+    return no_shrink(out(run_options(command)))
+
+
+class _MissingExtraError(click.ClickException):
+    exit_code = 2
+
+
+def require_greenlet(command: str) -> None:
+    if importlib.util.find_spec("greenlet") is None:
+        raise _MissingExtraError(
+            f"`ftray sim {command}` needs greenlet, which is not installed. Install the sim extra: "
+            "pip install 'ftray[sim]', or pip install '.[sim]' in a checkout."
+        )
 
 
 def fault_kinds(value: str | None, kinds: Collection[str]) -> tuple[str, ...] | None:

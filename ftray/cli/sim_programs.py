@@ -5,17 +5,19 @@ Role: shell around `ftray/sim/program_search.py`.
 
 from __future__ import annotations
 
-import importlib.util
 from pathlib import Path
 from typing import Any
 
 import click
 
-from ftray.cli.sim_options import DEFAULT_SEEDS, batch_options, chosen_seeds, fault_kinds, seed_options
-
-
-class _MissingExtraError(click.ClickException):
-    exit_code = 2
+from ftray.cli.sim_options import (
+    DEFAULT_SEEDS,
+    batch_options,
+    chosen_seeds,
+    fault_kinds,
+    require_greenlet,
+    seed_options,
+)
 
 
 def _groups(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[str, ...] | None:
@@ -74,11 +76,7 @@ def programs(
       2    the command line or the scenario file is wrong, or the sim extra is not installed
       130  interrupted before a run had failed
     """
-    if importlib.util.find_spec("greenlet") is None:
-        raise _MissingExtraError(
-            "`ftray sim programs` needs greenlet, which is not installed. Install the sim extra: "
-            "pip install 'ftray[sim]', or pip install '.[sim]' in a checkout."
-        )
+    require_greenlet("programs")
     from ftray.cli.sim_batch import run_search
     from ftray.sim import scenario_files
     from ftray.sim.cluster.scenario import GROUPS, Choices

@@ -21,7 +21,7 @@ from concurrent.futures import Future
 from itertools import chain, islice
 from typing import Any, ParamSpec, TypeVar
 
-from ftray.api.context import cluster_resources
+from ftray.api.capacity import reachable_cpus
 from ftray.api.entry import get_core
 from ftray.api.packaging import portable
 from ftray.api.remote_function import RemoteFunction
@@ -77,7 +77,7 @@ class FtrayExecutor(BaseExecutor):
         core = get_core()
         if max_workers is None:
             needs = options.get("num_cpus")
-            cpus = cluster_resources().get("CPU", 1.0)
+            cpus = reachable_cpus() or 1.0
             max_workers = max(1, int(cpus / needs) if needs else int(cpus))
         self._max_workers = max_workers
         # Pack a `runtime_env` directory once, not for each function.

@@ -111,7 +111,9 @@ class Injector:
 
     def apply(self, fault: Fault, where: Process | None = None) -> None:
         """Starts a fault now. `where` is the process in which its event happened."""
-        node = self._node(fault, where)
+        self.apply_to(fault, self._node(fault, where), where)
+
+    def apply_to(self, fault: Fault, node: Host | None, where: Process | None = None) -> None:
         action: Callable[[Fault, Host, Process | None], object] = getattr(self, f"_{fault.kind}")
         victim = None if node is None else action(fault, node, where)
         self._sim.note(f"FAULT {fault}: {victim or 'skipped, there is no victim'}")

@@ -67,6 +67,7 @@ class Host:
         self.history: list[Node] = []
         """All of its nodes that have joined."""
         self.on_unexpected_exit: Callable[[str], None] = lambda message: None
+        self.on_built: Callable[[Node], None] = lambda node: None
         self._new_machine = new_machine
 
     @property
@@ -100,6 +101,7 @@ class Host:
         except (FtrayError, OSError) as error:
             on_failed(error)
         else:
+            self.on_built(node)
             code = node.run(on_ready, on_failed)
         if self.process is process and self.node is None:
             sim.later(RESTART_MS, lambda: self.start() if self.process is process and machine.powered else None)

@@ -238,7 +238,7 @@ def _stack(process: Process) -> str:
 
 def run_scenario(scenario: Scenario, prepare: Callable[[], object] = bool, log_level: int = logging.INFO) -> Report:
     """Runs a random program under its faults. `prepare` is called first in the forked process: tests plant defects."""
-    return _isolated(partial(_run_scenario, scenario, log_level), prepare)
+    return run_isolated(partial(_run_scenario, scenario, log_level), prepare)
 
 
 def simulate(
@@ -254,10 +254,10 @@ def simulate(
         world = World(seed, layout or Layout(), shape or Shape(), (), log_level)
         return world.run(partial(driver, world))
 
-    return _isolated(run, prepare, cpu_limit_s)
+    return run_isolated(run, prepare, cpu_limit_s)
 
 
-def _isolated(run: Callable[[], Report], prepare: Callable[[], object], cpu_limit_s: float = CPU_LIMIT_S) -> Report:
+def run_isolated(run: Callable[[], Report], prepare: Callable[[], object], cpu_limit_s: float = CPU_LIMIT_S) -> Report:
     def child() -> Report:
         prepare()
         return run()

@@ -28,7 +28,7 @@ from joblib.parallel import (
     SequentialBackend,
 )
 
-from ftray.api.context import cluster_resources
+from ftray.api.capacity import reachable_cpus
 from ftray.api.entry import get_core
 from ftray.api.objects import put
 from ftray.serialization.pickler import is_ndarray
@@ -132,7 +132,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         if n_jobs > 0:
             return n_jobs
         get_core()
-        cpus = cluster_resources().get("CPU", 1.0)
+        cpus = reachable_cpus() or 1.0
         needs = self._remote_args.get("num_cpus") or 1.0
         return max(int(cpus / needs) + 1 + n_jobs, 1)
 

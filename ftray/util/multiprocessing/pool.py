@@ -20,6 +20,7 @@ from itertools import islice
 from multiprocessing.pool import CLOSE, RUN, TERMINATE
 from typing import Any
 
+from ftray.api.capacity import reachable_cpus
 from ftray.api.context import cluster_resources
 from ftray.api.entry import get_core
 from ftray.api.lifecycle import init, is_initialized
@@ -94,8 +95,9 @@ class Pool:
         if context is not None:
             log.info("a pool's `context` argument has no effect: the cluster starts its workers")
         _begin_session(ftray_address or ray_address, processes)
-        if processes is None:
-            processes = max(1, int(cluster_resources().get("CPU", 1)))
+        if processes is None:  # The autoscaler launches nothing for actors that reserve no CPUs.
+            reserves = (ray_remote_args or {}).get("num_cpus")
+            processes = max(1, int(reachable_cpus() if reserves else cluster_resources().get("CPU", 1)))
         setup = None if initializer is None else dump_inband((initializer, tuple(initargs or ())))
         self._processes = processes
         self._engine = Engine(processes, setup, maxtasksperchild, {"num_cpus": 0, **(ray_remote_args or {})})
