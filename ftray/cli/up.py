@@ -222,7 +222,8 @@ def _wait_for_provider(connection: ClusterConnection) -> list[str]:
 def _show(answer: dict[str, Any]) -> None:
     for warning in answer["warnings"]:
         click.secho(f"Warning: {warning}", err=True, fg="yellow")
-    what = "is ready" if answer["created"] else "is updated" if answer["changed"] else "is up to date"
+    new = answer["created"] or answer["heads_started"]
+    what = "is ready" if new else "is updated" if answer["changed"] else "is up to date"
     click.secho(f"The cluster {answer['name']} {what}, at {answer['address']}.", bold=True)
     types = (f"{each['name']} ({each['min_nodes']} to {each['max_nodes']})" for each in answer["node_types"])
     root, tls_dir, dashboard = answer["session_root"], answer["tls_dir"], answer["dashboard_url"]

@@ -47,6 +47,7 @@ from ftray.session.spec import (
 from ftray.store.arena import Arena
 from ftray.wire.endpoints import tcp_endpoint
 from ftray.wire.handshake import ANY_CLUSTER, PYTHON_MINOR, cluster_id_of
+from ftray.wire.placement import LAUNCH_LABEL
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
@@ -260,6 +261,8 @@ class Node:
         known["head_count"] = len(self.gcs.heads) or 1  # `gcs_endpoints` also has aliases
         if self.spec.of_driver:
             known["private"] = True
+        if LAUNCH_LABEL in self.info.labels:
+            known["launched"] = True
         if self.spec.gcs_dir:
             known["gcs_dir"] = self.spec.gcs_dir
         self._storage.announce({**self.ready(), **known})

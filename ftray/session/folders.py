@@ -122,9 +122,10 @@ def read_session(session_dir: str, state: State = State.HERE) -> dict[str, Any] 
 
 
 def find_sessions(root: str, state: State = State.HERE) -> list[dict[str, Any]]:
-    """All sessions in that state under the root, newest first, as `read_session` gives them."""
+    """All sessions in that state under the root, newest first, as `read_session` gives them. Nodes that an autoscaler
+    launched come last: a driver would keep such a node from being removed, or end with it."""
     found = [session for path in folders(root) if (session := read_session(path, state)) is not None]
-    found.sort(key=lambda session: float(session.get("started", 0)), reverse=True)
+    found.sort(key=lambda session: (not session.get("launched"), float(session.get("started", 0))), reverse=True)
     return found
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import subprocess
+import sys
 import threading
 import time
 from contextlib import contextmanager
@@ -15,7 +17,6 @@ from external.dashboard_scene import MARKUP, Cache, featurize, play
 from integration.harness import freeze
 
 import ftray
-from ftray.autoscaler.sdk import request_resources
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.cluster_utils import Cluster
 from ftray.dashboard.credentials import Credentials
@@ -317,16 +318,16 @@ def test_the_autoscalers_page_gives_its_reasons(browser):
     broken = NodeType(name="broken", resources={"disk": 1}, min_nodes=1, max_nodes=1, object_store_bytes=1 << 59)
     spec = ClusterSpec(name="lab", node_types=(small, broken))
     with Cluster(heads=1, include_dashboard=True, fsync=False, autoscaling_config=spec) as cluster:
-        cluster.connect()
-        tasks = [ftray.remote(time.sleep).remote(600) for _ in range(3)]
-        request_resources(bundles=[{"<b>tape</b>": 1}])
+        program = (
+            "import ftray.autoscaler.sdk as sdk, ftray; ftray.init(); sdk.request_resources(3, [{'<b>tape</b>': 1}])"
+        )
+        subprocess.run([sys.executable, "-c", program], env={**os.environ, **cluster.environ}, check=True)
         for look in LOOKS:
             with opened(browser, cluster.dashboard_urls[0], cluster.token, look) as page:
                 visit(page, "autoscaler")
                 for title, text in [
-                    ("Demand", "1 CPU"), ("Demand", "<b>tape</b>"), ("Machines", "Running"),
+                    ("Demand", "1 CPU"), ("Demand", "<b>tape</b>"), ("Machines", "Idle"),
                     ("Decisions", "object_store_memory"),
                 ]:  # fmt: skip
                     expect(page.locator(f"section[aria-label={title}]")).to_contain_text(text, timeout=60_000)
                 assert not inspect(page, f"{look}-autoscaler")
-        del tasks

@@ -99,6 +99,7 @@ def test_up_starts_and_updates_a_cluster_and_down_removes_it(shell: Shell, tmp_p
     wait_for_nodes(shell, 1)
     shown = shell.run("status").stdout
     assert "autoscaler of lab (local): running, machines: 1" in shown
+    assert shown.startswith("head "), "programs and commands must not attach to a launched node"
     assert "head.count cannot change" in shell.ask("up", write(tmp_path, heads=3), code=1)["error"]
     down = shell.ask("down", "-y")
     assert (down["machines_removed"], [row["pid"] for row in down["stopped"]]) == (1, [first["heads"][0]["pid"]])
