@@ -48,7 +48,7 @@ class Chaos:
         if home is None:
             raise ValueError("this driver is connected to a head: fault injection needs a node (nodes=1 or more)")
         trace = TraceReader(os.path.join(cluster.session_root, "trace"), History())
-        gcs_probe = GcsProbe(cluster.endpoints, cluster.token)
+        gcs_probe = GcsProbe(cluster.endpoints, cluster.token, tls_dir=cluster.tls_dir)
         self._context = FaultContext(cluster, trace, gcs_probe, [], random.Random(seed), home, traced=False)
         self._lock = threading.Lock()
         self.made: list[Injection] = []

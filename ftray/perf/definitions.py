@@ -12,7 +12,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ftray.perf import autoscaling, broadcasts, cluster_size, dashboard, drains, gcs, jobs, listing, machines, nodes
+from ftray.perf import (
+    autoscaling,
+    broadcasts,
+    cluster_size,
+    dashboard,
+    drains,
+    gcs,
+    jobs,
+    listing,
+    machines,
+    nodes,
+    tls,
+)
 from ftray.perf import measures as m
 from ftray.perf.figures import Limit
 
@@ -163,6 +175,15 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     of_nodes(
         "machines-lost", "10 MB back after a power loss", "ms", machines.lost, False, 2_000, namespaces=True,
         ours_alone=True,
+    ),
+    *(
+        of_nodes(
+            f"tls-{name}", f"{title} between network namespaces with TLS, of the rate without", "×", measure, True,
+            rounds=3, timeout_s=300.0, namespaces=True, ours_alone=True,
+        )
+        for name, title, measure in (
+            ("tasks", "tasks", tls.tasks), ("calls", "calls", tls.calls), ("transfer", "100 MB", tls.transfer),
+        )
     ),
     of_heads("gcs-write", "write to three heads, one by one", "ms", gcs.write_latency, False, 1.5),
     of_heads(

@@ -61,7 +61,7 @@ class NodesOnMachines(Nodes):
 
 
 @contextlib.contextmanager
-def _machines() -> Iterator[Machines]:
+def namespaces() -> Iterator[Machines]:
     if reason := why_not():
         raise MachinesError(f"this benchmark needs network namespaces: {reason}")
     with contextlib.closing(Machines()) as machines:
@@ -70,7 +70,7 @@ def _machines() -> Iterator[Machines]:
 
 @contextlib.contextmanager
 def _nodes(system: Any) -> Iterator[NodesOnMachines]:
-    with _machines() as machines:
+    with namespaces() as machines:
         nodes = NodesOnMachines(system, machines)
         try:
             yield nodes
@@ -88,7 +88,7 @@ def transfer(system: Any) -> Samples:
 
 def bare_socket() -> Samples:
     """Gigabytes per second over a plain connection between two machines."""
-    with _machines() as machines:
+    with namespaces() as machines:
         with machines.inside("node1"):
             listener = socket.create_server((machines.address("node1"), 0))
         with listener, machines.inside("node2"):

@@ -69,7 +69,7 @@ class Trials:
             cluster.shutdown()
             raise
         trace = TraceReader(os.path.join(cluster.session_root, "trace"), History())
-        gcs_probe = GcsProbe(cluster.endpoints, cluster.token)
+        gcs_probe = GcsProbe(cluster.endpoints, cluster.token, tls_dir=cluster.tls_dir)
         self._context = FaultContext(cluster, trace, gcs_probe, [], random.Random(0), home, traced=False)
         self._suspicions = Suspicions(home.session_dir)
         self._lock = threading.Lock()
