@@ -5,6 +5,7 @@ Role: shell. It is separate from `lifecycle` because importing it takes 0.1 s, w
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Mapping
@@ -174,9 +175,11 @@ def _tls_dir(info: Mapping[str, Any], own_node: bool) -> str:
         return folder
     wanted = tls_dir_of(info)
     if folder:
-        from ftray.wire.tls_folder import check_same_authority
+        from ftray.wire.tls_folder import check_same_authority, tls_folder
 
         check_same_authority(wanted, folder)
+        if warning := tls_folder(folder).expiry_warning(system.wall_time()):
+            logging.getLogger("ftray").warning("%s", warning)
     elif wanted and any(each.startswith("tcp:") for each in info.get("gcs_endpoints", ())):
         raise TlsError(
             "FTRAY_TLS_DIR is set, but the cluster does not use TLS: start its nodes with --tls-dir, or unset it"

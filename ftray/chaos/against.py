@@ -26,6 +26,7 @@ from ftray.exceptions import FtrayError
 from ftray.session import scratch
 from ftray.session.addresses import sessions_at
 from ftray.session.folders import default_root
+from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
 
 ANSWER_S = 10.0
 STORE_BYTES = 128 << 20
@@ -64,7 +65,8 @@ class ExistingCluster(Cluster):
             raise RefusedError(f"this user has no cluster at {address} on this machine")
         self.token = sessions[0]["token"]
         self.endpoints = list(sessions[0]["gcs_endpoints"])
-        _check_allowed(address, self.endpoints, self.token)
+        self.tls_dir = tls_dir_of(sessions[0])
+        _check_allowed(address, self.endpoints, self.token, self.tls_dir)
         for fault in suite.fault:
             if (fault.kind, fault.target) not in SUPPORTED:
                 able = ", ".join(sorted(" ".join(each) for each in SUPPORTED))
@@ -86,15 +88,16 @@ class ExistingCluster(Cluster):
 
     @property
     def environ(self) -> dict[str, str]:
-        return {"FTRAY_ADDRESS": self._address, "FTRAY_TOKEN": self.token}
+        tls = {TLS_DIR_VARIABLE: self.tls_dir} if self.tls_dir else {}
+        return {"FTRAY_ADDRESS": self._address, "FTRAY_TOKEN": self.token, **tls}
 
     def shutdown(self) -> None:
         """Leaves the cluster running."""
         scratch.remove(self.session_root)
 
 
-def _check_allowed(address: str, endpoints: list[str], token: str) -> None:
-    client = Client(endpoints, token)
+def _check_allowed(address: str, endpoints: list[str], token: str, tls_dir: str) -> None:
+    client = Client(endpoints, token, tls_dir)
     try:
         found = client.read(CLUSTER_NAMESPACE, b"id", ANSWER_S)
     except NoAnswerError as error:

@@ -40,6 +40,7 @@ from ftray.gcs.state.tables import (
 from ftray.raylet.leasing.leases import OWNER_GONE
 from ftray.wire.handshake import ANY_CLUSTER
 from ftray.wire.reactor import Reactor
+from ftray.wire.tls_setting import tls_dir_of
 
 PERIOD_S = 0.02
 POLL_S = 0.1
@@ -73,9 +74,11 @@ def exited_gracefully(cause: DeathCauseRecord) -> bool:
 class Client:
     """A blocking client of the control service. `token` is in hex."""
 
-    def __init__(self, endpoints: Sequence[str], token: str) -> None:
+    def __init__(self, endpoints: Sequence[str], token: str, tls_dir: str | None = None) -> None:
         secret = bytes.fromhex(token)
-        self._reactor = Reactor(Config(), secret, ANY_CLUSTER, name="chaos")
+        self._reactor = Reactor(
+            Config(), secret, ANY_CLUSTER, name="chaos", tls_dir=tls_dir_of() if tls_dir is None else tls_dir
+        )
         self._gcs = GcsClient(self._reactor, list(endpoints), os.urandom(16))
 
     def command(self, command: AnyCommand, timeout_s: float) -> Result:
@@ -127,8 +130,10 @@ class Client:
 class GcsProbe:
     """Writes a counter continuously and records deaths. Call `start`, then `stop`, which never raises."""
 
-    def __init__(self, endpoints: Sequence[str], token: str, clock: Callable[[], float] = clock_ms) -> None:
-        self._client = Client(endpoints, token)
+    def __init__(
+        self, endpoints: Sequence[str], token: str, clock: Callable[[], float] = clock_ms, tls_dir: str | None = None
+    ) -> None:
+        self._client = Client(endpoints, token, tls_dir)
         self._clock = clock
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="chaos-beat", daemon=True)

@@ -150,7 +150,7 @@ class Engine:
 
     def _with_cluster(self) -> None:
         with scratch.folder() as folder, self._cluster(path := os.path.join(folder, "trace")) as cluster:
-            gcs_probe = GcsProbe(cluster.endpoints, cluster.token)
+            gcs_probe = GcsProbe(cluster.endpoints, cluster.token, tls_dir=cluster.tls_dir)
             trace = TraceReader(path, self._history)
             context = FaultContext(
                 cluster, trace, gcs_probe, self._drivers, self._rng, cluster.nodes[0], self.suite.workload.traced

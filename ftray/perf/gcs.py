@@ -49,7 +49,7 @@ class Clients:
 
         token = bytes.fromhex(cluster.token)
         self.cluster = cluster
-        self.reactor = Reactor(Config(), token, cluster_id_of(token), name="benchmark")
+        self.reactor = Reactor(Config(), token, cluster_id_of(token), name="benchmark", tls_dir=cluster.tls_dir)
         self.written = 0
 
     def client(self) -> GcsClient:

@@ -110,6 +110,7 @@ def test_a_head_that_differs_from_the_others_says_so(ours: str, foreign: str) ->
 def test_a_node_warns_before_its_certificate_expires(ours: str, tmp_path: Path) -> None:
     with Cluster(heads=1, tls_dir=redated(ours, tmp_path, -60, DAY_S), fsync=False) as cluster:
         assert "tls.crt expires on" in cluster.list_all_nodes()[0].ready["warning"]
+        assert "tls.crt expires on" in python("-c", "import ftray; ftray.init()", **cluster.environ)
 
 
 def test_the_dashboard_serves_only_https_and_follows_a_renewal(cluster: Cluster, ours: str) -> None:

@@ -83,9 +83,9 @@ def _open(address: str | None, timeout_s: float) -> ClusterConnection:
 
 def _session_serving(url: str) -> str:
     """The folder of the local session with this dashboard, since Ray's state API takes such a URL too."""
-    wanted = url.rstrip("/").replace("//localhost:", "//127.0.0.1:")
+    wanted = url.rstrip("/").replace("//localhost:", "//127.0.0.1:").partition("://")[2]
     for session in find_sessions(default_root()):
-        if session.get("dashboard_url") == wanted:
+        if wanted and session.get("dashboard_url", "").partition("://")[2] == wanted:
             return str(session["session_dir"])
     raise ValueError(f"no dashboard at {url!r:.100} runs on this machine: give a head's HOST:PORT as the address")
 
