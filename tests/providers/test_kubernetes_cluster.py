@@ -33,6 +33,7 @@ from ftray.admin.autoscaling import read_spec
 from ftray.admin.connection import ClusterConnection, locate
 from ftray.autoscaler.provider import ClusterAccess
 from ftray.autoscaler.providers import create_provider
+from ftray.wire.handshake import cluster_id_of
 
 def ask(text):
     print(text)
@@ -41,7 +42,8 @@ def ask(text):
 ftray.init()
 with ClusterConnection(locate(os.environ["FTRAY_ADDRESS"])) as connection:
     spec = read_spec(connection)
-    provider = create_provider(spec, ClusterAccess(name=spec.name, cluster_id=input(), token=""))
+    cluster_id = cluster_id_of(connection.address.token).hex()
+    provider = create_provider(spec, ClusterAccess(name=spec.name, cluster_id=cluster_id, token=""))
     run_autoscaled_job(
         connection, provider.machines, lambda machine: ask(f"kill {machine.name}"), lambda: ask("lose the leader"), 120
     )
@@ -123,7 +125,7 @@ class Cluster:
     def leader(self) -> str:
         heads = self.ftray("client", "heads", "list")["heads"]
         (leader,) = [each for each in heads if each["role"] == "leader"]
-        return next(name for name in HEADS if f"{name}." in json.dumps(leader["address"]))
+        return next(name for name in HEADS if f"{name}." in leader["endpoint"])
 
     def delete(self, pod: str, **query: Any) -> None:
         self.plane.call("DELETE", f"{self.api}/pods/{pod}", **query)
@@ -156,12 +158,12 @@ def test_a_job_grows_the_cluster_survives_losses_and_shrinks_it(cluster: Cluster
     cluster.apply(VALUES)
     assert len({pod["spec"]["nodeName"] for pod in cluster.plane.items(f"{cluster.api}/pods")}) == len(HEADS)
     cluster.start_client()
-    cluster_id = cluster.ftray(HEADS[0], "status")["cluster"]["cluster_id"]
-    with cluster.program(JOB.replace("input()", repr(cluster_id))) as job:
-        cluster.kubelet.pod(job.read("kill ")).signal(signal.SIGKILL)
+    with cluster.program(JOB) as job:
+        victim = cluster.kubelet.pod(job.read("kill "))
+        leader = cluster.kubelet.pod(cluster.leader())
+        victim.signal(signal.SIGKILL)
         job.go_on()
         job.read("lose the leader")
-        leader = cluster.kubelet.pod(cluster.leader())
         cluster.delete(leader.name, gracePeriodSeconds=0)
         until(lambda: leader.exit_codes, "the leader's end")
         job.go_on()
