@@ -156,9 +156,12 @@ class _Packing:
         self._stalled = [each for each in bins if each.stalled]
         self._free = {each: dict(each.free) for each in bins}
         self._launched: Counter[str] = Counter()
+        self._full: dict[Need, int] = {}
+        """How many of the first bins have no room for a need, so that equal groups do not scan them again."""
 
     def empty_bins(self) -> None:
         self._free = {each: dict(each.total) for each in self._free}
+        self._full.clear()
 
     def priority(self, demand: Demand) -> tuple[bool, tuple[int, ...]]:
         return not demand.apart, min(self._difficulty(need) for need, _ in demand.needs)
@@ -239,10 +242,10 @@ class _Packing:
     def _place_group(self, demand: Demand, reason: str) -> tuple[Collection[Bin], str]:
         """Returns the bins used; or else the obstacle, with all changes undone."""
         launches = len(self.plan.launches)
-        closed = {each for each in self._free if each.node_id in demand.taken} if demand.apart else None
+        closed = {each for each in self._free if each.node_id in demand.taken} if demand.taken else set()
         done: list[tuple[Need, dict[Bin, int]]] = []
         for need, count in sorted(demand.needs, key=lambda each: self._difficulty(each[0])):
-            done.append((need, self._place(need, count, reason, closed)))
+            done.append((need, self._place(need, count, reason, closed if demand.apart else None)))
             if sum(done[-1][1].values()) < count:
                 obstacle = self._obstacle(need)
                 for undone, shares in done:
@@ -251,6 +254,7 @@ class _Packing:
                 while len(self.plan.launches) > launches:
                     self._launched[self.plan.launches.pop()[0].name] -= 1
                     del self._free[self._bins.pop()]
+                self._full.clear()
                 return (), obstacle
         return [each for _, shares in done for each in shares], ""
 
@@ -272,7 +276,11 @@ class _Packing:
                     if closed is not None:
                         closed.add(each)
 
-        fill(self._bins)
+        bins, first = self._bins, self._full.get(need, 0)
+        while first < len(bins) and not bins[first].room(need, self._free[bins[first]], 1):
+            first += 1
+        self._full[need] = first
+        fill(bins[index] for index in range(first, len(bins)))
         candidates = self._candidates(need) if count else []
         while count and (open_ := [each for each in candidates if self.launches_left(each) > 0]):
             best = min(open_, key=lambda each: self._waste(each, need, count if closed is None else 1))

@@ -1,0 +1,203 @@
+"""The autoscaler in simulated clusters: what programs see, seeded scenarios, and planted defects."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+
+import pytest
+from integration.harness import wait_until
+from msgspec.structs import replace
+
+import ftray
+from ftray.admin import autoscaling
+from ftray.api.admin_access import session_connection
+from ftray.api.entry import running_core
+from ftray.autoscaler.launches import Launches, Store
+from ftray.autoscaler.records import TYPE_LABEL
+from ftray.autoscaler.sdk import request_resources
+from ftray.autoscaler.spec import ClusterSpec, NodeType
+from ftray.exceptions import ActorUnschedulableError, TaskUnschedulableError
+from ftray.sim.cluster.autoscaling import Blow, Scenario, draw_scenario, run_scenario
+from ftray.sim.cluster.cloud import CloudFaults, SimCloud
+from ftray.util.executor import Executor
+from ftray.util.placement_group import placement_group, remove_placement_group
+from simulated.harness import simulated
+
+CPU = NodeType(name="cpu", resources={"CPU": 2}, max_nodes=3)
+BIG = NodeType(name="big", resources={"CPU": 4, "disk": 1}, labels={"zone": "b"}, max_nodes=1)
+SPEC = ClusterSpec(name="test", node_types=(CPU, BIG), idle_timeout_s=1.0)
+
+
+def start(cluster, spec=SPEC, **faults):
+    cloud, connection = SimCloud(cluster.world, spec, CloudFaults(**faults)), session_connection(running_core())
+    autoscaling.store_spec(connection, spec)
+    return cloud, connection
+
+
+def type_here(seconds=0.0):
+    time.sleep(seconds)
+    here = ftray.get_runtime_context().get_node_id()
+    return next(node["Labels"].get(TYPE_LABEL) for node in ftray.nodes() if node["NodeID"] == here)
+
+
+class Resident:
+    def type_here(self):
+        return type_here()
+
+
+def types_of(cloud):
+    return sorted(each.launch.node_type.name for each in cloud.existing())
+
+
+def shrink(cloud):
+    wait_until(lambda: not cloud.existing(), 30, "the cluster shrinks to zero")
+
+
+@simulated(nodes=0)
+def test_work_that_a_type_fits_waits_and_other_work_fails(cluster):
+    cloud, connection = start(cluster, call_ms=0.0, queued=("cpu", "big"))
+    task, actor, began_ms = ftray.remote(type_here), ftray.remote(Resident), cluster.world.sim.now_ms
+    resident = actor.options(resources={"disk": 1}).remote()
+    waiting = [task.options(num_cpus=2).remote(), task.options(label_selector={"zone": "b"}).remote()]
+    waiting.append(resident.type_here.remote())
+    with pytest.raises(TaskUnschedulableError, match=r"node types fits it \(cpu has 2 CPU; big has 4 CPU, 1 disk\)"):
+        ftray.get(task.options(num_cpus=5).remote())
+    with pytest.raises(TaskUnschedulableError, match="node types"):
+        ftray.get(task.options(label_selector={"zone": "c"}).remote())
+    with pytest.raises(ActorUnschedulableError, match="node types"):
+        ftray.get(actor.options(num_gpus=1).remote().type_here.remote())
+    assert types_of(cloud) == ["big"] and cloud.instances[0].created_ms - began_ms < 1_000
+    group = placement_group([{"CPU": 3}, {"CPU": 3}], "STRICT_PACK")
+    assert not ftray.wait(waiting, timeout=1)[0]
+    status = autoscaling.read_status(connection)
+    assert [(each["kind"], each["shape"]) for each in status["infeasible"]] == [("placement group", "1 x (6 CPU)")]
+    assert sorted(each["kind"] for each in status["waiting"]) == ["actor", "task", "task"]
+    remove_placement_group(group)
+    assert autoscaling.remove_machines(connection) == 1 and not cloud.existing()
+    for ref in waiting:  # Nothing can serve them any more.
+        with pytest.raises((TaskUnschedulableError, ActorUnschedulableError)):
+            ftray.get(ref)
+
+
+@simulated(nodes=0)
+def test_a_request_is_a_floor_until_the_next_one(cluster):
+    request_resources(bundles=[{"CPU": 1}], bundle_label_selectors=[{"zone": "b"}], num_cpus=5)
+    cloud, _ = start(cluster)
+    time.sleep(4)
+    assert types_of(cloud) == ["big", "cpu"] and len(cloud.instances) == 2
+    request_resources(bundles=[{"disk": 1}])
+    wait_until(lambda: types_of(cloud) == ["big"], 30, "the other node is removed")
+    for arguments, error in (
+        ({"num_cpus": 1.5}, TypeError), ({"num_cpus": -1}, ValueError), ({"bundles": {"CPU": 1}}, TypeError),
+        ({"bundles": [{"CPU": float("nan")}]}, ValueError), ({"bundle_label_selectors": [{}]}, ValueError),
+    ):  # fmt: skip
+        with pytest.raises(error):
+            request_resources(**arguments)
+    request_resources()
+    shrink(cloud)
+
+
+@pytest.mark.heavy
+@simulated(nodes=0)
+def test_an_actor_gets_a_new_node_instead_of_waiting_for_tasks(cluster):
+    cloud, _ = start(cluster, replace(SPEC, node_types=(CPU,)))
+    long = ftray.remote(num_cpus=2)(type_here).remote(8.0)
+    time.sleep(2)
+    resident = ftray.remote(num_cpus=1)(Resident).remote()
+    assert ftray.get(resident.type_here.remote(), timeout=3) == "cpu"
+    ftray.get(long)
+    time.sleep(3)
+    assert len(cloud.instances) == 2 and len(cloud.existing()) == 1
+    ftray.kill(resident)
+    shrink(cloud)
+
+
+@pytest.mark.heavy
+@simulated(nodes=0)
+def test_an_executor_grows_an_empty_cluster(cluster):
+    cloud, _ = start(cluster, replace(SPEC, node_types=(CPU,)))
+    with Executor() as executor:
+        assert list(executor.map(type_here, [2.0] * 6)) == ["cpu"] * 6
+    assert len(cloud.instances) == 3
+    shrink(cloud)
+
+
+@pytest.mark.heavy
+@simulated(nodes=0)
+def test_a_stream_of_short_tasks_keeps_its_one_node(cluster):
+    cloud, _ = start(cluster)
+    task = ftray.remote(type_here)
+    for _ in range(20):
+        ftray.get([task.remote(), task.remote()])
+        time.sleep(0.3)
+    assert len(cloud.instances) == 1
+    shrink(cloud)
+
+
+@pytest.mark.heavy
+@simulated(nodes=0, store_bytes=2 << 20)
+def test_results_that_overflow_the_heads_store_survive_the_shrinking(cluster):
+    cloud, _ = start(cluster, replace(SPEC, node_types=(replace(CPU, max_nodes=1),)))
+    refs = [ftray.remote(max_retries=0)(lambda: bytes(600_000)).remote() for _ in range(6)]
+    ftray.wait(refs, num_returns=6, fetch_local=False)
+    shrink(cloud)
+    assert [len(ftray.get(ref)) for ref in refs] == [600_000] * 6
+
+
+# --- seeded scenarios ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=pytest.mark.heavy if seed in (1, 5) else pytest.mark.slow) for seed in range(12)]
+)
+def test_a_job_grows_and_shrinks_a_cluster_under_faults(seed):
+    report = run_scenario(draw_scenario(seed))
+    assert report.ok, "\n".join([*report.log[-60:], report.message])
+
+
+def _forget_records(patch):
+    original = Launches.__init__
+    patch.setattr(Launches, "__init__", lambda self, prefix, records, now_ms: original(self, prefix, (), now_ms))
+
+
+def _skip_the_record(patch):
+    original = Launches.request
+
+    def request(self, *arguments):
+        original(self, *arguments)
+        for effect in [each for each in self.effects if isinstance(each, Store)]:
+            self.effects.remove(effect)
+            self.tracked[effect.launch_id].storing = False
+
+    patch.setattr(Launches, "request", request)
+
+
+def _claim_every_machine(patch):
+    patch.setattr(Launches, "is_ours", lambda self, launch_id: launch_id.startswith(("f0e1", self._prefix)))
+
+
+def _keep_the_machines_of_dead_nodes(patch):
+    def forget(self, launch, now_ms):
+        self._prefix, launch.storing, launch.deleted = "0" * 6, True, True
+        self.effects.append(Store(launch.record.launch_id, None))
+
+    patch.setattr(Launches, "_on_node_gone", forget)
+
+
+@pytest.mark.parametrize(
+    ("plant", "message"),
+    [
+        pytest.param(_forget_records, "doubled", marks=pytest.mark.heavy),
+        pytest.param(_skip_the_record, "not recorded", marks=pytest.mark.heavy),
+        pytest.param(_claim_every_machine, "foreign", marks=pytest.mark.heavy),
+        pytest.param(_keep_the_machines_of_dead_nodes, "leaked", marks=pytest.mark.slow),
+    ],
+)
+def test_the_scenario_finds_a_planted_defect(plant, message):
+    scenario = Scenario(
+        seed=0, heads=1, tasks=1, bundles=0, with_gpu=False, headroom=4, blows=(Blow("kill_head", "launched", 1, 500.0),),
+        cloud=CloudFaults(boot_ms=8_000.0, list_lag_ms=5_000.0),
+    )  # fmt: skip
+    report = run_scenario(scenario, partial(plant, pytest.MonkeyPatch()))
+    assert message in report.message
