@@ -26,7 +26,8 @@ def specs(draw, limited=True):
     types = tuple(
         NodeType(
             name=f"t{number}", resources=draw(amounts), labels={"zone": draw(st.sampled_from("ab"))},
-            min_nodes=draw(st.integers(0, 1)) if limited else 0, max_nodes=draw(st.integers(1, 4)) if limited else 1_000,
+            min_nodes=draw(st.integers(0, 1)) if limited else 0,
+            max_nodes=draw(st.integers(1, 4)) if limited else 1_000,
         )
         for number in range(draw(st.integers(1, 3)))
     )  # fmt: skip

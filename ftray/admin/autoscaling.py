@@ -19,6 +19,7 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import Table, kv_key
 
 QUERY_TIMEOUT_S = 3.0
+START_WAIT_S = 3.0
 POLL_S = 0.05
 
 
@@ -35,6 +36,10 @@ def store_spec(connection: ClusterConnection, spec: ClusterSpec) -> None:
         raise FtrayError("this cluster's head has no TCP port, so no node can join: start it with `ftray start --head`")
     check_replacement(rows.values(), spec)
     connection.kv_put(NAMESPACE, SPEC_KEY, encode(StoredSpec(spec)))
+    # Work that is submitted before the autoscaler runs would be reported as infeasible.
+    deadline = system.monotonic() + START_WAIT_S
+    while (read_status(connection) or {}).get("state") != "running" and system.monotonic() < deadline:
+        system.sleep(POLL_S)
 
 
 def read_status(connection: ClusterConnection, timeout_s: float = QUERY_TIMEOUT_S) -> dict[str, Any] | None:

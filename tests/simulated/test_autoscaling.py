@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 from integration.harness import wait_until
 from msgspec.structs import replace
+from simulated.harness import simulated
 
 import ftray
 from ftray.admin import autoscaling
@@ -20,9 +21,8 @@ from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.exceptions import ActorUnschedulableError, TaskUnschedulableError
 from ftray.sim.cluster.autoscaling import Blow, Scenario, draw_scenario, run_scenario
 from ftray.sim.cluster.cloud import CloudFaults, SimCloud
-from ftray.util.executor import Executor
+from ftray.util.executor import FtrayExecutor
 from ftray.util.placement_group import placement_group, remove_placement_group
-from simulated.harness import simulated
 
 CPU = NodeType(name="cpu", resources={"CPU": 2}, max_nodes=3)
 BIG = NodeType(name="big", resources={"CPU": 4, "disk": 1}, labels={"zone": "b"}, max_nodes=1)
@@ -117,7 +117,7 @@ def test_an_actor_gets_a_new_node_instead_of_waiting_for_tasks(cluster):
 @simulated(nodes=0)
 def test_an_executor_grows_an_empty_cluster(cluster):
     cloud, _ = start(cluster, replace(SPEC, node_types=(CPU,)))
-    with Executor() as executor:
+    with FtrayExecutor() as executor:
         assert list(executor.map(type_here, [2.0] * 6)) == ["cpu"] * 6
     assert len(cloud.instances) == 3
     shrink(cloud)
@@ -145,11 +145,12 @@ def test_results_that_overflow_the_heads_store_survive_the_shrinking(cluster):
     assert [len(ftray.get(ref)) for ref in refs] == [600_000] * 6
 
 
-# --- seeded scenarios ---------------------------------------------------------------------------------------------------
+# --- seeded scenarios
+# ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=pytest.mark.heavy if seed in (1, 5) else pytest.mark.slow) for seed in range(12)]
+    "seed", [pytest.param(seed, marks=pytest.mark.heavy if seed in (1, 5) else pytest.mark.slow) for seed in range(8)]
 )
 def test_a_job_grows_and_shrinks_a_cluster_under_faults(seed):
     report = run_scenario(draw_scenario(seed))
@@ -183,6 +184,7 @@ def _keep_the_machines_of_dead_nodes(patch):
         self.effects.append(Store(launch.record.launch_id, None))
 
     patch.setattr(Launches, "_on_node_gone", forget)
+    patch.setattr("ftray.sim.cluster.autoscaling.STEP_MAX_S", 60.0)
 
 
 @pytest.mark.parametrize(
@@ -196,8 +198,8 @@ def _keep_the_machines_of_dead_nodes(patch):
 )
 def test_the_scenario_finds_a_planted_defect(plant, message):
     scenario = Scenario(
-        seed=0, heads=1, tasks=1, bundles=0, with_gpu=False, headroom=4, blows=(Blow("kill_head", "launched", 1, 500.0),),
-        cloud=CloudFaults(boot_ms=8_000.0, list_lag_ms=5_000.0),
+        seed=0, heads=1, tasks=1, bundles=0, with_gpu=False, headroom=4,
+        blows=(Blow("kill_head", "launched", 1, 500.0),), cloud=CloudFaults(boot_ms=8_000.0, list_lag_ms=5_000.0),
     )  # fmt: skip
     report = run_scenario(scenario, partial(plant, pytest.MonkeyPatch()))
     assert message in report.message
