@@ -68,6 +68,12 @@ class ListMachines(NamedTuple):
     """Effect: call `Provider.machines`. Report with `on_listed`."""
 
 
+class Cordon(NamedTuple):
+    """Effect: place no more actors or bundles on the node. One that arrived before the drain could block it."""
+
+    node_id: bytes
+
+
 class Drain(NamedTuple):
     """Effect: ask the node to drain. It is repeated until the node's record shows that."""
 
@@ -82,7 +88,7 @@ class Note(NamedTuple):
     text: str
 
 
-Effect = Store | Start | Terminate | ListMachines | Drain | Note
+Effect = Store | Start | Terminate | ListMachines | Cordon | Drain | Note
 
 
 @dataclass(slots=True)
@@ -174,7 +180,8 @@ class Launches:
             return
         if not drain or launch.record.phase is Phase.REQUESTED:
             self._end(launch, reason)
-        elif launch.record.phase is Phase.JOINED:
+        elif launch.record.phase is Phase.JOINED and launch.node is not None:
+            self.effects.append(Cordon(launch.node.node_id))
             self._move(launch, Phase.DRAINING, reason)
             self._note("draining", f"draining {launch.name}: {reason}")
 

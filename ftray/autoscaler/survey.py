@@ -36,11 +36,14 @@ def survey(
 ) -> Survey:  # fmt: skip
     found = Survey(idle={node_id for node_id, report in usage.items() if not report.busy})
     free: dict[bytes, dict[str, int]] = {}
+    draining: set[bytes] = set()
     for node in nodes:
         alive, launch_id = node.state is NodeState.ALIVE, node.labels.get(LAUNCH_LABEL, "")
         if launch_id and (alive or launch_id not in found.launched):
             found.launched[launch_id] = node
-        if alive and not node.draining and not is_driver_node(node.labels):
+        if alive and node.draining:
+            draining.add(node.node_id)
+        elif alive and not is_driver_node(node.labels):
             total, labels = to_units(node.resources), labels_of(node.node_id, node.labels)
             free[node.node_id] = dict(total)
             found.bins[node.node_id] = Bin(total, free[node.node_id], labels, node.node_id, launch_id)
@@ -69,7 +72,8 @@ def survey(
                 hold(node_id, each.resources, count)
     queued = {actor_id for report in usage.values() for actor_id in report.queued_actors}
     for actor in actors:
-        if actor.state in WAITING or (actor.state in ON_NODE and actor.actor_id in queued):
+        moves = actor.actor_id in queued or (actor.node_id in draining and _is_movable(actor))
+        if actor.state in WAITING or (actor.state in ON_NODE and moves):
             ask(ACTOR, actor.resources, actor.where)
         elif actor.state in ON_NODE:
             hold(actor.node_id, actor.resources)
@@ -84,6 +88,11 @@ def survey(
     for asked in request.bundles:
         ask(REQUEST, asked.resources, Where(hard=asked.rules), asked.count)
     return found
+
+
+def _is_movable(actor: ActorRecord) -> bool:
+    """Whether a drain restarts it elsewhere. It does so only once another node can host it."""
+    return actor.detached or actor.max_restarts < 0 or actor.restarts < actor.max_restarts
 
 
 def _demand_of(group: GroupRecord) -> Demand | None:

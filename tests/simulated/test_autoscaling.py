@@ -115,6 +115,20 @@ def test_an_actor_gets_a_new_node_instead_of_waiting_for_tasks(cluster):
 
 @pytest.mark.heavy
 @simulated(nodes=0)
+def test_an_actor_moves_when_its_node_type_is_replaced(cluster):
+    cloud, connection = start(cluster, replace(SPEC, node_types=(CPU,)))
+    resident = ftray.remote(num_cpus=1, max_restarts=1)(Resident).remote()
+    assert ftray.get(resident.type_here.remote()) == "cpu"
+    cloud.spec = SPEC
+    autoscaling.store_spec(connection, replace(SPEC, node_types=(BIG,)))
+    wait_until(lambda: types_of(cloud) == ["big"], 30, "the old node is replaced")
+    assert ftray.get(resident.type_here.remote()) == "big"
+    ftray.kill(resident)
+    shrink(cloud)
+
+
+@pytest.mark.heavy
+@simulated(nodes=0)
 def test_an_executor_grows_an_empty_cluster(cluster):
     cloud, _ = start(cluster, replace(SPEC, node_types=(CPU,)))
     with FtrayExecutor() as executor:

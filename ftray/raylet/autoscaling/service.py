@@ -216,6 +216,8 @@ class AutoscalerService:
                 self._provider.start(lambda x: x.terminate(machine), then(partial(launches.on_terminated, machine)))
             case effects.ListMachines():
                 self._provider.start(lambda x: x.machines(), then(on_listed))
+            case effects.Cordon(node_id):
+                self._leader.actors.placement.leave(node_id)
             case effects.Drain(node_id, reason):
                 self._nodes.drain(node_id, reason)
             case effects.Note(kind, text):
