@@ -202,7 +202,7 @@ def test_heads_survive_upgrades_evictions_and_a_lost_majority(cluster: Cluster) 
     assert [each.exit_codes for each in old] == [[0]] * len(HEADS)
     assert "SUCCEEDED" in client.run("ftray", "job", "status", "before").upper()
     until(lambda: "ImagePullBackOff" in client.run("ftray", "status"), "the reason in the status")
-    until(lambda: cluster.ftray("client", "status")["cluster"]["resources"].get("CPU"), "the new minimum")
+    until(lambda: cluster.ftray("client", "status")["cluster"]["resources"]["total"].get("CPU"), "the new minimum")
 
     survivor, *frozen = (cluster.kubelet.pod(name) for name in HEADS)
     with contextlib.ExitStack() as outages:
