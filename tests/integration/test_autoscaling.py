@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 from autoscaled_job import NODE_TYPE, run_autoscaled_job
 from integration.harness import is_running, wait_until
 from integration.test_cli import TIMEOUT_S, Shell
+from integration.test_local_provider import launch_of, provider_at
 
 import ftray
 from ftray.admin.connection import ClusterAddress, ClusterConnection
@@ -136,10 +138,14 @@ def test_down_leaves_the_heads_and_nodes_of_others(shell: Shell, tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_stop_leaves_no_machine(shell: Shell, tmp_path: Path) -> None:
-    shell.start_head("--include-dashboard=false", "--autoscaling-config", write(tmp_path, nodes=2))
-    wait_for_nodes(shell, 2)
-    shell.ask("stop")
+def test_stop_also_ends_a_machine_whose_node_has_not_started(shell: Shell, tmp_path: Path) -> None:
+    head = shell.start_head("--include-dashboard=false", "--autoscaling-config", write(tmp_path))
+    wait_for_nodes(shell, 1)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        late = launch_of("start", f"--address=127.0.0.1:{closed.getsockname()[1]}", "--block")
+        provider_at(shell.root, head["cluster_id"]).launch(late)
+        shell.ask("stop")
     assert_nothing_runs(shell)
 
 
