@@ -23,6 +23,7 @@ from ftray.gcs.replica import Replica, ReplicaClosedError
 from ftray.gcs.state import effects as e
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.gcs.state.commands import ActorUnschedulable, AnyCommand, encode_command
+from ftray.gcs.state.free_nodes import FreeNodes
 from ftray.gcs.state.group_manager import GroupManager
 from ftray.gcs.state.health import Found, NodeHealth
 from ftray.gcs.state.managers import ActorManager, JobManager
@@ -31,6 +32,8 @@ from ftray.gcs.state.tables import ActorState, Change, Result
 from ftray.wire import group_messages as gm
 from ftray.wire import messages as m
 from ftray.wire.handshake import ROLE_RAYLET
+from ftray.wire.head_messages import GcsLoads
+from ftray.wire.placement import RoomWanted
 from ftray.wire.reactor import Link, Reactor
 
 log = logging.getLogger("ftray.gcs")
@@ -69,6 +72,7 @@ class Leader:
         self.health = NodeHealth(
             replica.state, now_ms, config.heartbeat_timeout_ms, config.node_late_ms, config.node_timeout_max_ms
         )
+        self._free_nodes = FreeNodes()
         self._health_due = False
         self._ended = False
 
@@ -120,6 +124,14 @@ class Leader:
         if self.actors.placement.changes != room:
             self._wake()  # the node was silent, and work may be waiting for its resources
         return True
+
+    def describe_loads(self, wanted: Sequence[RoomWanted], loads: dict[bytes, dict[str, float]]) -> GcsLoads:
+        """Answers a raylet, which hears only from the nodes that it is linked with."""
+        shunned, records = self.actors.placement.shunned(), self._replica.state.store.nodes
+        if wanted:
+            return GcsLoads(tuple(self._free_nodes.find(wanted, loads, records, shunned, self._reactor.now_ms())))
+        suspects = self.health.suspects()
+        return GcsLoads(None, tuple(suspects), tuple(sorted(set(shunned).difference(suspects))))
 
     # --- planning and effects -----------------------------------------------------------------------------------------
 

@@ -209,6 +209,9 @@ class GcsServer:
                 self._when_confirmed(link, message)
             case GcsHeartbeat():
                 self._on_heartbeat(link, client, message)
+            case GcsPing() if message.wanted is not None:
+                if self._leader is not None:
+                    link.send(self._leader.describe_loads(message.wanted, self.loads))
             case GcsPing():
                 link.send(message)
             case BundlesHeld():

@@ -188,7 +188,7 @@ class Joiner:
 
     def _reachability(self) -> str:
         alive = self._peers.alive
-        others = [each for each in alive.values() if not each.of_driver]
+        others = [each for each in self._peers.linked.values() if not each.of_driver]
         reached = any(node_id not in alive or not alive[node_id].of_driver for node_id in self._peers.inbound)
         reaches = any(each.link is not None for each in others)
         if self._spec.head and not (reached or reaches):

@@ -34,6 +34,7 @@ from ftray.raylet.base.query_server import QueryServer
 from ftray.raylet.base.services import Services
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.client_server import ClientServer
+from ftray.raylet.cluster.far_nodes import FarNodes
 from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.load_reports import LoadReports
 from ftray.raylet.cluster.peer_server import PeerServer
@@ -70,6 +71,7 @@ from ftray.wire import node_messages as n
 from ftray.wire.group_messages import GroupMessage
 from ftray.wire.handover import Handover
 from ftray.wire.handshake import ROLE_CLIENT, ROLE_RAYLET, ROLE_TOOL, ROLE_TRANSFER
+from ftray.wire.head_messages import GcsLoads
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.store_messages import PrefetchObjects, ReplicateObjects
@@ -97,11 +99,13 @@ class Raylet:
         processes = Processes(reactor, services, info, forked, fork_server_spec, clients, logs, self._actor_owner)
         self.processes = processes
 
-        peers = self.peers = PeerNodes(reactor, services, node_id, status, self._greeting, transfers.take_progress)
+        peers = PeerNodes(reactor, services, node_id, status, self._greeting, transfers.take_progress, self._needed)
+        self.peers = peers
         loads = self.loads = LoadReports(reactor, services, status, peers, self._own_load)
+        self.far = FarNodes(reactor, gcs, peers, loads)
         jobs = self.jobs = Jobs(reactor, info, gcs, clients, peers, logs, traces)
         self.quarantine = Quarantine(reactor, node_id, peers)
-        self.peer_server = PeerServer(reactor, node_id, clients, peers, jobs, store)
+        self.peer_server = PeerServer(reactor, node_id, clients, peers, jobs, store, lambda x: self.successors.lives(x))
 
         copies = self.copies = RemoteCopies(reactor, node_id, clients, peers, store)
         pulls = self.pulls = PullManager(
@@ -115,7 +119,7 @@ class Raylet:
         leases = Leases(reactor, info, status, clients, traces, processes, pool, scheduler, pulls, setups)
         actors = Actors(reactor, status, gcs, clients, processes, exits, environments, setups, leases)
         groups = PlacementGroups(reactor, status, gcs, clients, leases, actors)
-        demand = ClusterDemand(reactor, info, status, clients, traces, peers, store, leases)
+        demand = ClusterDemand(reactor, info, status, clients, traces, peers, store, leases, gcs, self.far)
         self.leases, self.actors, self.groups, self.demand = leases, actors, groups, demand
         self.dispatcher = Dispatcher(reactor, status, clients, processes, leases, actors, groups, demand)
         self.supervisor = WorkerSupervisor(reactor, status, gcs, clients, processes, exits, leases, actors)
@@ -161,7 +165,12 @@ class Raylet:
     def _greeting(self, node_id: bytes) -> list[m.Message]:
         leases = dict.fromkeys(sorted(self.successors.pending()), ()) | self.demand.leases_at(node_id)
         successors = (n.SuccessorLocation(*each) for each in self.successors.local().items())
-        return [n.NodeHello(self.info.node_id, leases, node_id), *successors]
+        return [n.NodeHello(self.info.node_id, leases, node_id, checks_owners=True), *successors]
+
+    def _needed(self) -> list[bytes]:
+        parts = (self.demand, self.leases, self.pulls, self.prefetches, self.relay, self.successors)
+        found = [node_id for part in parts for node_id in part.needed_nodes()]
+        return [*found, *self.jobs.driver_nodes.values(), *self.store.current_owner_nodes()]
 
     def _socket_of(self, worker_id: bytes) -> str:
         client = self.clients.by_id.get(worker_id)
@@ -237,6 +246,7 @@ class Raylet:
         requests.register(n.SuccessorLocation, self.successors.on_announcement)
         replies.register(n.NodeLoad, self.loads.on_report)
         replies.register_with_payload(n.ToRemoteClient, self.relay.on_reply)
+        replies.register(n.CheckOwners, self.peer_server.on_check_owners)
         replies.register(n.LeasesEnded, lambda peer, message: self.demand.end_leases(message.lease_ids))
         replies.register(n.ObjectsFound, self.copies.on_found)
         replies.register(n.ObjectsTaken, self.migration.on_taken)
@@ -250,7 +260,7 @@ class Raylet:
             self.info, gcs, clients, self.processes, store, self.pulls, leases, actors, self.groups, demand, supervisor
         )
         reclaimer = Reclaimer(reactor, clients, self.processes, leases, actors, queries)
-        state = StateQueries(gcs, clients, self.peers, self.loads, leases, actors, demand, queries, reclaimer, local)
+        state = StateQueries(gcs, clients, self.loads, leases, actors, demand, queries, reclaimer, local, self.far)
         processes = ProcessQueries(reactor, services, node_id, clients, store, actors, supervisor, self.memory, queries)
         logs = LogQueries(services, self.logs.directory)
         return QueryServer(
@@ -292,6 +302,8 @@ class Raylet:
             self.actors.stop(message)
         elif isinstance(message, m.JobEnded):
             self.jobs.end(message.job_id)
+        elif isinstance(message, GcsLoads):
+            self.far.on_answer(message)
         elif isinstance(message, GroupMessage):
             self.groups.on_request(message)
         else:
@@ -344,8 +356,12 @@ class Raylet:
         peers.on_joined.subscribe(lambda record: self.usage.on_node_joined())
         peers.on_joined.subscribe(demand.on_joined)
         peers.on_connected.subscribe(
-            demand.on_connected, lambda peer: self.prefetches.on_connected(peer.node_id), relay.on_connected
-        )
+            demand.on_connected, lambda peer: self.prefetches.on_connected(peer.node_id), relay.on_connected,
+            self.loads.queries.on_connected, copies.on_connected,
+        )  # fmt: skip
+        peers.on_linked.subscribe(lambda peer: demand.view.watch(peer.node_id))
+        peers.on_unlinked.subscribe(demand.on_unlinked, server.on_unlinked)
+        self.store.on_remote_owner = server.follow_owner
         peers.on_disconnected.subscribe(
             demand.on_disconnected, self.drain.on_disconnected, relay.on_unreachable, *stop_waiting
         )
@@ -362,7 +378,7 @@ class Raylet:
             relay.on_node_death, lambda peer: server.release_node(peer.node_id), self.successors.on_node_death,
             self.migration.on_node_death, *stop_waiting,
         )  # fmt: skip
-        server.on_hello.subscribe(leases.on_hello, self.loads.on_hello)
+        server.on_hello.subscribe(peers.on_hello, leases.on_hello, self.loads.on_hello)
         server.on_client_gone.subscribe(self.pulls.on_client_gone, leases.on_owner_gone)
         server.on_owner_gone.subscribe(self.successors.on_owner_gone)
         relay.on_prefetched.subscribe(self.prefetches.on_reply)

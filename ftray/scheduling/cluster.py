@@ -1,14 +1,17 @@
 """A node's view of the cluster, and how it divides lease demand among the nodes.
 
 Role: pure. Each node divides the demand of its own drivers and workers. The other nodes grant, queue or refuse, and
-never forward a request. They `report` their total and free resources.
+never forward a request. Of most nodes only the record is known. The *watched* ones `report` their total and free
+resources. The cost of a division depends on their number, not on the size of the cluster.
 
 Rules:
 - Work goes to the node with its arguments if it fits there. Other nodes are packed until half full, the local one
   first, then the fullest; after that the least full is next. A node whose object store is nearly full comes last.
 - `SPREAD` is round-robin, one task at a time, and covers all feasible nodes once none has capacity.
-- Demand that fits nowhere now is queued on every feasible node. The first to become free grants it, and the rest is
-  withdrawn. So nothing waits for one node while another is free.
+- An unwatched node is guessed to be idle. Others may be after it too, so a demand counts on at most twice as many new
+  nodes as have granted it a lease. Guessing pauses after a few misses.
+- Demand that fits nowhere now is queued on `QUEUE_NODES` feasible nodes, on each no more than it could run. The first
+  to become free grants it, and the rest is withdrawn. While demand waits, the queue moves on round the cluster.
 - Resources requested from a node and not yet granted count as used, whatever its last report says.
 - A `Where` excludes the nodes that it does not allow. If any preferred node is feasible, only those are used.
 - A node that is silent, draining or disconnected keeps its leases and gets no new ones. Demand waits for it only if no
@@ -22,8 +25,12 @@ Rejected: forwarding a request from node to node (each hop trusts an older view 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Mapping
+from bisect import bisect_left
+from collections.abc import Collection, Hashable, Iterator, Mapping
+from functools import lru_cache
 from heapq import heapify, heappop, heappush, heapreplace
+from itertools import chain, islice
+from typing import Any, NamedTuple
 
 from ftray.scheduling.resources import CPU, UNITS_PER_ONE, ResourceSet
 from ftray.wire.placement import Where, is_driver_node, labels_of
@@ -32,18 +39,41 @@ HALF = 2
 """Nodes are packed until 1/HALF of their resources is used."""
 STORE_FULL = 0.8
 """A node whose object store is fuller than this is chosen last."""
+QUEUE_NODES = 8
+GUESSES_MIN = 4
+MISSES_MAX = 4
+MISS_MS = 1_000.0
+"""How long it takes to forget one wrong guess."""
+CACHED_MAX = 1_000
+_NOTHING: dict[str, Any] = {}
 
 
 class _Node:
-    __slots__ = ("free", "promised", "silent", "store_used", "total")
+    __slots__ = ("free", "guessed", "labels", "promised", "recorded", "silent", "store_used", "total")
 
     def __init__(self) -> None:
-        self.total: Mapping[str, int] = {}
-        self.free: Mapping[str, int] = {}
-        self.promised: dict[str, int] = {}
-        """Requested and not yet granted."""
+        self.recorded: Mapping[str, int] = _NOTHING
+        """The total in its record, which lacks the resources of placement groups."""
+        self.total: Mapping[str, int] = _NOTHING
+        self.free: Mapping[str, int] = _NOTHING
+        self.labels: Mapping[str, str] = _NOTHING
+        self.promised: dict[str, int] = _NOTHING
+        """Requested and not yet granted. Replaced, never changed."""
         self.store_used = 0.0
         self.silent = False
+        self.guessed = False
+        """It was chosen before it had reported."""
+
+    def has_room(self, request: ResourceSet) -> bool:
+        free, promised = self.free, self.promised
+        for name, units in request.units.items():
+            if free.get(name, 0) - promised.get(name, 0) < units:
+                return False
+        return True
+
+    def capacity(self, request: ResourceSet, limit: int) -> int:
+        """How many it could run if it were idle, up to the limit."""
+        return min([limit, *(self.total.get(name, 0) // units for name, units in request.units.items())])
 
     def is_feasible(self, request: ResourceSet) -> bool:
         total = self.total
@@ -58,19 +88,32 @@ class _Node:
         ]
 
 
+class _Feasible(NamedTuple):
+    nodes: dict[bytes, _Node]
+    ring: list[bytes]
+    """Their ids in a circle that starts at the local node, so that different nodes try different ones first."""
+
+
 class ClusterView:
     """The resources of all nodes, as seen by the local node `own`."""
 
-    __slots__ = ("_driver_nodes", "_labels", "_leaving", "_nodes", "_promises", "own")
+    __slots__ = (
+        "_driver_nodes", "_feasible", "_leaving", "_misses", "_nodes", "_promises", "_watched", "own", "queue_start",
+    )  # fmt: skip
 
     def __init__(self, own: bytes) -> None:
         self.own = own
+        self.queue_start = 0
+        """Where in the ring waiting demand is queued."""
         self._nodes: dict[bytes, _Node] = {}
+        self._watched: dict[bytes, _Node] = {}
         self._promises: dict[Hashable, list[tuple[bytes, ResourceSet, int]]] = {}
         """By requester: the nodes, and the number of leases pending on each."""
-        self._labels: dict[bytes, Mapping[str, str]] = {}
         self._leaving: set[bytes] = set()
         self._driver_nodes: set[bytes] = set()
+        self._feasible: dict[Hashable, _Feasible] = {}
+        """A cache. Free resources do not affect it."""
+        self._misses = 0.0
 
     def __contains__(self, node_id: object) -> bool:
         return node_id in self._nodes
@@ -78,24 +121,63 @@ class ClusterView:
     def __len__(self) -> int:
         return len(self._nodes)
 
-    def label(self, node_id: bytes, labels: Mapping[str, str]) -> None:
-        """Records a node's startup labels."""
-        self._labels[node_id] = labels_of(node_id, labels)
-        if is_driver_node(labels):
-            self._driver_nodes.add(node_id)
+    @property
+    def watched_count(self) -> int:
+        return len(self._watched)
 
-    def report(
-        self, node_id: bytes, total: Mapping[str, float], available: Mapping[str, float], store_used: float = 0.0
-    ) -> None:
-        """Records a node's load report."""
+    def _node(self, node_id: bytes) -> _Node:
         node = self._nodes.get(node_id)
         if node is None:
             node = self._nodes[node_id] = _Node()
-            self._labels.setdefault(node_id, labels_of(node_id, {}))
-        node.total = {name: round(amount * UNITS_PER_ONE) for name, amount in total.items()}
-        node.free = {name: round(amount * UNITS_PER_ONE) for name, amount in available.items()}
-        node.store_used = store_used
-        node.silent = False
+            self._feasible.clear()
+        return node
+
+    def add(self, node_id: bytes, total: Mapping[str, float], labels: Mapping[str, str]) -> None:
+        """Records a node that has joined."""
+        self.label(node_id, labels)
+        node = self._nodes[node_id]
+        node.recorded = node.total = node.free = _shared_units(tuple(total.items()))
+
+    def label(self, node_id: bytes, labels: Mapping[str, str]) -> None:
+        """Records a node's startup labels."""
+        node = self._node(node_id)
+        if labels and node.labels != labels:
+            node.labels = labels
+            self._feasible.clear()
+            if is_driver_node(labels):
+                self._driver_nodes.add(node_id)
+
+    def watch(self, node_id: bytes) -> None:
+        """The node is about to report."""
+        node = self._watched[node_id] = self._nodes[node_id]
+        node.guessed = bool(node.promised)
+        if not node.guessed:
+            node.free = _NOTHING
+
+    def unwatch(self, node_id: bytes) -> None:
+        """The node no longer reports."""
+        node = self._watched.pop(node_id)
+        node.total = node.free = node.recorded
+        node.silent, node.store_used = False, 0.0
+        self._feasible.clear()
+
+    def report(
+        self, node_id: bytes, total: Mapping[str, float], available: Mapping[str, float], store_used: float = 0.0
+    ) -> bool:
+        """Records a node's load report. Returns whether it has news."""
+        node = self._watched[node_id] = self._node(node_id)
+        has, free = _units(total), _units(available)
+        changed = node.silent or has != node.total
+        if changed:
+            self._feasible.clear()
+        if node.guessed and any(free.get(name, 0) < units for name, units in node.promised.items()):
+            self._misses = min(self._misses + 1, 2 * MISSES_MAX)
+        changed = changed or free != node.free or store_used != node.store_used
+        node.total, node.free, node.store_used, node.silent, node.guessed = has, free, store_used, False, False
+        return changed
+
+    def age(self, elapsed_ms: float) -> None:
+        self._misses = max(0.0, self._misses - elapsed_ms / MISS_MS)
 
     def silence(self, node_id: bytes) -> bool:
         """Marks a node as silent. Returns whether that is a change."""
@@ -103,28 +185,40 @@ class ClusterView:
         if node is None or node.silent:
             return False
         node.silent = True
+        self._feasible.clear()
         return True
 
     def leave(self, node_id: bytes) -> None:
         """Marks a node as draining."""
         self._leaving.add(node_id)
+        self._feasible.clear()
 
     def stays(self, node_id: bytes) -> bool:
         """Whether the node could take over from another: it is not draining, and does not end with a driver."""
         return node_id not in self._leaving and node_id not in self._driver_nodes
 
     def staying(self) -> dict[bytes, float]:
-        """The other nodes that are not silent, draining or a driver's, with the used share of their object stores."""
+        """The other watched nodes that are not silent, draining or a driver's, with the used share of their stores."""
         return {
-            node_id: node.store_used for node_id, node in self._nodes.items()
+            node_id: node.store_used for node_id, node in self._watched.items()
             if node_id != self.own and not node.silent and self.stays(node_id)
         }  # fmt: skip
+
+    def heirs(self, count: int) -> list[bytes]:
+        """Some nodes that could take over from this one, watched or not."""
+        able = (x for x in _ring(self._nodes, self.own) if x != self.own and self.stays(x))
+        return list(islice((x for x in able if not self._nodes[x].silent), count))
+
+    def has_unwatched(self, request: ResourceSet, where: Where | None) -> bool:
+        """Whether a node that does not report could run the request."""
+        return any(node_id not in self._watched for node_id in self._feasible_nodes(request, where))
 
     def unlink(self, node_id: bytes) -> None:
         """Marks a node as disconnected until it reports again."""
         node = self._nodes.get(node_id)
         if node is not None:
-            node.silent, node.free = True, {}
+            node.silent, node.free = True, _NOTHING
+            self._feasible.clear()
 
     def within_reach(self, request: ResourceSet, where: Where | None) -> bool:
         """Whether a reachable node could run the request."""
@@ -137,7 +231,7 @@ class ClusterView:
         asked = {node_id for node_id, _, _ in self._promises.get(who, ())}
         return [
             node_id for node_id, node in self._feasible_nodes(request, where, excluded).items()
-            if not node.silent and (node_id in asked or all(free >= units for free, _, units in node.left(request)))
+            if not node.silent and (node_id in asked or node.has_room(request))
         ]  # fmt: skip
 
     def can_host(self, request: ResourceSet, where: Where | None) -> bool:
@@ -146,7 +240,8 @@ class ClusterView:
 
     def drop(self, node_id: bytes) -> None:
         """Removes a dead node."""
-        self._labels.pop(node_id, None)
+        self._watched.pop(node_id, None)
+        self._feasible.clear()
         self._leaving.discard(node_id)
         self._driver_nodes.discard(node_id)
         self._nodes.pop(node_id, None)
@@ -168,7 +263,7 @@ class ClusterView:
         if self._feasible_nodes(request, where):
             return ""
         if where is not None and str(where) and any(node.is_feasible(request) for node in self._nodes.values()):
-            allowed = [x for x in self._nodes if where.allows(x, self._labels[x])]
+            allowed = [x for x in self._nodes if where.allows(x, labels_of(x, self._nodes[x].labels))]
             if not allowed:
                 return f"it may only run where {where}, which is true of none of the {len(self._nodes)} nodes"
             return f"none of the nodes on which it may run, where {where}, has the requested resources"
@@ -186,7 +281,7 @@ class ClusterView:
         for node_id, request, count in self._promises.pop(who, ()):
             node = self._nodes.get(node_id)
             if node is not None:
-                _add(node.promised, request, -count)
+                node.promised = _sum(node.promised, request, -count)
 
     def divide(
         self, who: Hashable, request: ResourceSet, want: int, held: Mapping[bytes, int], prefer: bytes = b"",
@@ -204,16 +299,25 @@ class ClusterView:
         if left <= 0 and not excluded:
             return asked
         left = max(left, 0)
-        able = self._feasible_nodes(request, where, excluded, failed_on)
+        able, ring = self._find_feasible(request, where, excluded, failed_on)
         for node_id in excluded:
             if node_id not in able:
                 asked.pop(node_id, None)  # else the node would replace each lease that ends
-        open_ = {node_id: node for node_id, node in able.items() if not node.silent and node_id not in self._leaving}
+        known = [node_id for node_id in self._watched if node_id in able]
+        if len(known) < len(able):
+            known += [prefer] if prefer in able else []
+            count = left
+            if turns is None:
+                with_room = sum(not able[x].silent and able[x].has_room(request) for x in known if x not in asked)
+                count = min(left, max(GUESSES_MIN, 2 * len(asked)) - with_room)
+            known += self._guesses(ring, max(count, 0), turns or failed_on)
+        open_ = {x: able[x] for x in known if not able[x].silent and x not in self._leaving}
         promised: dict[bytes, int] = {}
         if turns is not None:
             self._round_robin(request, left, open_ or able, asked, turns, promised)
             left = 0
         else:
+            open_ = {node_id: node for node_id, node in open_.items() if node.has_room(request)}
             last = {node_id: open_.pop(node_id) for node_id in failed_on if node_id in open_}
             for nodes in (open_, last) if last else (open_,):
                 left = self._pack(request, left, nodes, prefer, promised)
@@ -222,20 +326,53 @@ class ClusterView:
             made = self._promises[who] = []
             for node_id, count in promised.items():
                 made.append((node_id, request, count))
-                _add(able[node_id].promised, request, count)
+                able[node_id].promised = _sum(able[node_id].promised, request, count)
                 asked[node_id] = asked.get(node_id, 0) + count
         if left:
-            for node_id in able:
-                asked[node_id] = asked.get(node_id, 0) + left
+            for node_id in self._queue_nodes(ring, asked):
+                more = left if node_id == self.own else able[node_id].capacity(request, left)
+                asked[node_id] = asked.get(node_id, 0) + more
         return asked
 
+    def _guesses(self, ring: list[bytes], count: int, tried: Collection[bytes]) -> Iterator[bytes]:
+        """Unwatched nodes to count on."""
+        count = count if self._misses < MISSES_MAX else 0
+        return islice((x for x in ring if x not in self._watched and x not in tried), count)
+
+    def _queue_nodes(self, ring: list[bytes], asked: Collection[bytes]) -> list[bytes]:
+        """The nodes on which to wait. Those without a lease come first: they owe the requester its share."""
+        if len(ring) <= QUEUE_NODES:
+            return ring
+        own = [self.own] if ring[0] == self.own else []
+        start = self.queue_start % len(ring)
+        turned = ring[start:] + ring[:start]
+        others = chain((x for x in turned if x not in asked), (x for x in turned if x in asked))
+        return list(islice(chain(own, (x for x in others if x != self.own)), QUEUE_NODES))
+
     def _feasible_nodes(
-        self, request: ResourceSet, where: Where | None, excluded: Collection[bytes] = (),
-        failed_on: Collection[bytes] = (),
-    ) -> dict[bytes, _Node]:  # fmt: skip
+        self, request: ResourceSet, where: Where | None, excluded: Collection[bytes] = ()
+    ) -> dict[bytes, _Node]:
+        return self._find_feasible(request, where, excluded, ()).nodes
+
+    def _find_feasible(
+        self, request: ResourceSet, where: Where | None, excluded: Collection[bytes], failed_on: Collection[bytes]
+    ) -> _Feasible:
+        key = (request, where, frozenset(excluded), frozenset(failed_on if where is not None else ()))
+        found = self._feasible.get(key)
+        if found is None:
+            if len(self._feasible) >= CACHED_MAX:
+                self._feasible.clear()
+            nodes = self._scan(request, where, excluded, failed_on)
+            found = self._feasible[key] = _Feasible(nodes, _ring(nodes, self.own))
+        return found
+
+    def _scan(
+        self, request: ResourceSet, where: Where | None, excluded: Collection[bytes], failed_on: Collection[bytes]
+    ) -> dict[bytes, _Node]:
         """The feasible nodes, narrowed to the preferred ones if there are any."""
         able = {node_id: node for node_id, node in self._nodes.items() if node.is_feasible(request)}
-        labels, leaving = self._labels, self._leaving
+        labels = {x: labels_of(x, node.labels) for x, node in able.items()} if where is not None else {}
+        leaving = self._leaving
         for node_id in self._driver_nodes:
             if where is None or where.node != node_id:
                 able.pop(node_id, None)
@@ -256,7 +393,7 @@ class ClusterView:
         self, request: ResourceSet, left: int, nodes: Mapping[bytes, _Node], prefer: bytes, promised: dict[bytes, int]
     ) -> int:
         """Fills `prefer` completely and other nodes to half. Returns how many leases are left."""
-        order: list[tuple[bool, bool, bool, float, bytes, int]] = []
+        order: list[tuple[bool, bool, bool, float, bool, bytes, int]] = []
         for node_id, node in nodes.items():
             amounts = node.left(request)
             fits = min((free // units for free, _, units in amounts), default=left)
@@ -264,9 +401,8 @@ class ClusterView:
             count = fits if node_id == prefer else min(fits, half)
             if count > 0:
                 used = max((1.0 - free / total for free, total, _ in amounts), default=0.0)
-                order.append(
-                    (node_id != prefer, node.store_used > STORE_FULL, node_id != self.own, -used, node_id, count)
-                )
+                full, far = node.store_used > STORE_FULL, node_id not in self._watched
+                order.append((node_id != prefer, full, node_id != self.own, -used, far, node_id, count))
         for *_, node_id, count in sorted(order):
             count = min(count, left)
             if count:
@@ -278,7 +414,7 @@ class ClusterView:
         self, request: ResourceSet, left: int, nodes: Mapping[bytes, _Node], prefer: bytes, promised: dict[bytes, int]
     ) -> int:
         """Assigns leases one at a time to the least full node with capacity. Returns how many are left."""
-        heap: list[tuple[bool, float, bool, bool, bytes]] = []
+        heap: list[tuple[bool, float, bool, bool, bool, bytes]] = []
 
         def offer(node_id: bytes) -> None:
             node, more = nodes[node_id], promised.get(node_id, 0)
@@ -289,9 +425,9 @@ class ClusterView:
                     return
                 used = max(used, 1.0 - free / total)
             full = node.store_used > STORE_FULL
-            heappush(heap, (full, used, node_id != prefer, node_id != self.own, node_id))
+            heappush(heap, (full, used, node_id != prefer, node_id != self.own, node_id not in self._watched, node_id))
 
-        for node_id in nodes:
+        for node_id in nodes if left else ():
             offer(node_id)
         while left and heap:
             node_id = heappop(heap)[-1]
@@ -307,7 +443,7 @@ class ClusterView:
         """Assigns leases one at a time to the node with the fewest turns. Nodes filled by other work are skipped while
         any has capacity. One with capacity always gets a lease: a full node's tasks may never end.
         """
-        room = {x for x, node in nodes.items() if all(free >= units for free, _, units in node.left(request))}
+        room = {x for x, node in nodes.items() if node.has_room(request)}
         heap = [
             (node.store_used > STORE_FULL, turns.get(node_id, 0) + held.get(node_id, 0), node_id != self.own, node_id)
             for node_id, node in nodes.items()
@@ -323,8 +459,26 @@ class ClusterView:
             heapreplace(heap, (full, count + 1, other, node_id))
 
 
-def _add(units: dict[str, int], request: ResourceSet, count: int) -> None:
+def _ring(node_ids: Collection[bytes], first: bytes) -> list[bytes]:
+    ids = sorted(node_ids)
+    at = bisect_left(ids, first)
+    return ids[at:] + ids[:at]
+
+
+def _units(amounts: Mapping[str, float]) -> dict[str, int]:
+    return {name: round(amount * UNITS_PER_ONE) for name, amount in amounts.items()}
+
+
+@lru_cache(maxsize=256)
+def _shared_units(amounts: tuple[tuple[str, float], ...]) -> Mapping[str, int]:
+    """The nodes of a large cluster are of few types."""
+    return _units(dict(amounts))
+
+
+def _sum(units: Mapping[str, int], request: ResourceSet, count: int) -> dict[str, int]:
+    result = dict(units)
     for name, amount in request.units.items():
-        units[name] = units.get(name, 0) + amount * count
-        if not units[name]:
-            del units[name]
+        result[name] = result.get(name, 0) + amount * count
+        if not result[name]:
+            del result[name]
+    return result

@@ -180,6 +180,19 @@ class Demands:
                 due = due or demand.starved_ms >= STARVED_MS
         return due
 
+    def request_of(self, key: Key) -> ResourceSet:
+        return self._demands[key].request
+
+    def nodes_in_use(self) -> list[bytes]:
+        """The nodes that have leases or demand of these clients."""
+        return [node_id for demand in self._demands.values() for node_id in (*demand.held, *demand.sent_counts)]
+
+    def waiting(self) -> list[tuple[ResourceSet, Where | None, int]]:
+        """The demands that lack leases, each with their number."""
+        rows = ((key, self._demands[key]) for key in self._unmet)
+        lacking = ((x.request, x.where, x.want - sum(x.held.values()) - self._own_held(*key)) for key, x in rows)
+        return [row for row in lacking if row[2] > 0]
+
     def _serving(self) -> dict[bytes, set[bytes]]:
         """The nodes from which each client holds leases."""
         nodes: dict[bytes, set[bytes]] = {}

@@ -31,7 +31,7 @@ can stay in memory until the space is needed).
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ftray.store.allocator import PAGE_BYTES, Allocator
 from ftray.store.records import (
@@ -367,6 +367,9 @@ class ObjectTable:
                 dropped.aborted.append(entry.object_id)
                 self._undo(entry)
         return dropped
+
+    def owners(self) -> Iterable[bytes]:
+        return self._owned.keys()
 
     def owned_by(self, owner: bytes) -> list[bytes]:
         """Ids of the objects here that are this owner's, to free them when it is dead."""

@@ -6,6 +6,7 @@ Role: pure data, a part of the union in `messages.py`.
 answer alone. A head that is behind waits, so a client never reads older state than it has seen.
 """
 
+from ftray.wire.placement import RoomWanted
 from ftray.wire.values import Message
 
 # --- any client <-> GCS ---------------------------------------------------------------------------------------------
@@ -119,6 +120,19 @@ class GcsEndpoints(Message, tag=56):
 
 class GcsPing(Message, tag=69):
     """A liveness probe from a client, echoed by the head. A frozen process keeps its connections open."""
+
+    wanted: tuple[RoomWanted, ...] | None = None
+    """If set, a leader answers with `GcsLoads` instead. Earlier releases ignore it."""
+
+
+class GcsLoads(Message, tag=153):
+    """To a raylet: what the leader knows from heartbeats."""
+
+    with_room: tuple[bytes, ...] | None
+    """Nodes that have room for the work; None if no work was named."""
+    suspects: tuple[bytes, ...] = ()
+    avoided: tuple[bytes, ...] = ()
+    """Both only if no work was named."""
 
 
 # --- head <-> head --------------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from ftray.wire.head_messages import GcsChanges as GcsChanges
 from ftray.wire.head_messages import GcsCommand as GcsCommand
 from ftray.wire.head_messages import GcsEndpoints as GcsEndpoints
 from ftray.wire.head_messages import GcsFollower as GcsFollower
-from ftray.wire.head_messages import GcsHeads, GcsPing, RaftPacket
+from ftray.wire.head_messages import GcsHeads, GcsLoads, GcsPing, RaftPacket
 from ftray.wire.head_messages import GcsHeartbeat as GcsHeartbeat
 from ftray.wire.head_messages import GcsHello as GcsHello
 from ftray.wire.head_messages import GcsRead as GcsRead
@@ -330,7 +330,7 @@ ANY_MESSAGE = (
     RegisterClient | GetDeathCause | ActorReady | Unregister | ClientReply | EnvironmentReady
     | Registered | DeathCauseReply | LogLines | WorkerAssigned | CreateActor | ExitWorker | ClientQuery | GcsHello
     | GcsCommand | GcsRead | GcsWatch | GcsResult | GcsChanges | GcsHeartbeat | StartActor | StopActor | JobEnded
-    | NodeFenced | GcsHeads | GcsFollower | GcsPing | RaftPacket | ToolQuery | ToolReply | GroupMessage
+    | NodeFenced | GcsHeads | GcsFollower | GcsPing | GcsLoads | RaftPacket | ToolQuery | ToolReply | GroupMessage
     | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage
     | RecordHistory
     | LivenessMessage | NodeMessage | TraceEvents

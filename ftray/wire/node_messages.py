@@ -1,6 +1,6 @@
 """Messages between the nodes of a cluster.
 
-Role: pure data, a part of the union in `messages.py`. Each node dials every other node and sends requests on its own
+Role: pure data, a part of the union in `messages.py`. Two linked nodes dial each other. Each sends requests on its own
 link; replies and notifications return on it. A driver or worker sends to another node through its own
 (`FromRemoteClient`) and receives the same way (`ToRemoteClient`). These wrap the inner message's header; its payload is
 the frame's.
@@ -19,6 +19,8 @@ class NodeHello(Message, tag=100):
     leases: dict[bytes, tuple[int, ...]]
     to_node: bytes = b""
     """The intended receiver: another node may have its address by now."""
+    checks_owners: bool = False
+    """The sender's release answers `CheckOwners`."""
 
 
 class NodeLoad(Message, tag=101):
@@ -34,6 +36,8 @@ class NodeLoad(Message, tag=101):
     """Why the node asks for no new work, or ''. None from releases that do not know `AvoidNode`."""
     awaiting: tuple[tuple[str, str], ...] = ()
     """For status: names of its clients' tasks that wait for the replacement of a lost node, with the reasons."""
+    needs_link: bool = True
+    """The sender needs its links with the receiver."""
 
 
 class GetNodeLoad(Message, tag=114):
@@ -70,6 +74,14 @@ class ClientDied(Message, tag=103):
     worker_id: bytes
     has_successor: bool = False
     """A successor replaces it, so its objects stay."""
+
+
+class CheckOwners(Message, tag=152):
+    """To the node of these owners, from a node that stores objects of theirs and may have missed their deaths. Answered
+    by a `ClientDied` for each dead one, on the receiver's own link.
+    """
+
+    worker_ids: tuple[bytes, ...]
 
 
 class FromRemoteClient(Message, tag=104):
@@ -182,5 +194,5 @@ NodeMessage = (
     NodeHello | NodeLoad | GetNodeLoad | CopiesFreed | ClientDied | FromRemoteClient | ToRemoteClient
     | LeasesEnded | FindObjects
     | ObjectsFound | PromoteCopies | NodeRemoved | TakeObjects | ObjectsTaken | StartSuccessor | SuccessorStarted
-    | SuccessorLocation | DropCopies | SequencedMessage | LeaseUnreachable | PeerStates | AvoidNode
+    | SuccessorLocation | DropCopies | SequencedMessage | LeaseUnreachable | PeerStates | AvoidNode | CheckOwners
 )  # fmt: skip

@@ -72,3 +72,11 @@ class Where(msgspec.Struct, array_like=True, frozen=True):
         """The requirements, for error messages."""
         asked = [f"it is node {self.node.hex()}"] if self.node and not self.soft else []
         return " and ".join([*asked, *(f"its label {rule}" for rule in self.hard)])
+
+
+class RoomWanted(msgspec.Struct, array_like=True, frozen=True):
+    """Work that waits for a node."""
+
+    resources: dict[str, float]
+    where: Where | None
+    count: int

@@ -28,6 +28,9 @@ class ResendBuffer:
     def __iter__(self) -> Iterator[SequencedMessage]:
         return (message for _, message in self._sent)
 
+    def __len__(self) -> int:
+        return len(self._sent)
+
     def add(self, message: SequencedMessage, now_ms: float) -> None:
         self._sent.append((now_ms, message))
 

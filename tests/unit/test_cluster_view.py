@@ -37,7 +37,7 @@ def test_the_node_with_the_arguments_comes_first() -> None:
 
 def test_demand_that_fits_nowhere_waits_on_all_nodes() -> None:
     nodes = view(a=(1, 0), b=(1, 0), c=(1, 0))
-    assert nodes.divide("x", CPU, 3, {B: 1}) == {A: 2, B: 3, C: 2}
+    assert nodes.divide("x", CPU, 3, {B: 1}) == {A: 2, B: 2, C: 1}, "no more than another node could run"
     assert nodes.divide("x", ResourceSet.of({"CPU": 2}), 3, {}) == {}
     assert "the most that any of the 3 nodes has is 1 CPU" in nodes.missing(ResourceSet.of({"CPU": 2}))
 

@@ -57,12 +57,12 @@ def test_periodic_work_ends_when_it_is_not_needed_and_starts_again():
 
 @pytest.mark.parametrize("always_answered", [False, True])
 def test_a_late_reply_of_a_peer_counts_for_the_next_query_only_if_replies_may_be_missing(always_answered):
-    timers, done, peer = [], [], SimpleNamespace(node_id=b"n", link="open")
+    timers, done, peer = [], [], SimpleNamespace(node_id=b"n", link="open", opening=False)
     reactor = SimpleNamespace(call_later=lambda ms, call: timers.append(call))
-    queries = PeerQueries(reactor, SimpleNamespace(alive={b"n": peer}), always_answered)
-    queries.start(lambda peer: None, lambda: done.append("first"), 100)
+    queries = PeerQueries(reactor, always_answered)
+    queries.start([peer], lambda peer: None, lambda: done.append("first"), 100)
     timers.pop()()
-    queries.start(lambda peer: None, lambda: done.append("second"), 100)
+    queries.start([peer], lambda peer: None, lambda: done.append("second"), 100)
     queries.on_reply(peer)
     assert done == (["first"] if always_answered else ["first", "second"])
     queries.on_disconnected(peer)

@@ -26,7 +26,7 @@ TAGS = """
 119:ObjectsMoved 120:ObjectsMovedAck 121:CallsReturned 122:TransferOwnership 123:BecomeSuccessor 124:SuccessorReady
 125:StartSuccessor 126:SuccessorStarted 127:SuccessorLocation 128:PrepareExit 130:PrefetchObjects 131:ObjectsPrefetched
 140:ReplicateObjects 141:DropCopies 142:SequencedMessage 143:LeaseUnreachable 150:PeerStates 151:AvoidNode
-176:RecordHistory
+152:CheckOwners 153:GcsLoads 176:RecordHistory
 """
 
 

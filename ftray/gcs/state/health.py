@@ -11,7 +11,7 @@ and irreversible ones only on proof or after a long timeout.
 | no heartbeat for `timeout_ms` | dead, and fenced |
 | the same for `protected_ms`, if it hosts a driver or an actor that cannot restart | dead, and fenced |
 
-Every raylet runs `Suspicion` on its peers, because reachability differs between pairs of nodes. Only the leader runs
+Every raylet runs `Suspicion` on its linked peers, as reachability differs between pairs of nodes. Only the leader runs
 `NodeHealth`, which declares nodes dead. Timeouts and ICMP errors are no proof, and neither is a refusal from an address
 that also refused while its node sent heartbeats.
 

@@ -22,7 +22,7 @@ Rejected: two random choices (needs randomness, and ignores most of the order ab
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 
 from ftray.wire.placement import LabelRule, Where, is_driver_node, labels_of
@@ -189,6 +189,10 @@ class Placement:
                 node.silent = False
                 self._silent.remove(node_id)
                 self.changes += 1
+
+    def shunned(self) -> Iterator[bytes]:
+        """The nodes that are silent or ask to be avoided."""
+        return (node_id for node_id, node in self._nodes.items() if node.silent or node.avoided)
 
     def leave(self, node_id: bytes, leaving: bool = True) -> None:
         """Sets whether the node is being drained. Its next incarnation is not."""

@@ -6,6 +6,7 @@ Role: shell. Cluster data comes from the GCS (`gcs_tables.py`); without the GCS,
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from typing import Any
 
 from ftray import system
@@ -19,8 +20,8 @@ from ftray.raylet.admin.reclaim import Reclaimer
 from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.query_server import Query
+from ftray.raylet.cluster.far_nodes import FarNodes
 from ftray.raylet.cluster.load_reports import LoadReports
-from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.leases import Leases
@@ -37,12 +38,12 @@ class StateQueries:
     """The handlers raise ValueError for bad arguments."""
 
     def __init__(
-        self, gcs: GcsClient, clients: Clients, peers: PeerNodes, loads: LoadReports, leases: Leases, actors: Actors,
-        demand: ClusterDemand, queries: WorkerQueries, reclaimer: Reclaimer, local: LocalStatus,
+        self, gcs: GcsClient, clients: Clients, loads: LoadReports, leases: Leases, actors: Actors,
+        demand: ClusterDemand, queries: WorkerQueries, reclaimer: Reclaimer, local: LocalStatus, far: FarNodes,
     ) -> None:  # fmt: skip
-        self._gcs, self._clients, self._peers, self._loads, self._leases = gcs, clients, peers, loads, leases
+        self._gcs, self._clients, self._loads, self._leases = gcs, clients, loads, leases
         self._actors, self._demand, self._queries = actors, demand, queries
-        self._reclaimer, self._local = reclaimer, local
+        self._reclaimer, self._local, self._far = reclaimer, local, far
 
     def on_resources(self, query: Query) -> None:
         """Replies with the cluster's total and free resources, after reclaiming those of finished work."""
@@ -73,8 +74,8 @@ class StateQueries:
             if running and read:
                 query.reply({**self._local.snapshot(running[0]), "gcs": read[0]})
 
-        def on_tables(tables: Tables, source: dict[str, Any]) -> None:
-            status = _gcs_status(tables, self._peers.suspicion.suspects, self._demand.avoided)
+        def on_tables(suspects: Collection[bytes], tables: Tables, source: dict[str, Any]) -> None:
+            status = _gcs_status(tables, suspects, self._demand.avoided)
             read.append({**status, **source} if tables else None)
             reply_if_complete()
 
@@ -86,19 +87,19 @@ class StateQueries:
         leased = [x for x in self._clients.by_id.values() if x.lease_id and self._actors.in_worker(x.worker_id) is None]
         self._queries.ask(leased, "running", {}, REPLY_MS, on_replies)
         if query.arguments.get("gcs", True):
-            read_tables(self._gcs, _TABLES, on_tables)
+            self._far.survey(lambda suspects: read_tables(self._gcs, _TABLES, partial(on_tables, suspects)))
         else:
-            on_tables({}, {})
+            on_tables((), {}, {})
 
     def on_peers(self, query: Query) -> None:
         """Replies with what this node knows about the others beyond their GCS records."""
-        query.reply(
-            {
-                "node_id": self._gcs.node_id.hex(),
-                "suspects": sorted(each.hex() for each in self._peers.suspicion.suspects),
-                "avoided": {node_id.hex(): why for node_id, why in self._demand.avoided.items()},
-            }
-        )
+
+        def reply(suspects: Collection[bytes]) -> None:
+            avoided = {node_id.hex(): why for node_id, why in self._demand.avoided.items()}
+            ids = sorted(each.hex() for each in suspects)
+            query.reply({"node_id": self._gcs.node_id.hex(), "suspects": ids, "avoided": avoided})
+
+        self._far.survey(reply)
 
     def on_list(self, query: Query) -> None:
         """For the CLI of earlier releases; today's reads the GCS itself."""

@@ -50,6 +50,8 @@ class Jobs:
         """May be emitted more than once for a job."""
         self._reading: dict[bytes, list[Callable[[], None]]] = {}
         """Jobs being read from the GCS -> waiting callbacks."""
+        self.driver_nodes: dict[bytes, bytes] = {}
+        """Running jobs that have had work here -> the other node that receives their output."""
 
     # --- drivers here ------------------------------------------------------------------------------------------------
 
@@ -133,6 +135,8 @@ class Jobs:
             if job.namespace == submissions.NAMESPACE:  # It has no driver, and its end may have been announced already.
                 self._clients.jobs[job_id].ended = True
             elif job.node_id != self._info.node_id and job.state is JobState.RUNNING:
+                self.driver_nodes[job_id] = job.node_id
+                self._peers.use(job.node_id)
                 link = ProxyLink(self._peers, job.node_id, driver)
                 self._logs.forward(job_id, link)
                 if settings.trace:
@@ -161,6 +165,7 @@ class Jobs:
         job = self._clients.jobs.get(job_id)
         if job is not None:
             job.ended = True
+        self.driver_nodes.pop(job_id, None)
         self._logs.stop_forwarding(job_id)
         self._traces.end(job_id)
         self.on_job_ended.emit(job_id)

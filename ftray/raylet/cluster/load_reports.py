@@ -1,8 +1,10 @@
-"""Exchanges load reports with the other nodes: after a change, periodically as a heartbeat, and on request."""
+"""Exchanges load reports with the linked nodes: after a change, periodically as a heartbeat, and on request."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+
+from msgspec.structs import replace
 
 from ftray.raylet.base.events import Debounced, Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus
@@ -20,6 +22,8 @@ NODES_AT_ONCE = 8
 NAMES_AT_ONCE = 50
 """The same for the number of resource names; each placement group adds its own."""
 REPLY_MS = 200.0
+OPEN_MS = 800.0
+"""The extra time for a reply if the link has yet to open."""
 
 
 class LoadReports:
@@ -30,27 +34,35 @@ class LoadReports:
         measure: Callable[[bool], NodeLoad],
     ) -> None:  # fmt: skip
         self._reactor, self._links, self._measure = reactor, peers.inbound, measure
+        self._peers = peers
         self.on_received: Event[[bytes, NodeLoad]] = Event()
-        self.queries = PeerQueries(reactor, peers, always_answered=True)
+        self.queries = PeerQueries(reactor, always_answered=True)
         self._send_later = Debounced(reactor, self.send)
         self._sent: NodeLoad | None = None
         self._heartbeats = Periodic(services, lambda: self.send(True), lambda: self._links and not status.stopping)
 
     def request_all(self, done: Callable[[], object], timeout_ms: float = REPLY_MS) -> None:
-        """Calls `done` when all peers have processed earlier messages and reported their load, or at the timeout."""
-        self.queries.start(lambda peer: peer.link.send(GetNodeLoad()) if peer.link else None, done, timeout_ms)
+        """As `request`. It links this node with all others, so it is for rare events and explicit queries."""
+        self.request(self._peers.alive, done, timeout_ms)
+
+    def request(self, node_ids: Iterable[bytes], done: Callable[[], object], timeout_ms: float = REPLY_MS) -> None:
+        """Calls `done` when the nodes have processed earlier messages and reported their load, or at the timeout."""
+        peers = [peer for peer in map(self._peers.use, node_ids) if peer is not None]
+        if any(peer.opening for peer in peers):
+            timeout_ms += OPEN_MS
+        self.queries.start(peers, lambda peer: peer.link.send(GetNodeLoad()) if peer.link else None, done, timeout_ms)
 
     def on_report(self, peer: Peer, message: NodeLoad) -> None:
-        peer.avoidable = message.avoided is not None
+        peer.avoidable, peer.needs_us = message.avoided is not None, message.needs_link
         self.on_received.emit(peer.node_id, message)
         if message.asked:
             self.queries.on_reply(peer)
 
     def on_request(self, link: Link, message: GetNodeLoad) -> None:
-        link.send(self._measure(True))
+        self._send(link, self._measure(True))
 
     def on_hello(self, link: Link, leases: object) -> None:
-        link.send(self._measure(False))
+        self._send(link, self._measure(False))
         self._heartbeats.start(min(PERIOD_MS, self._reactor.config.node_late_ms / 3))
 
     def on_load_changed(self) -> None:
@@ -60,9 +72,12 @@ class LoadReports:
             self._send_later.schedule(min(BATCH_MS * slower, PERIOD_MS))
 
     def send(self, heartbeat: bool = False) -> None:
-        """Sends the load to all nodes, if it has changed or as a heartbeat."""
+        """Sends the load to the linked nodes, if it has changed or as a heartbeat."""
         load = self._measure(False)
         if heartbeat or load != self._sent:
             self._sent = load
             for link in self._links.values():
-                link.send(load)
+                self._send(link, load)
+
+    def _send(self, link: Link, load: NodeLoad) -> None:
+        link.send(load if self._peers.needs(link.peer) else replace(load, needs_link=False))

@@ -1,35 +1,38 @@
-"""Queries to all connected peers at once. Replies carry no request number: each node replies in order."""
+"""Queries to many linked peers at once. Replies carry no request number: each node replies in order."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
-from ftray.raylet.cluster.peers import Peer, PeerNodes
+from ftray.raylet.cluster.peers import Peer
 from ftray.wire.reactor import Reactor
 
 
 class _Query:
-    def __init__(self, waiting: set[bytes], done: Callable[[], object]) -> None:
-        self.waiting, self.done = waiting, done
+    def __init__(self, waiting: set[bytes], send: Callable[[Peer], None], done: Callable[[], object]) -> None:
+        self.waiting, self.send, self.done = waiting, send, done
 
 
 class PeerQueries:
     """The pending queries of one kind. With `always_answered`, one that has timed out stays to match late replies."""
 
-    def __init__(self, reactor: Reactor, peers: PeerNodes, always_answered: bool) -> None:
-        self._reactor, self._peers, self._always_answered = reactor, peers, always_answered
+    def __init__(self, reactor: Reactor, always_answered: bool) -> None:
+        self._reactor, self._always_answered = reactor, always_answered
         self._queries: list[_Query] = []
 
-    def start(self, send: Callable[[Peer], None], done: Callable[[], object], timeout_ms: float) -> None:
+    def start(
+        self, peers: Iterable[Peer], send: Callable[[Peer], None], done: Callable[[], object], timeout_ms: float
+    ) -> None:
         """Calls `done` when all peers have replied or disconnected, or at the timeout."""
-        connected = [peer for peer in self._peers.alive.values() if peer.link is not None]
+        connected = [peer for peer in peers if peer.link is not None or peer.opening]
         if not connected:
             done()
             return
-        query = _Query({peer.node_id for peer in connected}, done)
+        query = _Query({peer.node_id for peer in connected}, send, done)
         self._queries.append(query)
         for peer in connected:
-            send(peer)
+            if not peer.opening:
+                send(peer)
 
         def on_timeout() -> None:
             if query in self._queries:
@@ -39,6 +42,12 @@ class PeerQueries:
                 done()
 
         self._reactor.call_later(timeout_ms, on_timeout)
+
+    def on_connected(self, peer: Peer) -> None:
+        """Sends the queries that have waited for the link to open."""
+        for query in self._queries:
+            if peer.node_id in query.waiting:
+                query.send(peer)
 
     def on_reply(self, peer: Peer) -> None:
         """Matches a reply to the peer's oldest unanswered query."""

@@ -6,6 +6,8 @@ Role: shell, under the reactor's lock. A remote driver or worker with leases her
 Rules
 - A connecting node lists its clients and their leases. Anything else held here for it is left over from a lost message,
   and is released.
+- A node that stores an owner's objects stays linked with the owner's node, to hear of its death. It asks about an owner
+  that `NodeHello` did not list, which has either died while the nodes were not linked, or started since.
 - A broken link releases nothing, since the node may reconnect. Only the GCS declaring it dead does.
 - A remote client's invalid message is logged, and does not affect its node.
 """
@@ -13,6 +15,7 @@ Rules
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
@@ -22,9 +25,9 @@ from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.router import Router
 from ftray.raylet.cluster.jobs import Jobs
-from ftray.raylet.cluster.peers import PeerNodes, ProxyLink
+from ftray.raylet.cluster.peers import Peer, PeerNodes, ProxyLink
 from ftray.wire.messages import LeaseDemand, Message, RegisterClient, decode
-from ftray.wire.node_messages import ClientDied, FromRemoteClient, NodeHello, SequencedMessage
+from ftray.wire.node_messages import CheckOwners, ClientDied, FromRemoteClient, NodeHello, SequencedMessage
 from ftray.wire.reactor import Link, Reactor
 
 log = logging.getLogger("ftray.raylet")
@@ -40,13 +43,15 @@ class ObjectOwners(Protocol):
 
 
 class PeerServer:
-    """Handles the links that other nodes open. A link's `peer` is the node's id."""
+    """Handles the links that other nodes open. A link's `peer` is the node's id. `owner_lives(worker_id)` says
+    whether a process that ran here is alive or has a successor."""
 
     def __init__(
-        self, reactor: Reactor, node_id: bytes, clients: Clients, peers: PeerNodes, jobs: Jobs, owners: ObjectOwners
-    ) -> None:
+        self, reactor: Reactor, node_id: bytes, clients: Clients, peers: PeerNodes, jobs: Jobs, owners: ObjectOwners,
+        owner_lives: Callable[[bytes], bool],
+    ) -> None:  # fmt: skip
         self._reactor, self._node_id, self._clients = reactor, node_id, clients
-        self._peers, self._jobs, self._owners = peers, jobs, owners
+        self._peers, self._jobs, self._owners, self._owner_lives = peers, jobs, owners, owner_lives
         self.router: Router[Link] = Router("another node")
         self.client_router: Router[Client] = Router("a client of another node")
         self.on_hello: Event[[Link, dict[bytes, tuple[int, ...]]]] = Event()
@@ -56,6 +61,8 @@ class PeerServer:
         """A remote process is dead, and has no successor."""
         self._received: dict[bytes, int] = {}
         """The newest `SequencedMessage` from each node."""
+        self._followed: dict[bytes, set[bytes]] = {}
+        """By node that answers `CheckOwners`: the processes whose deaths it will report on its current link."""
         self.router.register_with_payload(SequencedMessage, self._on_numbered)
         self.router.register(FromRemoteClient, self._on_client_message)
         self.router.register(ClientDied, self._on_client_died)
@@ -84,7 +91,15 @@ class PeerServer:
         former, links[node_id] = links.get(node_id), link
         if former is not None:
             former.close("the node has reconnected")
-        self._release(node_id, keep=message.leases)
+        self._release_clients(node_id, keep=message.leases)
+        unlisted = [owner for owner in self._owners.owners_on(node_id) if owner not in message.leases]
+        if message.checks_owners:
+            self._followed[node_id] = {*message.leases, *unlisted}
+            if unlisted:
+                link.send(CheckOwners(tuple(unlisted)))
+        else:
+            for owner in unlisted:
+                self._owners.owner_gone(owner)
         self.on_hello.emit(link, message.leases)
 
     def _on_numbered(self, link: Link, message: SequencedMessage, payload: bytes) -> None:
@@ -97,13 +112,37 @@ class PeerServer:
         link = self._peers.inbound.pop(node_id, None)
         if link is not None:
             link.close("its node was declared dead")
-        self._release(node_id, keep={})
+        self._followed.pop(node_id, None)
+        self._release_clients(node_id, keep={})
+        for owner in self._owners.owners_on(node_id):
+            self._owners.owner_gone(owner)
+
+    def on_unlinked(self, peer: Peer) -> None:
+        """Forgets the node's clients, whose deaths will go unreported. They hold and want nothing here."""
+        self._followed.pop(peer.node_id, None)
+        for worker_id in self._clients.on_node(peer.node_id):
+            self._forget_client(worker_id)
 
     def on_fenced(self) -> None:
         """Releases everything held for other nodes, which consider this one dead."""
         nodes = {client.node_id for client in self._clients.remote.values()}
         for node_id in sorted(nodes | self._peers.inbound.keys() | self._owners.owner_nodes()):
             self.release_node(node_id)
+
+    # --- owners of objects --------------------------------------------------------------------------------------------
+
+    def follow_owner(self, owner: bytes, node_id: bytes) -> None:
+        """An object of a remote owner is being stored here."""
+        self._peers.use(node_id)
+        followed = self._followed.get(node_id)
+        if followed is not None and owner not in followed:
+            followed.add(owner)
+            self._peers.reply(node_id, CheckOwners((owner,)))
+
+    def on_check_owners(self, peer: Peer, message: CheckOwners) -> None:
+        for worker_id in message.worker_ids:
+            if peer.link is not None and not self._owner_lives(worker_id):
+                peer.link.send(ClientDied(worker_id))
 
     # --- their clients -----------------------------------------------------------------------------------------------
 
@@ -129,23 +168,24 @@ class PeerServer:
             log.warning("client %s of another node: %s", short(client.worker_id), error)
 
     def _on_client_died(self, link: Link, message: ClientDied) -> None:
+        self._followed.get(link.peer, set()).discard(message.worker_id)
         self._remove_client(message.worker_id, message.has_successor)
         if not message.has_successor and message.worker_id not in self._clients.by_id:
             self._owners.note_dead(message.worker_id)
 
-    def _release(self, node_id: bytes, keep: dict[bytes, tuple[int, ...]]) -> None:
+    def _release_clients(self, node_id: bytes, keep: dict[bytes, tuple[int, ...]]) -> None:
         for worker_id in self._clients.on_node(node_id):
             if worker_id not in keep:
                 self._remove_client(worker_id)
-        for owner in self._owners.owners_on(node_id):
-            if owner not in keep:
-                self._owners.owner_gone(owner)
 
-    def _remove_client(self, worker_id: bytes, has_successor: bool = False) -> None:
+    def _forget_client(self, worker_id: bytes) -> None:
         client = self._clients.remote.pop(worker_id, None)
         if client is not None:
             client.gone = True
             self.on_client_gone.emit(client)
+
+    def _remove_client(self, worker_id: bytes, has_successor: bool = False) -> None:
+        self._forget_client(worker_id)
         if not has_successor and worker_id not in self._clients.by_id:  # else its successor is here
             self.on_owner_gone.emit(worker_id)
             self._owners.owner_gone(worker_id)

@@ -1,21 +1,27 @@
-"""Tracks the other nodes of the cluster, and keeps a link to each one that the GCS lists as alive.
+"""Tracks the other nodes of the cluster, and keeps links to those that this node has business with.
 
 Role: shell, under the reactor's lock. Requests go out on a node's own link and replies come back on it;
 `peer_server.py` is the other end. Tasks, calls and references go directly between processes.
 
 Rules
-- Nodes report their load when it changes, and periodically as a heartbeat. A peer that misses its heartbeats is suspect
-  (`gcs/state/health.py`): nothing waits for its replies.
+- Two nodes are *linked* while either needs the other. Each then dials the other, and monitors it. A node needs its
+  neighbours (`ring.py`), the nodes that `needed()` names, and for `node_link_linger_ms` any that it has used.
+- Each load report says whether its sender needs the links. When neither node does, one closes both. If the other has
+  just begun to need them, it sees a broken link. Earlier releases need all links.
+- Linked nodes report their load when it changes, and periodically as a heartbeat. A peer that misses its heartbeats is
+  suspect (`gcs/state/health.py`): nothing waits for its replies, and it stays linked until it recovers or dies.
 - A broken link is not a death: the node reconnects, and both sides resend their state. Only the GCS declares a death.
 - Events that leave no state to resend, such as a freed object, are kept for replay (`send`).
 
 Rejected: a link from each owner to each node (thousands instead of a few, and nodes would see an owner's death at
-different times); load reports through the leader (an extra hop, and none without a leader).
+different times); load reports through the leader (an extra hop, and none without a leader); a handshake for closing
+(reconnecting already covers every race).
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable
 from functools import partial
@@ -26,10 +32,11 @@ from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
 from ftray.ids import short
 from ftray.ownership.failure_detector import pause_ms
 from ftray.raylet.base.clients import Client
-from ftray.raylet.base.events import Event, Periodic
+from ftray.raylet.base.events import Debounced, Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.base.router import Router
 from ftray.raylet.base.services import Services
+from ftray.raylet.cluster.ring import Ring
 from ftray.wire.handshake import ROLE_RAYLET
 from ftray.wire.messages import Message, encode
 from ftray.wire.node_messages import FromRemoteClient, SequencedMessage, ToRemoteClient
@@ -41,10 +48,17 @@ log = logging.getLogger("ftray.raylet")
 
 DEAD_NODES_MAX = 10_000
 EARLY_MESSAGES_MAX = 10_000
+HELD_MESSAGES_MAX = 1_000
+_NOTHING_SENT = ResendBuffer()
 
 
 class Peer:
-    """A live peer node."""
+    """A live peer node. Most peers of a large cluster are not linked, and must take little memory."""
+
+    __slots__ = (
+        "address", "avoidable", "failed_dials", "incarnation", "link", "needed_ms", "needs_us", "node_id", "of_driver",
+        "opening", "received_ms", "recent", "routine_exit",
+    )  # fmt: skip
 
     def __init__(self, node_id: bytes, address: str, incarnation: int, of_driver: bool = False) -> None:
         self.node_id, self.address, self.incarnation = node_id, address, incarnation
@@ -52,30 +66,33 @@ class Peer:
         """It is a driver's private node."""
         self.link: Link | None = None
         """None while it is not open."""
+        self.opening = False
+        """It has just become linked, and nothing suggests that its link will fail to open."""
+        self.needed_ms = -math.inf
+        """When this node last needed it."""
+        self.needs_us = False
         self.failed_dials = 0
         self.avoidable = False
         """Its release knows `AvoidNode`."""
         self.routine_exit = False
         """Set at its death: it was drained, or had no CPUs."""
         self.received_ms = 0.0
-        self.recent = ResendBuffer()
+        self.recent = _NOTHING_SENT
 
 
 class ProxyLink:
-    """A link to a client through its node. Messages are lost while disconnected; `NodeHello` resynchronizes."""
+    """A link to a client through its node. Messages are lost while a link is broken; `NodeHello` resynchronizes."""
 
     def __init__(self, peers: PeerNodes, node_id: bytes, worker_id: bytes) -> None:
-        self._inbound, self._node_id, self._worker_id = peers.inbound, node_id, worker_id
+        self._peers, self._node_id, self._worker_id = peers, node_id, worker_id
 
     def send(self, message: Message, payload: bytes | bytearray | memoryview = b"") -> None:
-        link = self._inbound.get(self._node_id)
-        if link is not None:
-            link.send(ToRemoteClient(self._worker_id, encode(message)), payload)
+        self._peers.notify(self._node_id, ToRemoteClient(self._worker_id, encode(message)), payload)
 
     @property
     def out(self) -> bytes | bytearray:
         """The unsent bytes, for backpressure."""
-        link = self._inbound.get(self._node_id)
+        link = self._peers.inbound.get(self._node_id)
         return link.out if link is not None else b""
 
 
@@ -83,17 +100,22 @@ class PeerNodes:
     """Inactive, and free of cost, until `start`.
 
     `greeting(node_id)` returns the first messages of each new link. `take_senders()` returns the addresses from which
-    object data has arrived since its last call.
+    object data has arrived since its last call. `needed()` returns the nodes that this one depends on now.
     """
 
     def __init__(
         self, reactor: Reactor, services: Services, node_id: bytes, status: NodeStatus,
         greeting: Callable[[bytes], Iterable[Message]], take_senders: Callable[[], Container[str]],
+        needed: Callable[[], Iterable[bytes]],
     ) -> None:  # fmt: skip
         self._reactor, self._node_id, self._status = reactor, node_id, status
-        self._greeting, self._take_senders = greeting, take_senders
+        self._greeting, self._take_senders, self._needed = greeting, take_senders, needed
         self.started = False
         self.alive: dict[bytes, Peer] = {}
+        self.linked: dict[bytes, Peer] = {}
+        """The peers that this node dials and monitors, whether or not their links are open."""
+        self.rejoined: dict[bytes, int] = {}
+        """The incarnations of the live peers that have been fenced before."""
         self.dead: OrderedDict[bytes, str] = OrderedDict()
         """Dead nodes, with the reason."""
         self.inbound: dict[bytes, Link] = {}
@@ -103,8 +125,12 @@ class PeerNodes:
         self.on_record: Event[[NodeRecord]] = Event()
         """The GCS has sent a node's record, possibly this node's. It precedes the events that follow from it."""
         self.on_joined: Event[[NodeRecord]] = Event()
+        self.on_linked: Event[[Peer]] = Event()
+        self.on_unlinked: Event[[Peer]] = Event()
+        """Neither node needs the other any more."""
         self.on_connected: Event[[Peer]] = Event()
         self.on_disconnected: Event[[Peer]] = Event()
+        """Its link has closed, or has failed to open."""
         self.on_suspect: Event[[Peer]] = Event()
         self.on_recovered: Event[[Peer]] = Event()
         self.on_suspects_changed: Event[[]] = Event()
@@ -117,6 +143,12 @@ class PeerNodes:
         """Messages for unknown nodes. A new node may fetch objects before this one learns that it has joined."""
         self._listed = False
         """The GCS has sent this node's record, and so all others."""
+        self._held: dict[bytes, list[tuple[Message, bytes]]] = {}
+        """Notifications for newly linked nodes that have not dialled back yet."""
+        self._ring = Ring(node_id)
+        self._neighbours: list[bytes] | None = None
+        """None while they are out of date."""
+        self._link_neighbours_soon = Debounced(reactor, self._link_neighbours).schedule
         self._sequence = 0
         self._checks = Periodic(services, self._check, lambda: self.alive and not status.stopping)
 
@@ -128,8 +160,10 @@ class PeerNodes:
 
     @property
     def is_known(self) -> bool:
-        """Whether all nodes know of this one, so that they can use it."""
-        return self._listed and all(peer.link is not None and x in self.inbound for x, peer in self.alive.items())
+        """Whether this node's neighbours know of it. The other nodes are told at the same time."""
+        if not self._listed or self._neighbours is None:
+            return False
+        return all(self.alive[x].link is not None and x in self.inbound for x in self._neighbours)
 
     def reachable(self, node_id: bytes) -> Peer | None:
         """The peer, unless it is suspect, dead or unknown."""
@@ -137,13 +171,13 @@ class PeerNodes:
 
     def is_timed_out(self, node_id: bytes) -> bool:
         """Whether the leader would have declared the node dead, had it received as little from it as this raylet."""
-        return self.suspicion.silent_ms(node_id) > self._reactor.config.node_timeout_max_ms
+        return node_id in self.linked and self.suspicion.silent_ms(node_id) > self._reactor.config.node_timeout_max_ms
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
     def send(self, node_id: bytes, message: Message) -> None:
         """Delivers a message exactly once, across reconnects, unless the node dies."""
-        peer = self.alive.get(node_id)
+        peer = self.use(node_id)
         if peer is not None:
             self._sequence += 1
             numbered = SequencedMessage(self._sequence, encode(message))
@@ -154,13 +188,14 @@ class PeerNodes:
             self._early.append((node_id, message))
 
     def forward(self, peer: Peer, client: Client, message: Message) -> None:
-        """Forwards a local client's message, if the peer is connected."""
+        """Forwards a local client's message, if the peer is connected. Otherwise resend it `on_connected`."""
+        self.use(peer.node_id)
         if peer.link is not None:
             peer.link.send(FromRemoteClient(client.worker_id, client.job_id, encode(message)))
 
     def broadcast(self, message: Message) -> None:
         """Sends a message to the connected peers."""
-        for peer in self.alive.values():
+        for peer in self.linked.values():
             if peer.link is not None:
                 peer.link.send(message)
 
@@ -168,6 +203,74 @@ class PeerNodes:
         """Sends a message on the link that the node has opened, if there is one."""
         if (link := self.inbound.get(node_id)) is not None:
             link.send(message)
+
+    def notify(self, node_id: bytes, message: Message, payload: bytes | bytearray | memoryview) -> None:
+        """As `reply`, but links the nodes if they are not, and then holds the message until the node has dialled."""
+        if (link := self.inbound.get(node_id)) is not None:
+            link.send(message, payload)
+        elif self.use(node_id) and (held := self._held.get(node_id)) is not None and len(held) < HELD_MESSAGES_MAX:
+            held.append((message, bytes(payload)))
+
+    # --- linking -----------------------------------------------------------------------------------------------------
+
+    def use(self, node_id: bytes) -> Peer | None:
+        """Links this node with a live peer, for at least `node_link_linger_ms`."""
+        peer = self.alive.get(node_id)
+        if peer is not None:
+            peer.needed_ms = self._reactor.now_ms()
+            if node_id not in self.linked:
+                self._link(peer)
+        return peer
+
+    def needs(self, node_id: bytes) -> bool:
+        """Whether this node needs its links with that one, as of the last check."""
+        peer = self.linked.get(node_id)
+        if peer is None:
+            return True  # its record has not arrived yet
+        since_ms = self.suspicion.checked_ms - self._reactor.config.node_link_linger_ms
+        return peer.needed_ms >= since_ms or bool(peer.recent)
+
+    def on_hello(self, link: Link, leases: object) -> None:
+        """A node has dialled this one."""
+        if (peer := self.alive.get(link.peer)) is not None:
+            peer.needs_us = True
+            if peer.node_id not in self.linked:
+                self._link(peer)
+        for message, payload in self._held.pop(link.peer, ()):
+            link.send(message, payload)
+
+    def _link(self, peer: Peer) -> None:
+        self.linked[peer.node_id] = peer
+        peer.opening, peer.recent = True, ResendBuffer()
+        if peer.node_id not in self.inbound:
+            self._held[peer.node_id] = []
+        self.suspicion.on_heartbeat(peer.node_id, self._reactor.now_ms())
+        self.on_linked.emit(peer)
+        self._dial(peer)
+
+    def _link_neighbours(self) -> None:
+        if self._listed:
+            self._neighbours = self._ring.neighbours(self._reactor.config.node_neighbours)
+            for node_id in self._neighbours:
+                self.use(node_id)
+
+    def _link_needed(self) -> None:
+        for node_id in sorted({*self._needed(), *(self._neighbours or ())}):
+            self.use(node_id)
+
+    def _is_unused(self, peer: Peer) -> bool:
+        return not (peer.needs_us or self.needs(peer.node_id) or peer.node_id in self.suspicion.suspects)
+
+    def _unlink(self, peer: Peer) -> None:
+        del self.linked[peer.node_id]
+        self.suspicion.forget(peer.node_id)
+        self._held.pop(peer.node_id, None)
+        for link in (peer.link, self.inbound.pop(peer.node_id, None)):
+            if link is not None:
+                link.close("neither node needs the link")
+        peer.link, peer.recent = None, _NOTHING_SENT
+        self.on_disconnected.emit(peer)
+        self.on_unlinked.emit(peer)
 
     # --- membership --------------------------------------------------------------------------------------------------
 
@@ -177,6 +280,7 @@ class PeerNodes:
             self.on_record.emit(record)
         if node_id == self._node_id:
             self._listed = True
+            self._link_neighbours_soon()
         elif record is not None and record.state is NodeState.ALIVE:
             if node_id in self.alive and self.alive[node_id].incarnation < record.incarnation:
                 self._remove(node_id, "it was fenced and has joined again", routine=False)
@@ -191,13 +295,22 @@ class PeerNodes:
         peer = self.alive[node_id] = Peer(node_id, record.endpoint, record.incarnation, is_driver_node(record.labels))
         self.dead.pop(node_id, None)
         self.on_joined.emit(record)
-        self._dial(peer)
+        if not peer.of_driver:
+            self._ring.add(node_id)
+            self._on_ring_changed()
+        if node_id in self.inbound:
+            self.on_hello(self.inbound[node_id], ())
         for _ in range(len(self._early)):
             self.send(*self._early.popleft())  # which queues those for other unknown nodes again
-        self.suspicion.on_heartbeat(node_id, self._reactor.now_ms())
+        if record.incarnation > 1:
+            self.rejoined[node_id] = record.incarnation
         if len(self.alive) == 1 or record.incarnation > 1:
             self.on_suspects_changed.emit()
             self._checks.start(self.suspicion.period_ms)
+
+    def _on_ring_changed(self) -> None:
+        self._neighbours = None
+        self._link_neighbours_soon()
 
     def _remove(self, node_id: bytes, cause: str, routine: bool) -> None:
         self.suspicion.forget(node_id)
@@ -208,6 +321,11 @@ class PeerNodes:
         peer = self.alive.pop(node_id, None)
         if peer is None:
             return
+        for table in (self.linked, self.rejoined, self._held):
+            table.pop(node_id, None)
+        if not peer.of_driver:
+            self._ring.remove(node_id)
+            self._on_ring_changed()
         log.log(logging.INFO if peer.of_driver else logging.WARNING, "node %s: %s", short(node_id), why)
         link, peer.link, peer.routine_exit = peer.link, None, routine
         if link is not None:
@@ -217,7 +335,7 @@ class PeerNodes:
     def _check(self) -> None:
         suspicion = self.suspicion
         now_ms, senders = self._reactor.now_ms(), self._take_senders()
-        for peer in self.alive.values():
+        for peer in self.linked.values():
             if peer.address in senders and peer.node_id not in suspicion.suspects:
                 suspicion.on_heartbeat(peer.node_id, now_ms)  # on a slow link a transfer delays the heartbeats
             if peer.link is not None:
@@ -227,7 +345,12 @@ class PeerNodes:
             self.on_suspects_changed.emit()
         for node_id in found:
             log.warning("node %s is suspect: it gets no new work until its next heartbeat", short(node_id))
+            self._stop_awaiting(self.alive[node_id])
             self.on_suspect.emit(self.alive[node_id])
+        self._link_needed()
+        for peer in [x for x in self.linked.values() if x.link is not None and self._is_unused(x)]:
+            if peer.node_id in self.inbound:  # else its dial is under way, and would link them again
+                self._unlink(peer)
         self.on_checked.emit(suspicion.period_ms)
 
     # --- links -------------------------------------------------------------------------------------------------------
@@ -243,7 +366,13 @@ class PeerNodes:
             self._reactor.drop(link, "the node is dead")
             return
         peer.failed_dials += 1
+        self._stop_awaiting(peer)
         self._reactor.call_later(pause_ms(peer.failed_dials), lambda: self._reactor.dial_again(link, peer.address))
+
+    def _stop_awaiting(self, peer: Peer) -> None:
+        if peer.opening:
+            peer.opening = False
+            self.on_disconnected.emit(peer)
 
     def _on_open(self, link: Link) -> None:
         """Resends all state, since either side may have lost or missed any of it."""
@@ -251,7 +380,7 @@ class PeerNodes:
         if self.alive.get(peer.node_id) is not peer:
             link.close("the node is dead")
             return
-        peer.link, peer.failed_dials, peer.received_ms = link, 0, self._reactor.now_ms()
+        peer.link, peer.opening, peer.failed_dials, peer.received_ms = link, False, 0, self._reactor.now_ms()
         for message in (*self._greeting(peer.node_id), *peer.recent.resend(peer.received_ms)):
             link.send(message)
         self.on_connected.emit(peer)
@@ -259,6 +388,11 @@ class PeerNodes:
     def on_closed(self, link: Link, reason: str) -> None:
         peer: Peer = link.tag
         if peer.link is link:
+            if self._is_unused(peer):
+                self._link_needed()
+            if self._is_unused(peer):
+                self._unlink(peer)
+                return
             peer.link = None
             self.on_disconnected.emit(peer)
         self._reactor.call_later(pause_ms(1), partial(self._dial, peer))

@@ -48,7 +48,7 @@ class ClientRelay:
         self._info, self._clients, self._peers = info, clients, peers
         self._liveness, self._successors, self._leases = liveness, successors, leases
         self.on_prefetched: Event[[bytes, Client, ObjectsPrefetched]] = Event()
-        self.output_queries = PeerQueries(reactor, peers, always_answered=False)
+        self.output_queries = PeerQueries(reactor, always_answered=False)
         self._workers: OrderedDict[bytes, bytes] = OrderedDict()
         """Remote worker that a local client has or had leased -> its node."""
         self._liveness_queries: dict[bytes, dict[tuple[bytes, bytes], str]] = defaultdict(dict)
@@ -65,7 +65,7 @@ class ClientRelay:
             local(client, message)
         elif not isinstance(message, m.GetDeathCause):
             self._peers.send(node_id, FromRemoteClient(client.worker_id, client.job_id, m.encode(message)))
-        elif (peer := self._peers.reachable(node_id)) is not None and peer.link is not None:
+        elif (peer := self._peers.reachable(node_id) and self._peers.use(node_id)) and (peer.link or peer.opening):
             self._cause_queries[node_id][client.worker_id, message.request] = message
             self._peers.forward(peer, client, message)
         else:
@@ -91,14 +91,17 @@ class ClientRelay:
             self._peers.forward(peer, client, message)
 
     def request_last_output(self, driver: Client, done: Callable[[], object]) -> None:
-        """Calls `done` when all nodes have sent the output of the driver's workers."""
-        request = m.Unregister("the driver exits")
-        self.output_queries.start(lambda peer: self._peers.forward(peer, driver, request), done, LAST_OUTPUT_MS)
+        """Calls `done` when the nodes have sent the output of the driver's workers. All that have any are linked."""
+        request, peers = m.Unregister("the driver exits"), self._peers.linked.values()
+        self.output_queries.start(peers, lambda peer: self._peers.forward(peer, driver, request), done, LAST_OUTPUT_MS)
 
     def on_client_gone(self, client: Client, has_successor: bool) -> None:
         for queries in self._liveness_queries.values():
             for key in [key for key in queries if key[0] == client.worker_id]:
                 del queries[key]
+        for causes in self._cause_queries.values():
+            for asked in [asked for asked in causes if asked[0] == client.worker_id]:
+                del causes[asked]
         self._peers.broadcast(ClientDied(client.worker_id, has_successor))
 
     # --- from other nodes --------------------------------------------------------------------------------------------
@@ -135,8 +138,15 @@ class ClientRelay:
             self._liveness_queries[node_id].pop((reply.worker_id, message.worker_id), None)
         client.link.send(message, payload)
 
+    def needed_nodes(self) -> list[bytes]:
+        """The nodes that owe an answer, or the news of a death."""
+        return [x for table in (self._liveness_queries, self._cause_queries) for x, waiting in table.items() if waiting]
+
     def on_connected(self, peer: Peer) -> None:
-        for (client_id, worker_id), endpoint in self._liveness_queries[peer.node_id].items():
+        self.output_queries.on_connected(peer)
+        for (client_id, _), message in self._cause_queries.get(peer.node_id, {}).items():
+            self._peers.forward(peer, self._clients.by_id[client_id], message)
+        for (client_id, worker_id), endpoint in self._liveness_queries.get(peer.node_id, {}).items():
             self._peers.forward(peer, self._clients.by_id[client_id], m.CheckLiveness(worker_id, endpoint))
 
     def on_unreachable(self, peer: Peer) -> None:
@@ -157,8 +167,7 @@ class ClientRelay:
 
     def send_suspects(self, client: Client) -> None:
         if self._peers.alive and client.wants_peer_states:
-            rejoined = {x: peer.incarnation for x, peer in self._peers.alive.items() if peer.incarnation > 1}
-            client.link.send(PeerStates(tuple(self._peers.suspicion.suspects), rejoined))
+            client.link.send(PeerStates(tuple(self._peers.suspicion.suspects), self._peers.rejoined))
 
     def _reply_node_lost(self, node_id: bytes, client: Client, message: m.GetDeathCause) -> None:
         self._leases.write_off(client.worker_id, message.lease_id)

@@ -13,7 +13,7 @@ Rules
 - A draining node keeps asking for a successor while any other node lives, even if all are suspect or their links break.
   It never asks a second node while the first one lives: there would be two owners.
 - The draining node gets its reply when all nodes know of the successor. Otherwise they would consider the owner dead
-  with its node.
+  with its node. Its host stays linked with all nodes, so that those which join later learn of it too.
 
 Rejected: keeping the process itself alive (drivers and nodes need to exit).
 """
@@ -21,7 +21,7 @@ Rejected: keeping the process itself alive (drivers and nodes need to exit).
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Set
+from collections.abc import Collection, Iterable, Set
 from functools import partial
 from typing import NamedTuple
 
@@ -85,6 +85,8 @@ class Successors:
         self._local: set[bytes] = set()
         self._hosted: dict[tuple[bytes, bytes], None] = {}
         """Successors that were started here for nodes that are still alive, each with that node."""
+        self._adopted: set[bytes] = set()
+        """Local successors of processes of other nodes."""
         self.endpoints: dict[bytes, str] = {}
         """Endpoints of local and remote successors, since references name the original process's."""
         self._gone: dict[bytes, None] = {}
@@ -107,6 +109,14 @@ class Successors:
     def pending(self) -> Set[bytes]:
         """Exited processes whose successors are not ready yet."""
         return self._pending.keys()
+
+    def lives(self, worker_id: bytes) -> bool:
+        """Whether a process that has run here is alive, or has a successor."""
+        return worker_id in self._clients.by_id or worker_id in self._pending or worker_id in self.endpoints
+
+    def needed_nodes(self) -> Iterable[bytes]:
+        self._adopted = {x for x in self._adopted if x in self._local or x in self._pending}
+        return self._peers.alive if self._adopted else self._delegated.values()
 
     def on_client_gone(self, client: Client) -> bool:
         """Handles a process's exit. Returns whether it gets a successor."""
@@ -244,6 +254,7 @@ class Successors:
         if worker_id in self._pending or worker_id in self._local:
             return
         self._hosted[worker_id, node_id] = None
+        self._adopted.add(worker_id)
         self._pending[worker_id] = _OwnerState(message.job_id, payload, (), requester=node_id)
         self._start(worker_id)
 

@@ -4,7 +4,9 @@ Role: shell around `scheduling/demands.py`, under the reactor's lock. `cluster/r
 of other nodes.
 
 Rules
-- Peers' free resources are known from their own reports.
+- Linked peers' free resources are known from their own reports. Sending demand to a node links it; `node_search.py`
+  looks further.
+- A division costs time in proportion to the linked nodes, so with many of them changes are batched.
 - A node receives the lower demand before a returned lease; otherwise it would grant that lease again.
 - Leases of retriable tasks are cut off when their node has been unreachable for the longer heartbeat timeout.
 """
@@ -15,28 +17,37 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any
 
+from ftray.gcs.client import GcsClient
 from ftray.gcs.state.lost_resources import LostResources
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.traces import Traces
+from ftray.raylet.cluster.far_nodes import FarNodes
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.leasing.leases import Leases
+from ftray.raylet.leasing.node_search import NodeSearch
 from ftray.raylet.leasing.task_lease import TaskLease
 from ftray.raylet.objects.store_service import StoreService
 from ftray.runtime_env import has_installer
-from ftray.scheduling.cluster import ClusterView
+from ftray.scheduling.cluster import QUEUE_NODES, ClusterView
 from ftray.scheduling.demands import Demands, Key, LeaseTarget
 from ftray.scheduling.resources import ResourceSet
-from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseGranted, LeaseInfeasible, ReturnLeases
-from ftray.wire.node_messages import LeasesEnded, LeaseUnreachable, NodeLoad
+from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseGranted, LeaseInfeasible, ReturnLeases, encode
+from ftray.wire.node_messages import FromRemoteClient, LeasesEnded, LeaseUnreachable, NodeLoad
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import RemoteLocation
 from ftray.wire.usage import ClassUsage, Launchable
 
 NOTHING: Mapping[bytes, RemoteLocation] = {}
 AWAITING_SHOWN = 10
+HEIRS = 16
+"""How many nodes a draining node links with, to take over its objects and owners."""
+PAUSE_MS_EACH = 0.05
+"""The average time between divisions, for each linked node beyond `QUEUE_NODES`."""
+BURST = 8
+"""How many divisions may follow each other at once, after a quiet time."""
 
 
 class ClusterDemand:
@@ -44,7 +55,7 @@ class ClusterDemand:
 
     def __init__(
         self, reactor: Reactor, info: NodeInfo, status: NodeStatus, clients: Clients, traces: Traces, peers: PeerNodes,
-        store: StoreService, leases: Leases,
+        store: StoreService, leases: Leases, gcs: GcsClient, far: FarNodes,
     ) -> None:  # fmt: skip
         self._info, self._status, self._clients, self._traces = info, status, clients, traces
         self._peers, self._store, self._leases = peers, store, leases
@@ -62,7 +73,14 @@ class ClusterDemand:
         on request and does not treat them as idle."""
         self.on_divided: Event[[]] = Event()
         """Demand or leases may have changed."""
-        self._divide_soon = Debounced(reactor, self._divide_again).schedule
+        self._reactor = reactor
+        self._search = NodeSearch(gcs, peers, far, self._demands)
+        self._divide_later = Debounced(reactor, self._divide_again).schedule
+        self._next_division_ms = 0.0
+        self._unreported: set[bytes] = set()
+        """Nodes whose first report on a new link is awaited, and with it their demand."""
+        self._returned: list[tuple[Peer, Client, int]] = []
+        """Leases to return after the next division."""
 
     # --- from local clients ------------------------------------------------------------------------------------------
 
@@ -87,20 +105,29 @@ class ClusterDemand:
             if not message.want and not message.last and message.where is None and has_installer(message.environment):
                 self._install_eagerly(key)
         self._demands.want(key, message.want, message.last, message.failed_on, message.excluded)
-        self._divide(message.arguments)
+        if message.want:
+            self._search.on_wanted(self._demands.request_of(key))
+        if message.arguments:
+            self._divide(message.arguments)
+        else:
+            self._divide_if_due()
 
     def _install_eagerly(self, key: tuple[bytes, int]) -> None:
         """Has each node with CPUs install a job's packages. A demand for no lease would otherwise reach no node."""
         for node_id, (total, _) in self.view.amounts().items():
             if total.get("CPU") and (node_id == self._info.node_id or self.view.stays(node_id)):
-                self._send(LeaseTarget(key, node_id, 0))
+                peer = self._peers.use(node_id)
+                if peer is None or peer.link is not None:
+                    self._send(LeaseTarget(key, node_id, 0))
+                else:
+                    demand = encode(self._message(LeaseTarget(key, node_id, 0), NOTHING))
+                    self._peers.send(node_id, FromRemoteClient(key[0], self._clients.by_id[key[0]].job_id, demand))
 
     def on_return(self, client: Client, message: ReturnLeases) -> None:
         if not self._peers.started:
             self._leases.end_returned(client, message.lease_ids)
             return
         own: list[int] = []
-        away: list[tuple[int, Peer]] = []
         for lease_id in message.lease_ids:
             found = self._demands.leases.get(lease_id)
             if found is None:
@@ -109,16 +136,16 @@ class ClusterDemand:
                 self._demands.ended(lease_id)
                 peer = self._peers.alive.get(found[1])
                 if peer is not None:
-                    away.append((lease_id, peer))
+                    self._returned.append((peer, client, lease_id))
         if own:
             local = self._leases.by_id
             keys = [(client.worker_id, local[lease_id].class_id) for lease_id in own if lease_id in local]
             self._leases.end_returned(client, tuple(own))
             for key in keys:
                 self._demands.ended_here(key)
-        self._divide()
-        for lease_id, peer in away:
-            self._peers.forward(peer, client, ReturnLeases((lease_id,)))
+            self._divide()
+        else:
+            self._divide_if_due()
 
     def on_lease_lost(self, lease: TaskLease) -> None:
         """This node may be unable to replace the lease, so the owner's node must divide the demand again."""
@@ -140,6 +167,15 @@ class ClusterDemand:
         for level in self._demands.linked(peer.node_id):
             self._send(level)
         self._written_off.pop(peer.node_id, None)
+        self._unreported.add(peer.node_id)
+
+    def needed_nodes(self) -> list[bytes]:
+        heirs = self.view.heirs(HEIRS) if self._status.draining else ()
+        return [*self._demands.nodes_in_use(), *self._written_off, *self.avoided, *heirs]
+
+    def on_unlinked(self, peer: Peer) -> None:
+        self.view.unwatch(peer.node_id)
+        self._awaiting_elsewhere.pop(peer.node_id, None)
 
     def leases_at(self, node_id: bytes) -> dict[bytes, tuple[int, ...]]:
         """Each local client's leases on that node."""
@@ -157,10 +193,9 @@ class ClusterDemand:
                 self._divide_soon()
 
     def on_joined(self, record: NodeRecord) -> None:
-        self.view.label(record.node_id, record.labels)
-        self.view.report(record.node_id, record.resources, {})
-        self.on_disconnected(self._peers.alive[record.node_id])  # until its link is open
-        self.report_own()
+        self.view.add(record.node_id, record.resources, record.labels)
+        self._own_changed = True
+        self._divide_soon()
 
     def on_disconnected(self, peer: Peer) -> None:
         self._demands.forget_node(peer.node_id, dead=False)
@@ -172,15 +207,16 @@ class ClusterDemand:
 
     def on_node_death(self, peer: Peer) -> None:
         self._demands.forget_node(peer.node_id, dead=True)
+        self._unreported.discard(peer.node_id)
         self._awaiting_elsewhere.pop(peer.node_id, None)
         self._written_off.pop(peer.node_id, None)
         self._divide_soon()
 
     def on_checked(self, elapsed_ms: float) -> None:
-        for node_id, peer in self._peers.alive.items():
+        for node_id, peer in self._peers.linked.items():
             if peer.link is None and self._peers.is_timed_out(node_id):
                 self._cut_off(node_id)
-        if self._demands.age(elapsed_ms):
+        if self._search.on_checked(elapsed_ms) | self._demands.age(elapsed_ms):
             self._divide_soon()
 
     def has_staying_peer(self) -> bool:
@@ -218,6 +254,8 @@ class ClusterDemand:
     def avoid_draining(self, node_id: bytes) -> None:
         """Moves queued demand away from a draining node."""
         self.view.leave(node_id)
+        for heir in self.view.heirs(HEIRS) if node_id == self._info.node_id else ():
+            self._peers.use(heir)
         self._divide_soon()
 
     def end_leases(self, lease_ids: tuple[int, ...]) -> None:
@@ -226,9 +264,11 @@ class ClusterDemand:
         self._divide_soon()
 
     def on_load(self, node_id: bytes, message: NodeLoad) -> None:
-        self.view.report(node_id, message.total, message.available, message.store_used)
+        news = self.view.report(node_id, message.total, message.available, message.store_used)
         self._awaiting_elsewhere[node_id] = message.awaiting
-        self.set_avoided(node_id, message.avoided or "")
+        if news or node_id in self._unreported or (message.avoided or "") != self.avoided.get(node_id, ""):
+            self._unreported.discard(node_id)
+            self.set_avoided(node_id, message.avoided or "")
 
     def set_avoided(self, node_id: bytes, reason: str) -> None:
         self._demands.set_avoided(node_id, reason)
@@ -289,6 +329,15 @@ class ClusterDemand:
 
     # --- dividing ----------------------------------------------------------------------------------------------------
 
+    def _divide_soon(self) -> None:
+        self._divide_later(max(0.0, self._next_division_ms - self._reactor.now_ms()))
+
+    def _divide_if_due(self) -> None:
+        if self._next_division_ms > self._reactor.now_ms():
+            self._divide_soon()
+        else:
+            self._divide()
+
     def _divide_again(self) -> None:
         if not self._status.stopping:
             self._divide()
@@ -298,10 +347,17 @@ class ClusterDemand:
         chosen one fetches them later."""
         if self._own_changed:
             self.report_own()
+        if self._demands.unmet and (pause_ms := PAUSE_MS_EACH * (self.view.watched_count - QUEUE_NODES)) > 0:
+            now_ms = self._reactor.now_ms()
+            self._next_division_ms = min(max(self._next_division_ms, now_ms - BURST * pause_ms), now_ms) + pause_ms
         levels = self._demands.divide()
         for level in levels:
             self._send(level, arguments if len(levels) == 1 else NOTHING)
         self.on_divided.emit()
+        returned, self._returned = self._returned, []
+        for peer, owner, lease_id in returned:
+            if not owner.gone:
+                self._peers.forward(peer, owner, ReturnLeases((lease_id,)))
         if self._demands.impossible:
             self._report_infeasible()
         possible = self._demands.possible
@@ -328,19 +384,24 @@ class ClusterDemand:
         if client is None:
             return
         peers, traces = self._peers.alive, self._traces
+        demand = self._message(level, arguments)
         if level.last:
             self._declared.pop(level.key, None)
-            demand = LeaseDemand(level.key[1], 0, last=True)
-        else:
-            first = self._declared[level.key]
-            demand = LeaseDemand(
-                first.class_id, level.leases, first.resources, first.name, first.environment, first.retriable,
-                spread=first.spread and bool(peers), arguments=dict(arguments),
-            )  # fmt: skip
         if level.node_id == self._info.node_id:
             self._leases.demand(client, demand)
-        elif level.node_id in peers:
+        elif level.node_id in (
+            peers if level.leases else self._peers.linked
+        ):  # an unlinked node has forgotten the class
             if traces.jobs and not level.last:
                 node = level.node_id.hex()[:12]
                 traces.note(client.job_id, "leases_asked_of", other_node=node, kind=demand.name, count=level.leases)
             self._peers.forward(peers[level.node_id], client, demand)
+
+    def _message(self, level: LeaseTarget, arguments: Mapping[bytes, RemoteLocation]) -> LeaseDemand:
+        if level.last:
+            return LeaseDemand(level.key[1], 0, last=True)
+        first = self._declared[level.key]
+        return LeaseDemand(
+            first.class_id, level.leases, first.resources, first.name, first.environment, first.retriable,
+            spread=first.spread and bool(self._peers.alive), arguments=dict(arguments),
+        )  # fmt: skip

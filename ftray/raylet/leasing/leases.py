@@ -126,6 +126,15 @@ class Leases:
             else:
                 self._end(lease)
 
+    def needed_nodes(self) -> list[bytes]:
+        """The nodes whose clients want or hold leases or environments here."""
+        remote = self._clients.remote
+        if not remote:
+            return []
+        ids = [row.client for row in self.scheduler.demands()] + [lease.client_id for lease in self.by_id.values()]
+        ids += [client.worker_id for client in self._setups.classes]
+        return [remote[worker_id].node_id for worker_id in ids if worker_id in remote]
+
     def on_suspect(self, peer: Peer) -> None:
         self._suspended.suspend(set(self._clients.on_node(peer.node_id)))
         self.dispatch_soon()

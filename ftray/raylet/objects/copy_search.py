@@ -29,7 +29,7 @@ Done = Callable[[dict[bytes, Copy], set[bytes]], None]
 
 
 class _Search(NamedTuple):
-    size: int
+    object_ids: tuple[bytes, ...]
     done: Done
     waiting: set[bytes]
     answered: set[bytes]
@@ -44,15 +44,21 @@ class CopySearches:
         self._requests = itertools.count(1)
         self._searches: dict[int, _Search] = {}
 
-    def start(self, object_ids: tuple[bytes, ...], links: Mapping[bytes, Link], done: Done) -> None:
+    def start(self, object_ids: tuple[bytes, ...], links: Mapping[bytes, Link | None], done: Done) -> None:
+        """A node whose link is still opening is asked `on_connected`."""
         if not links:
             done({}, set())
             return
         request = next(self._requests)
-        self._searches[request] = _Search(len(object_ids), done, set(links), set(), {})
-        for link in links.values():
+        self._searches[request] = _Search(object_ids, done, set(links), set(), {})
+        for link in filter(None, links.values()):
             link.send(FindObjects(request, object_ids))
         self._reactor.call_later(FIND_MS, partial(self._finish, request))
+
+    def on_connected(self, node_id: bytes, link: Link) -> None:
+        for request, search in self._searches.items():
+            if node_id in search.waiting:
+                link.send(FindObjects(request, search.object_ids))
 
     def on_answer(self, node_id: bytes, message: ObjectsFound) -> None:
         search = self._searches.get(message.request)
@@ -63,7 +69,7 @@ class CopySearches:
         sizes = dict(zip(message.object_ids, message.sizes))
         for object_id in message.object_ids:
             search.found.setdefault(object_id, Copy(node_id, sizes.get(object_id)))
-        if not search.waiting or len(search.found) == search.size:
+        if not search.waiting or len(search.found) == len(search.object_ids):
             self._finish(message.request)
 
     def skip(self, node_id: bytes) -> None:

@@ -43,6 +43,9 @@ class Prefetches:
             if peer is not None:
                 peers.forward(peer, client, message)
 
+    def needed_nodes(self) -> list[bytes]:
+        return [node_id for node_id, waiting in self._open.items() if waiting]
+
     def on_connected(self, node_id: bytes) -> None:
         """Resends pending requests on a new connection to a node."""
         peer = self._peers.alive[node_id]

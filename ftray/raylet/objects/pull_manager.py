@@ -252,6 +252,10 @@ class PullManager:
             if not self._wait(request, {object_id: place}, AHEAD):
                 taken(object_id, {})
 
+    def needed_nodes(self) -> list[bytes]:
+        """The sources of the pulls in progress, whose silence must be noticed."""
+        return [self._places[object_id].node_id for object_id in self._fetching.values()]
+
     def requesters_of(self, object_id: bytes) -> Collection[bytes]:
         """Nodes that may have a copy from here."""
         requesters = self._requesters.get(object_id)

@@ -29,15 +29,20 @@ class RemoteCopies:
         self, object_ids: tuple[bytes, ...], done: Callable[[dict[bytes, Copy], tuple[bytes, ...]], None],
         origins: tuple[bytes, ...] = (),
     ) -> None:  # fmt: skip
-        """Looks for copies on all reachable nodes. `done` gets a copy of each object that was found, and the nodes
-        that did not answer and may still have one. Those of `origins` count until they are dead."""
+        """Looks for copies on the linked nodes, which include all that store objects of a local owner. `done` gets a
+        copy of each object that was found, and the nodes that did not answer and may still have one. Those of `origins`
+        count until they are dead."""
         peers = self._peers
+        for node_id in origins:
+            peers.use(node_id)
+        asked = list(peers.linked)
 
         def finished(found: dict[bytes, Copy], answered: set[bytes]) -> None:
-            nodes = {x for x in peers.alive if not peers.is_timed_out(x)} | {x for x in origins if x not in peers.dead}
+            nodes = {x for x in asked if x in peers.linked and not peers.is_timed_out(x)}
+            nodes |= {x for x in origins if x not in peers.dead}
             done(found, tuple(sorted(nodes - answered - {self._node_id})))
 
-        links = {x: peer.link for x, peer in peers.alive.items() if peer.link is not None and peers.reachable(x)}
+        links = {x: peer.link for x, peer in peers.linked.items() if (peer.link or peer.opening) and peers.reachable(x)}
         self._searches.start(object_ids, links, finished)
 
     def drop(self, object_ids: list[bytes]) -> None:
@@ -74,6 +79,10 @@ class RemoteCopies:
     def on_keep(self, link: Link, message: PromoteCopies) -> None:
         for object_id in message.object_ids:
             self._store.promote(object_id)
+
+    def on_connected(self, peer: Peer) -> None:
+        if peer.link is not None:
+            self._searches.on_connected(peer.node_id, peer.link)
 
     def on_unreachable(self, peer: Peer) -> None:
         self._searches.skip(peer.node_id)

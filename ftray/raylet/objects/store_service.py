@@ -87,6 +87,7 @@ class StoreService:
         self._dead_owners: OrderedDict[bytes, None] = OrderedDict()
         self._remote_owners: dict[bytes, bytes] = {}
         """The nodes of successors (b'': this one), and of owners on other nodes that have had objects here."""
+        self.on_remote_owner: Callable[[bytes, bytes], None] = lambda owner, node_id: None
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -95,6 +96,7 @@ class StoreService:
         self._clients[client.worker_id] = client
         if message.owner_node and message.owner_node != self._node_id:
             self._remote_owners.setdefault(message.owner, message.owner_node)  # an old reference names the former node
+            self.on_remote_owner(message.owner, self._remote_owners[message.owner])
         self._store.create(
             (client, message.request, message.size), message.object_id, message.size, client.worker_id, message.owner,
             self._reactor.now_ms(), primary, message.attempt, message.waited_ms,
@@ -208,6 +210,10 @@ class StoreService:
     def owner_nodes(self) -> set[bytes]:
         """The other nodes that have owners of objects here."""
         return set(self._remote_owners.values()) - {b""}
+
+    def current_owner_nodes(self) -> list[bytes]:
+        """As `owner_nodes`, without owners whose objects have all gone."""
+        return [at for owner in self.table.owners() if (at := self._remote_owners.get(owner))]
 
     def owners_on(self, node_id: bytes) -> list[bytes]:
         """The owners on that node that have objects here."""

@@ -133,6 +133,9 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
     if rng.random() < 0.05:
         shape = replace(shape, lineage_bytes=rng.choice((2_000, 10_000)))
         layout = replace(layout, settings={"lineage_bytes_max": shape.lineage_bytes})
+    if (links := random.Random(f"{seed}/links")).random() < 0.5:  # as in a large cluster, where most links come and go
+        sparse = {"node_neighbours": links.choice((0, 0, 1)), "node_link_linger_ms": links.choice((0, 300))}
+        layout = replace(layout, settings={**layout.settings, **sparse})
     program = draw_program(random.Random(f"{seed}/program"), shape)
     faults = _draw_faults(random.Random(f"{seed}/faults"), program, choices.groups)
     if any(fault.after == "pause" and fault.delay_ms == AFTER_DRAIN_MS for fault in faults):
