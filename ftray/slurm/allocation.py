@@ -51,7 +51,8 @@ def job_id(environ: Mapping[str, str]) -> str:
             "run `salloc --nodes=3 ftray slurm run ...`"
         )
     tasks = environ.get("SLURM_STEP_NUM_TASKS", "1")
-    if tasks != "1" and "SLURM_PTY_PORT" not in environ:  # With --pty, only one task has a terminal.
+    has_terminal = "SLURM_PTY_PORT" in environ and environ.get("SLURM_PROCID") == "0"  # As in `srun --pty bash`.
+    if tasks != "1" and not has_terminal:
         raise AllocationError(
             f"srun started this command once for each of {tasks} tasks, and each would start a cluster: run it "
             "without srun, since it starts the nodes itself"

@@ -53,6 +53,15 @@ def _listed(names: Sequence[str]) -> str:
     return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
+def _write_orders(step: subprocess.Popen[bytes], orders: queue.SimpleQueue[bytes | None]) -> None:
+    """In a thread: the plan of a large job exceeds the pipe, which srun does not read while it waits for its step."""
+    assert step.stdin is not None
+    with contextlib.suppress(OSError), step.stdin as pipe:  # The exit of srun is an event of its own.
+        while (line := orders.get()) is not None:
+            pipe.write(line + b"\n")
+            pipe.flush()
+
+
 class AllocationCluster:
     """Use it once, in the main thread: it takes over the process's signals."""
 
@@ -60,7 +69,8 @@ class AllocationCluster:
         self._plan, self._say = plan, say
         self._environ = {**environ, "FTRAY_TOKEN": secrets.token_hex(TOKEN_BYTES)}
         self._events: queue.SimpleQueue[Report | _Signal | _Exit] = queue.SimpleQueue()
-        self._steps: list[subprocess.Popen[bytes]] = []
+        self._steps: dict[subprocess.Popen[bytes], queue.SimpleQueue[bytes | None]] = {}
+        """Each srun, with the lines for its stdin."""
 
     def run(self, sruns: Sequence[Sequence[str]], program: Sequence[str], timeout_s: float, stdout: int | None) -> int:
         """Returns the program's exit code, or 128 plus the signal that ended it. Raises FtrayError."""
@@ -93,7 +103,8 @@ class AllocationCluster:
             )
         except OSError as error:
             raise not_installed("srun", error) from None
-        self._steps.append(step)
+        self._steps[step] = queue.SimpleQueue()
+        threading.Thread(target=_write_orders, args=(step, self._steps[step]), daemon=True).start()
         threading.Thread(target=self._read_reports, args=(step,), daemon=True).start()
 
     def _read_reports(self, step: subprocess.Popen[bytes]) -> None:
@@ -106,16 +117,10 @@ class AllocationCluster:
         step.wait()
         self._events.put(_Exit(step))
 
-    def _tell_agents(self, line: bytes) -> None:
-        def write(step: subprocess.Popen[bytes]) -> None:
-            assert step.stdin is not None
-            rest = memoryview(line + b"\n")
-            with contextlib.suppress(OSError, ValueError):  # srun has exited, which is an event of its own.
-                while rest:
-                    rest = rest[os.write(step.stdin.fileno(), rest) :]
-
-        for step in self._steps:  # The plan of a large job exceeds the pipe, which a waiting srun does not read.
-            threading.Thread(target=write, args=(step,), daemon=True).start()
+    def _tell_agents(self, line: bytes | None) -> None:
+        """None ends their input."""
+        for orders in self._steps.values():
+            orders.put(line)
 
     def _form(self, timeout_s: float) -> tuple[str, dict[str, str]]:
         """Returns the cluster's address, and the session root of each node."""
@@ -178,9 +183,7 @@ class AllocationCluster:
         return 128 - code if code < 0 else code
 
     def _stop(self) -> None:
-        for step in self._steps:
-            assert step.stdin is not None
-            step.stdin.close()
+        self._tell_agents(None)
         deadline = time.monotonic() + STOP_TIMEOUT_S + SRUN_EXIT_S
         for step in self._steps:
             try:

@@ -34,7 +34,7 @@ def session_root(parent: str | None) -> Iterator[str]:
         with scratch.folder() as root:
             yield root
         return
-    parent = os.path.expandvars(parent)
+    parent = os.path.abspath(os.path.expandvars(parent))
     try:
         root = tempfile.mkdtemp(prefix="ftray", dir=parent)
     except OSError as error:

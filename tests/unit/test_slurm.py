@@ -89,8 +89,11 @@ def test_the_memory_of_a_job(environ: dict[str, str], mib: int) -> None:
     assert allocation.memory_of_job(environ) == mib * MIB
 
 
-def test_a_terminal_under_srun_is_one_task() -> None:
-    assert allocation.job_id({"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PTY_PORT": "9"}) == "7"
+def test_under_srun_only_the_task_with_a_terminal_may_start_a_cluster() -> None:
+    environ = {"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PTY_PORT": "9"}
+    assert allocation.job_id({**environ, "SLURM_PROCID": "0"}) == "7"
+    with pytest.raises(AllocationError, match="once for each of 4 tasks"):
+        allocation.job_id({**environ, "SLURM_PROCID": "1"})
 
 
 @pytest.mark.parametrize(
