@@ -409,10 +409,14 @@ class TaskDispatcher:
             cls.queue.clear()
             cls.queue.extend(live)
             cls.cancelled = 0
+        self.lower_demand(cls, self.lagging)
+
+    def lower_demand(self, cls: ClassQueue, due: dict[int, ClassQueue]) -> None:
+        """Lowers the demand to what is held and queued. `due` is `demands` or `lagging`."""
         want = min(len(cls.queue) - cls.cancelled + len(cls.leases), cls.want_max)
         if want < cls.want:
             cls.want = want
-            self.lagging[cls.class_id] = cls
+            due[cls.class_id] = cls
 
     def end_worker(self, lease: Lease) -> None:
         """Marks a lease whose worker is about to be killed on purpose."""
@@ -649,10 +653,7 @@ class TaskDispatcher:
             cls.queue.extend(kept)
             cls.cancelled = 0
             cls.index.clear()
-            want = min(len(kept) + len(cls.leases), cls.want_max)
-            if want < cls.want:
-                cls.want = want
-                self.lagging[cls.class_id] = cls
+            self.lower_demand(cls, self.lagging)
         return taken
 
     def waiting(self) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from functools import partial
 
@@ -18,7 +19,7 @@ from ftray.autoscaler.launches import Launches, Store
 from ftray.autoscaler.records import TYPE_LABEL
 from ftray.autoscaler.sdk import request_resources
 from ftray.autoscaler.spec import ClusterSpec, NodeType
-from ftray.exceptions import ActorUnschedulableError, TaskUnschedulableError
+from ftray.exceptions import ActorUnschedulableError, FtrayError, TaskUnschedulableError
 from ftray.sim.cluster.autoscaling import Blow, Scenario, draw_scenario, run_scenario
 from ftray.sim.cluster.cloud import CloudFaults, SimCloud
 from ftray.util.executor import FtrayExecutor
@@ -125,6 +126,19 @@ def test_an_actor_moves_when_its_node_type_is_replaced(cluster):
     assert ftray.get(resident.type_here.remote()) == "big"
     ftray.kill(resident)
     shrink(cloud)
+
+
+@pytest.mark.heavy
+@simulated(nodes=0)
+def test_a_dead_node_is_not_replaced_for_a_task_that_failed_with_it(cluster):
+    cloud, _ = start(cluster, call_ms=0.0, boot_ms=0.0)
+    ref = ftray.remote(max_retries=0)(type_here).remote(60.0)
+    time.sleep(2)
+    cloud.instances[0].host.process.send_signal(signal.SIGKILL)
+    with pytest.raises(FtrayError):
+        ftray.get(ref)
+    time.sleep(3)
+    assert len(cloud.instances) == 1 and not cloud.existing()
 
 
 @pytest.mark.heavy

@@ -139,6 +139,8 @@ class WorkerFailures:
             history.on_interrupted(tasks, history.fault_of(lease.node_id), lease.node_id)
             self._dispatcher.close_on(lease.cls.family, lease.node_id)
             failing = self._retries.on_node_lost(tasks)
+            # Otherwise the autoscaler would replace the node for a lease that no task needs.
+            self._dispatcher.lower_demand(lease.cls, self._dispatcher.demands)
         else:
             if running is not None:
                 history.on_interrupted([running], worker_fault(lease.worker_id), lease.node_id)
