@@ -101,8 +101,8 @@ class Scaler:
         bins = [
             each for each in survey.bins.values() if each.launch_id in staying or not launches.is_ours(each.launch_id)
         ]
-        # The nodes that stay anyway are filled first, so that idle ones are released.
-        bins.sort(key=lambda each: each.launch_id in staying and each.node_id in survey.idle)
+        # The nodes that stay anyway are filled first, so that idle ones are released, above all those with GPUs.
+        bins.sort(key=lambda each: (each.launch_id in staying and each.node_id in survey.idle, "GPU" in each.total))
         allowed = {name: 1 for name, backoff in launches.failures.items() if backoff.failures}
         for launch_id, launch in staying.items():
             if launch.node is None:

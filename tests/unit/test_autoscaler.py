@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import subprocess
+import sys
 
 import pytest
 from msgspec.structs import replace
@@ -221,3 +223,11 @@ def test_stored_values_are_versioned_and_machines_cannot_be_hidden():
     records.check_replacement(rows, spec_of(LARGE))
     with pytest.raises(FtrayError, match="run `ftray down` first"):
         records.check_replacement(rows, spec_of(SMALL, provider="slurm"))
+
+
+@pytest.mark.heavy
+def test_a_cluster_without_an_autoscaler_does_not_import_it():
+    modules = "sys, ftray.raylet.raylet, ftray.raylet.autoscaling.host, ftray.api.lifecycle, ftray.util.executor"
+    subprocess.run(
+        [sys.executable, "-c", f"import {modules}; assert 'ftray.autoscaler' not in sys.modules"], check=True
+    )

@@ -14,6 +14,7 @@ import msgspec
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.ids import short
+from ftray.raylet.base.node_info import NodeInfo
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.reactor import Link, Reactor
@@ -28,8 +29,8 @@ DRAIN_DEADLINE_S = 1e9
 
 
 class NodeLinks:
-    def __init__(self, reactor: Reactor, on_changed: Callable[[], None]) -> None:
-        self._reactor, self._on_changed = reactor, on_changed
+    def __init__(self, reactor: Reactor, info: NodeInfo, on_changed: Callable[[], None]) -> None:
+        self._reactor, self._info, self._on_changed = reactor, info, on_changed
         self.usage: dict[bytes, NodeUsage] = {}
         self._query = ToolQuery(USAGE, "usage", {"node_types": []})
         self._endpoints: dict[bytes, str] = {}
@@ -46,7 +47,8 @@ class NodeLinks:
             if node.state is not NodeState.ALIVE:
                 self._forget(node.node_id)
             elif node.node_id not in self._endpoints:
-                self._endpoints[node.node_id] = node.endpoint
+                is_own = node.node_id == self._info.node_id  # Behind NAT, its public address may be unreachable.
+                self._endpoints[node.node_id] = self._info.raylet_endpoint if is_own else node.endpoint
                 self._connect(node.node_id)
 
     def drain(self, node_id: bytes, reason: str) -> None:

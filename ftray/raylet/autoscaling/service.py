@@ -67,7 +67,7 @@ class AutoscalerService:
         self._server, self._leader, self._services, self._info, self._history = server, leader, services, info, history
         self._create, self._on_failed = create or create_provider, on_failed
         self._reactor, self._replica = server.reactor, server.replica
-        self._nodes = NodeLinks(self._reactor, self._step_soon)
+        self._nodes = NodeLinks(self._reactor, info, self._step_soon)
         self._step_later = Debounced(self._reactor, self._guarded(self._step)).schedule
         self._timer: Timer | None = None
         self._decisions: deque[Decision] = deque(maxlen=DECISIONS_MAX)
