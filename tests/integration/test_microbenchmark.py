@@ -51,6 +51,7 @@ def test_recovery_is_measured_by_real_kills() -> None:
     assert len(measure(BY_NAME["restart"], "ftray", sys.executable, 1).samples) == 1
 
 
+@pytest.mark.timeout(300)  # Those of TLS start two clusters.
 @pytest.mark.parametrize("name", [each.name for each in BENCHMARKS if each.namespaces])
 def test_benchmarks_between_machines_are_measured(name: str) -> None:
     if reason := machines.why_not():
