@@ -1,17 +1,22 @@
-"""Compares the CPU costs of 60 real nodes on this machine with those of 6.
+"""Benchmarks of the CPU that larger clusters cost: 60 real nodes against 6, and a leader with 1,000 members.
 
-Role: as `measures.py`, for ftray only. One cluster is measured at the small size, grown, and measured again. Each
-sample is a ratio to the median at the small size. Tasks sleep, so that two cores can keep 60 nodes busy.
+Role: as `measures.py`, for ftray only. For a ratio, one cluster is measured at the small size, grown, and measured
+again; each sample is divided by the median at the small size. Tasks sleep, so that two cores can keep 60 nodes busy.
 """
 
 from __future__ import annotations
+from ftray import system
 
+import os
+import resource
 import statistics
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from ftray.perf import remote
+from ftray.perf.gcs import HEADS, Clients
 from ftray.perf.measures import IDLE_AFTER_S, IDLE_S, Samples
 from ftray.perf.processes import cpu_ns, descendants
 
@@ -20,6 +25,8 @@ SMALL_ROUNDS = 3
 STARTED_AT_ONCE = 6
 TASKS_PER_NODE = 100
 TASK_S = 0.02
+MEMBERS = 1_000
+JOINING_AT_ONCE = 100
 
 
 def per_task(system: Any) -> Samples:
@@ -44,6 +51,57 @@ def idle(system: Any) -> Samples:
         return (_cpu_ns(pids) - before) / (time.monotonic() - began) / len(cluster.nodes)
 
     yield from _ratios(system, cost)
+
+
+def leader(system: Any) -> Samples:
+    """A real leader's CPU use, in percent of a core, with `MEMBERS` idle members. They all live in this process: each
+    has a raylet's connection, heartbeats and pings, and nothing else."""
+    from ftray.cluster_utils import Cluster
+
+    _, descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors_max, descriptors_max))
+    with Cluster(heads=HEADS, fsync=False) as cluster:
+        clients = Clients(cluster)
+        try:
+            for _ in range(MEMBERS // JOINING_AT_ONCE):
+                joining = [_new_member(clients) for _ in range(JOINING_AT_ONCE)]
+                clients.until(partial(_are_registered, joining))
+            while True:
+                index = cluster.leader()
+                head = cluster.heads[index]
+                assert head is not None
+                before, began = cpu_ns(head.pid), time.monotonic()
+                clients.until(partial(_has_passed, began + IDLE_S))
+                used = 100.0 * (cpu_ns(head.pid) - before) / 1e9 / (time.monotonic() - began)
+                if cluster.leader() == index:
+                    yield used
+        finally:
+            clients.reactor.close()
+
+
+def _has_passed(time_s: float) -> bool:
+    return time.monotonic() >= time_s
+
+
+def _are_registered(members: Sequence[Any]) -> bool:
+    return all(member.registered for member in members)
+
+
+def _new_member(clients: Clients) -> Any:
+    from ftray.gcs.client import GcsClient
+    from ftray.gcs.state.commands import RegisterNode
+    from ftray.raylet.cluster.membership import Membership
+
+    node_id, resources = os.urandom(16), {"CPU": 8.0, "memory": 32e9}
+    endpoint = f"unix:{clients.cluster.session_root}/{node_id.hex()}"  # Raylets connect only to TCP endpoints.
+    gcs = GcsClient(clients.reactor, clients.cluster.endpoints, node_id, node_id)
+    member = Membership(
+        clients.reactor, gcs, lambda life: RegisterNode(node_id, endpoint, resources, {}, life, "member", 0),
+        lambda: resources,
+    )  # fmt: skip
+    gcs.on_connected = member.connected
+    member.register()
+    return member
 
 
 def _ratios(system: Any, cost: Callable[[Any], float]) -> Samples:

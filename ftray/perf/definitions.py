@@ -165,6 +165,10 @@ BENCHMARKS: tuple[Benchmark, ...] = (
         timeout_s=300.0, ours_alone=True,
     ),
     of_nodes(
+        "size-leader", "leader of 1,000 idle members, of a core", "%", cluster_size.leader, False, 50, rounds=3,
+        ours_alone=True,
+    ),
+    of_nodes(
         "machines-transfer", "100 MB over TCP, between network namespaces", "GB/s", machines.transfer, True, None,
         {SOCKET: 0.9}, namespaces=True,
     ),
