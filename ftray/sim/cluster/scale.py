@@ -31,6 +31,8 @@ from ftray.sim.cluster.traffic import Meter, Traffic
 from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 
 HEADS = 3
+SETTINGS: dict[str, int | float] = {"idle_workers_extra": 0, "heartbeat_timeout_ms": 3_000}
+"""Spare workers and the default timeout of 10 s would double the simulator's work, and add only idle traffic."""
 JOIN_S = 1.0
 """The nodes start evenly over this time."""
 SETTLE_S = 0.5
@@ -146,7 +148,7 @@ def measure(nodes: int, seed: int = 0, on_phase: Callable[[str], object] = str) 
     """
     return simulate(
         lambda world: _Run(world, nodes, on_phase).run(), seed=seed,
-        layout=Layout(heads=HEADS, driver_on_head=False, preemption=0.0, settings={"idle_workers_extra": 0}),
+        layout=Layout(heads=HEADS, driver_on_head=False, preemption=0.0, settings=SETTINGS),
         shape=Shape(nodes=0, store_bytes=1 << 20), prepare=_allow_descriptors, log_level=logging.ERROR,
         cpu_limit_s=60.0 + nodes * CPU_LIMIT_S_PER_NODE,
     )  # fmt: skip
