@@ -30,7 +30,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     lease_linger_ms: int = 100
     """How long an owner keeps an idle lease that no other owner needs."""
     lease_want_max: int = 256
-    """The most leases one owner asks for in one scheduling class."""
+    """The most leases one owner asks for in one scheduling class. From 256 on, it counts for each node in use."""
     pipeline_depth_max: int = 256
     """The most tasks in flight to one worker."""
     pipeline_work_ms: float = 4.0

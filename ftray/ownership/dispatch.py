@@ -30,6 +30,7 @@ per task; round-robin over those with capacity is as even); removing cancelled t
 from __future__ import annotations
 
 import itertools
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -43,6 +44,8 @@ OVERHEAD_US = 10.0
 """The overhead of a task beyond its own run time."""
 CLASSES_KEPT = 64
 """No class is deleted while there are at most this many."""
+WIDENED_FROM = 256
+"""A lower `want_max` is a deliberate limit, and stays fixed."""
 RECLAIMED_EARLY_MAX = 4096
 FAILED_ON_MAX = 3
 """A retry stays away from the nodes of its latest failures."""
@@ -102,7 +105,8 @@ class ClassQueue:
     __slots__ = (
         "__weakref__", "base", "cancelled", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
         "group_removed", "index", "leases", "name", "paused", "prefer", "queue", "resources", "retriable", "room",
-        "sent_want", "speculative", "spread", "want", "want_max", "where",
+        "sent_want", "speculative", "spread", "want", "want_extra", "want_max", "where",
+        "workers_max",
     )  # fmt: skip
 
     def __init__(self, class_id: int, resources: Mapping[str, float], name: str, retriable: bool = True) -> None:
@@ -141,6 +145,10 @@ class ClassQueue:
         self.room: deque[Lease] = deque()
         self.want_max = 0
         """The most leases it may hold: how many of its tasks may run at once."""
+        self.want_extra = 0
+        """So many more while it spreads over several nodes; see `TaskDispatcher._widen`."""
+        self.workers_max = sys.maxsize
+        """The user's own limit for the sum of both."""
         self.want = 0
         self.sent_want = 0
         """The last `want` sent to the raylet."""
@@ -312,8 +320,8 @@ class TaskDispatcher:
         messages. The rest is sent when the caller blocks, or at the next tick.
         """
         need = len(cls.queue) - cls.cancelled + len(cls.leases)
-        if need > cls.want_max:
-            need = cls.want_max
+        if need > cls.want_max + cls.want_extra:
+            need = cls.want_max + cls.want_extra
         if need > cls.want:
             cls.want = need
             self.by_id[cls.class_id] = cls
@@ -413,7 +421,7 @@ class TaskDispatcher:
 
     def lower_demand(self, cls: ClassQueue, due: dict[int, ClassQueue]) -> None:
         """Lowers the demand to what is held and queued. `due` is `demands` or `lagging`."""
-        want = min(len(cls.queue) - cls.cancelled + len(cls.leases), cls.want_max)
+        want = min(len(cls.queue) - cls.cancelled + len(cls.leases), cls.want_max + cls.want_extra)
         if want < cls.want:
             cls.want = want
             due[cls.class_id] = cls
@@ -524,6 +532,17 @@ class TaskDispatcher:
         lease.has_free_slot = True
         cls.room.append(lease)
         self.pump(cls)
+        if cls.queue and cls.want_max >= WIDENED_FROM:
+            self._widen(cls)
+
+    def _widen(self, cls: ClassQueue) -> None:
+        """Doubles the limit of a class that has nearly reached it, up to `want_max` for each node that it uses. Tasks
+        that request nothing are excepted: only the limit bounds their workers."""
+        limit = cls.want_max + cls.want_extra
+        if 4 * len(cls.leases) >= 3 * limit and any(cls.resources.values()):
+            nodes = len({lease.node_id for lease in cls.leases.values()})
+            cls.want_extra = max(limit, min(2 * limit, nodes * cls.want_max, cls.workers_max)) - cls.want_max
+            self._raise_demand(cls)
 
     def owns(self, lease: Lease) -> None:
         """Records that the lease's worker now owns objects that others hold."""
@@ -552,7 +571,9 @@ class TaskDispatcher:
         self._remove(lease)
         self.returns.append(lease.lease_id)
         cls = lease.cls
-        want = min(len(cls.leases) + len(cls.queue) - cls.cancelled, cls.want_max)
+        if not cls.leases:
+            cls.want_extra = 0
+        want = min(len(cls.leases) + len(cls.queue) - cls.cancelled, cls.want_max + cls.want_extra)
         if want != cls.want:
             cls.want = want
             self.demands[cls.class_id] = cls

@@ -5,7 +5,6 @@ again; each sample is divided by the median at the small size. Tasks sleep, so t
 """
 
 from __future__ import annotations
-from ftray import system
 
 import os
 import resource

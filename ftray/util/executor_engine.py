@@ -102,7 +102,7 @@ def _take_class(core: Core, like: ClassQueue, max_workers: int) -> tuple[Any, Cl
     with core.runtime.lock:
         key = ("executor", os.urandom(8), kind)
         made = core.submitter.dispatcher.class_for(key, like.resources, like.name, like.retriable)
-        made.want_max = min(made.want_max, max_workers)
+        made.want_max, made.workers_max = min(made.want_max, max_workers), max_workers
         made.environment = like.environment
     return kind, made
 

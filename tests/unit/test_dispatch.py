@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.wire.placement import labels_of
@@ -52,6 +54,30 @@ def test_demand_is_declared_with_the_queue_and_doubles() -> None:
     assert wants == [1, 2, 3, 4, 8, 16]
     assert setup.cls.want == 20
     assert setup.dispatcher.lagging  # and is sent when the caller blocks
+
+
+@pytest.mark.parametrize(
+    ("want_max", "resources", "nodes", "workers_max", "held"),
+    [
+        (256, {"CPU": 1.0}, 1_000, 10_000, 2_000),
+        (256, {"CPU": 1.0}, 3, 10_000, 768),
+        (256, {"CPU": 1.0}, 1, 10_000, 256),
+        (256, {"CPU": 1.0}, 1_000, 300, 300),
+        (256, {}, 1_000, 10_000, 256),
+        (64, {"CPU": 1.0}, 1_000, 10_000, 64),
+    ],
+)
+def test_one_owner_can_fill_a_large_cluster(
+    want_max: int, resources: dict[str, float], nodes: int, workers_max: int, held: int
+) -> None:
+    dispatcher = TaskDispatcher(want_max, depth_max=1, pipeline_work_us=4000.0)
+    cls, function = dispatcher.class_for("c", resources, "f"), FunctionInfo(b"f", "f")
+    cls.workers_max = workers_max
+    for number in range(2_000):
+        dispatcher.enqueue(TaskRecord(b"t%d" % number, function, 1, 3, cls=cls))
+    while (number := len(cls.leases)) < cls.want:
+        dispatcher.grant(cls.class_id, Lease(number + 1, cls, b"w%d" % number, "", b"%d" % (number % nodes), 1))
+    assert len(cls.leases) == held
 
 
 def test_demand_has_a_ceiling() -> None:

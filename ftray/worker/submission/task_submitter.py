@@ -318,7 +318,7 @@ class TaskSubmitter:
         dispatcher = self.dispatcher
         dispatcher.reclaim(0)
         for cls in dispatcher.by_id.values():
-            need = min(len(cls.leases) + len(cls.queue) - cls.cancelled, cls.want_max)
+            need = min(len(cls.leases) + len(cls.queue) - cls.cancelled, cls.want_max + cls.want_extra)
             if need < cls.want:
                 cls.want = need
                 dispatcher.demands[cls.class_id] = cls
