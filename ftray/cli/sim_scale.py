@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 NODES_MIN, NODES_MAX = 2, 2_000
 TYPES_SHOWN = 8
+JOBS = ("tasks", "nested", "actors", "group", "loss")
 _TITLES = {
     "join": ("All nodes join", "node"),
     "join_one": ("One more node joins", "node"),
@@ -51,18 +52,20 @@ def _sizes(ctx: click.Context, param: click.Parameter, value: str) -> list[int]:
     "--nodes", "sizes", default="10,100,1000", show_default=True, callback=_sizes, metavar="SIZES",
     help="The cluster sizes to compare.",
 )  # fmt: skip
+@click.option("--job", "jobs", type=click.Choice(JOBS), multiple=True, help="Run only this job; repeatable.  [all]")
 @click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Random seed.")
 @click.option("--types", "with_types", is_flag=True, help="Also show the most frequent message types of each phase.")
 @json_option
-def scale(sizes: list[int], seed: int, with_types: bool, as_json: bool) -> None:
+def scale(sizes: list[int], jobs: tuple[str, ...], seed: int, with_types: bool, as_json: bool) -> None:
     """Count messages, bytes and connections in simulated clusters of several sizes.
 
     At each size the nodes join, idle, run four jobs, and lose a tenth of their number during a fifth. A hundred nodes
-    take some seconds; a thousand take some minutes and a few GB of memory.
+    take about a minute; a thousand take a quarter of an hour and 2 GB of memory, or a few minutes with --job tasks.
 
     \b
     Examples:
       ftray sim scale
+      ftray sim scale --job tasks
       ftray sim scale --nodes 10,30 --types
 
     \b
@@ -76,7 +79,7 @@ def scale(sizes: list[int], seed: int, with_types: bool, as_json: bool) -> None:
     results: list[Scale] = []
     problems = []
     for size in sizes:
-        report = measure(size, seed)
+        report = measure(size, seed, jobs or JOBS)
         if not report.ok:
             problems.append(f"with {size} nodes, {report.kind} failure: {report.message}")
             break
@@ -84,7 +87,8 @@ def scale(sizes: list[int], seed: int, with_types: bool, as_json: bool) -> None:
         if not as_json:
             memory_mb = report.value.peak_memory_bytes / 1e6
             click.echo(f"{size:,} nodes: {report.cpu_s:.0f} s of CPU time, {memory_mb:,.0f} MB", err=True)
-    ratios = {name: growth(results[0], results[-1], name) for name in ("tasks", "nested")} if results else {}
+    compared = [name for name in ("tasks", "nested") if results and name in results[0].phases]
+    ratios = {name: growth(results[0], results[-1], name) for name in compared}
     problems += [
         f"{_TITLES[name][0]}: messages per task grow {ratio:.2f} times, more than {GROWTH_MAX:g}"
         for name, ratio in ratios.items()
@@ -100,7 +104,8 @@ def scale(sizes: list[int], seed: int, with_types: bool, as_json: bool) -> None:
 
 def _lines(results: Sequence[Scale], with_types: bool) -> Iterator[str]:
     yield f"{'Nodes':<52}" + "".join(f"{each.nodes:>12,}" for each in results)
-    for name, (title, unit) in _TITLES.items():
+    for name in results[0].phases:
+        title, unit = _TITLES[name]
         yield title
         for label, value in (*_rows(name, unit), *(_type_rows(name, results[-1]) if with_types else ())):
             yield f"  {label:<50}" + "".join(f"{_number(value(each)):>12}" for each in results)

@@ -14,7 +14,7 @@ import logging
 import resource
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -141,13 +141,10 @@ JOBS: dict[str, Callable[[int], list[str]]] = {"tasks": _flat, "nested": _nested
 # --- the run ----------------------------------------------------------------------------------------------------------
 
 
-def measure(nodes: int, seed: int = 0, on_phase: Callable[[str], object] = str) -> Report:
-    """Runs all phases with so many nodes. The `value` of a report that is `ok` is a `Scale`.
-
-    `on_phase` is called in the forked process, with the name of each phase that starts.
-    """
+def measure(nodes: int, seed: int = 0, jobs: Collection[str] = (*JOBS, "loss")) -> Report:
+    """Lets so many nodes join and idle, and then runs the `jobs`. The `value` of a report that is `ok` is a `Scale`."""
     return simulate(
-        lambda world: _Run(world, nodes, on_phase).run(), seed=seed,
+        lambda world: _Run(world, nodes).run(jobs), seed=seed,
         layout=Layout(heads=HEADS, driver_on_head=False, preemption=0.0, settings=SETTINGS),
         shape=Shape(nodes=0, store_bytes=1 << 20), prepare=_allow_descriptors, log_level=logging.ERROR,
         cpu_limit_s=60.0 + nodes * CPU_LIMIT_S_PER_NODE,
@@ -161,8 +158,8 @@ def _allow_descriptors() -> None:
 
 
 class _Run:
-    def __init__(self, world: World, size: int, on_phase: Callable[[str], object]) -> None:
-        self._world, self._cluster, self._size, self._on_phase = world, world.cluster, size, on_phase
+    def __init__(self, world: World, size: int) -> None:
+        self._world, self._cluster, self._size = world, world.cluster, size
         self._leader = leader = world.cluster.leader()
         assert leader is not None and leader.node is not None and leader.node.hosting is not None
         self._leader_machine, self._replica = leader.machine, leader.node.hosting.replica
@@ -171,14 +168,16 @@ class _Run:
         self._used: dict[str, int] = {}
         self._declared_s = 0.0
 
-    def run(self) -> Scale:
+    def run(self, jobs: Collection[str]) -> Scale:
         self._phase("join", partial(self._join, self._size - 1))
         self._phase("join_one", partial(self._join, 1))
         self._phase("idle", self._idle, settle_s=0.0)
         for name in JOBS:
-            self._phase(name, partial(self._job, name))
-        lost = self._cluster.nodes[:: round(1 / LOST_SHARE)]
-        self._phase("loss", partial(self._lose, lost))
+            if name in jobs:
+                self._phase(name, partial(self._job, name))
+        lost = self._cluster.nodes[:: round(1 / LOST_SHARE)] if "loss" in jobs else []
+        if lost:
+            self._phase("loss", partial(self._lose, lost))
         if self._cluster.leader() is not self._leader:
             self._world.fail(SAFETY, "the leader has changed although no head had a fault")
         return Scale(
@@ -188,7 +187,6 @@ class _Run:
 
     def _phase(self, name: str, body: Callable[[], tuple[float, float]], settle_s: float = SETTLE_S) -> None:
         """`body` returns the number of its units, and the seconds that its work took."""
-        self._on_phase(name)
         self._world.note_progress()
         self._meter.take()
         units, seconds = body()
