@@ -91,6 +91,7 @@ class PlacementGroup:
             core.runtime.process_releases()
             core.runtime.table.add_owned(object_id)
             core.groups.when_settled(self._id, on_result)
+            core.runtime.tick_soon()
             core.runtime.flush()
         return ObjectRef(object_id, core.objects)
 
