@@ -48,6 +48,6 @@ def test_the_command_runs_all_jobs_and_the_cluster_survives_the_loss():
 @pytest.mark.slow
 def test_the_command_shows_a_table_and_refuses_impossible_sizes():
     done = scale("--nodes", "2,3", "--job", "group", "--types")
-    assert done.returncode == 0 and "PrepareBundles" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0 and "GcsHeartbeat" in done.stdout, done.stdout + done.stderr
     for sizes in ("", "ten", "1,000", "10,1000000"):
         assert scale("--nodes", sizes).returncode == 2
