@@ -77,7 +77,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     it is used for both."""
     node_neighbours: int = 2
     """An idle node stays linked with this many others on each side, in the order of their ids."""
-    node_link_linger_ms: int = 5_000
+    node_link_linger_ms: int = 2_000
     """The links between two other nodes close when neither has needed them for this long."""
     node_avoid_ms: int = 60_000
     """How long a node is avoided that fails tasks which succeed elsewhere, or whose disk is full; 0 turns that off."""

@@ -8,8 +8,8 @@ Rules:
 - Work goes to the node with its arguments if it fits there. Other nodes are packed until half full, the local one
   first, then the fullest; after that the least full is next. A node whose object store is nearly full comes last.
 - `SPREAD` is round-robin, one task at a time, and covers all feasible nodes once none has capacity.
-- An unwatched node is guessed to be idle. Others may be after it too, so a demand counts on at most twice as many new
-  nodes as have granted it a lease. Guessing pauses after a few misses.
+- An unwatched node is guessed to be idle. Others may be after it too, so a demand counts on at most as many new
+  nodes as have granted it a lease. Guessing pauses after a miss.
 - Demand that fits nowhere now is queued on `QUEUE_NODES` feasible nodes, on each no more than it could run. The first
   to become free grants it, and the rest is withdrawn. While demand waits, the queue moves on round the cluster.
 - Resources requested from a node and not yet granted count as used, whatever its last report says.
@@ -43,7 +43,7 @@ QUEUE_NODES = 8
 GUESSES_MIN = 4
 MISSES_MAX = 4
 MISS_MS = 1_000.0
-"""How long it takes to forget one wrong guess."""
+"""How long it takes to forget one wrong guess, of up to `MISSES_MAX`."""
 CACHED_MAX = 1_000
 _NOTHING: dict[str, Any] = {}
 
@@ -171,7 +171,7 @@ class ClusterView:
         if changed:
             self._feasible.clear()
         if node.guessed and any(free.get(name, 0) < units for name, units in node.promised.items()):
-            self._misses = min(self._misses + 1, 2 * MISSES_MAX)
+            self._misses = min(self._misses + 1, MISSES_MAX)
         changed = changed or free != node.free or store_used != node.store_used
         node.total, node.free, node.store_used, node.silent, node.guessed = has, free, store_used, False, False
         return changed
@@ -309,7 +309,7 @@ class ClusterView:
             count = left
             if turns is None:
                 with_room = sum(not able[x].silent and able[x].has_room(request) for x in known if x not in asked)
-                count = min(left, max(GUESSES_MIN, 2 * len(asked)) - with_room)
+                count = min(left, (0 if self._misses else max(GUESSES_MIN, len(asked))) - with_room)
             known += self._guesses(ring, max(count, 0), turns or failed_on)
         open_ = {x: able[x] for x in known if not able[x].silent and x not in self._leaving}
         promised: dict[bytes, int] = {}
@@ -336,7 +336,6 @@ class ClusterView:
 
     def _guesses(self, ring: list[bytes], count: int, tried: Collection[bytes]) -> Iterator[bytes]:
         """Unwatched nodes to count on."""
-        count = count if self._misses < MISSES_MAX else 0
         return islice((x for x in ring if x not in self._watched and x not in tried), count)
 
     def _queue_nodes(self, ring: list[bytes], asked: Collection[bytes]) -> list[bytes]:

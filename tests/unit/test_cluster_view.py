@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.scheduling.cluster import ClusterView
+from ftray.scheduling.cluster import GUESSES_MIN, MISS_MS, QUEUE_NODES, ClusterView
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.placement import DRIVER_NODE_LABEL, Where
 
@@ -96,3 +96,37 @@ def test_a_drivers_private_node_gets_only_work_that_names_it() -> None:
     assert nodes.divide("x", nothing, 2, {}, turns={}, where=Where(B, soft=True)) == {B: 2}
     assert nodes.divide("x", nothing, 2, {}, where=Where(A)) == {A: 2}
     assert not nodes.stays(A) and nodes.stays(B)
+
+
+def large_view(size: int) -> ClusterView:
+    """The own node is full, and no other one reports."""
+    made = view(a=(1, 0))
+    for number in range(size):
+        made.add(b"n%04d" % number, {"CPU": 1}, {})
+    return made
+
+
+@pytest.mark.parametrize("size", [20, 1000])
+def test_a_large_demand_reaches_more_nodes_only_as_they_grant_it(size: int) -> None:
+    nodes = large_view(size)
+    first = nodes.divide("x", CPU, 500, {})
+    assert len(first) <= 1 + GUESSES_MIN + QUEUE_NODES
+    held = dict.fromkeys(first.keys() - {A}, 1)
+    for node_id in held:
+        nodes.report(node_id, {"CPU": 1}, {})
+    assert 2 * len(held) <= len(nodes.divide("x", CPU, 500, held)) <= 2 * len(held) + 1 + QUEUE_NODES
+
+
+def test_after_a_wrong_guess_demand_waits_in_a_queue_that_visits_all_nodes() -> None:
+    nodes = large_view(30)
+    (guessed,) = nodes.divide("x", CPU, 1, {})
+    nodes.watch(guessed)
+    nodes.report(guessed, {"CPU": 1}, {})
+    visited = set()
+    for nodes.queue_start in range(0, 31, QUEUE_NODES - 1):
+        asked = nodes.divide("x", CPU, 1, {})
+        assert len(asked) == QUEUE_NODES and A in asked
+        visited.update(asked)
+    assert len(visited) == 31
+    nodes.age(MISS_MS)
+    assert len(nodes.divide("x", CPU, 1, {})) == 1
