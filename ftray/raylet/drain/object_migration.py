@@ -66,6 +66,10 @@ class ObjectMigration:
                     for x in effect.object_ids
                 }
                 peer.link.send(TakeObjects(objects))
+            elif isinstance(effect, d.Send):  # Its link is not open yet: the next poll chooses again.
+                self._peers.use(effect.node_id)
+                for object_id in effect.object_ids:
+                    self.on_refused.emit(object_id)
         late_ms = self._reactor.now_ms() - RESEND_MS
         late: dict[bytes, list[bytes]] = {}
         for object_id, (node_id, sent_ms) in list(self._unacknowledged.items()):
