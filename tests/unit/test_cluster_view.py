@@ -106,7 +106,7 @@ def large_view(size: int) -> ClusterView:
     return made
 
 
-@pytest.mark.parametrize("size", [20, 1000])
+@pytest.mark.parametrize("size", [50, 1000])
 def test_a_large_demand_reaches_more_nodes_only_as_they_grant_it(size: int) -> None:
     nodes = large_view(size)
     first = nodes.divide("x", CPU, 500, {})
