@@ -177,6 +177,7 @@ def test_results_that_overflow_the_heads_store_survive_the_shrinking(cluster):
 # ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=pytest.mark.heavy if seed in (1, 5) else pytest.mark.slow) for seed in range(8)]
 )

@@ -27,6 +27,8 @@ from ftray.sim.kernel.scheduler import running
 from ftray.util.placement_group import placement_group, remove_placement_group
 
 STEP_MAX_S = 600.0
+CPU_LIMIT_S = 200.0
+"""Hanging calls and backoffs can make a run last ten virtual minutes."""
 POLL_S = 0.5
 RESULT_BYTES = 200_000
 SETTLE_S = 45.0
@@ -231,4 +233,4 @@ def run_scenario(scenario: Scenario, prepare: Callable[[], object] = bool, log_l
         started = _Run(scenario, log_level)
         return started.world.run(started.drive)
 
-    return run_isolated(run, prepare)
+    return run_isolated(run, prepare, CPU_LIMIT_S)
