@@ -131,3 +131,13 @@ def test_status_shows_the_troubles_of_unlinked_nodes(cluster):
     answer = cluster.query(asked, "peers")
     assert (answer["suspects"], answer["avoided"]) == ([id_of(silent)], {id_of(broken): "its disk is full"})
     cluster.world.cluster.network.heal(directions)
+
+
+@simulated(nodes=2, cpus=1, settings=SPARSE)
+def test_a_draining_node_moves_its_objects_to_an_unlinked_one(cluster):
+    leaving, heir = cluster.nodes
+    result = ftray.remote(max_retries=0, **on(leaving))(lambda: LARGE).remote()
+    ftray.wait([result], fetch_local=False)
+    assert id_of(heir) not in linked(leaving)
+    cluster.drain(leaving, deadline_s=1.0)
+    assert ftray.get(result) == LARGE
