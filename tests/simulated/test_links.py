@@ -69,6 +69,9 @@ def test_a_lease_links_two_nodes_until_it_is_returned(cluster):
     assert id_of(second) in linked(first) and not linked(third)
     links_settle(first, head)  # which receives the job's output
     links_settle(second, head)
+    for _ in range(50):
+        time.sleep(0.01)
+        assert linked(first) == {id_of(head)}, "neither node takes the closing for a broken link"
     assert list(second.node.raylet.clients.remote) == []
     assert ftray.get(owner.submit.remote(on(second)["scheduling_strategy"])) == id_of(second)
 

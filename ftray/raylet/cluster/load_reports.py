@@ -80,4 +80,4 @@ class LoadReports:
                 self._send(link, load)
 
     def _send(self, link: Link, load: NodeLoad) -> None:
-        link.send(load if self._peers.needs(link.peer) else replace(load, needs_link=False))
+        link.send(load if self._peers.declare_need(link.peer) else replace(load, needs_link=False))

@@ -57,7 +57,7 @@ class Peer:
 
     __slots__ = (
         "address", "avoidable", "failed_dials", "incarnation", "link", "needed_ms", "needs_us", "node_id", "of_driver",
-        "opening", "received_ms", "recent", "routine_exit",
+        "opening", "received_ms", "recent", "routine_exit", "told_needed",
     )  # fmt: skip
 
     def __init__(self, node_id: bytes, address: str, incarnation: int, of_driver: bool = False) -> None:
@@ -71,6 +71,8 @@ class Peer:
         self.needed_ms = -math.inf
         """When this node last needed it."""
         self.needs_us = False
+        self.told_needed = False
+        """What this node's last report told it. If the links closed before that is withdrawn, it would redial."""
         self.failed_dials = 0
         self.avoidable = False
         """Its release knows `AvoidNode`."""
@@ -230,6 +232,13 @@ class PeerNodes:
         since_ms = self.suspicion.checked_ms - self._reactor.config.node_link_linger_ms
         return peer.needed_ms >= since_ms or bool(peer.recent)
 
+    def declare_need(self, node_id: bytes) -> bool:
+        """As `needs`, for a report to that node."""
+        needed = self.needs(node_id)
+        if (peer := self.linked.get(node_id)) is not None:
+            peer.told_needed = needed
+        return needed
+
     def on_hello(self, link: Link, leases: object) -> None:
         """A node has dialled this one."""
         if (peer := self.alive.get(link.peer)) is not None:
@@ -349,7 +358,7 @@ class PeerNodes:
             self.on_suspect.emit(self.alive[node_id])
         self._link_needed()
         for peer in [x for x in self.linked.values() if x.link is not None and self._is_unused(x)]:
-            if peer.node_id in self.inbound:  # else its dial is under way, and would link them again
+            if peer.node_id in self.inbound and not peer.told_needed:  # else it would link them again
                 self._unlink(peer)
         self.on_checked.emit(suspicion.period_ms)
 
