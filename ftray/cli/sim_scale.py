@@ -112,10 +112,12 @@ def _lines(results: Sequence[Scale], with_types: bool) -> Iterator[str]:
 
 
 def _rows(name: str, unit: str) -> Iterator[Row]:
-    if name != "join_one":
+    if name == "join_one":
+        yield "messages, without the periodic types", _join_messages
+    else:
         yield f"messages per {unit}", lambda x: x.phases[name].per_unit.messages
         yield f"bytes per {unit}", lambda x: x.phases[name].per_unit.size_bytes
-    if name not in ("join", "idle", "loss"):
+    if name not in ("join", "join_one", "idle", "loss"):
         yield f"messages per {unit}, net of idle traffic", lambda x: x.phases[name].net_per_unit.messages
         yield f"bytes per {unit}, net of idle traffic", lambda x: x.phases[name].net_per_unit.size_bytes
     if name == "loss":
@@ -131,6 +133,12 @@ def _rows(name: str, unit: str) -> Iterator[Row]:
         yield "connections per node afterwards, mean", lambda x: x.phases[name].connections_mean
         yield "connections per node afterwards, most", lambda x: x.phases[name].connections_max
         yield "leader's connections afterwards", lambda x: x.phases[name].leader_connections
+
+
+def _join_messages(result: Scale) -> float:
+    """Subtracting idle traffic would not do: in a large cluster it varies by more than one join costs."""
+    periodic = result.phases["idle"].by_type
+    return sum(count for kind, count in result.phases["join_one"].by_type.items() if kind not in periodic)
 
 
 def _type_rows(name: str, largest: Scale) -> Iterator[Row]:
