@@ -8,12 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.events import Debounced
 from ftray.raylet.cluster.peers import Peer, PeerNodes, ProxyLink
 from ftray.raylet.objects.copy_search import Copy, CopySearches
 from ftray.raylet.objects.store_service import StoreService
 from ftray.wire.messages import ObjectsMoved, decode
 from ftray.wire.node_messages import CopiesFreed, DropCopies, FindObjects, ObjectsFound, PromoteCopies
 from ftray.wire.reactor import Link, Reactor
+
+DROP_BATCH_MS_PER_NODE = 0.5
+"""Drops go to every node, so batches grow with the cluster, and cost the same number of messages a second."""
 
 
 class RemoteCopies:
@@ -24,6 +28,8 @@ class RemoteCopies:
     ) -> None:
         self._node_id, self._clients, self._peers, self._store = node_id, clients, peers, store
         self._searches = CopySearches(reactor)
+        self._dropped: list[bytes] = []
+        self._send_dropped_soon = Debounced(reactor, self._send_dropped).schedule
 
     def find(
         self, object_ids: tuple[bytes, ...], done: Callable[[dict[bytes, Copy], tuple[bytes, ...]], None],
@@ -49,8 +55,13 @@ class RemoteCopies:
         """Drops all copies of freed objects whose locations are unknown."""
         if object_ids:
             self._store.drop_copies(object_ids)
-            for node_id in self._peers.alive:
-                self._peers.send(node_id, DropCopies(tuple(object_ids)))
+            self._dropped += object_ids
+            self._send_dropped_soon(DROP_BATCH_MS_PER_NODE * len(self._peers.alive))
+
+    def _send_dropped(self) -> None:
+        message, self._dropped = DropCopies(tuple(self._dropped)), []
+        for node_id in self._peers.alive:
+            self._peers.send(node_id, message)
 
     def announce_primaries(self, from_node: bytes, to_node: bytes, object_ids: Iterable[bytes]) -> list[bytes]:
         """Sends `ObjectsMoved` to the owners of those objects whose primary copy is here, and returns these objects."""
