@@ -124,6 +124,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The most lineage that each process keeps to reconstruct its objects after a node is lost."""
     store_room_wait_ms: int = 10_000
     """How long `put` and task results wait for object store space while none can be freed."""
+    held_state_bytes_max: int = 2 << 30
+    """The most state of durable actors that a node holds in its memory."""
     stop_drain_ms: int = 5_000
     """How long a stopping node may take to transfer state that drivers on other nodes need."""
 

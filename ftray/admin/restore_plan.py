@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from ftray.gcs.state import commands as c
+from ftray.gcs.state import holder_records
 from ftray.gcs.state.errors import BackupError
 from ftray.gcs.state.job_keys import HANDLES
 from ftray.gcs.state.packages import PACKAGES, USERS
@@ -45,7 +46,7 @@ from ftray.ids import group_among
 from ftray.wire.values import ActorCreation
 
 REASON = "a backup that does not know it was restored"
-OWN_NAMESPACES = ("ftray.cluster", "ftray.dashboards", "ftray.history")
+OWN_NAMESPACES = ("ftray.cluster", "ftray.dashboards", "ftray.history", holder_records.NAMESPACE)
 """Keys that describe the cluster itself, and are never restored."""
 NO_NODE_FITS = {"ftray.restoring": 1.0}
 
@@ -96,6 +97,8 @@ class _Planner:
         self._jobs: dict[bytes, JobRecord] = {}
         """The backup's job -> its restore job."""
         self._group_ids = {group.group_id: self._group_id(group) for group in _live_groups(backup)}
+        held = (each for each in backup.kv.values() if each.namespace == holder_records.NAMESPACE)
+        self._durable = {holder_records.actor_of(each.key) for each in held}
 
     def run(self) -> RestorePlan:
         self._stop_unknown()
@@ -230,6 +233,8 @@ class _Planner:
             self._plan.kept.append(present)
         elif not actor.detached:
             self._plan.skipped.append((actor, "it is not detached, and has ended"))
+        elif actor.actor_id in self._durable:
+            self._plan.skipped.append((actor, "it is durable and has ended, and a backup does not include its state"))
         elif group_id is not None and not self._has_group(self._group_ids.get(group_id, group_id)):
             self._plan.skipped.append((actor, "its placement group is not detached, and has ended"))
         else:

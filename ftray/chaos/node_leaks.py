@@ -29,7 +29,7 @@ def waited(look: Callable[[], list[str]], timeout_s: float) -> list[str]:
 
 
 def in_nodes(context: FaultContext) -> list[str]:
-    """The leases, allocated resources, actors and objects that remain when no driver holds anything."""
+    """The leases, allocated resources, actors, their state and objects that remain when no driver holds anything."""
     found = []
     for node in list(context.cluster.nodes):
         name = f"node {node.node_id[:6]}"
@@ -47,6 +47,8 @@ def in_nodes(context: FaultContext) -> list[str]:
             found.append(f"{name}: {len(actors)} actors, including {actors[0]['running']}")
         if memory["objects"]:
             found.append(f"{name}: {len(memory['objects'])} objects in the store, including {memory['objects'][0]}")
+        if states := (context.ask(node, "actor_states") or {}).get("actor_states"):
+            found.append(f"{name}: the state of {len(states)} durable actors, including {states[0]}")
     return found
 
 

@@ -66,6 +66,10 @@ class Files(Protocol):
         """Also true for a dangling symlink."""
         ...
 
+    def list_directory(self, path: Path) -> list[str]:
+        """The names in it; none if it is missing."""
+        ...
+
     def rename(self, source: Path, target: Path) -> None: ...
 
     def unlink(self, path: Path) -> None:
@@ -172,6 +176,12 @@ class OsFiles:
 
     def exists(self, path: Path) -> bool:
         return os.path.lexists(path)
+
+    def list_directory(self, path: Path) -> list[str]:
+        try:
+            return os.listdir(path)
+        except FileNotFoundError:
+            return []
 
     def rename(self, source: Path, target: Path) -> None:
         os.rename(source, target)

@@ -23,6 +23,7 @@ from ftray.gcs.replica import Replica, ReplicaClosedError
 from ftray.gcs.state import effects as e
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.gcs.state.commands import ActorUnschedulable, AnyCommand, encode_command
+from ftray.gcs.state.durable_actors import DurableActors
 from ftray.gcs.state.free_nodes import FreeNodes
 from ftray.gcs.state.group_manager import GroupManager
 from ftray.gcs.state.health import Found, NodeHealth
@@ -69,6 +70,7 @@ class Leader:
         )
         self.jobs = JobManager(replica.state)
         self.abandoned_groups = AbandonedGroups(replica.state)
+        self.durable_actors = DurableActors(replica.state)
         self.health = NodeHealth(
             replica.state, now_ms, config.heartbeat_timeout_ms, config.node_late_ms, config.node_timeout_max_ms
         )
@@ -88,6 +90,7 @@ class Leader:
         self.groups.on_changes(changes)
         self.jobs.on_changes(changes)
         self.abandoned_groups.on_changes(changes)
+        self.durable_actors.on_changes(changes)
         self.health.on_changes(changes, self._reactor.now_ms())
 
     def on_node_connected(self, node_id: bytes) -> None:
@@ -140,14 +143,20 @@ class Leader:
         now_ms = self._reactor.now_ms()
         state = self._replica.state
         self.groups.claim_for_repairs(state, now_ms)
-        effects = [*self.jobs.plan(), *self.abandoned_groups.plan()]
+        effects = [*self.jobs.plan(), *self.abandoned_groups.plan(), *self.durable_actors.plan(state)]
         effects += [*self.actors.plan(state, now_ms), *self.groups.plan(state, now_ms)]
-        if self._health_due or now_ms >= self.health.next_wake_ms():  # scans all nodes, so only when due
+        checks_health = self._health_due or now_ms >= self.health.next_wake_ms()
+        if checks_health:  # scans all nodes, so only when due
             self._health_due = False
             effects += self.health.plan(now_ms)
         proposed = False
         for effect in effects:
             proposed = self._run_effects(effect) or proposed
+        if checks_health and (suspects := self.health.suspects()):  # after the effects, which mark them as silent
+            for effect in self.durable_actors.fail_over(
+                state, suspects, self.health.tracked_count, self.actors.placement
+            ):
+                proposed = self._run_effects(effect) or proposed
         return proposed
 
     def next_wake_ms(self) -> float:

@@ -89,6 +89,7 @@ class GcsHost:
         self.endpoints: list[str] = []
         """GCS endpoints for local clients, this head first."""
         fsync = spec.fsync if spec.fsync is not None else spec.port is not None or spec.head_endpoint is not None
+        self.fsync = fsync
         directory = spec.gcs_dir or os.path.join(session_dir, "gcs")
         if spec.head_endpoint is None:
             self._host_alone(spec, reactor, session_dir, directory, fsync, cleanups)

@@ -105,6 +105,7 @@ class Node:
         from ftray.raylet.autoscaling.host import AutoscalerHost
         from ftray.raylet.cluster.membership import Membership
         from ftray.raylet.gcs_events import GcsEvents
+        from ftray.raylet.holding.state_files import StateFiles
         from ftray.raylet.joining import Joiner, bind_address, listen_tcp
         from ftray.raylet.objects.store_service import StoreService
         from ftray.raylet.objects.transfers import Transfers
@@ -153,6 +154,8 @@ class Node:
             reactor, services, self, info, gcs, store, transfers, fork_server, fork_server_spec
         )
         cleanups += (transfers.close, raylet.handover.close, raylet.close)
+        if hosting is not None and spec.gcs_dir is not None:
+            raylet.holder.use_files(StateFiles(services, self._storage.files, spec.gcs_dir, hosting.fsync))
         reactor.listen(info.raylet_endpoint, self._accept)
 
         scheduler, status = raylet.leases.scheduler, raylet.status

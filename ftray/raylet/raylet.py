@@ -45,6 +45,8 @@ from ftray.raylet.drain.draining import NodeControl, NodeDrain
 from ftray.raylet.drain.object_migration import ObjectMigration
 from ftray.raylet.drain.successors import Successors
 from ftray.raylet.drain.worker_eviction import WorkerEviction
+from ftray.raylet.holding.holder import Holder
+from ftray.raylet.holding.upkeep import Upkeep, holder_choices
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.dispatcher import Dispatcher
@@ -70,7 +72,7 @@ from ftray.wire import messages as m
 from ftray.wire import node_messages as n
 from ftray.wire.group_messages import GroupMessage
 from ftray.wire.handover import Handover
-from ftray.wire.handshake import ROLE_CLIENT, ROLE_RAYLET, ROLE_TOOL, ROLE_TRANSFER
+from ftray.wire.handshake import ROLE_CLIENT, ROLE_HOLDER, ROLE_RAYLET, ROLE_TOOL, ROLE_TRANSFER
 from ftray.wire.head_messages import GcsLoads
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Handler, Link, Reactor
@@ -132,7 +134,12 @@ class Raylet:
             reactor, status, clients, processes, setups, leases, actors, groups, successors, demand.view
         )
         self.migration = ObjectMigration(reactor, node_id, clients, peers, store, pulls, copies, successors)
-        self.drain = NodeDrain(reactor, services, status, control, clients, demand, (self.eviction, self.migration))
+        self.holder = Holder(
+            reactor, services, info, status, partial(holder_choices, node_id, peers, demand.view.stays)
+        )
+        self.upkeep = Upkeep(reactor, info, status, gcs, peers, self.holder, demand.view.stays)
+        drained = (self.eviction, self.migration, self.upkeep)
+        self.drain = NodeDrain(reactor, services, status, control, clients, demand, drained)
 
         self.liveness = Liveness(reactor, info, status, clients, processes, exits, successors)
         self.relay = ClientRelay(reactor, info, clients, peers, self.liveness, successors, demand)
@@ -184,6 +191,8 @@ class Raylet:
             return self.handover.accept(link)
         if link.role == ROLE_TRANSFER:
             return self.pulls.accept(link)
+        if link.role == ROLE_HOLDER:
+            return self.holder.accept(link)
         if link.role == ROLE_CLIENT:
             return self.client_server
         return self.query_server if link.role == ROLE_TOOL else self.peer_server if link.role == ROLE_RAYLET else None
@@ -284,6 +293,7 @@ class Raylet:
                 "cancel": processes.on_cancel,
                 "runtime_envs": lambda query: query.reply({"runtime_envs": self.environments.rows()}),
                 "peers": state.on_peers,
+                "actor_states": lambda query: query.reply({"actor_states": self.holder.rows()}),
                 "start_times": lambda query: query.reply(local.start_times()),
                 "relay": lambda query: on_relay(reactor, self.info.address, self.peers, query),
                 "stack": processes.on_stack,
@@ -343,6 +353,9 @@ class Raylet:
         successors.on_ready.subscribe(self.liveness.on_successor_ready, self.eviction.on_successor_ready)
         successors.on_abandoned.subscribe(self.liveness.on_death)
         self.drain.on_started.subscribe(partial(demand.avoid_draining, node_id), leases.serve_own_workers_only)
+        self.drain.on_started.subscribe(self.upkeep.on_drain_started)
+        self.holder.on_added.subscribe(self.upkeep.on_added)
+        self.holder.on_unused.subscribe(self.upkeep.on_unused)
         self.migration.on_refused.subscribe(self.drain.on_object_refused)
         self.query_server.on_disconnected.subscribe(self.drain.on_watcher_gone, self.usage.on_disconnected)
         self.dispatcher.on_dispatched.subscribe(self.usage.on_changed)
@@ -352,7 +365,8 @@ class Raylet:
         peers, server, relay, leases, demand = self.peers, self.peer_server, self.relay, self.leases, self.demand
         transfers, copies = self.pulls.transfers, self.copies
         stop_waiting = (self.loads.queries.on_disconnected, relay.output_queries.on_disconnected, copies.on_unreachable)
-        peers.on_record.subscribe(demand.on_record)
+        peers.on_record.subscribe(demand.on_record, self.upkeep.on_nodes_changed)
+        peers.on_suspects_changed.subscribe(self.upkeep.on_nodes_changed)
         peers.on_joined.subscribe(lambda record: self.usage.on_node_joined())
         peers.on_joined.subscribe(demand.on_joined)
         peers.on_connected.subscribe(

@@ -10,6 +10,7 @@ effects.
 | bundles of a placement group | are returned when nothing runs in them |
 | a primary copy whose owner survives | moves to a node that has a copy, else to the one that was given least |
 | owners of objects that others hold | transfer ownership once they are idle |
+| a copy of a durable actor's state | is replaced by one on another node (`raylet/holding/`) |
 | a connected driver | is waited for until `tasks_ms`, if at all |
 
 Rules
@@ -68,12 +69,15 @@ class NodeContents(NamedTuple):
     drivers: int = 0
     unschedulable: Collection[Hashable] = ()
     """Restartable actors that no other node can host; a suitable node may still join."""
+    states: int = 0
+    """Copies of durable actors' state that other nodes have not replaced yet."""
 
     def left(self) -> dict[str, int]:
         """Counts by kind, for display."""
         counts = {
             "tasks": len(self.tasks), "actors": len(self.actors), "placement groups": len(self.bundles),
-            "objects": len(self.objects), "owners": len(self.owners), PROGRAMS: self.drivers,
+            "objects": len(self.objects), "owners": len(self.owners), "actor states": self.states,
+            PROGRAMS: self.drivers,
         }  # fmt: skip
         return {what: count for what, count in counts.items() if count}
 

@@ -272,6 +272,9 @@ class SimFiles:
     def exists(self, path: Path) -> bool:
         return str(path) in self.disk.names
 
+    def list_directory(self, path: Path) -> list[str]:
+        return [Path(name).name for name in self.disk.names if Path(name).parent == path]
+
     def rename(self, source: Path, target: Path) -> None:
         self._alive()
         self.disk.names[str(target)] = self.disk.names.pop(str(source))

@@ -59,6 +59,8 @@ ROLE_HANDOVER = 8
 """A raylet to a local process: sockets of connections from other machines."""
 ROLE_TRANSFER = 9
 """Raylet to raylet: object data."""
+ROLE_HOLDER = 10
+"""To a raylet that holds a copy of a durable actor's state."""
 
 
 class NoProcessError(ProtocolError):

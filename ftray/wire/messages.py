@@ -23,6 +23,7 @@ from ftray.wire.head_messages import GcsRead as GcsRead
 from ftray.wire.head_messages import GcsResult as GcsResult
 from ftray.wire.head_messages import GcsUnwatch as GcsUnwatch
 from ftray.wire.head_messages import GcsWatch as GcsWatch
+from ftray.wire.holder_messages import HolderMessage
 from ftray.wire.lease_messages import BecomeSuccessor as BecomeSuccessor
 from ftray.wire.lease_messages import KillWorker as KillWorker
 from ftray.wire.lease_messages import LeaseDemand as LeaseDemand
@@ -332,7 +333,7 @@ ANY_MESSAGE = (
     | GcsCommand | GcsRead | GcsWatch | GcsResult | GcsChanges | GcsHeartbeat | StartActor | StopActor | JobEnded
     | NodeFenced | GcsHeads | GcsFollower | GcsPing | GcsLoads | RaftPacket | ToolQuery | ToolReply | GroupMessage
     | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage
-    | RecordHistory
+    | RecordHistory | HolderMessage
     | LivenessMessage | NodeMessage | TraceEvents
 )  # fmt: skip
 

@@ -20,9 +20,9 @@ from struct import Struct
 from typing import NamedTuple
 
 from ftray import system
-from ftray.wire.handshake import ROLE_GCS, ROLE_HEAD, ROLE_PEER, ROLE_RAYLET, ROLE_TASK, ROLE_TRANSFER
+from ftray.wire.handshake import ROLE_GCS, ROLE_HEAD, ROLE_HOLDER, ROLE_PEER, ROLE_RAYLET, ROLE_TASK, ROLE_TRANSFER
 
-REDIALLED_ROLES = frozenset((ROLE_GCS, ROLE_RAYLET, ROLE_HEAD))
+REDIALLED_ROLES = frozenset((ROLE_GCS, ROLE_RAYLET, ROLE_HEAD, ROLE_HOLDER))
 DURABLE_ROLES = frozenset((ROLE_PEER, ROLE_TASK))
 UNACKNOWLEDGED_MS = 5_000
 """Allows four keepalives or five retransmissions in a row to be lost, at round trips of 150 ms."""

@@ -37,6 +37,7 @@ LOGIC = (
     "ftray.runtime_env",
     "ftray.wire.frames",
     "ftray.wire.group_messages",
+    "ftray.wire.holder_messages",
     "ftray.wire.lease_messages",
     "ftray.wire.liveness_messages",
     "ftray.wire.node_messages",
@@ -57,13 +58,15 @@ LEAVES = ("ftray.ids", "ftray.config", "ftray.exceptions")
 SYSTEM = "ftray.system"
 CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
-    "ftray.store", "ftray.gcs", "ftray.history",
+    "ftray.store", "ftray.gcs", "ftray.history", "ftray.holding",
 )  # fmt: skip
 BELOW_API = (
     *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
 )  # fmt: skip
 WORKER_LAYERS = ("runtime", "rpc", "objects", "submission", "execution", "actor_host", "diagnostics")
-RAYLET_LAYERS = ("base", "workers", "cluster", "objects", "runtime_envs", "leasing", "drain", "autoscaling", "admin")
+RAYLET_LAYERS = (
+    "base", "workers", "cluster", "objects", "holding", "runtime_envs", "leasing", "drain", "autoscaling", "admin",
+)  # fmt: skip
 
 
 def layered(parent: str, layers: tuple[str, ...], below: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
@@ -98,6 +101,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     ),
     "ftray.gcs": (*LEAVES, SYSTEM, "ftray.gcs.state", "ftray.wire"),
     "ftray.history": (*LEAVES, "ftray.gcs.state", "ftray.wire.placement"),
+    "ftray.holding": (*LEAVES, "ftray.gcs", "ftray.wire"),
     "ftray.serialization": (*LEAVES, SYSTEM, "ftray.wire"),
     "ftray.session": CORE,
     **layered("ftray.raylet", RAYLET_LAYERS, (*CORE, "ftray.session", "ftray.autoscaler")),

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from ftray.gcs.state import holder_records
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, GroupState
 from ftray.ids import creator_of_group, creator_tag
@@ -89,8 +90,12 @@ def leaks(cluster: SimCluster) -> Iterator[str]:
         yield "no head leads"
         return
     left_groups = _groups_of_dead_actors(leader.node.hosting.replica.state)
+    if keys := [key for key in leader.node.hosting.replica.state.store.kv if key.startswith(holder_records.PREFIX)]:
+        yield f"records of actors' holders ({len(keys)}) in the GCS"
     for host in cluster.hosts:
         node = host.running
+        if files := [path for path in host.machine.disk.names if path.startswith("/gcs/actors/")]:
+            yield f"files of actor state ({', '.join(files[:3])}) on {host.machine.name}"
         if node is None:
             yield f"no node on {host.name}, which has not joined again"
             continue
@@ -133,5 +138,7 @@ def _kept_by(raylet: Raylet, left_groups: set[bytes]) -> Iterator[str]:
         yield f"leases ({len(leases)}, among them {leases[-1]})"
     elif not bundles and scheduler.available != scheduler.total:
         yield f"allocated resources ({scheduler.available} are free of {scheduler.total})"
+    if raylet.holder.copies or raylet.holder.size_bytes:
+        yield f"copies of actor state ({len(raylet.holder.copies)}, {raylet.holder.size_bytes} bytes)"
     if objects := list(raylet.store.table.rows()):
         yield f"objects ({len(objects)}, among them {objects[0]})"

@@ -1,0 +1,101 @@
+"""Fails durable actors over from suspect nodes, and deletes the records of holders that are out of date.
+
+Role: pure, one of the leader's managers. It submits only ordinary commands. An actor counts as durable once it has a
+record of its holders (`holder_records.py`).
+
+Rule: suspicion may be wrong, so the failover must cost nothing that a returning node would have kept. The holders fence
+the old process, and the state goes on. An actor waits for its node's death instead if a restart would count against a
+limit, end actors that it owns, find no other node, or find no copy of the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from ftray.gcs.state import holder_records as records
+from ftray.gcs.state.commands import ActorDied, DeathCauseRecord, KvDelete
+from ftray.gcs.state.effects import Effect, Submit
+from ftray.gcs.state.placement import Placement, to_units
+from ftray.gcs.state.state import GcsState
+from ftray.gcs.state.store import Store
+from ftray.gcs.state.tables import ActorRecord, Change, Table
+
+SUSPECT = "its node is suspect, and its state is held elsewhere"
+
+
+class DurableActors:
+    __slots__ = ("_dirty", "_keys")
+
+    def __init__(self, state: GcsState) -> None:
+        self._keys: dict[bytes, set[bytes]] = {}
+        """By actor, the keys of its records."""
+        self._dirty: dict[bytes, None] = {}
+        for key in state.store.kv:
+            if key.startswith(records.PREFIX):
+                self._on_key(key, True)
+
+    def on_changes(self, changes: Iterable[Change]) -> None:
+        """The tables have changed."""
+        for change in changes:
+            if change.table is Table.KV:
+                if change.key.startswith(records.PREFIX):
+                    self._on_key(change.key, change.record is not None)
+            elif change.key in self._keys:
+                self._dirty[change.key] = None
+
+    def _on_key(self, table_key: bytes, exists: bool) -> None:
+        key = table_key.removeprefix(records.PREFIX)
+        actor_id = records.actor_of(key)
+        keys = self._keys.setdefault(actor_id, set())
+        if exists:
+            keys.add(key)
+            self._dirty[actor_id] = None
+        else:
+            keys.discard(key)
+            if not keys:
+                del self._keys[actor_id]
+
+    def plan(self, state: GcsState) -> list[Effect]:
+        """The deletions to submit."""
+        if not self._dirty:
+            return []
+        dirty, self._dirty = self._dirty, {}
+        effects: list[Effect] = []
+        for actor_id in dirty:
+            keys = sorted(self._keys.get(actor_id, ()))
+            unused = keys if records.is_over(state.actor(actor_id)) else keys[:-1]
+            effects += [Submit(KvDelete(records.NAMESPACE, key)) for key in unused]
+        return effects
+
+    def fail_over(self, state: GcsState, suspects: Collection[bytes], nodes: int, placement: Placement) -> list[Effect]:
+        """Ends the incarnations that can go on elsewhere, unless most `nodes` are suspect: the fault may be here."""
+        if not self._keys or 2 * len(suspects) > nodes:
+            return []
+        store = state.store
+        return [
+            Submit(ActorDied(actor.actor_id, actor.incarnation, _cause(actor)))
+            for node_id in suspects
+            for actor in store.actors_on(node_id)
+            if actor.actor_id in self._keys
+            and actor.max_restarts < 0
+            and not store.actors_owned_by(actor.worker_id)
+            and self._is_held_elsewhere(store, actor, suspects)
+            and placement.choose(to_units(actor.resources), b"", actor.where) is not None
+        ]
+
+    def _is_held_elsewhere(self, store: Store, actor: ActorRecord, suspects: Collection[bytes]) -> bool:
+        try:
+            holders = records.newest(store.kv.get(records.PREFIX + key) for key in self._keys[actor.actor_id])
+        except records.UnreadableRecordError:
+            return False
+        return holders is not None and any(
+            each.node_id != actor.node_id
+            and (each.on_disk or (store.node_alive(each.node_id) and each.node_id not in suspects))
+            for each in holders.members
+        )
+
+
+def _cause(actor: ActorRecord) -> DeathCauseRecord:
+    return DeathCauseRecord(
+        actor.node_id.hex(), actor.pid, actor.worker_id.hex(), what=actor.class_name, reason=SUSPECT
+    )

@@ -1,0 +1,158 @@
+"""Chooses the holders of a durable actor's state.
+
+Role: pure. The state is wanted on the writer's node and on one other. That of a detached actor is also wanted on the
+disks of a majority of the heads, so that any majority has it.
+
+Rules
+- A holder that works is kept.
+- A node that does not answer is waited for, until the GCS declares it dead: this node may be the one that is cut off.
+  Only nodes that answer and refuse, or none at all, make the writer settle for one node.
+- A disk is never done without, unless the heads have none to offer.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from ftray.holding.copies import NODES_WANTED
+from ftray.wire.holder_messages import HolderHello
+
+RETRY_MS, RETRY_MAX_MS, REFUSED_RETRY_MAX_MS = 100.0, 2_000.0, 30_000.0
+
+
+class Failure(enum.Enum):
+    UNREACHABLE = enum.auto()
+    REFUSED = enum.auto()
+    """It is draining, or its memory or disk is full."""
+    UNSUPPORTED = enum.auto()
+    """It runs an earlier release."""
+
+
+class _Setback(NamedTuple):
+    failure: Failure
+    reason: str
+    failures: int
+    retry_ms: float
+
+
+class Plan(NamedTuple):
+    wanted: list[str]
+    """The addresses to have links to."""
+    enough: bool
+    """All of them have answered, and may become the holders."""
+    shortfall: str
+    """What is missing, and why."""
+
+
+class HolderChoice:
+    """`local` is the address of the writer's own raylet. `keeps_local`: it is a holder also while it drains."""
+
+    def __init__(self, local: str, to_disk: bool, keeps_local: bool, had_disk: bool) -> None:
+        self.heads: Sequence[str] = ()
+        self.others: Sequence[str] | None = None
+        """None until the local raylet has named some."""
+        self._local, self._to_disk, self._keeps_local, self._had_disk = local, to_disk, keeps_local, had_disk
+        self._open: dict[str, HolderHello | None] = {}
+        """The links, oldest first; None until the holder has answered."""
+        self._setbacks: dict[str, _Setback] = {}
+        self._heads_seen: dict[str, HolderHello] = {}
+
+    def on_dialled(self, address: str) -> None:
+        self._open[address] = None
+
+    def on_hello(self, address: str, hello: HolderHello) -> None:
+        self._open[address] = hello
+        if address in self.heads:
+            self._heads_seen[address] = hello
+
+    def on_member(self, address: str) -> None:
+        self._setbacks.pop(address, None)
+        hello = self._open.get(address)
+        self._had_disk |= self._to_disk and hello is not None and hello.has_disk
+
+    def on_closed(self, address: str) -> None:
+        self._open.pop(address, None)
+
+    def on_failed(self, address: str, failure: Failure, reason: str, now_ms: float) -> None:
+        self.on_closed(address)
+        count = self._failures(address)
+        longest_ms = REFUSED_RETRY_MAX_MS if failure is Failure.UNSUPPORTED else RETRY_MAX_MS
+        pause_ms = min(RETRY_MS * 2 ** min(count, 10), longest_ms)
+        self._setbacks[address] = _Setback(failure, reason, count + 1, now_ms + pause_ms)
+
+    def set_others(self, addresses: Sequence[str]) -> None:
+        self.others = addresses
+        known = {self._local, *self.heads, *addresses}
+        self._setbacks = {address: each for address, each in self._setbacks.items() if address in known}
+
+    def is_untried(self, address: str) -> bool:
+        return address not in self._setbacks
+
+    def plan(self, now_ms: float) -> Plan:
+        wanted: dict[str, HolderHello | None] = {}
+        is_replaced = self._local not in self._open and len(self._open) >= NODES_WANTED
+        if not is_replaced and self._is_usable(self._local, wanted, now_ms):
+            wanted[self._local] = self._open.get(self._local)
+        if self.others is None or None in wanted.values():
+            return Plan(list(wanted | self._open), False, "")
+        lacks_disks = self._add_disks(wanted, now_ms) if self._to_disk else False
+        for address in self._best_first([*self._open, *self.others]):
+            if len(wanted) < NODES_WANTED and self._is_usable(address, wanted, now_ms):
+                wanted[address] = self._open.get(address)
+        if None in wanted.values():
+            return Plan(list(wanted), False, "")
+        if lacks_disks:
+            return Plan(list(wanted), False, f"too few heads can write it to disk ({self._reasons(self.heads)})")
+        if len(wanted) < NODES_WANTED and (reasons := self._reasons([self._local, *self.others])):
+            waits = not wanted or any(self._failure(each) is Failure.UNREACHABLE for each in self.others)
+            return Plan(list(wanted), not waits, f"too few nodes can hold it ({reasons})")
+        if self._to_disk and any(self._failure(each) is Failure.UNSUPPORTED for each in self.heads):
+            if 2 * self._disks(wanted) <= len(self.heads):
+                return Plan(list(wanted), True, f"too few heads can write it to disk ({self._reasons(self.heads)})")
+        return Plan(list(wanted), bool(wanted), "")
+
+    def _add_disks(self, wanted: dict[str, HolderHello | None], now_ms: float) -> bool:
+        """Returns whether fewer are there than must be."""
+        majority = len(self.heads) // 2 + 1
+        diskless = [each for each in self.heads if (seen := self._known_head(each)) is not None and not seen.has_disk]
+        for address in self._best_first(self.heads):
+            if self._disks(wanted) < majority and address not in diskless and self._is_usable(address, wanted, now_ms):
+                wanted[address] = self._open.get(address)
+        able = [x for x in self.heads if x not in diskless and self._failure(x) is not Failure.UNSUPPORTED]
+        return self._disks(wanted) < max(min(majority, len(able)), self._had_disk)
+
+    @staticmethod
+    def _disks(wanted: dict[str, HolderHello | None]) -> int:
+        return sum(hello is None or hello.has_disk for hello in wanted.values())
+
+    def _known_head(self, address: str) -> HolderHello | None:
+        return self._open.get(address) or self._heads_seen.get(address)
+
+    def _is_usable(self, address: str, wanted: dict[str, HolderHello | None], now_ms: float) -> bool:
+        """One node may have several addresses."""
+        hello, taken = self._known_head(address), [each for each in wanted.values() if each is not None]
+        if address in wanted or any(each.address == address for each in taken):
+            return False
+        if hello is not None and any(each.node_id == hello.node_id for each in taken):
+            return False
+        if (greeting := self._open.get(address)) is not None:
+            return not greeting.leaving or (address == self._local and self._keeps_local)
+        setback = self._setbacks.get(address)
+        return address in self._open or setback is None or now_ms >= setback.retry_ms
+
+    def _best_first(self, addresses: Iterable[str]) -> list[str]:
+        order = {address: index for index, address in enumerate(self._open)}
+        return sorted(addresses, key=lambda each: (order.get(each, len(order)), self._failures(each)))
+
+    def _failures(self, address: str) -> int:
+        return self._setbacks[address].failures if address in self._setbacks else 0
+
+    def _failure(self, address: str) -> Failure | None:
+        return self._setbacks[address].failure if address in self._setbacks else None
+
+    def _reasons(self, addresses: Iterable[str]) -> str:
+        found = [(address, self._setbacks[address].reason) for address in addresses if address in self._setbacks]
+        names = {self._local: "this node"}
+        return "; ".join(f"{names.get(address, address.removeprefix('tcp:'))}: {why}" for address, why in found[:3])

@@ -1,0 +1,73 @@
+"""What the GCS knows about one durable actor: its record, its holders, and the heads.
+
+Role: shell, under the reactor's lock. All reads are fresh. A failed request is repeated, because a read that fails must
+never pass for a missing record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from ftray.gcs.client import RETRY_MS, GcsClient
+from ftray.gcs.state import holder_records as records
+from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.holder_records import Holders
+from ftray.gcs.state.tables import ActorRecord, NodeRecord, NodeState, Record, Result, Table
+
+
+class Directory:
+    """`local` is the endpoint of this node's raylet. No callback runs after `close`."""
+
+    def __init__(self, gcs: GcsClient, actor_id: bytes, local: str) -> None:
+        self.actor_id, self.local = actor_id, local
+        self._gcs = gcs
+        self._heads: tuple[str, ...] = ()
+        self._closed = False
+
+    def close(self) -> None:
+        self._closed = True
+
+    def heads(self) -> tuple[str, ...]:
+        """Their nodes' addresses, as of the last contact."""
+        gcs = self._gcs
+        if gcs.heads or gcs.served_by:
+            self._heads = gcs.heads or (self.local if gcs.served_by.startswith("unix:") else gcs.served_by,)
+        return self._heads
+
+    def read_holders(self, done: Callable[[Holders | None], None], unreadable: Callable[[str], None]) -> None:
+        def on_rows(rows: dict[bytes, Record]) -> None:
+            if self._closed:
+                return
+            self.heads()
+            try:
+                holders = records.newest(rows.values())
+            except records.UnreadableRecordError as error:
+                unreadable(str(error))
+            else:
+                done(holders)
+
+        again = partial(self._retry, partial(self.read_holders, done, unreadable))
+        self._gcs.read_all(Table.KV, on_rows, again, prefix=records.PREFIX + self.actor_id)
+
+    def read_actor(self, done: Callable[[ActorRecord | None], None]) -> None:
+        self._read(Table.ACTORS, self.actor_id, lambda x: done(x if isinstance(x, ActorRecord) else None))
+
+    def read_is_alive(self, node_id: bytes, done: Callable[[bool], None]) -> None:
+        self._read(Table.NODES, node_id, lambda x: done(isinstance(x, NodeRecord) and x.state is NodeState.ALIVE))
+
+    def write_holders(self, holders: Holders, done: Callable[[], None]) -> None:
+        def on_result(result: Result) -> None:
+            if not result.ok:
+                self._retry(partial(self.write_holders, holders, done))
+            elif not self._closed:
+                done()
+
+        self._gcs.command(KvPut(records.NAMESPACE, self.actor_id + holders.rank, records.encode(holders)), on_result)
+
+    def _read(self, table: Table, key: bytes, done: Callable[[Record | None], None]) -> None:
+        again = partial(self._retry, partial(self._read, table, key, done))
+        self._gcs.read(table, key, lambda record: None if self._closed else done(record), on_error=again)
+
+    def _retry(self, request: Callable[[], None], *error: object) -> None:
+        self._gcs.reactor.call_later(RETRY_MS, lambda: None if self._closed else request())

@@ -1,0 +1,40 @@
+"""A durable actor's state as a list of small parts: a snapshot, then log entries.
+
+Role: pure. Holders store and send parts as they are, so none of their steps takes longer for a large state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TypeAlias
+
+PART_BYTES = 60 << 10
+PART_OVERHEAD_BYTES = 100
+"""What a part costs in memory besides its data."""
+STARTS_SNAPSHOT, CONTINUES = 1, 2
+"""The flags of a part: it replaces all earlier ones; the next one belongs to the same snapshot or entry."""
+
+Part: TypeAlias = tuple[int, bytes | bytearray | memoryview]
+"""Flags and data."""
+
+
+def split(data: bytes, is_snapshot: bool) -> list[Part]:
+    first = STARTS_SNAPSHOT if is_snapshot else 0
+    if len(data) <= PART_BYTES:
+        return [(first, data)]
+    view, last = memoryview(data), len(data) - PART_BYTES
+    return [
+        ((0 if at else first) | (CONTINUES if at < last else 0), view[at : at + PART_BYTES])
+        for at in range(0, len(data), PART_BYTES)
+    ]
+
+
+def join(parts: Iterable[Part]) -> list[bytes]:
+    """The snapshot and the entries."""
+    entries, pieces = [], []
+    for flags, data in parts:
+        pieces.append(data)
+        if not flags & CONTINUES:
+            entries.append(b"".join(pieces))
+            pieces = []
+    return entries

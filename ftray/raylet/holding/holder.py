@@ -1,0 +1,244 @@
+"""Holds copies of durable actors' state, and serves their readers and writers.
+
+Role: shell, under the reactor's lock. `holding/copies.py` has the rules for one copy. A copy has at most one reader or
+writer. While it has none, `upkeep.py` decides whether it stays.
+
+Rules: nobody is greeted before the files are loaded. A fenced node keeps its copies: the records say if they count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ftray.exceptions import ProtocolError
+from ftray.gcs.state.holder_records import RANK_BYTES
+from ftray.holding.copies import SUPERSEDED, Copy, Tag
+from ftray.holding.links import PartStream
+from ftray.raylet.base.events import Event
+from ftray.raylet.base.node_info import NodeInfo, NodeStatus
+from ftray.raylet.base.services import Services
+from ftray.raylet.holding.state_files import StateFiles
+from ftray.wire import holder_messages as h
+from ftray.wire.messages import Message
+from ftray.wire.reactor import Link, Reactor
+
+COPY_ID_BYTES = 8
+ACTOR_ID_BYTES_MAX = 64
+PROGRESS_BYTES = 32 << 10
+"""A long commit is acknowledged along the way, since the writer's pings wait behind it."""
+
+
+class _Session:
+    """The `peer` of a link that reads or writes a copy."""
+
+    __slots__ = ("acked", "copy", "link", "tag", "to_disk", "unreported")
+
+    def __init__(self, link: Link, copy: Copy, tag: Tag, to_disk: bool) -> None:
+        self.link, self.copy, self.tag, self.to_disk = link, copy, tag, to_disk
+        self.acked = self.unreported = 0
+
+
+class Holder:
+    """`choices()` gives the addresses of nodes that could hold the state of this node's actors."""
+
+    def __init__(
+        self, reactor: Reactor, services: Services, info: NodeInfo, status: NodeStatus,
+        choices: Callable[[], tuple[str, ...]],
+    ) -> None:  # fmt: skip
+        self._reactor, self._services, self._info, self._status = reactor, services, info, status
+        self._choices = choices
+        self.copies: dict[bytes, Copy] = {}
+        self.sessions: dict[bytes, _Session] = {}
+        self.size_bytes = 0
+        self.on_added: Event[[bytes]] = Event()
+        self.on_unused: Event[[bytes]] = Event()
+        """The actor's copy has no reader or writer any more."""
+        self._files: StateFiles | None = None
+        self._loading = False
+        self._links: dict[Link, None] = {}
+        self._watchers: dict[Link, None] = {}
+        self._announced: tuple[str, ...] = ()
+
+    @property
+    def is_in_use(self) -> bool:
+        return bool(self.copies or self._watchers)
+
+    def rows(self) -> list[dict[str, object]]:
+        """The copies, for tools."""
+        return [
+            {"actor_id": actor_id.hex(), "size_bytes": copy.size_bytes, "in_use": actor_id in self.sessions}
+            for actor_id, copy in self.copies.items()
+        ]
+
+    def use_files(self, files: StateFiles) -> None:
+        """This node is a head whose directory outlives it. Raises OSError."""
+        self._files = files
+        files.on_synced, files.on_failed = self._on_synced, self._on_write_failed
+        if stored := files.stored():
+            self._loading = True
+            self._services.start(self._load, files, stored)
+
+    async def _load(self, files: StateFiles, stored: list[bytes]) -> None:
+        loaded = [await files.load(actor_id, self._reactor.draw(COPY_ID_BYTES)) for actor_id in stored]
+        with self._services.locked():
+            for copy in loaded:
+                self._add(copy)
+                self.on_unused.emit(copy.actor_id)
+            self._loading = False
+            self.greet_all()
+
+    def _add(self, copy: Copy) -> None:
+        self.copies[copy.actor_id] = copy
+        self.size_bytes += copy.needed_bytes
+        self.on_added.emit(copy.actor_id)
+
+    def drop(self, actor_id: bytes) -> None:
+        """Deletes a copy that has no session."""
+        self.size_bytes -= self.copies.pop(actor_id).needed_bytes
+        if self._files is not None:
+            self._files.remove(actor_id)
+
+    # --- links -------------------------------------------------------------------------------------------------------
+
+    def accept(self, link: Link) -> Holder:
+        self._links[link] = None
+        self._greet(link)
+        return self
+
+    def greet_all(self) -> None:
+        for link in self._links:
+            self._greet(link)
+
+    def _greet(self, link: Link) -> None:
+        if not self._loading:
+            info = self._info
+            link.send(h.HolderHello(info.node_id, info.address, self._files is not None, self._status.draining))
+
+    def announce_choices(self) -> None:
+        if self._watchers and (choices := self._choices()) != self._announced:
+            self._announced = choices
+            for link in self._watchers:
+                link.send(h.HolderChoices(choices))
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        if type(message) is h.StatePart:
+            self._on_part(link, message, payload)
+        elif type(message) is h.WriteState and link.peer is None and message.serial > 0 and not self._loading:
+            self._on_write(link, message)
+        elif type(message) is h.ReadState and not self._loading:
+            self._on_read(link, message)
+        elif type(message) is h.WatchHolders:
+            self.announce_choices()
+            self._watchers[link], self._announced = None, self._choices()
+            link.send(h.HolderChoices(self._announced))
+        else:
+            raise ProtocolError(f"a holder of actor state does not accept {type(message).__name__} here")
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        self._links.pop(link, None)
+        self._watchers.pop(link, None)
+        session: _Session | None = link.peer
+        if session is not None and self.sessions.get(session.copy.actor_id) is session:
+            copy = session.copy
+            del self.sessions[copy.actor_id]
+            self.size_bytes -= copy.needed_bytes - copy.size_bytes
+            copy.abort()
+            self.on_unused.emit(copy.actor_id)
+
+    def refuse(self, link: Link, reason: str, fenced: bool = False) -> None:
+        link.send(h.HolderRefusal(reason, fenced))
+        link.close(reason)
+        self.on_closed(link, reason)
+
+    def _begin(self, link: Link, copy: Copy, tag: Tag, to_disk: bool = False) -> bool:
+        """Gives the link the copy for itself, unless it is fenced."""
+        if len(tag[0]) != RANK_BYTES:
+            raise ProtocolError("the rank of a durable actor's reader or writer is invalid")
+        if tag < copy.fence:
+            self.refuse(link, SUPERSEDED, fenced=tag[0] < copy.fence[0])
+            return False
+        former = self.sessions.get(copy.actor_id)
+        if former is not None:
+            self.refuse(former.link, SUPERSEDED, fenced=former.tag[0] < tag[0])
+        if copy.actor_id not in self.copies:  # It is new, or was empty and has gone with that session.
+            self._add(copy)
+        copy.admit(tag)
+        link.peer = self.sessions[copy.actor_id] = _Session(link, copy, tag, to_disk)
+        return True
+
+    # --- reading -----------------------------------------------------------------------------------------------------
+
+    def _on_read(self, link: Link, message: h.ReadState) -> None:
+        copy = self.copies.get(message.actor_id)
+        if message.fetch != (link.peer is not None) or (message.fetch and not link.peer.copy.parts):
+            raise ProtocolError("a reader must ask for a copy once, and fetch only one that exists")
+        if message.fetch:
+            PartStream(link).send(link.peer.copy.parts.copy(), link.peer.copy.number)
+        elif copy is None:
+            link.send(h.StateFound())
+        elif (former := self.sessions.get(copy.actor_id)) is not None and former.tag == (message.rank, 0):
+            # One reader has reached this node at two addresses, or has come back. Neither link may end the other.
+            link.peer = _Session(link, copy, former.tag, False)
+            link.send(_describe(copy))
+        elif self._begin(link, copy, (message.rank, 0)):
+            link.send(_describe(copy))
+
+    # --- writing -----------------------------------------------------------------------------------------------------
+
+    def _on_write(self, link: Link, message: h.WriteState) -> None:
+        if not 0 < len(message.actor_id) <= ACTOR_ID_BYTES_MAX or (message.to_disk and self._files is None):
+            raise ProtocolError("a writer names an invalid actor, or a disk that this node has not offered")
+        copy = self.copies.get(message.actor_id) or Copy(message.actor_id, self._reactor.draw(COPY_ID_BYTES))
+        if self._begin(link, copy, (message.rank, message.serial), message.to_disk):
+            link.send(h.WriteAccepted(copy.copy_id))
+
+    def _on_part(self, link: Link, message: h.StatePart, payload: bytes | bytearray) -> None:
+        session: _Session | None = link.peer
+        has_data = message.flags or payload
+        if not (has_data or message.number):
+            link.send(h.StateAck(session.acked if session is not None else 0))
+            return
+        if session is None or not session.tag[1]:
+            raise ProtocolError("a part of an actor's state must follow WriteState")
+        copy, limit = session.copy, self._reactor.config.held_state_bytes_max
+        before = copy.needed_bytes
+        try:
+            if has_data:
+                copy.stage(message.flags, payload)
+            growth = copy.needed_bytes - before
+            fits = not growth or self.size_bytes + growth <= limit
+            parts = copy.commit(message.number) if message.number and fits else None
+        except ValueError as error:
+            raise ProtocolError(str(error)) from None
+        self.size_bytes += copy.needed_bytes - before
+        if not fits:
+            self.refuse(link, f"it would hold more than held_state_bytes_max ({limit:,}) of actor state")
+        elif parts is not None and not session.to_disk:
+            session.acked = message.number
+            link.send(h.StateAck(message.number))
+        else:
+            session.unreported += len(payload)
+            if session.unreported >= PROGRESS_BYTES:
+                session.unreported = 0
+                link.send(h.StateAck(session.acked))
+            if parts is not None and self._files is not None:
+                self._files.write(copy, parts)
+
+    def _writer(self, copy: Copy, tag: Tag) -> _Session | None:
+        session = self.sessions.get(copy.actor_id)
+        return session if session is not None and session.copy is copy and session.tag == tag else None
+
+    def _on_synced(self, copy: Copy, tag: Tag, number: int) -> None:
+        if (session := self._writer(copy, tag)) is not None:
+            session.acked = number
+            session.link.send(h.StateAck(number))
+
+    def _on_write_failed(self, copy: Copy, tag: Tag, reason: str) -> None:
+        if (session := self._writer(copy, tag)) is not None:
+            self.refuse(session.link, reason)
+
+
+def _describe(copy: Copy) -> h.StateFound:
+    if not copy.parts:
+        return h.StateFound(problem=copy.problem, may_recover=copy.may_recover)
+    return h.StateFound(copy.copy_id, *copy.tag, copy.number)

@@ -1,0 +1,184 @@
+"""Looks after the copies that no worker is writing: drops those that are not needed, and repairs the others.
+
+Role: shell, under the reactor's lock, and a `Drainable`. A running actor repairs its own copies. For one that waits for
+a node or a worker, a holder does so: it reads and writes the state like an incarnation that takes no calls.
+
+Rules: the watch on an actor only prompts a review; a copy is dropped only after fresh reads. Records of holders cannot
+be watched by prefix, so an unused copy is also reviewed periodically, less and less often.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence, Set
+from functools import partial
+from heapq import nsmallest
+
+from ftray.gcs.client import GcsClient
+from ftray.gcs.state import holder_records as records
+from ftray.gcs.state.holder_records import Holders
+from ftray.gcs.state.tables import ActorRecord, ActorState, Change, Table
+from ftray.holding.copies import SUPERSEDED, is_obsolete, lacks_nodes
+from ftray.holding.directory import Directory
+from ftray.holding.repair import Repair
+from ftray.raylet.base.events import Debounced
+from ftray.raylet.base.node_info import NodeInfo, NodeStatus
+from ftray.raylet.cluster.peers import PeerNodes
+from ftray.raylet.holding.holder import Holder
+from ftray.scheduling import draining as d
+from ftray.wire.reactor import Reactor, Timer
+
+CHOICES_MAX = 16
+REVIEW_MS, REVIEW_MAX_MS, DRAINING_REVIEW_MS = 50.0, 30_000.0, 200.0
+REPAIR_AFTER_MS = 300.0
+"""An actor usually restarts sooner, and then needs no repair."""
+REPAIR_PAUSE_MS = 10_000.0
+"""Between repairs that have not helped, unless the nodes change."""
+
+
+def holder_choices(node_id: bytes, peers: PeerNodes, stays: Callable[[bytes], bool]) -> tuple[str, ...]:
+    """The nodes that follow this one in the order of ids, so that copies spread evenly. Suspect ones come last."""
+    suspects = peers.suspicion.suspects
+    best = nsmallest(CHOICES_MAX, filter(stays, peers.alive), key=lambda x: (x in suspects, x < node_id, x))
+    return tuple(peers.alive[each].address for each in best)
+
+
+class _Kept:
+    __slots__ = ("actor", "directory", "pause_ms", "repair", "repair_ms", "repaired_ms", "reviewing", "timer")
+
+    def __init__(self, directory: Directory) -> None:
+        self.directory = directory
+        self.actor: ActorRecord | None = None
+        self.timer: Timer | None = None
+        self.reviewing = False
+        self.pause_ms = REVIEW_MS
+        self.repair: Repair | None = None
+        self.repair_ms = 0.0
+        """No repair starts earlier."""
+        self.repaired_ms = -REPAIR_PAUSE_MS
+
+
+class Upkeep:
+    """`stays(node_id)` says whether another live node may keep copies."""
+
+    def __init__(
+        self, reactor: Reactor, info: NodeInfo, status: NodeStatus, gcs: GcsClient, peers: PeerNodes, holder: Holder,
+        stays: Callable[[bytes], bool],
+    ) -> None:  # fmt: skip
+        self._reactor, self._info, self._status, self._gcs = reactor, info, status, gcs
+        self._peers, self._holder, self._stays = peers, holder, stays
+        self._kept: dict[bytes, _Kept] = {}
+        self._watch = gcs.watch((Table.ACTORS,), (), self._on_actor)
+        self._react_soon = Debounced(reactor, self._react_to_nodes).schedule
+
+    # --- events ------------------------------------------------------------------------------------------------------
+
+    def on_added(self, actor_id: bytes) -> None:
+        self._kept[actor_id] = _Kept(Directory(self._gcs, actor_id, self._info.raylet_endpoint))
+        self._gcs.add_watch_key(self._watch, actor_id)
+
+    def on_unused(self, actor_id: bytes) -> None:
+        copy = self._holder.copies[actor_id]
+        if not copy.parts and not copy.problem:
+            self._drop(actor_id)
+        else:
+            self._kept[actor_id].repair_ms = self._reactor.now_ms() + REPAIR_AFTER_MS
+            self._review_soon(actor_id)
+
+    def on_nodes_changed(self, *event: object) -> None:
+        if self._holder.is_in_use:
+            self._react_soon()
+
+    def _react_to_nodes(self) -> None:
+        self._holder.announce_choices()
+        for actor_id, kept in self._kept.items():
+            kept.repaired_ms = -REPAIR_PAUSE_MS
+            self._review_soon(actor_id)
+
+    def _on_actor(self, change: Change) -> None:
+        kept, session = self._kept.get(change.key), self._holder.sessions.get(change.key)
+        if kept is None:
+            return
+        actor = kept.actor = change.record if isinstance(change.record, ActorRecord) else None
+        if actor is not None and session is not None and not records.may_write(actor, session.tag[0]):
+            # A machine without power never closes its links.
+            reason = "the actor has ended" if actor.state is ActorState.DEAD else SUPERSEDED
+            self._holder.refuse(session.link, reason, fenced=True)
+        self._review_soon(change.key)
+
+    # --- reviews -----------------------------------------------------------------------------------------------------
+
+    def _review_soon(self, actor_id: bytes) -> None:
+        if (kept := self._kept.get(actor_id)) is not None and actor_id not in self._holder.sessions:
+            kept.pause_ms = REVIEW_MS
+            if not kept.reviewing:
+                self._schedule(kept, 0.0)
+
+    def _schedule(self, kept: _Kept, delay_ms: float) -> None:
+        if kept.timer is not None:
+            kept.timer.cancel()
+        kept.timer = self._reactor.call_later(delay_ms, partial(self._review, kept))
+
+    def _review(self, kept: _Kept) -> None:
+        def on_actor(actor: ActorRecord | None) -> None:
+            decide = partial(self._decide, kept, actor)
+            kept.directory.read_holders(decide, lambda error: decide(None, readable=False))
+
+        if kept.directory.actor_id not in self._holder.sessions:
+            kept.reviewing = True
+            kept.directory.read_actor(on_actor)
+
+    def _decide(self, kept: _Kept, actor: ActorRecord | None, holders: Holders | None, readable: bool = True) -> None:
+        actor_id, kept.reviewing = kept.directory.actor_id, False
+        copy = self._holder.copies[actor_id]
+        if actor_id in self._holder.sessions:
+            return
+        if actor is None or records.is_over(actor) or is_obsolete(copy, holders):
+            self._drop(actor_id)
+            return
+        self._schedule(kept, min(kept.pause_ms, DRAINING_REVIEW_MS) if self._status.draining else kept.pause_ms)
+        kept.pause_ms = min(2 * kept.pause_ms, REVIEW_MAX_MS)
+        # A process that is being stopped may still change its holders, which a repair's record would hide.
+        if readable and copy.parts and actor.leftover is None and self._needs_repair(kept, holders):
+            rank = records.repair_rank(
+                actor.incarnation, self._info.node_id, max(copy.fence[0], holders.rank if holders else b"")
+            )
+            if rank is not None:
+                kept.repaired_ms = self._reactor.now_ms()
+                directory = Directory(self._gcs, actor_id, self._info.raylet_endpoint)
+                kept.repair = Repair(self._reactor, directory, self._info.node_id, rank, actor.detached)
+
+    def _needs_repair(self, kept: _Kept, holders: Holders | None) -> bool:
+        now_ms, own, alive = self._reactor.now_ms(), self._info.node_id, self._peers.alive
+        if now_ms < kept.repair_ms or (kept.repair is not None and not kept.repair.ended):
+            return False
+        if self._status.draining:
+            return True
+        if holders is None or now_ms < kept.repaired_ms + REPAIR_PAUSE_MS or not any(map(self._stays, alive)):
+            return False
+        return lacks_nodes(holders, lambda node_id: node_id == own or (node_id in alive and self._stays(node_id)))
+
+    def _drop(self, actor_id: bytes) -> None:
+        kept = self._kept.pop(actor_id)
+        kept.directory.close()
+        if kept.timer is not None:
+            kept.timer.cancel()
+        if kept.repair is not None:
+            kept.repair.end()
+        self._gcs.remove_watch_key(self._watch, actor_id)
+        self._holder.drop(actor_id)
+
+    # --- draining ----------------------------------------------------------------------------------------------------
+
+    def on_drain_started(self) -> None:
+        self._holder.greet_all()
+        self.on_nodes_changed()
+
+    def remaining(self, here: d.NodeContents, ending_jobs: Set[bytes]) -> d.NodeContents:
+        def is_needed(actor_id: bytes, actor: ActorRecord | None) -> bool:
+            ends = actor is not None and actor.job_id in ending_jobs and not actor.detached
+            return not ends and bool(self._holder.copies[actor_id].parts)
+
+        return here._replace(states=sum(is_needed(actor_id, kept.actor) for actor_id, kept in self._kept.items()))
+
+    def evict(self, effects: Sequence[d.Effect], here: d.NodeContents, progress: object) -> None:
+        """Writers and repairs move the copies by themselves."""

@@ -1,0 +1,89 @@
+"""Messages between the reader or writer of a durable actor's state and a raylet that holds a copy.
+
+Role: pure data, a part of the union in `messages.py`. They travel on links of `ROLE_HOLDER`. The holder speaks first,
+so a raylet of an earlier release, which closes such a link, never gets one. A link serves one `ReadState`, one
+`WriteState` or `WatchHolders`.
+"""
+
+from ftray.wire.values import Message
+
+
+class HolderHello(Message, tag=230):
+    """The holder's first message. It is repeated when the node begins to drain."""
+
+    node_id: bytes
+    address: str
+    has_disk: bool
+    leaving: bool
+
+
+class WatchHolders(Message, tag=231):
+    """To the local raylet. Answered by `HolderChoices`, and again after each change."""
+
+
+class HolderChoices(Message, tag=232):
+    """The addresses of some other live nodes that are not draining, best first."""
+
+    addresses: tuple[str, ...]
+
+
+class ReadState(Message, tag=233):
+    """Fences all writers of a lower rank. Answered by `StateFound`, or with `fetch` by the copy's parts."""
+
+    actor_id: bytes
+    rank: bytes
+    fetch: bool = False
+
+
+class StateFound(Message, tag=234):
+    """Describes the holder's copy. Without one, `copy_id` is empty and `problem` may say why."""
+
+    copy_id: bytes = b""
+    rank: bytes = b""
+    serial: int = 0
+    number: int = 0
+    problem: str = ""
+    may_recover: bool = False
+    """The copy may be intact, although this holder cannot read it."""
+
+
+class WriteState(Message, tag=235):
+    """The parts that follow replace the holder's copy. `serial` counts the writer's links."""
+
+    actor_id: bytes
+    rank: bytes
+    serial: int
+    to_disk: bool
+
+
+class WriteAccepted(Message, tag=236):
+    copy_id: bytes
+
+
+class StatePart(Message, tag=237):
+    """Payload: a piece of a snapshot or log entry. A `number` makes all parts since the last one take effect together.
+
+    Without flags, number and payload it only asks for a `StateAck`.
+    """
+
+    flags: int
+    number: int
+
+
+class StateAck(Message, tag=238):
+    """The holder has all commits up to this one, on disk if it was asked to."""
+
+    number: int
+
+
+class HolderRefusal(Message, tag=239):
+    """The holder closes the link. `fenced`: the actor has a later writer, or has ended."""
+
+    reason: str
+    fenced: bool = False
+
+
+HolderMessage = (
+    HolderHello | WatchHolders | HolderChoices | ReadState | StateFound | WriteState | WriteAccepted | StatePart
+    | StateAck | HolderRefusal
+)  # fmt: skip

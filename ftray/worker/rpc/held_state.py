@@ -1,0 +1,75 @@
+"""A durable actor's access to its state, which raylets hold as opaque bytes: a snapshot and the log after it.
+
+Role: shell. All methods and callbacks run under the runtime's lock. A caller outside a reactor batch must flush.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from ftray.gcs.state.holder_records import worker_rank
+from ftray.holding.directory import Directory
+from ftray.holding.parts import join
+from ftray.holding.reader import Found, StateReader
+from ftray.holding.writer import StateWriter
+from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.worker.runtime.state import Runtime
+
+STATE_BYTES_MAX = 256 << 20
+"""The limit for a snapshot and its log together."""
+
+
+class Restored(NamedTuple):
+    snapshot: bytes | None
+    """None if nothing was ever committed, or with an error."""
+    log: list[bytes]
+    error: str = ""
+    """Why the state is lost. The actor must not start."""
+
+
+class HeldState:
+    """`on_ended(reason)` reports that a later incarnation has taken over. No callback follows it."""
+
+    def __init__(
+        self, runtime: Runtime, gcs: GcsAccess, actor_id: bytes, incarnation: int, detached: bool,
+        on_ended: Callable[[str], None],
+    ) -> None:  # fmt: skip
+        self.size_bytes = 0
+        """That of the snapshot and the log."""
+        self._runtime, self._detached, self._on_ended = runtime, detached, on_ended
+        self._directory = Directory(gcs.client, actor_id, runtime.raylet_endpoint)
+        self._rank = worker_rank(incarnation, int(runtime.reactor.now_ms() * 1000))
+        self._writer: StateWriter | None = None
+        self._has_snapshot = False
+
+    @property
+    def pending(self) -> int:
+        """The number of commits that are not done."""
+        return 0 if self._writer is None else len(self._writer.waiting)
+
+    def open(self, on_open: Callable[[Restored], None]) -> None:
+        """Fences earlier incarnations and fetches the state. It waits while a copy may still turn up."""
+        reactor, directory, rank = self._runtime.reactor, self._directory, self._rank
+
+        def on_found(found: Found) -> None:
+            entries = join(found.parts)
+            self.size_bytes, self._has_snapshot = sum(map(len, entries)), bool(entries)
+            if not found.error:
+                self._writer = StateWriter(reactor, directory, rank, found, self._detached, self._on_ended)
+            on_open(Restored(entries[0] if entries else None, entries[1:], found.error))
+
+        StateReader(reactor, directory, self._runtime.node_id, rank, on_found, self._on_ended)
+
+    def commit(self, data: bytes, snapshot: bool, on_done: Callable[[], None]) -> None:
+        """Replaces the state, or appends an entry. `on_done` is called in order, once all holders have it.
+
+        An empty entry is not stored: it only confirms that no later incarnation has taken over. Raises ValueError if
+        the state would exceed `STATE_BYTES_MAX`.
+        """
+        assert self._writer is not None and (snapshot or self._has_snapshot), "open it, and begin with a snapshot"
+        size_bytes = len(data) if snapshot else self.size_bytes + len(data)
+        if size_bytes > STATE_BYTES_MAX:
+            raise ValueError(f"the state has {size_bytes:,} bytes, and a durable actor may have {STATE_BYTES_MAX:,}")
+        self.size_bytes, self._has_snapshot = size_bytes, True
+        self._writer.commit(data, snapshot, on_done)
