@@ -379,6 +379,21 @@ class TaskCancelledError(FtrayError):
         super().__init__(what + (f"({_short(task_id)}) " if task_id else "") + "was cancelled")
 
 
+class TaskTimeoutError(FtrayError, TimeoutError):
+    """The task ran for longer than its `timeout_s`, and has no retry left. Find where it hangs with `ftray stack`, or
+    raise `timeout_s`.
+
+    Attributes: `task_id` (hex), `name` of the function, `timeout_s`, and the number of `attempts`.
+    """
+
+    def __init__(
+        self, task_id: str = "", name: str = "", timeout_s: float = 0.0, attempts: int = 1, where: str = ""
+    ) -> None:
+        self.task_id, self.name, self.timeout_s, self.attempts = task_id, name, timeout_s, attempts
+        what = f"Attempt {attempts} of {name} was killed after {timeout_s:g} s" + (f", in {where}" if where else "")
+        super().__init__(f"{what}.\n{self.says}" if name else "")
+
+
 class TaskUnschedulableError(FtrayError):
     """No node of the cluster can run the task. Correct its resources or strategy, or add nodes that fit."""
 
@@ -547,6 +562,10 @@ class ObjectStoreFullError(FtrayError):
 
 class OutOfDiskError(FtrayError):
     """The disk for spilled objects is full; nothing stored was lost. Free space on it, or drop references."""
+
+
+class CopiesUnavailableError(FtrayError, ValueError):
+    """The cluster cannot keep that many copies on different nodes now. Add nodes, or lower `copies`."""
 
 
 class GetTimeoutError(FtrayError, TimeoutError):

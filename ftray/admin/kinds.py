@@ -34,7 +34,9 @@ KINDS = {
         "placement_group_id group_id name namespace state strategy creator_job_id job_id is_detached detached", "name"
     ),
     "workers": _kind("worker_id worker_type is_alive exit_type state node_id ip pid job_id actor_id blocked running"),
-    "objects": _kind("object_id object_size task_status reference_type call_site type pid ip node_id job_id owned"),
+    "objects": _kind(
+        "object_id object_size task_status reference_type call_site type pid ip node_id job_id owned copies"
+    ),
     "stored_objects": _kind("object_id size state owner creator primary node_id"),
     "runtime_envs": _kind("node_id success state ref_cnt"),
     "cluster_events": _kind("event_id severity source_type kind node_id job_id"),

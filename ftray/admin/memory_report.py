@@ -13,6 +13,7 @@ The inputs are not one snapshot, so a problem counts only if a second poll finds
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
@@ -49,6 +50,7 @@ def build(answer: Mapping[str, Any], *others: Mapping[str, Any], complete: bool 
     problems: list[dict[str, Any]] = []
     pinned_bytes = reachable_bytes = 0
     in_store: set[str] = set()
+    copies: Counter[str] = Counter()
     for row in [row for each in answers for row in each["objects"]]:
         object_id, owner, state = row["object_id"], row["owner"], row["state"]
         where = "disk" if state in ("spilled", "lost") else "store"
@@ -67,6 +69,7 @@ def build(answer: Mapping[str, Any], *others: Mapping[str, Any], complete: bool 
         if state in SHOWN_STATES:
             continue
         pinned_bytes += row["size"]
+        copies[object_id] += state != "lost"
         if owner not in processes and complete:
             problems.append(_problem("unreachable", row, f"its owner {owner[:12]} is dead"))
         elif owner not in stored:
@@ -82,7 +85,7 @@ def build(answer: Mapping[str, Any], *others: Mapping[str, Any], complete: bool 
             problems.append(_problem("lost", row, text))
     objects = [
         {**each, "owner": name_of(processes[each["owner"]]) if each["owner"] in processes else each["owner"][:12],
-         "holders": list(holders.get(object_id, {}).values())}
+         "copies": copies[object_id], "holders": list(holders.get(object_id, {}).values())}
         for object_id, each in sizes.items()
     ]  # fmt: skip
     objects.sort(key=lambda each: -each["size_bytes"])

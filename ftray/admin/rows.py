@@ -182,6 +182,7 @@ def references(answers: Iterable[tuple[NodeRecord, Row]]) -> list[Row]:
             "node_id": record.node_id.hex(),
             "job_id": process["job_id"],
             "owned": row["owned"],
+            "copies": row.get("copies", 0),
             "reasons": row["reasons"],
         }
         for record, answer in answers

@@ -48,7 +48,7 @@ Answers = list[tuple[NodeRecord, Any]]
 Rows = list[Row]
 _END_EVENTS = {
     "nodes": ("node_dead", "head_lost", "node_drained"),
-    "workers": ("worker_crashed", "worker_out_of_memory", "driver_died"),
+    "workers": ("worker_crashed", "worker_out_of_memory", "task_timed_out", "driver_died"),
     "actors": ("actor_died", "actors_failed"),
 }
 """The history's events that give a dead item its end time."""

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ftray import system
 from ftray.api.actor import ActorHandle
+from ftray.api.copies import check_nodes
 from ftray.api.entry import get_core
 from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, wait_mixed
+from ftray.api.options import check_copies
 from ftray.serialization.codec import serialize
 from ftray.worker.core import process
 from ftray.worker.objects.refs import ObjectRef as ObjectRef
@@ -33,15 +35,30 @@ class Defaults:
 defaults = system.process_local(Defaults)
 
 
-def put(value: R) -> ObjectRef[R]:
+def put(value: R, *, copies: int | None = None) -> ObjectRef[R]:
     """Stores a value in the cluster and returns its reference. The stored value is immutable.
 
-    Raises SerializationError naming the part that cannot be pickled, ObjectStoreFullError, TypeError for a reference.
+    With `copies`, it returns when the value is on that many nodes, and lost copies are restored.
+
+    Raises SerializationError naming the part that cannot be pickled, ObjectStoreFullError, CopiesUnavailableError, and
+    TypeError for a reference.
     """
     if isinstance(value, ObjectRef):
         raise TypeError("ftray.put of an ObjectRef: pass the reference itself, or put a list that contains it")
     core = get_core()
-    return ObjectRef(core.objects.put(serialize(value)), core.objects)
+    if copies is None:
+        return ObjectRef(core.objects.put(serialize(value)), core.objects)
+    check_copies(copies, "ftray.put")
+    if copies == 1:
+        return put(value)
+    check_nodes(core, copies, "ftray.put")
+    ref = put(value)
+    try:
+        core.objects.copies.keep_put(ref._id, copies)
+    except BaseException:
+        del ref  # the traceback would keep the value
+        raise
+    return ref
 
 
 @overload

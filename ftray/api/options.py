@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
+from numbers import Real
 from typing import Any
 
 from ftray.runtime_env import RuntimeEnv
@@ -16,6 +17,7 @@ from ftray.wire.text import is_text
 
 NUM_RETURNS_KEYWORDS = {"streaming": STREAMING, "dynamic": DYNAMIC}
 NO_BOUND = -1
+TIMEOUT_MAX_S = 10**12
 
 RESOURCE_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources")
 GROUP_OPTIONS = ("placement_group", "placement_group_bundle_index", "placement_group_capture_child_tasks")
@@ -26,7 +28,7 @@ AHEAD_OPTIONS = ("generator_backpressure_num_objects", "_generator_backpressure_
 """Two names for one option: the maximum number of unread items of a streaming task."""
 TASK_OPTIONS = frozenset(
     (*COMMON, "num_returns", "max_calls", "max_retries", "retry_exceptions", "speculative", *AHEAD_OPTIONS)
-)
+) | {"copies", "timeout_s"}
 ACTOR_OPTIONS = frozenset(
     (
         *COMMON,
@@ -48,7 +50,9 @@ METHOD_OPTIONS = frozenset(
 
 
 TASK_ONLY_OPTIONS = {
-    "speculative": "its state is in one process, and what a second run of a call did to another would be lost"
+    "speculative": "its state is in one process, and what a second run of a call did to another would be lost",
+    "copies": "let a method return ftray.put(value, copies=...), or make the actor durable to keep its state",
+    "timeout_s": "ending a call would kill the actor. Use ftray.get(ref, timeout=...), and then ftray.kill",
 }
 """Task-only option -> the reason why actors lack it."""
 
@@ -77,6 +81,10 @@ def _check_value(name: str, value: Any, what: str) -> None:
         _integer(name, value, what, -1, "-1 for without end")
     elif name == "max_calls":
         _integer(name, value, what, 0, "0 for without end")
+    elif name == "copies":
+        check_copies(value, what)
+    elif name == "timeout_s":
+        _seconds(name, value, what)
     elif name == "runtime_env":
         RuntimeEnv.of(value)
     elif name == "max_concurrency":
@@ -119,6 +127,24 @@ def _check_value(name: str, value: Any, what: str) -> None:
             raise TypeError(f"{name} of {what} must be a bool, not {value!r}")
     elif name == "event_loop" and value not in ("asyncio", "trio"):
         raise ValueError(f"event_loop of {what} must be 'asyncio' or 'trio', not {value!r}")
+
+
+def check_copies(value: Any, what: str) -> None:
+    """Raises TypeError or ValueError."""
+    _integer("copies", value, what, 1, "")
+
+
+def _seconds(name: str, value: Any, what: str) -> None:
+    if isinstance(value, bool) or not isinstance(value, Real):
+        raise TypeError(f"{name} of {what} must be a number of seconds, not {value!r}")
+    if not value > 0:  # type: ignore[operator]
+        raise ValueError(f"{name} of {what} must be more than 0 seconds (None for no limit), not {value!r}")
+
+
+def timeout_of(options: Mapping[str, Any]) -> float:
+    """A task's `timeout_s`, or 0 if it has no limit that could be reached."""
+    value = options.get("timeout_s")
+    return 0.0 if value is None or value > TIMEOUT_MAX_S else float(value)
 
 
 def _groups(value: Any, what: str) -> None:

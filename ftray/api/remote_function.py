@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Self, overload
 
 from ftray import system
 from ftray.api.arguments import pack
+from ftray.api.copies import check_nodes
 from ftray.api.entry import get_core
 from ftray.api.generators import generator_result
 from ftray.api.options import (
@@ -24,6 +25,7 @@ from ftray.api.options import (
     missing,
     resource_needs,
     return_count,
+    timeout_of,
 )
 from ftray.api.placing import captured, is_placed, placing_of
 from ftray.api.signatures import Arity, signature_of
@@ -68,6 +70,8 @@ class RemoteFunction(Runs[F]):
         runs = options.get("max_calls")
         self._max_calls: int = (1 if self._needs.get("GPU") else 0) if runs is None else runs
         self._ahead_max = 0
+        self._copies: int = options.get("copies") or 1
+        self._solo = False
         self._retry_exceptions = exception_names(options.get("retry_exceptions"))
         self._shared: dict[Any, Any] = {} if shared is None else shared
         """Session -> FunctionInfo; shared by all option sets of one function."""
@@ -118,10 +122,12 @@ class RemoteFunction(Runs[F]):
         name = self._options.get("name")
         placing = self._placing
         speculative = self._options.get("speculative")
-        if self._max_calls or name or placing.group or speculative:
+        timeout_s = timeout_of(self._options)
+        if self._max_calls or name or placing.group or speculative or timeout_s or self._copies > 1:
             # Not shared with the function's other option sets: the name in errors, and the call limit.
             info = FunctionInfo(info.function_id, info.name, name or "")
             info.max_calls, info.place, info.speculative = self._max_calls, placing.group, bool(speculative)
+            info.copies, info.timeout_s = self._copies, timeout_s
         self._ftray_info = info
         self._arity = Arity(signature_of(self._function))
         self._num_returns = return_count(self._options, self._function)
@@ -133,6 +139,7 @@ class RemoteFunction(Runs[F]):
         if self._num_returns == STREAMING:
             self._ahead_max = backpressure_limit(self._options, core.runtime.config.generator_ahead_max)
         retriable = self._max_retries != 0
+        self._solo = not retriable or timeout_s > 0
         info.speculative = info.speculative and retriable
         environment = core.runtime.environment
         if self._options.get("runtime_env"):
@@ -158,8 +165,8 @@ class RemoteFunction(Runs[F]):
         """Runs the function on the cluster. Returns an ObjectRef, a list if `num_returns` > 1, None if it is 0, or an
         ObjectRefGenerator for a generator function.
 
-        Raises NotInitializedError, SerializationError (naming the argument), ForeignRefError, and TypeError if the
-        arguments do not match the signature.
+        Raises NotInitializedError, SerializationError (naming the argument), ForeignRefError, CopiesUnavailableError,
+        and TypeError if the arguments do not match the signature.
         """
         core = core_or_none()
         if core is not self._core or core is None:
@@ -175,13 +182,15 @@ class RemoteFunction(Runs[F]):
         arity = self._arity
         if kwargs or not arity.low <= len(args) <= arity.high:
             arity.check(self._function.__qualname__, args, kwargs)
+        if self._copies > 1:
+            check_nodes(core, self._copies, self._what)
         data, deps, holds, kept = pack(core, args, kwargs)
         count = self._num_returns
         task_id = context.prefix + context.counter().to_bytes(4, "little")
         task = TaskRecord(
             task_id, self._ftray_info, count, self._max_retries, self._retry_exceptions, holds, b"", deps,
             self._ftray_class,
-            not self._max_retries, self._node_retries, 0, context.task_id, system.wall_time(),
+            self._solo, self._node_retries, 0, context.task_id, system.wall_time(),
         )  # fmt: skip
         if count < 0:
             task.ahead_max = self._ahead_max

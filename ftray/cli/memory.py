@@ -85,7 +85,8 @@ def _show(report: dict[str, Any]) -> None:
         objects = Rows("object", "size", "where", "owner", "held by")
         for row in report["objects"]:
             why = [_holder(each) for each in row["holders"]]
-            objects.add(short_object(row["object_id"]), size(row["size_bytes"]), row["where"], row["owner"], why)
+            where = row["where"] + (f", {row['copies']} copies" if row["copies"] > 1 else "")
+            objects.add(short_object(row["object_id"]), size(row["size_bytes"]), where, row["owner"], why)
         out.print(objects)
     more = report["objects_total"] - len(report["objects"])
     if more > 0:

@@ -67,6 +67,7 @@ FAULTS = {
     "worker_out_of_memory": ERROR,
     "actor_died": ERROR,
     "worker_crashed": ERROR,
+    "task_timed_out": ERROR,
 }
 """The kinds that report a fault, with their severity. The first that an incident has gives it its title."""
 

@@ -36,7 +36,7 @@ from ftray.history.events import (
 Row = dict[str, Any]
 
 _UNDECIDED = frozenset(("node_suspect", "node_draining", "leader_changed"))
-_PROCESS_ENDS = frozenset(("worker_crashed", "worker_out_of_memory", "actor_died", "driver_died"))
+_PROCESS_ENDS = frozenset(("worker_crashed", "worker_out_of_memory", "task_timed_out", "actor_died", "driver_died"))
 _AFTERMATH = frozenset(("node_fenced", "node_rejoined"))
 
 

@@ -18,6 +18,9 @@ from ftray.ownership.lineage import Lineage, LineageEntry, Yielded
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.wire.placement import Where
 
+Copies = dict[bytes, tuple[int, tuple[bytes, ...]]]
+"""By object that has several copies: their number and their nodes."""
+
 
 class _Class(msgspec.Struct, array_like=True):
     resources: dict[str, float]
@@ -36,6 +39,8 @@ class _Function(msgspec.Struct, array_like=True, frozen=True):
     given: str
     max_calls: int
     place: bytes
+    copies: int = 1
+    timeout_s: float = 0.0
 
 
 class _Task(msgspec.Struct, array_like=True):
@@ -81,11 +86,14 @@ class PackedLineage(msgspec.Struct, array_like=True):
     """Serialized, by id. The GCS forgets them when their job ends, which a successor may outlive."""
     lost_nodes: dict[bytes, str]
     """The nodes on which objects were lost, and why."""
+    copies: Copies = {}
 
 
-def pack(lineage: Lineage, functions: Mapping[bytes, bytes], lost_nodes: Mapping[bytes, str]) -> bytes:
+def pack(
+    lineage: Lineage, functions: Mapping[bytes, bytes], lost_nodes: Mapping[bytes, str], copies: Copies | None = None
+) -> bytes:
     """No task of the lineage may be running."""
-    packed = PackedLineage([], {}, {}, dict(lost_nodes))
+    packed = PackedLineage([], {}, {}, dict(lost_nodes), copies or {})
     for found in lineage.tasks.values():
         task: TaskRecord = found.task
         info, cls = task.function, task.cls.family if task.actor is None else None
@@ -97,7 +105,10 @@ def pack(lineage: Lineage, functions: Mapping[bytes, bytes], lost_nodes: Mapping
         exceptions = task.retry_exceptions
         packed.tasks.append(
             _Task(
-                task.task_id, _Function(info.function_id, info.name, info.given, info.max_calls, info.place),
+                task.task_id,
+                _Function(
+                    info.function_id, info.name, info.given, info.max_calls, info.place, info.copies, info.timeout_s
+                ),
                 cls.class_id if cls is not None else None,
                 (task.actor.actor_id, task.actor.name) if cls is None else None,
                 exceptions if exceptions is True else tuple(sorted(exceptions or ())),
@@ -133,6 +144,7 @@ def make_tasks(
         if (info := functions.get(function)) is None:
             info = functions[function] = FunctionInfo(function.function_id, function.name, function.given)
             info.max_calls, info.place = function.max_calls, function.place
+            info.copies, info.timeout_s = function.copies, function.timeout_s
         task = TaskRecord(
             each.task_id, info, retry_exceptions=each.retry_exceptions,
             cls=classes[each.class_id] if each.class_id is not None else None,

@@ -7,6 +7,7 @@ from the task's node budget (`TaskRecord.spend_node_retry`).
 | --- | --- | --- |
 | an exception that `retry_exceptions` allows | `max_retries` | prefers another node |
 | its worker crashed | `max_retries`, of the oldest task in flight | prefers another node |
+| it ran for longer than `timeout_s` | `max_retries` | prefers another node |
 | its node was lost | the node budget, of each task in flight | runs anywhere |
 | its node's store and disk are full | the node budget, once for each node | waits for another node |
 """

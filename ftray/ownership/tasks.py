@@ -17,7 +17,10 @@ import msgspec
 class FunctionInfo:
     """The state that all submissions of a remote function or method share."""
 
-    __slots__ = ("function_id", "given", "max_calls", "mean_us", "name", "own_name", "place", "speculative")
+    __slots__ = (
+        "copies", "function_id", "given", "max_calls", "mean_us", "name", "own_name", "place", "speculative",
+        "timeout_s",
+    )  # fmt: skip
 
     def __init__(self, function_id: bytes, name: str, given: str = "") -> None:
         self.function_id = function_id
@@ -31,6 +34,10 @@ class FunctionInfo:
         """Its placement group, as in `PushTask.place`."""
         self.speculative = False
         """A task that takes far longer than others gets a speculative attempt elsewhere."""
+        self.copies = 1
+        """On how many nodes its stored results are kept."""
+        self.timeout_s = 0.0
+        """The longest running time of an attempt; 0 is no limit. Tasks that have one are `solo`."""
         self.mean_us = -1.0
         """Running mean of its measured time; negative until it has been measured."""
 

@@ -38,7 +38,7 @@ from ftray.raylet.cluster.far_nodes import FarNodes
 from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.load_reports import LoadReports
 from ftray.raylet.cluster.peer_server import PeerServer
-from ftray.raylet.cluster.peers import PeerNodes
+from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.cluster.quarantine import Quarantine
 from ftray.raylet.cluster.relay import ClientRelay
 from ftray.raylet.drain.draining import NodeControl, NodeDrain
@@ -59,6 +59,7 @@ from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.objects.prefetches import Prefetches
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.remote_copies import RemoteCopies
+from ftray.raylet.objects.replicas import Replicas
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.objects.transfers import Transfers
 from ftray.raylet.runtime_envs.environments import Environments
@@ -76,7 +77,7 @@ from ftray.wire.handshake import ROLE_CLIENT, ROLE_HOLDER, ROLE_RAYLET, ROLE_TOO
 from ftray.wire.head_messages import GcsLoads
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Handler, Link, Reactor
-from ftray.wire.store_messages import PrefetchObjects, ReplicateObjects
+from ftray.wire.store_messages import CountNodes, KeepCopies, PrefetchObjects, ReplicateObjects
 
 log = logging.getLogger("ftray.raylet")
 
@@ -123,6 +124,7 @@ class Raylet:
         groups = PlacementGroups(reactor, status, gcs, clients, leases, actors)
         demand = ClusterDemand(reactor, info, status, clients, traces, peers, store, leases, gcs, self.far)
         self.leases, self.actors, self.groups, self.demand = leases, actors, groups, demand
+        self.replicas = Replicas(reactor, services, info, clients, peers, store, pulls, copies, demand.view.staying)
         self.dispatcher = Dispatcher(reactor, status, clients, processes, leases, actors, groups, demand)
         self.supervisor = WorkerSupervisor(reactor, status, gcs, clients, processes, exits, leases, actors)
         self.worker_faults = WorkerFaults(node_id, status, exits, self.history)
@@ -175,7 +177,7 @@ class Raylet:
         return [n.NodeHello(self.info.node_id, leases, node_id, checks_owners=True), *successors]
 
     def _needed(self) -> list[bytes]:
-        parts = (self.demand, self.leases, self.pulls, self.prefetches, self.relay, self.successors)
+        parts = (self.demand, self.leases, self.pulls, self.prefetches, self.replicas, self.relay, self.successors)
         found = [node_id for part in parts for node_id in part.needed_nodes()]
         return [*found, *self.jobs.driver_nodes.values(), *self.store.current_owner_nodes()]
 
@@ -215,7 +217,9 @@ class Raylet:
         local.register(m.ReleaseObjects, store.release)
         local.register(m.FileDamaged, lambda client, message: store.damaged(message.object_id, message.why))
         local.register(m.PinObjects, pulls.pin)
-        local.register(m.FreeObjects, pulls.free)
+        local.register(m.FreeObjects, self.replicas.free)
+        local.register(KeepCopies, self.replicas.on_keep)
+        local.register(CountNodes, self.replicas.on_count)
         local.register(m.FindCopies, pulls.find)
         local.register(ReplicateObjects, pulls.fetch_spares)
         local.register(PrefetchObjects, self.prefetches.on_request)
@@ -250,7 +254,7 @@ class Raylet:
         requests.register(n.PromoteCopies, self.copies.on_keep)
         requests.register(n.DropCopies, lambda link, message: self.store.drop_copies(message.object_ids))
         requests.register(n.CopiesFreed, lambda link, x: self.pulls.on_freed(x.owner, x.object_ids, x.attempt))
-        requests.register(n.TakeObjects, self.migration.on_take)
+        requests.register(n.TakeObjects, self._on_take)
         requests.register_with_payload(n.StartSuccessor, self.successors.on_host_request)
         requests.register(n.SuccessorLocation, self.successors.on_announcement)
         replies.register(n.NodeLoad, self.loads.on_report)
@@ -258,7 +262,7 @@ class Raylet:
         replies.register(n.CheckOwners, self.peer_server.on_check_owners)
         replies.register(n.LeasesEnded, lambda peer, message: self.demand.end_leases(message.lease_ids))
         replies.register(n.ObjectsFound, self.copies.on_found)
-        replies.register(n.ObjectsTaken, self.migration.on_taken)
+        replies.register(n.ObjectsTaken, self._on_taken)
         replies.register(n.SuccessorStarted, self.successors.on_hosted)
 
     def _query_server(self, control: NodeControl) -> QueryServer:
@@ -319,6 +323,13 @@ class Raylet:
         else:
             log.warning("the GCS sent an unexpected %s", type(message).__name__)
 
+    def _on_take(self, link: Link, message: n.TakeObjects) -> None:
+        (self.replicas if message.value else self.migration).on_take(link, message)
+
+    def _on_taken(self, peer: Peer, message: n.ObjectsTaken) -> None:
+        if not self.replicas.on_taken(peer, message):
+            self.migration.on_taken(peer, message)
+
     def _on_sealed(self, client: Client, message: m.SealObject) -> None:
         self.store.seal(client, message)
         client.sealed.append(message.object_id)
@@ -367,6 +378,13 @@ class Raylet:
         stop_waiting = (self.loads.queries.on_disconnected, relay.output_queries.on_disconnected, copies.on_unreachable)
         peers.on_record.subscribe(demand.on_record, self.upkeep.on_nodes_changed)
         peers.on_suspects_changed.subscribe(self.upkeep.on_nodes_changed)
+        peers.on_record.subscribe(self.replicas.on_record)
+        peers.on_joined.subscribe(self.replicas.on_record)
+        peers.on_connected.subscribe(self.replicas.on_reachable)
+        peers.on_recovered.subscribe(self.replicas.on_reachable)
+        peers.on_disconnected.subscribe(self.replicas.on_unreachable)
+        peers.on_suspect.subscribe(self.replicas.on_unreachable)
+        peers.on_node_death.subscribe(self.replicas.on_node_death)  # before the owners hear of it
         peers.on_joined.subscribe(lambda record: self.usage.on_node_joined())
         peers.on_joined.subscribe(demand.on_joined)
         peers.on_connected.subscribe(
@@ -417,6 +435,7 @@ class Raylet:
         self.leases.on_owner_gone(client)
         self.pulls.on_client_gone(client)
         self.prefetches.on_client_gone(client)
+        self.replicas.on_client_gone(client)
         self.store.on_client_gone(client, has_successor)
         self.copies.on_client_gone(client)
 

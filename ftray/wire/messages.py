@@ -194,6 +194,8 @@ class Registered(Message, tag=40):
     """The endpoint at which other processes reach the client (`process_endpoints.py`)."""
     keeps_history: bool = False
     """The raylet accepts `RecordHistory`."""
+    keeps_copies: bool = False
+    """The raylet accepts `KeepCopies` and `CountNodes`."""
 
 
 class DeathCauseReply(Message, tag=46):

@@ -124,9 +124,11 @@ class PromoteCopies(Message, tag=113):
 
 
 class TakeObjects(Message, tag=117):
-    """The sender is draining: fetch these objects as primary copies. Answered by one or more `ObjectsTaken`."""
+    """Fetch these objects as primary copies. Answered by one or more `ObjectsTaken`."""
 
     objects: dict[bytes, RemoteLocation]
+    value: int = 0
+    """0 if the sender is draining. Otherwise it keeps several copies, and the answer repeats this number."""
 
 
 class ObjectsTaken(Message, tag=118):
@@ -134,6 +136,7 @@ class ObjectsTaken(Message, tag=118):
 
     object_ids: tuple[bytes, ...]
     failed: dict[bytes, str] = {}
+    value: int = 0
 
 
 class StartSuccessor(Message, tag=125):

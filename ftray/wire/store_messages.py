@@ -183,9 +183,50 @@ class ReplicateObjects(Message, tag=140):
     objects: dict[bytes, RemoteLocation]
 
 
+class KeepCopies(Message, tag=210):
+    """From the owner: keep `count` pinned copies of an object, which is on `nodes`. Answered by `CopiesKept`."""
+
+    request: int
+    object_id: bytes
+    size: int
+    count: int
+    nodes: tuple[bytes, ...]
+    wait_ms: float
+    """How long the answer may wait for nodes that are unreachable or refuse."""
+    attempt: int | None = None
+    """If set, this attempt of the object's task has made a new value, which replaces the copies so far."""
+    verify: bool = False
+    """Some of the known copies may be gone."""
+    drained_from: bytes = b""
+    """A draining node that has given its copy to `nodes`."""
+
+
+class CopiesKept(Message, tag=211):
+    """Where an object's copies are. It is sent again when that changes, with the number of the latest request."""
+
+    object_id: bytes
+    request: int
+    nodes: tuple[bytes, ...]
+    settled: bool
+    """The copies exist, or there is no point in waiting for them."""
+    missing: str
+    """Why there are too few, if there are."""
+
+
+class CountNodes(Message, tag=212):
+    """Asks how many nodes can take copies. Answered by `NodesCounted`."""
+
+    request: int
+
+
+class NodesCounted(Message, tag=213):
+    request: int
+    count: int
+
+
 StoreMessage = (
     CreateObject | SealObject | AbortObject | PinObjects | ReleaseObjects | FreeObjects | ObjectCreated
     | ObjectsPinned | StorePressure | FindCopies | CopiesFound | FileDamaged | OpenStore | ObjectsMoved
     | ObjectsMovedAck
-    | PrefetchObjects | ObjectsPrefetched | ReplicateObjects
+    | PrefetchObjects | ObjectsPrefetched | ReplicateObjects | KeepCopies | CopiesKept | CountNodes | NodesCounted
 )  # fmt: skip

@@ -11,8 +11,8 @@ DYNAMIC = -2
 """The same for `num_returns="dynamic"`. Return 0 is the list of item references, which the owner builds at the end."""
 
 
-class PushTask(Message, tag=2):
-    """Run a function. Payload: `args_bytes` of packed arguments, then the inline dependencies in order."""
+class UntimedPush(Message, tag=2):
+    """The encoding of a `PushTask` that is not `timed`, without a byte for saying so."""
 
     task_id: bytes
     function_id: bytes
@@ -32,6 +32,27 @@ class PushTask(Message, tag=2):
     """For a retried generator: how many leading items already exist and stay unchanged."""
     place: bytes = b""
     """The task's placement group, followed by one byte if child tasks run in it too."""
+
+
+class PushTask(UntimedPush, tag=2):
+    """Run a function. Payload: `args_bytes` of packed arguments, then the inline dependencies in order."""
+
+    timed: bool = False
+    """The task has a timeout, so the worker sends `TaskClock`."""
+
+
+class TimedPush(PushTask, tag=2):
+    """The encoding of one that is."""
+
+    timed: bool = True
+
+
+class TaskClock(Message, tag=214):
+    """The running time of a `timed` task so far, when it starts or ceases to grow."""
+
+    task_id: bytes
+    ran_ms: float
+    running: bool
 
 
 class PushActorTask(Message, tag=3):
@@ -158,5 +179,5 @@ class StreamRead(Message, tag=82):
 
 TaskMessage = (
     PushTask | PushActorTask | TaskDone | TaskReturns | TaskFailed | TasksReturned | TaskYield | RecallTasks
-    | CancelTask | CancelObject | StreamRead | CallsReturned
+    | CancelTask | CancelObject | StreamRead | CallsReturned | TaskClock
 )  # fmt: skip

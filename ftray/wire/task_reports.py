@@ -34,6 +34,7 @@ _ERROR_TYPES = {
     "NodeDiedError": "NODE_DIED",
     "LocalRayletDiedError": "LOCAL_RAYLET_DIED",
     "TaskCancelledError": "TASK_CANCELLED",
+    "TaskTimeoutError": "TASK_TIMED_OUT",
     "TaskUnschedulableError": "TASK_UNSCHEDULABLE_ERROR",
     "TaskPlacementGroupRemoved": "TASK_PLACEMENT_GROUP_REMOVED",
     "RuntimeEnvSetupError": "RUNTIME_ENV_SETUP_FAILED",

@@ -170,6 +170,7 @@ class Core:
 
     def _on_node_dead(self, message: NodeRemoved) -> None:
         node_id, why = message.node_id, message.why
+        self.objects.copies.nodes = 0
         processes = self.peers.processes_on(node_id) | self.liveness.processes_on(node_id)
         objects = self.recovery.on_node_dead(node_id, why)
         self.failures.on_node_dead(node_id, why)
@@ -190,6 +191,7 @@ class Core:
         self.runtime.closed = True
         self.runtime.close_reason = str(error)
         self.raylet.fail_all(error)
+        self.objects.copies.close()
         if self.runtime.is_driver:
             self.gcs.close()  # fails the requests that wait for it
         for object_id, entry in list(self.runtime.entries.items()):

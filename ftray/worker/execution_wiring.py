@@ -14,6 +14,7 @@ from ftray.wire.reactor import Link
 from ftray.worker.actor_host.host import ActorHost
 from ftray.worker.actor_host.startup import ActorStartup
 from ftray.worker.execution.arguments import ArgumentLoader
+from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.cancellation import CancelHandler
 from ftray.worker.execution.cpu_release import CpuRelease
 from ftray.worker.execution.deferred_calls import DeferredCalls
@@ -77,7 +78,8 @@ class Execution:
         self.cpu = cpu = CpuRelease(runtime, state, receiver, events, raylet, peers)
         self.owned = owned = OwnedState(runtime, state, receiver, raylet, gcs, objects, submitter, actors)
         self.replies = replies = ReplySender(runtime, state, receiver.reactor, owned, events)
-        generators = GeneratorRunner(runtime, state, receiver, replies, cpu, objects, liveness)
+        clock = AttemptClock()
+        generators = GeneratorRunner(runtime, state, receiver, replies, cpu, objects, liveness, clock)
         results = ResultWriter(runtime, state, replies, generators, objects, liveness)
         arguments = ArgumentLoader(runtime, objects)
         deferred = DeferredCalls(runtime, state, receiver, objects)
@@ -86,7 +88,7 @@ class Execution:
             runtime, state, receiver, replies, owned, migration, functions, events, output, raylet, submitter.leave,
             lambda: ownership_transfer().hand_over(), report_tasks,
         )  # fmt: skip
-        runner = TaskRunner(state, functions, arguments, results, replies, output, shutdown.install)
+        runner = TaskRunner(state, functions, arguments, results, replies, output, shutdown.install, clock)
         interrupts = TaskInterrupts(runtime, state, (TaskRunner.run.__code__, GeneratorRunner.run.__code__))
         cancels = CancelHandler(
             runtime, state, receiver, replies, generators, owned, interrupts, functions, raylet, peers, canceller,

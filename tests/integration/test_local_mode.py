@@ -264,3 +264,7 @@ def test_a_debugger_works_in_tasks(commands: str, said: str, code: int) -> None:
     done = subprocess.run([sys.executable, "-c", DEBUGGED], input=commands, capture_output=True, text=True, timeout=50)
     assert done.returncode == code and said in done.stdout + done.stderr, done
     assert ("42" in done.stdout) is (code == 0)
+
+
+def test_copies_and_timeouts_are_accepted() -> None:
+    assert ftray.get(add.options(copies=3, timeout_s=1e-9).remote(ftray.put(1, copies=3), 2)) == 3

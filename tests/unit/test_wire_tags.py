@@ -29,6 +29,7 @@ TAGS = """
 152:CheckOwners 153:GcsLoads 176:RecordHistory
 230:HolderHello 231:WatchHolders 232:HolderChoices 233:ReadState 234:StateFound 235:WriteState 236:WriteAccepted
 237:StatePart 238:StateAck 239:HolderRefusal
+210:KeepCopies 211:CopiesKept 212:CountNodes 213:NodesCounted 214:TaskClock
 """
 
 

@@ -241,10 +241,10 @@ class PullManager:
         return True
 
     def take_over(self, objects: Mapping[bytes, RemoteLocation], done: Callable[[bytes, str], None]) -> None:
-        """Fetches a draining node's objects and makes them primary here. `done` gets each id with an error or ''."""
+        """Fetches objects and makes their copies here primary. `done` gets each id with an error or ''."""
 
         def taken(object_id: bytes, lost: dict[bytes, PullFailure]) -> None:
-            why = lost[object_id].why if lost else "that node is draining too" if self._status.draining else ""
+            why = lost[object_id].why if lost else "that node is draining" if self._status.draining else ""
             done(object_id, why if why or self._store.promote(object_id) else "it was freed")
 
         for object_id, place in objects.items():

@@ -229,6 +229,8 @@ class ObjectState(StateSchema):
     job_id: str
     owned: bool
     reasons: list[str]
+    copies: int
+    """The pinned copies of a stored object, in its owner's row; else 0."""
 
 
 @dataclass

@@ -123,6 +123,7 @@ class Introspector:
                     "owned": entry.owner is None,
                     "state": _STATES[entry.state],
                     "size_bytes": size,
+                    "copies": self._copies(object_id, entry),
                     "reasons": list(reasons(entry)),
                     "reference_type": self._reference_type(object_id, entry),
                     "site": shown(self._objects.sites.get(object_id, "")) if self._objects.sites is not None else "",
@@ -138,6 +139,13 @@ class Introspector:
             for index in range(max(1, task.num_returns))
         ]
         return {"totals": totals, "rows": rows, "stored": stored, "pinned": pinned, "expected": expected}
+
+    def _copies(self, object_id: bytes, entry: Any) -> int:
+        """The pinned copies of a stored object that is owned here; else 0."""
+        if entry.state is not IN_STORE or entry.owner is not None:
+            return 0
+        kept = self._objects.copies.kept.get(object_id)
+        return 1 if kept is None else len(kept.nodes)
 
     def _is_pending(self, object_id: bytes) -> bool:
         entry = self._runtime.entries.get(object_id)

@@ -32,6 +32,7 @@ from ftray.ownership.streams import Window, item_id
 from ftray.serialization.codec import serialize
 from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
 from ftray.wire.reactor import Link
+from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.cpu_release import CpuRelease
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import MAX_CALLS, ReplySender
@@ -79,13 +80,14 @@ class GeneratorRunner:
 
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender, cpu: CpuRelease,
-        objects: ObjectAccess, liveness: Liveness,
+        objects: ObjectAccess, liveness: Liveness, clock: AttemptClock,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._state = state
         self._receiver = receiver
         self._replies = replies
         self._cpu = cpu
+        self._clock = clock
         self._objects = objects
         self._liveness = liveness
         receiver.close_callbacks.append(self._on_channel_closed)
@@ -109,7 +111,7 @@ class GeneratorRunner:
         try:
             while True:
                 if not window.has_room():
-                    self._wait(run)
+                    (self._wait_off_clock if getattr(message, "timed", False) else self._wait)(run)
                 if window.closed or link.closed:
                     break
                 try:
@@ -130,6 +132,14 @@ class GeneratorRunner:
         finally:
             self._end(run)
         self._reply(run, started, held)
+
+    def _wait_off_clock(self, run: GeneratorRun) -> None:
+        """A slow reader must not make the task time out."""
+        self._clock.pause(run.link, run.message.task_id)
+        try:
+            self._wait(run)
+        finally:
+            self._clock.resume(run.link, run.message.task_id)
 
     def _wait(self, run: GeneratorRun) -> None:
         """Waits until the generator may be resumed."""

@@ -13,6 +13,7 @@ from ftray.serialization.codec import deserialize_args
 from ftray.wire.messages import PushTask, TasksReturned
 from ftray.wire.reactor import Link
 from ftray.worker.execution.arguments import ArgumentLoader
+from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.printing import OutputCapture
 from ftray.worker.execution.replies import ReplySender
@@ -28,7 +29,7 @@ class TaskRunner:
 
     def __init__(
         self, state: WorkerState, functions: FunctionCache, arguments: ArgumentLoader, results: ResultWriter,
-        replies: ReplySender, output: OutputCapture, before_user_code: Callable[[], None],
+        replies: ReplySender, output: OutputCapture, before_user_code: Callable[[], None], clock: AttemptClock,
     ) -> None:  # fmt: skip
         self._state = state
         self._functions = functions
@@ -36,6 +37,7 @@ class TaskRunner:
         self._results = results
         self._replies = replies
         self._output = output
+        self._clock = clock
         self._before_user_code = before_user_code
         self._calls: dict[bytes, int] = {}
         """Functions with `max_calls` -> how often they have run here."""
@@ -77,13 +79,19 @@ class TaskRunner:
             if message.deps or (message.args_bytes and b"ftray" in payload):
                 held = True
                 args, kwargs = self._arguments.load_with_refs(message, payload, wait=False)
+                if message.timed:
+                    self._clock.start(link, task_id)
                 result = function(*args, **kwargs)
                 args = kwargs = None
             elif message.args_bytes:
                 args, kwargs = deserialize_args(payload)
+                if message.timed:
+                    self._clock.start(link, task_id)
                 result = function(*args, **kwargs)
                 args = kwargs = None
             else:
+                if message.timed:
+                    self._clock.start(link, task_id)
                 result = function()
             if state.forked:
                 end_child()

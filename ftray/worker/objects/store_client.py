@@ -14,6 +14,7 @@ message per `put`, and a request per `get` of an object put here).
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
 from typing import TYPE_CHECKING
 
@@ -36,6 +37,7 @@ from ftray.wire.messages import (
 )
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, RemoteLocation
+from ftray.worker.objects.copies import ObjectCopies
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 
@@ -87,6 +89,9 @@ class Pin:
 class StoreClient:
     """Writes, pins, reads and frees objects in the node's store."""
 
+    copies: ObjectCopies
+    """Set once the submission layer exists."""
+
     def __init__(self, runtime: Runtime, raylet: RayletClient) -> None:
         self.runtime = runtime
         self._raylet = raylet
@@ -101,8 +106,10 @@ class StoreClient:
 
     def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE) -> None:
         """Frees the value of an object owned here. Without a node, it may be on any node, or none."""
+        if object_id in self.copies.kept and not self.copies.may_free(object_id):
+            return
         if not self.freeing:
-            self.runtime.reactor.call_later(0, self._send_frees)
+            self.runtime.reactor.call_later(0, self.send_frees)
         if node_id != self.runtime.node_id:
             self._freeing_at[len(self.freeing)] = node_id
         self.freeing.append(object_id)
@@ -111,8 +118,14 @@ class StoreClient:
         """Frees the values that one attempt stored on a node. Other attempts' values stay."""
         nodes = {} if node_id == self.runtime.node_id else dict.fromkeys(range(len(object_ids)), node_id)
         self._raylet.send(FreeObjects(object_ids, nodes, attempt))
+        for object_id in object_ids:
+            self.copies.verify(object_id)
 
-    def _send_frees(self) -> None:
+    def add_copy(self, object_ids: Iterable[bytes], done: Callable[[], None]) -> None:
+        """See `ObjectCopies.add_spares`."""
+        self.copies.add_spares(object_ids, done)
+
+    def send_frees(self) -> None:
         if self.freeing:
             self._raylet.send(FreeObjects(tuple(self.freeing), self._freeing_at))
             self.freeing.clear()
@@ -176,7 +189,7 @@ class StoreClient:
         size = serialized.size
         with runtime.lock:
             runtime.process_releases()
-            self._send_frees()  # first: just-freed space is warm, and may be all there is
+            self.send_frees()  # first: just-freed space is warm, and may be all there is
         created = self._request_space(object_id, size, owner, attempt, owner_node)
         if created.offset == IN_FILE:
             asked_s = system.monotonic()

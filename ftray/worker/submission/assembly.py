@@ -16,6 +16,7 @@ from ftray.wire import messages
 from ftray.wire.node_messages import LeaseUnreachable, PeerStates
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
+from ftray.worker.objects.copies import ObjectCopies
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
@@ -26,6 +27,7 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
 from ftray.worker.submission.cancellation import TaskCanceller
+from ftray.worker.submission.copied_results import CopiedResults
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.history import OwnerHistory
 from ftray.worker.submission.lease_requests import LeaseRequests
@@ -37,6 +39,7 @@ from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_log import TaskLog
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import TaskSubmitter
+from ftray.worker.submission.timeouts import TaskTimeouts
 from ftray.worker.submission.unfinished_tasks import UnfinishedTasks
 from ftray.worker.submission.wait_reasons import describe
 from ftray.worker.submission.worker_failures import WorkerFailures
@@ -65,7 +68,7 @@ class Submission:
             from ftray.worker.submission.ownership_transfer import OwnershipTransfer  # few processes need it
 
             return OwnershipTransfer(
-                runtime, raylet, liveness, peers, functions, dispatcher, logic, recovery, groups, actors
+                runtime, raylet, liveness, peers, functions, dispatcher, logic, recovery, groups, actors, copies
             )
 
         config = runtime.config
@@ -76,6 +79,7 @@ class Submission:
         retries = Retries(dispatcher, lambda: runtime.config.node_avoid_ms > 0)
         resubmitter = Resubmitter()
         self.reconstruction = logic = Reconstruction(runtime.table, runtime.states, resubmitter)
+        objects.copies = copies = ObjectCopies(runtime, raylet, logic, objects.send_frees)
         history = OwnerHistory(runtime, raylet)
         self.recovery = recovery = Recovery(runtime, raylet, objects, logic, resubmitter, history)
         self.streams = streams = streams_type(runtime, objects, borrowing, peers, callbacks, logic)
@@ -89,9 +93,11 @@ class Submission:
         )
         self.leases = leases = LeaseRequests(runtime, raylet, objects, dispatcher, tasks, logic, groups, dispatch)
         attempts = AttemptCanceller(runtime, raylet, peers, dispatcher)
+        copied = CopiedResults(runtime, copies, dispatcher)
+        timeouts = TaskTimeouts(runtime, raylet, dispatcher, retries, tasks, logic, copied)
         self.submitter: TaskSubmitter = submitter_type(
             runtime, raylet, liveness, objects, peers, dispatcher, retries, streams, tasks, logic, recovery,
-            resolver, leases, attempts,
+            resolver, leases, attempts, copied, timeouts,
         )  # fmt: skip
         submitter = self.submitter
         oom = OomRetries(runtime, raylet, tasks, submitter)
@@ -113,7 +119,7 @@ class Submission:
         register(messages.LeaseInfeasible, leases.on_infeasible)
         register(messages.LeaseEnvironmentFailed, leases.on_environment_failed)
         register(messages.WorkerKillNotice, oom.on_kill_announced)
-        register(messages.ObjectsMoved, recovery.on_objects_moved)
+        register(messages.ObjectsMoved, lambda message: copies.on_moved(message, recovery.on_objects_moved))
         register(LeaseUnreachable, lambda message: failures.revoke(message.lease_id, "its node can't be reached"))
         register(PeerStates, on_peer_states)
         peers.router.register(messages.CancelObject, self.canceller.on_cancel_object)

@@ -15,8 +15,9 @@ from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.errors import error_payload
 from ftray.wire import values as kinds
 from ftray.wire.frames import PREFIX
-from ftray.wire.messages import Dependency, PushActorTask, PushTask, Value, decode, encode
+from ftray.wire.messages import Dependency, PushActorTask, Value, decode, encode
 from ftray.wire.metrics import RETRIES
+from ftray.wire.task_messages import TimedPush, UntimedPush
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import value_of
 from ftray.worker.runtime.metrics import recorder
@@ -136,7 +137,7 @@ class DependencyResolver:
             )  # fmt: skip
         else:
             header = encode(
-                PushTask(
+                (TimedPush if task.function.timeout_s else UntimedPush)(
                     task.task_id, task.function.function_id, task.num_returns, task.attempt, len(task.args),
                     tuple(deps), task.function.given, task.ahead_max, task.function.max_calls, kept,
                     task.function.place,

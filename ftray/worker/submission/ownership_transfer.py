@@ -39,6 +39,7 @@ from ftray.serialization.errors import error_payload
 from ftray.serialization.pickled_names import stable_name
 from ftray.wire.messages import SuccessorReady, TransferOwnership, decode, encode
 from ftray.wire.reactor import Link
+from ftray.worker.objects.copies import ObjectCopies
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.peers import Line, Peers
@@ -80,7 +81,7 @@ class OwnershipTransfer:
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, liveness: Liveness, peers: Peers, functions: FunctionTable,
         dispatcher: TaskDispatcher, reconstruction: Reconstruction, recovery: Recovery, groups: GroupWatcher,
-        actors: ActorSubmitter,
+        actors: ActorSubmitter, copies: ObjectCopies,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._raylet = raylet
@@ -92,6 +93,7 @@ class OwnershipTransfer:
         self._recovery = recovery
         self._groups = groups
         self._actors = actors
+        self._copies = copies
 
     def hand_over(self) -> None:
         """Transfers ownership to a successor if others need that. This process then talks only to its node, and must
@@ -145,7 +147,7 @@ class OwnershipTransfer:
         self._peers.leave()
         link.send(
             TransferOwnership(tuple(holders), may_restart),
-            pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes),
+            pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes, self._copies.states()),
         )
 
     def _lineage_functions(self) -> dict[bytes, bytes]:
@@ -163,6 +165,8 @@ class OwnershipTransfer:
         self._reconstruction.lineage.restore(make_tasks(packed, classes, self._actors.watch))
         for node_id, why in packed.lost_nodes.items():
             self._recovery.on_node_dead(node_id, why)
+        for object_id, state in packed.copies.items():
+            self._copies.adopt(object_id, *state)
 
     def _value(self, object_id: bytes, entry: Any) -> tuple[int, Any]:
         if entry.state is PENDING:

@@ -144,6 +144,7 @@ class Recovery:
             self._store.free_in_store(effect.object_id, EVERYWHERE if effect.node_id is None else effect.node_id)
         elif isinstance(effect, Wake):
             self._lost.review((effect.object_id,), "objects_reconstructed")
+            self._store.copies.verify(effect.object_id)
             self._runtime.states.wake(effect.object_id, effect.entry)
         elif isinstance(effect, ScheduleSearch):
             self._runtime.reactor.call_later(0, self._start_search)

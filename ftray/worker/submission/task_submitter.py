@@ -29,7 +29,6 @@ from ftray.wire.messages import (
     LeaseGranted,
     LeaseReclaim,
     Message,
-    PushTask,
     TaskDone,
     TaskFailed,
     TaskReturns,
@@ -39,6 +38,7 @@ from ftray.wire.messages import (
 )
 from ftray.wire.node_messages import AvoidNode
 from ftray.wire.reactor import Link
+from ftray.wire.task_messages import TaskClock, TimedPush, UntimedPush
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.rpc.liveness import Liveness
@@ -46,11 +46,13 @@ from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
+from ftray.worker.submission.copied_results import CopiedResults
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.lease_requests import NEAR_BYTES, LeaseRequests
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_manager import TaskManager, cancelled_error
+from ftray.worker.submission.timeouts import TaskTimeouts
 
 log = logging.getLogger("ftray.worker")
 
@@ -68,7 +70,7 @@ class TaskSubmitter:
         self, runtime: Runtime, raylet: RayletClient, liveness: Liveness, objects: ObjectAccess, peers: Peers,
         dispatcher: TaskDispatcher, retries: Retries, streams: StreamManager, tasks: TaskManager,
         reconstruction: Reconstruction, recovery: Recovery, resolver: DependencyResolver, leases: LeaseRequests,
-        attempts: AttemptCanceller,
+        attempts: AttemptCanceller, copied: CopiedResults, timeouts: TaskTimeouts,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._raylet = raylet
@@ -84,7 +86,7 @@ class TaskSubmitter:
         self._recovery = recovery
         self._resolver = resolver
         self._leases = leases
-        self.attempts = attempts
+        self.attempts, self.copied, self.timeouts = attempts, copied, timeouts
         self.channels: dict[bytes, Link] = {}
         """Worker -> open task channel, reused across leases."""
         self.unfinished, self.parked, self.backups = tasks.unfinished, tasks.parked, tasks.backups
@@ -106,7 +108,7 @@ class TaskSubmitter:
         if not task.deps:
             function = task.function
             header = encode(
-                PushTask(
+                (TimedPush if function.timeout_s else UntimedPush)(
                     task_id, function.function_id, task.num_returns, 0, len(payload), (), function.given,
                     task.ahead_max, function.max_calls, 0, function.place,
                 )
@@ -355,6 +357,8 @@ class TaskSubmitter:
                 self.dispatch()
         elif isinstance(message, TaskYield):
             task = lease.inflight.get(message.task_id)
+            if task is not None and task.function.copies > 1 and self.copied.hold(link, task, message, payload, self):
+                return
             if task is not None and task.original is not None:
                 replay = task.rerun and task.num_returns < 0  # wins with its first item, since none counts yet
                 if task.cancelled or (not replay and message.index < self._streams.kept(task)):
@@ -363,6 +367,9 @@ class TaskSubmitter:
                 task = self.backups.win(task)  # the next tick cancels the others
             self._tasks.yielded(task, message, payload, lease.worker_id, lease.endpoint)
         elif isinstance(message, TaskReturns):
+            task = lease.inflight.get(message.task_id)
+            if task is not None and task.function.copies > 1 and self.copied.hold(link, task, message, payload, self):
+                return
             if message.exits:
                 self.channels.pop(lease.worker_id, None)
                 task = self.dispatcher.leaving(lease, message.task_id)
@@ -398,6 +405,8 @@ class TaskSubmitter:
                     self._objects.report_unreadable(object_id, entry, "a worker could not read it")
             self.dispatcher.on_tasks_returned(lease, message.task_ids, message.blocked)
             self.dispatch()
+        elif isinstance(message, TaskClock):
+            self.timeouts.on_clock(lease, message)
         else:
             self._runtime.reactor.drop(link, f"a worker answered with an unexpected {kind.__name__}")
 

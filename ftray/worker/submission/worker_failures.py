@@ -25,6 +25,7 @@ from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import TaskSubmitter
+from ftray.worker.submission.timeouts import TimedOut
 
 
 class WorkerFailures:
@@ -55,6 +56,7 @@ class WorkerFailures:
         if lease is None:
             return
         lease.node_lost = True
+        self._submitter.copied.give_up(lease)
         if lease.link is not None and not lease.link.closed:
             self._runtime.reactor.drop(lease.link, why)
         else:
@@ -103,6 +105,8 @@ class WorkerFailures:
                 self.interrupted[lease.node_id] += lease.node_lost
             elif task.cancelled:
                 self._tasks.fail(task, None)
+            elif index == 0 and isinstance(lease.kill_pending, TimedOut):
+                self._submitter.timeouts.on_killed(lease, task)
             elif index == 0 and lease.kill_pending:
                 self._oom.on_killed(lease, task)
             else:

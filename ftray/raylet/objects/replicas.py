@@ -1,0 +1,175 @@
+"""Keeps several pinned copies of the objects for which this node's drivers and workers ask.
+
+    owner ──KeepCopies──► this node ──TakeObjects──► other nodes ──ObjectsTaken──► this node ──CopiesKept──► owner
+
+Role: shell around `store/replication.py`, which has the rules. Under the reactor's lock.
+
+Rule: requests and frees reach a node in the order in which they were planned, across reconnects (`PeerNodes.send`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from ftray.gcs.state.tables import NodeRecord, NodeState
+from ftray.ids import short
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.events import Debounced, Periodic
+from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.base.services import Services
+from ftray.raylet.cluster.peers import Peer, PeerNodes
+from ftray.raylet.objects.copy_search import Copy
+from ftray.raylet.objects.pull_manager import PullManager
+from ftray.raylet.objects.remote_copies import RemoteCopies
+from ftray.raylet.objects.store_service import StoreService
+from ftray.store.replication import PAUSE_MS, Clear, Replication, Report, Search, Take
+from ftray.wire.node_messages import CopiesFreed, ObjectsTaken, TakeObjects
+from ftray.wire.placement import is_driver_node
+from ftray.wire.reactor import Link, Reactor
+from ftray.wire.store_messages import CopiesKept, CountNodes, FreeObjects, KeepCopies, NodesCounted, RemoteLocation
+
+
+class Replicas:
+    """`linked_stores()` returns the used share of the stores of the linked nodes."""
+
+    def __init__(
+        self, reactor: Reactor, services: Services, info: NodeInfo, clients: Clients, peers: PeerNodes,
+        store: StoreService, pulls: PullManager, copies: RemoteCopies, linked_stores: Callable[[], dict[bytes, float]],
+    ) -> None:  # fmt: skip
+        node_id = info.node_id
+        self._reactor, self._node_id, self._clients, self._peers = reactor, node_id, clients, peers
+        self._store, self._pulls, self._copies = store, pulls, copies
+        self._logic = logic = Replication(lambda: {**linked_stores(), node_id: store.used_share}, self._is_reachable)
+        if not is_driver_node(info.labels):
+            logic.on_node(node_id, "", draining=False)  # a node that none may join gets no record
+        self._plan_soon = Debounced(reactor, self._plan).schedule
+        self._ticks = Periodic(services, self._on_tick, lambda: logic.has_timers)
+
+    # --- local owners ------------------------------------------------------------------------------------------------
+
+    def on_count(self, client: Client, message: CountNodes) -> None:
+        client.link.send(NodesCounted(message.request, len(self._logic.targets)))
+
+    def on_keep(self, client: Client, message: KeepCopies) -> None:
+        nodes = [x for x in message.nodes if x not in self._peers.dead]
+        if message.drained_from:
+            for node_id in nodes:
+                self._logic.on_drained(message.object_id, message.drained_from, node_id)
+            nodes = []
+        self._logic.declare(
+            client.worker_id, message.object_id, message.request, message.size, message.count, nodes,
+            self._reactor.now_ms() + message.wait_ms, message.attempt, message.verify,
+        )  # fmt: skip
+        self._plan_soon()
+
+    def free(self, client: Client, message: FreeObjects) -> None:
+        """As `PullManager.free`, and also frees the copies that are kept."""
+        if self._logic.sets and message.attempt < 0:
+            by_node: dict[bytes, list[bytes]] = {}
+            for position, object_id in enumerate(message.object_ids):
+                for node_id in self._logic.free(object_id):
+                    if node_id not in (self._node_id, message.nodes.get(position)):
+                        by_node.setdefault(node_id, []).append(object_id)
+            for node_id, object_ids in by_node.items():
+                self._peers.send(node_id, CopiesFreed(client.worker_id, tuple(object_ids)))
+        self._pulls.free(client, message)
+
+    def on_client_gone(self, client: Client) -> None:
+        self._logic.forget_owner(client.worker_id)
+
+    # --- other nodes -------------------------------------------------------------------------------------------------
+
+    def on_take(self, link: Link, message: TakeObjects) -> None:
+        """Takes copies for an owner on another node."""
+
+        def answer(object_id: bytes, error: str) -> None:
+            taken, failed = ((), {object_id: error}) if error else ((object_id,), {})
+            link.send(ObjectsTaken(taken, failed, message.value))
+
+        self._pulls.take_over(message.objects, answer)
+
+    def on_taken(self, peer: Peer, message: ObjectsTaken) -> bool:
+        """False if it answers a drain."""
+        answers = {**dict.fromkeys(message.object_ids, ""), **message.failed}
+        if not message.value and not any(self._logic.is_asked(peer.node_id, x) for x in answers):
+            return False
+        for object_id, error in answers.items():
+            self._on_answer(peer.node_id, message.value or None, object_id, error)
+        return True
+
+    def _on_answer(self, node_id: bytes, value: int | None, object_id: bytes, error: str) -> None:
+        self._logic.on_answer(node_id, object_id, value, error and f"node {short(node_id)} took no copy: {error}")
+        self._plan_soon()
+
+    def needed_nodes(self) -> list[bytes]:
+        return self._logic.asked_nodes()
+
+    def _is_reachable(self, node_id: bytes) -> bool:
+        if node_id == self._node_id:
+            return True
+        peer = self._peers.reachable(node_id)
+        return peer is not None and (peer.link is not None or peer.opening or node_id not in self._peers.linked)
+
+    def on_record(self, record: NodeRecord) -> None:
+        known = record.node_id == self._node_id or record.node_id in self._peers.alive
+        if known and record.state is NodeState.ALIVE and not is_driver_node(record.labels):
+            self._logic.on_node(record.node_id, record.hostname, bool(record.draining))
+            self._on_changed()
+
+    def on_reachable(self, peer: Peer) -> None:
+        self._logic.on_reachable(peer.node_id)
+        self._on_changed()
+
+    def on_unreachable(self, peer: Peer) -> None:
+        self._logic.on_unreachable(peer.node_id, f"node {short(peer.node_id)} is unreachable")
+        self._on_changed()
+
+    def on_node_death(self, peer: Peer) -> None:
+        """Reports at once: an owner that knows the remaining copies before it hears of the death loses nothing."""
+        self._logic.on_dead(peer.node_id, f"node {short(peer.node_id)} has died")
+        self._plan()
+
+    # --- effects -----------------------------------------------------------------------------------------------------
+
+    def _on_changed(self) -> None:
+        if self._logic.sets:
+            self._plan_soon()
+
+    def _on_tick(self) -> None:
+        self._logic.on_tick(self._reactor.now_ms())
+        self._plan()
+
+    def _plan(self) -> None:
+        for effect in self._logic.plan(self._reactor.now_ms()):
+            if isinstance(effect, Take):
+                self._take(effect)
+            elif isinstance(effect, Report):
+                self._clients.send(effect.owner, CopiesKept(*effect[1:]))
+            elif isinstance(effect, Clear):
+                self._clear(effect)
+            elif self._store.has(effect.object_id):
+                self._on_found(effect, {effect.object_id: Copy(self._node_id, None)}, ())
+            else:
+                self._copies.find((effect.object_id,), partial(self._on_found, effect))
+        if self._logic.has_timers:
+            self._ticks.start(PAUSE_MS)
+
+    def _take(self, take: Take) -> None:
+        objects = {take.object_id: RemoteLocation(take.source, take.size, take.owner, self._node_id)}
+        if take.node_id == self._node_id:
+            self._pulls.take_over(objects, partial(self._on_answer, take.node_id, take.value))
+        else:
+            self._peers.send(take.node_id, TakeObjects(objects, take.value))
+
+    def _clear(self, clear: Clear) -> None:
+        if clear.node_id == self._node_id:
+            self._store.free(clear.owner, (clear.object_id,), clear.attempt)
+        else:
+            self._peers.send(clear.node_id, CopiesFreed(clear.owner, (clear.object_id,), clear.attempt))
+
+    def _on_found(self, search: Search, found: dict[bytes, Copy], unanswered: tuple[bytes, ...]) -> None:
+        copy, copies = found.get(search.object_id), self._logic.sets.get(search.object_id)
+        same = copy is not None and copies is not None and copy.size in (None, copies.size)
+        self._logic.on_searched(search, copy.node_id if copy is not None and same else None)
+        self._plan_soon()

@@ -1,0 +1,331 @@
+"""Plans the pinned copies of objects that must be on several nodes.
+
+Role: pure, on the node of the objects' owner. `raylet/objects/replicas.py` reports events and carries out the effects
+that `plan` returns, in order. A node takes a copy as it takes a primary from a draining node, so each copy is a primary
+in its store: it is spilled, never evicted, and moved by a drain.
+
+Rules
+- A copy counts until its node is dead or has drained it. Silence is reversible, so it only makes a node unusable as a
+  source or target. A copy on a driver's private node is a source, but does not count.
+- A declaration is *settled* when the copies exist, when nothing more can be tried, or when its time is up and no
+  transfer runs. Missing copies are tried again with a growing pause, and whenever a node joins or answers again.
+- Asking a node is idempotent, so asking a holder verifies its copy.
+- No live copy is removed before its object is freed: readers may have been sent there. A transfer that was given up
+  and then succeeds leaves one copy too many.
+
+Rejected: copies made by the worker before it replies (it would idle, and its death would leave them unknown); a table
+in the GCS (a Raft round for each object).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple, TypeAlias
+
+STORE_FULL = 0.8
+"""A node whose object store is fuller than this receives copies last."""
+REFUSALS_MAX = 8
+"""After so many in one round the source is probably at fault, and the other nodes are spared."""
+PAUSE_MS, PAUSE_MAX_MS = 100.0, 60_000.0
+ATTEMPTS_CLEARED = 8
+
+
+class Take(NamedTuple):
+    """Effect: have a node fetch and pin a copy. Its answer goes to `on_answer`, with `value`."""
+
+    node_id: bytes
+    object_id: bytes
+    owner: bytes
+    size: int
+    source: bytes
+    value: int
+
+
+class Clear(NamedTuple):
+    """Effect: free what an earlier attempt of the object's task left on a node, which may be another value."""
+
+    node_id: bytes
+    object_id: bytes
+    owner: bytes
+    attempt: int
+
+
+class Search(NamedTuple):
+    """Effect: no copy is known. Ask other nodes, and call `on_searched`."""
+
+    object_id: bytes
+    value: int
+
+
+class Report(NamedTuple):
+    """Effect: tell the owner where the copies are. `missing` says why there are too few, if there are."""
+
+    owner: bytes
+    object_id: bytes
+    request: int
+    nodes: tuple[bytes, ...]
+    settled: bool
+    missing: str
+
+
+Effect: TypeAlias = Take | Clear | Search | Report
+
+
+class CopySet:
+    """The copies of one object. The dictionaries without values are ordered sets of nodes."""
+
+    __slots__ = (
+        "asked", "attempt", "count", "deadline_ms", "holders", "owner", "refused", "reported", "request", "retry_ms",
+        "rounds", "searched", "searching", "size", "touched", "value", "why",
+    )  # fmt: skip
+
+    def __init__(self, owner: bytes, size: int, value: int, attempt: int) -> None:
+        self.owner, self.size = owner, size
+        self.value = value
+        """Tells this value from those of other attempts of the object's task."""
+        self.attempt = attempt
+        """The attempt that made the value, until the first declaration is settled; then 0."""
+        self.count = self.request = self.rounds = 0
+        self.holders: dict[bytes, None] = {}
+        self.asked: dict[bytes, None] = {}
+        self.refused: dict[bytes, None] = {}
+        self.touched: dict[bytes, None] = {}
+        """All nodes that may have a pinned copy."""
+        self.reported: tuple[bytes, ...] = ()
+        self.deadline_ms: float | None = None
+        """None once the latest declaration is settled."""
+        self.retry_ms: float | None = None
+        self.searched = self.searching = False
+        self.why = ""
+
+
+class Replication:
+    """The copy sets of one node's owners. `nearby()` returns the nodes that are cheap to ask, with the used share of
+    their stores. `is_reachable(node_id)` says whether a node is worth asking now."""
+
+    def __init__(self, nearby: Callable[[], Mapping[bytes, float]], is_reachable: Callable[[bytes], bool]) -> None:
+        self._nearby, self._is_reachable = nearby, is_reachable
+        self.sets: dict[bytes, CopySet] = {}
+        self.targets: dict[bytes, str] = {}
+        """The nodes that take copies, with their machines."""
+        self._machines: dict[bytes, str] = {}
+        """The same for all nodes whose copies count: also the draining ones."""
+        self._given: Counter[bytes] = Counter()
+        self._changed: dict[bytes, None] = {}
+        self._timed: dict[bytes, None] = {}
+        """Objects with a deadline or a retry ahead."""
+        self._short: dict[bytes, None] = {}
+        self._effects: list[Effect] = []
+        self._values = 0
+
+    # --- owners ------------------------------------------------------------------------------------------------------
+
+    def declare(
+        self, owner: bytes, object_id: bytes, request: int, size: int, count: int, nodes: Iterable[bytes],
+        deadline_ms: float, attempt: int | None = None, verify: bool = False,
+    ) -> None:  # fmt: skip
+        """Keeps `count` copies of an object, which the owner believes to be on the live `nodes`. With `attempt`, they
+        have a new value, made by that attempt of its task."""
+        former = copies = self.sets.get(object_id)
+        known = dict.fromkeys(nodes)
+        if copies is None or attempt is not None:
+            self._values += 1
+            copies = self.sets[object_id] = CopySet(owner, size, self._values, attempt or 0)
+            if former is not None:
+                copies.touched, copies.attempt = former.touched, max(copies.attempt, 1)
+                for node_id in (x for x in former.touched if x not in known):
+                    self._clear(node_id, object_id, copies)
+        copies.count, copies.request, copies.size, copies.searched = count, request, size, False
+        copies.deadline_ms = deadline_ms if copies.deadline_ms is None else copies.deadline_ms
+        copies.holders.update(known)
+        copies.touched.update(known)
+        if verify:
+            self._verify(object_id, copies)
+        self._changed[object_id] = None
+
+    def on_drained(self, object_id: bytes, from_node: bytes, to_node: bytes) -> None:
+        """A draining node has given its copy to another."""
+        if (copies := self.sets.get(object_id)) is not None:
+            copies.touched[to_node] = None
+            if from_node in copies.holders:  # else it had the value of another attempt
+                del copies.holders[from_node]
+                copies.holders[to_node] = None
+                self._changed[object_id] = None
+
+    def free(self, object_id: bytes) -> Iterable[bytes]:
+        """Forgets an object, and returns the nodes on which to free it."""
+        for table in (self._changed, self._timed, self._short):
+            table.pop(object_id, None)
+        copies = self.sets.pop(object_id, None)
+        return copies.touched if copies is not None else ()
+
+    def forget_owner(self, owner: bytes) -> None:
+        """Its copies end with it, or its successor declares them again."""
+        for object_id in [x for x, copies in self.sets.items() if copies.owner == owner]:
+            self.free(object_id)
+
+    # --- nodes -------------------------------------------------------------------------------------------------------
+
+    def on_node(self, node_id: bytes, machine: str, draining: bool) -> None:
+        """A node that is not a driver's has joined, or has begun to drain."""
+        self._machines[node_id] = machine
+        if draining:
+            self.targets.pop(node_id, None)
+        else:
+            self.targets[node_id] = machine
+        self.on_reachable(node_id)
+
+    def on_reachable(self, node_id: bytes) -> None:
+        for object_id in self._short:
+            self.sets[object_id].refused.pop(node_id, None)
+        self._changed.update(self._short)
+
+    def on_unreachable(self, node_id: bytes, why: str) -> None:
+        """The node's answers may never come."""
+        for object_id in [*self._short, *self._changed]:
+            if node_id in (copies := self.sets[object_id]).asked:
+                del copies.asked[node_id]
+                copies.refused[node_id], copies.why, self._changed[object_id] = None, why, None
+
+    def on_dead(self, node_id: bytes, why: str) -> None:
+        for table in (self.targets, self._machines, self._given):
+            table.pop(node_id, None)
+        self.on_unreachable(node_id, why)
+        self._changed.update(self._short)
+        for object_id, copies in self.sets.items():
+            copies.touched.pop(node_id, None)
+            if node_id in copies.holders:
+                del copies.holders[node_id]
+                copies.refused.clear()  # it may have been their source
+                self._changed[object_id] = None
+
+    def is_asked(self, node_id: bytes, object_id: bytes) -> bool:
+        return (copies := self.sets.get(object_id)) is not None and node_id in copies.asked
+
+    def asked_nodes(self) -> list[bytes]:
+        return [node_id for object_id in self._short for node_id in self.sets[object_id].asked]
+
+    def on_answer(self, node_id: bytes, object_id: bytes, value: int | None, error: str) -> None:
+        """`value` is None from a node of the previous release."""
+        copies = self.sets.get(object_id)
+        if copies is None or value not in (None, copies.value):
+            return
+        if not error:
+            copies.holders[node_id] = None
+        elif node_id in copies.asked:
+            copies.holders.pop(node_id, None)
+            copies.refused[node_id], copies.why = None, error
+        copies.asked.pop(node_id, None)
+        self._changed[object_id] = None
+
+    def on_searched(self, search: Search, node_id: bytes | None) -> None:
+        copies = self.sets.get(search.object_id)
+        if copies is not None and copies.value == search.value:
+            copies.searching, self._changed[search.object_id] = False, None
+            if node_id is not None:
+                self._ask(node_id, search.object_id, copies)
+
+    # --- planning ----------------------------------------------------------------------------------------------------
+
+    @property
+    def has_timers(self) -> bool:
+        """Whether `on_tick` is needed."""
+        return bool(self._timed)
+
+    def on_tick(self, now_ms: float) -> None:
+        for object_id in self._timed:
+            copies = self.sets[object_id]
+            if copies.retry_ms is not None and now_ms >= copies.retry_ms:
+                copies.retry_ms, copies.rounds = None, copies.rounds + 1
+                copies.refused.clear()
+            elif copies.deadline_ms is None or now_ms < copies.deadline_ms:
+                continue
+            self._changed[object_id] = None
+
+    def plan(self, now_ms: float) -> list[Effect]:
+        """The effects of the events since the last call."""
+        changed, self._changed = self._changed, {}
+        nearby = self._nearby() if changed else {}
+        for object_id in changed:
+            self._review(object_id, self.sets[object_id], nearby, now_ms)
+        effects, self._effects = self._effects, []
+        return effects
+
+    def _review(self, object_id: bytes, copies: CopySet, nearby: Mapping[bytes, float], now_ms: float) -> None:
+        if not (copies.holders or copies.asked or copies.searched):
+            copies.searched = copies.searching = True
+            self._effects.append(Search(object_id, copies.value))
+        if any(map(self._is_reachable, copies.holders)):
+            while self._lacking(copies, copies.asked) > 0 and len(copies.refused) < REFUSALS_MAX:
+                if (node_id := self._choose(copies, nearby)) is None:
+                    break
+                self._given[node_id] += copies.size
+                if copies.attempt:
+                    self._clear(node_id, object_id, copies)
+                self._ask(node_id, object_id, copies)
+        short = self._lacking(copies) > 0
+        hopeful = short and bool(copies.holders) and any(x not in copies.holders for x in self.targets)
+        if not hopeful:
+            copies.retry_ms, copies.rounds = None, 0
+            copies.refused.clear()
+        elif copies.retry_ms is None and not copies.asked:
+            copies.retry_ms = now_ms + min(PAUSE_MS * 2.0 ** min(copies.rounds, 20), PAUSE_MAX_MS)
+        waited = copies.deadline_ms is not None
+        if copies.deadline_ms is not None and not (copies.asked or copies.searching):
+            if not hopeful or now_ms >= copies.deadline_ms:
+                copies.deadline_ms, copies.attempt = None, 0
+        settled, nodes = copies.deadline_ms is None, tuple(copies.holders)
+        if (waited and settled) or (nodes != copies.reported and (settled or copies.reported)):
+            copies.reported = nodes
+            missing = self._explain(copies, hopeful) if short else ""
+            self._effects.append(Report(copies.owner, object_id, copies.request, nodes, settled, missing))
+        _set(self._short, object_id, short or bool(copies.asked))
+        _set(self._timed, object_id, copies.retry_ms is not None or not settled)
+
+    def _lacking(self, copies: CopySet, expected: Iterable[bytes] = ()) -> int:
+        return copies.count - sum(x in self._machines for x in {*copies.holders, *expected})
+
+    def _explain(self, copies: CopySet, hopeful: bool) -> str:
+        if not copies.holders:
+            return "all of its copies are lost"
+        if hopeful:
+            return copies.why or "the other nodes are unreachable"
+        return f"only {len(self.targets)} of the cluster's nodes can take copies"
+
+    def _choose(self, copies: CopySet, nearby: Mapping[bytes, float]) -> bytes | None:
+        taken = {*copies.holders, *copies.asked}
+        machines = {self._machines.get(x) for x in taken}
+
+        def is_able(node_id: bytes) -> bool:
+            unused = node_id not in taken and node_id not in copies.refused
+            return unused and node_id in self.targets and self._is_reachable(node_id)
+
+        def rank(node_id: bytes) -> tuple[bool, bool, int, bytes]:
+            full = nearby.get(node_id, 0.0) > STORE_FULL
+            return self.targets[node_id] in machines, full, self._given[node_id], node_id
+
+        return min([*filter(is_able, nearby)] or filter(is_able, self.targets), key=rank, default=None)
+
+    def _verify(self, object_id: bytes, copies: CopySet) -> None:
+        for node_id in copies.holders:
+            if node_id in self.targets and node_id not in copies.asked and self._is_reachable(node_id):
+                self._ask(node_id, object_id, copies)
+
+    def _ask(self, node_id: bytes, object_id: bytes, copies: CopySet) -> None:
+        sources = [x for x in copies.holders if x != node_id and self._is_reachable(x)] or [node_id]
+        copies.asked[node_id] = copies.touched[node_id] = None
+        source = sources[copies.rounds % len(sources)]
+        self._effects.append(Take(node_id, object_id, copies.owner, copies.size, source, copies.value))
+
+    def _clear(self, node_id: bytes, object_id: bytes, copies: CopySet) -> None:
+        """A copy that was fetched is stored as attempt 0."""
+        for attempt in (0, *range(max(1, copies.attempt - ATTEMPTS_CLEARED), copies.attempt)):
+            self._effects.append(Clear(node_id, object_id, copies.owner, attempt))
+
+
+def _set(table: dict[bytes, None], key: bytes, present: bool) -> None:
+    if present:
+        table[key] = None
+    else:
+        table.pop(key, None)

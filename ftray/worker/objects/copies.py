@@ -1,0 +1,235 @@
+"""The owner's side of objects that have pinned copies on several nodes.
+
+Role: shell, under the core's lock unless noted. The owner declares how many copies an object needs, and its node places
+and restores them (`store/replication.py`). Readers still get one location, which follows the node's reports.
+
+Rules
+- Only a report on the latest declaration of an object counts: an earlier one may be about another attempt's value.
+- A free reaches all copies. So while the object is stored, the free of a duplicate is put off until the object's own.
+- A draining node hears that its copy has moved only when the number of copies is restored, or cannot be.
+- Small values have no copies here. They are in their owner's memory, and outlive it as its other references do.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+from ftray.exceptions import CopiesUnavailableError
+from ftray.ownership.objects import Location
+from ftray.ownership.reconstruction import Reconstruction
+from ftray.wire.store_messages import CopiesKept, CountNodes, KeepCopies, ObjectsMoved
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.waiting import Answer, block
+
+WAIT_MS = 10_000.0
+"""How long a `put`, a result or a drain waits for nodes that are unreachable or refuse. Transfers take their time."""
+SPARE_WAIT_MS = 2_000.0
+"""The same for a copy that the user has not asked for."""
+
+Done = Callable[[], None]
+
+
+class Kept:
+    """What the owner knows of one object's copies."""
+
+    __slots__ = ("count", "missing", "nodes", "origin", "request", "size", "waiters")
+
+    def __init__(self) -> None:
+        self.count = self.size = self.request = 0
+        self.origin: tuple[bytes, int] | None = None
+        """The node and attempt that made the value, if that was a task of this process."""
+        self.nodes: tuple[bytes, ...] = ()
+        self.missing = ""
+        """Why there are too few copies, if there are."""
+        self.waiters: list[Done] = []
+
+
+class ObjectCopies:
+    """`done` callbacks run exactly once, under the lock: when the copies exist or cannot be made now, or the object is
+    freed. They may run at once. `send_frees` sends the frees that are batched."""
+
+    def __init__(
+        self, runtime: Runtime, raylet: RayletClient, reconstruction: Reconstruction, send_frees: Callable[[], None]
+    ) -> None:
+        self._send_frees = send_frees
+        self._runtime, self._raylet, self._reconstruction = runtime, raylet, reconstruction
+        self.kept: dict[bytes, Kept] = {}
+        self.nodes = 0
+        """At least so many nodes can take copies, as far as this process knows."""
+        self.on_changed: Callable[[bytes], None] | None = None
+        """Called with an object whose copies are on other nodes than before."""
+        self._requests = itertools.count(1)
+        raylet.router.register(CopiesKept, self._on_report)
+
+    @property
+    def is_supported(self) -> bool:
+        """False in local mode, and on a node of the previous release."""
+        registered = self._raylet.registered.message
+        return self._raylet.link is not None and registered is not None and bool(registered.keeps_copies)
+
+    def count_nodes(self) -> int:
+        """Asks the raylet for `nodes`. Not under the lock."""
+        self.nodes = self._raylet.ask(CountNodes).count
+        return self.nodes
+
+    # --- declaring ---------------------------------------------------------------------------------------------------
+
+    def keep_put(self, object_id: bytes, count: int) -> None:
+        """Waits for the copies of a value that was just put. Not under the lock. Raises CopiesUnavailableError."""
+        runtime, answer = self._runtime, Answer()
+        with runtime.lock:
+            location = runtime.states.location(object_id)
+            if location is None or not self.is_supported:
+                return
+            kept = self._declare(object_id, count, location.size, (location.node_id,), lambda: answer.give(None))
+            runtime.flush()
+        block(runtime.reactor, answer.waiter, None)
+        runtime.check_open()
+        if kept.missing:
+            raise CopiesUnavailableError(
+                f"cannot keep {count} copies of the value, so it was not stored: {kept.missing}. Try again, add a "
+                "node, or ask for fewer copies"
+            )
+
+    def keep_result(self, object_id: bytes, count: int, location: Location, attempt: int, done: Done | None) -> None:
+        """An attempt has stored a value, which replaces any that the object had."""
+        kept = self._declare(object_id, count, location.size, (location.node_id,), done, attempt=attempt)
+        kept.origin, kept.nodes = (location.node_id, attempt), (location.node_id,)
+
+    def on_delivered(self, object_id: bytes, count: int, value: Location, attempt: int) -> None:
+        """The owner has handled a task's value. It may have taken one that it was not expected to."""
+        if self._runtime.states.location(object_id) == value:
+            kept = self.kept.get(object_id)
+            if kept is None or kept.origin != (value.node_id, attempt):
+                self.keep_result(object_id, count, value, attempt, None)
+            else:
+                self._follow(object_id, kept)
+
+    def add_spares(self, object_ids: Iterable[bytes], done: Done) -> None:
+        """Gives those of these owned objects that are stored a second copy, if that is possible."""
+        join = Join(done)
+        for object_id in object_ids if self.is_supported else ():
+            location, kept = self._runtime.states.location(object_id), self.kept.get(object_id)
+            if location is None or self._runtime.entries[object_id].owner is not None:
+                continue
+            if kept is None:
+                self._declare(object_id, 2, location.size, (location.node_id,), join.add(), SPARE_WAIT_MS)
+            elif kept.waiters:
+                kept.waiters.append(join.add())
+        join.finish_one()
+
+    def state_of(self, object_id: bytes) -> tuple[int, tuple[bytes, ...]] | None:
+        """The number of copies that an object needs, and their last known nodes: the arguments of `adopt`."""
+        kept = self.kept.get(object_id)
+        return None if kept is None else (kept.count, kept.nodes)
+
+    def states(self) -> dict[bytes, tuple[int, tuple[bytes, ...]]]:
+        """`state_of` for all objects that have one."""
+        return {object_id: (kept.count, kept.nodes) for object_id, kept in self.kept.items()}
+
+    def adopt(self, object_id: bytes, count: int, nodes: Sequence[bytes]) -> None:
+        """A successor takes over a stored object. Its location and `nodes` may be out of date."""
+        location = self._runtime.states.location(object_id)
+        if location is not None and self.is_supported:
+            self._declare(object_id, count, location.size, (location.node_id, *nodes), None, verify=True)
+
+    def verify(self, object_id: bytes) -> None:
+        """A copy may be gone although its node lives, or recovery has found another."""
+        if (kept := self.kept.get(object_id)) is not None:
+            self.adopt(object_id, kept.count, ())
+
+    def _declare(
+        self, object_id: bytes, count: int, size: int, nodes: tuple[bytes, ...], done: Done | None,
+        wait_ms: float = WAIT_MS, attempt: int | None = None, verify: bool = False, drained_from: bytes = b"",
+    ) -> Kept:  # fmt: skip
+        kept = self.kept.get(object_id) or self.kept.setdefault(object_id, Kept())
+        kept.count, kept.size, kept.request = max(count, kept.count), size, next(self._requests)
+        if done is not None:
+            kept.waiters.insert(0, done)  # of two racing attempts the later one has the copies, and so must win
+        self._send_frees()  # first: one may be for an earlier value of this object
+        self._raylet.send(
+            KeepCopies(kept.request, object_id, size, kept.count, nodes, wait_ms, attempt, verify, drained_from)
+        )
+        return kept
+
+    # --- events ------------------------------------------------------------------------------------------------------
+
+    def _on_report(self, message: CopiesKept) -> None:
+        kept = self.kept.get(message.object_id)
+        if kept is None or kept.request != message.request:
+            return
+        before, kept.nodes, kept.missing = kept.nodes, message.nodes, message.missing
+        self._follow(message.object_id, kept)
+        if self.on_changed is not None and kept.nodes != before:
+            self.on_changed(message.object_id)
+        if message.settled:
+            _wake(kept)
+        self._runtime.flush()
+
+    def _follow(self, object_id: bytes, kept: Kept) -> None:
+        """Sends readers to another copy if the one that they know is gone."""
+        location, recovery = self._runtime.states.location(object_id), self._reconstruction
+        if location is not None and kept.nodes and location.node_id not in kept.nodes:
+            node_id = min(kept.nodes, key=recovery.suspects.__contains__)
+            self._runtime.states.relocate(object_id, self._runtime.entries[object_id], node_id)
+            recovery.stranded.pop(object_id, None)
+            recovery.moved.add(object_id)
+
+    def on_moved(self, message: ObjectsMoved, accept: Callable[[ObjectsMoved], None]) -> None:
+        """Passes on a drain's message: for each object with several copies, once their number is restored."""
+        others = []
+        for object_id in message.object_ids:
+            if message.from_node and (kept := self.kept.get(object_id)) is not None:
+                done = partial(accept, ObjectsMoved(message.from_node, message.to_node, (object_id,)))
+                self._declare(object_id, 0, kept.size, (message.to_node,), done, drained_from=message.from_node)
+            else:
+                others.append(object_id)
+        if others:
+            accept(ObjectsMoved(message.from_node, message.to_node, tuple(others)))
+
+    def may_free(self, object_id: bytes) -> bool:
+        """Whether to free the value of an object in `kept` now. If so, it has no copies any more."""
+        if self._runtime.states.location(object_id) is not None:
+            self._reconstruction.moved.add(object_id)
+            return False
+        kept = self.kept.pop(object_id)
+        if kept.waiters:
+            self._runtime.reactor.call_later(0, partial(self._wake_and_flush, kept))
+        return True
+
+    def _wake_and_flush(self, kept: Kept) -> None:
+        _wake(kept)
+        self._runtime.flush()
+
+    def close(self) -> None:
+        """The session has ended."""
+        for kept in list(self.kept.values()):
+            _wake(kept)
+
+
+class Join:
+    """Calls `done` when all its parts have finished. It begins with one part, for the code that adds the others."""
+
+    __slots__ = ("_done", "left")
+
+    def __init__(self, done: Done) -> None:
+        self._done = done
+        self.left = 1
+
+    def add(self) -> Done:
+        self.left += 1
+        return self.finish_one
+
+    def finish_one(self) -> None:
+        self.left -= 1
+        if not self.left:
+            self._done()
+
+
+def _wake(kept: Kept) -> None:
+    waiters, kept.waiters = kept.waiters, []
+    for done in waiters:
+        done()

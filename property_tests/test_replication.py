@@ -1,0 +1,121 @@
+"""`Replication` against a model of the nodes' stores, under any order of faults and answers."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ftray.store.replication import PAUSE_MAX_MS, Clear, Replication, Report, Search, Take
+
+OBJECT, OWNER = b"object", b"owner"
+NODES = [bytes([number]) for number in range(5)]
+WAIT_MS = 1_000.0
+
+
+class World:
+    def __init__(self, count: int) -> None:
+        self.count, self.now_ms = count, 0.0
+        self.alive, self.silent, self.full = set(NODES[:3]), set[bytes](), set[bytes]()
+        self.dead: set[bytes] = set()
+        self.stored = {NODES[0]}
+        self.takes: list[Take] = []
+        self.report: Report | None = None
+        self.logic = Replication(dict, lambda x: x in self.alive and x not in self.silent)
+        for node in sorted(self.alive):
+            self.logic.on_node(node, node.hex(), False)
+        self.logic.declare(OWNER, OBJECT, 1, 10, count, [NODES[0]], WAIT_MS, 0)
+        self.plan()
+
+    def plan(self) -> None:
+        for effect in self.logic.plan(self.now_ms):
+            if isinstance(effect, Take):
+                assert effect.node_id in self.alive
+                self.takes.append(effect)
+            elif isinstance(effect, Search):
+                self.logic.on_searched(effect, min(self.stored - self.silent, default=None))
+                self.plan()
+            elif isinstance(effect, Report):
+                self.report = effect
+                assert set(effect.nodes) <= self.stored
+                assert bool(effect.missing) == (len(effect.nodes) < self.count)
+
+    def answer(self, node: bytes) -> None:
+        for take in [x for x in self.takes if x.node_id == node and node not in self.silent]:
+            self.takes.remove(take)
+            if take.source in self.stored - self.silent and node not in self.full:
+                self.stored.add(node)
+            self.logic.on_answer(node, OBJECT, take.value, "" if node in self.stored else "refused")
+
+    def apply(self, event: str, node: bytes) -> None:
+        if event == "tick":
+            self.now_ms += PAUSE_MAX_MS
+            self.logic.on_tick(self.now_ms)
+        elif event == "join" and node not in self.dead:
+            self.alive.add(node)
+            self.logic.on_node(node, node.hex(), False)
+        elif node not in self.alive:
+            return
+        elif event == "answer":
+            self.answer(node)
+        elif event == "fill":
+            self.full.add(node)
+        elif event == "silence":
+            self.silent.add(node)
+            self.logic.on_unreachable(node, "silent")
+        elif event == "heal":
+            self.silent.discard(node)
+            self.full.discard(node)
+            self.logic.on_reachable(node)
+        elif event == "die":
+            self.alive.remove(node)
+            self.stored.discard(node)
+            self.dead.add(node)
+            self.logic.on_dead(node, "dead")
+        self.plan()
+
+    def run(self, *events: str) -> None:
+        for event in events:
+            for node in NODES:
+                self.apply(event, node)
+
+
+EVENTS = st.tuples(
+    st.sampled_from(["tick", "join", "answer", "fill", "silence", "heal", "die"]), st.sampled_from(NODES)
+)
+
+
+@given(st.integers(2, 4), st.lists(EVENTS, max_size=30))
+def test_a_declaration_is_settled_and_the_copies_are_restored_and_freed(
+    count: int, events: list[tuple[str, bytes]]
+) -> None:
+    world = World(count)
+    for event in events:
+        world.apply(*event)
+    world.run("tick", *["answer"] * len(NODES))
+    assert world.report is not None and world.report.settled, "no fault may keep the owner waiting"
+    world.run("heal", "answer", "tick", "answer", "tick", "answer")
+    if world.report.nodes:
+        assert set(world.report.nodes) == world.stored
+        assert len(world.stored) >= min(count, len(world.alive))
+    if not any(event == "silence" for event, _ in events):
+        assert len(world.stored) <= count
+    assert not world.logic.has_timers
+    assert world.stored <= set(world.logic.free(OBJECT))
+
+
+def test_a_new_value_clears_the_old_one_first_and_ignores_its_answers() -> None:
+    world = World(2)
+    (old,) = world.takes
+    world.logic.declare(OWNER, OBJECT, 2, 10, 2, [NODES[2]], WAIT_MS, 1)
+    world.logic.on_answer(old.node_id, OBJECT, old.value, "")
+    *cleared, take = world.logic.plan(0.0)
+    assert {(type(each), each.node_id) for each in cleared} == {(Clear, NODES[0]), (Clear, old.node_id)}
+    assert isinstance(take, Take) and take.source == NODES[2]
+
+
+def test_another_machine_is_preferred_and_then_an_emptier_store() -> None:
+    logic = Replication(lambda: {NODES[1]: 0.0, NODES[2]: 0.9, NODES[3]: 0.1}, lambda node: True)
+    for node, machine in zip(NODES, "aabb"):
+        logic.on_node(node, machine, False)
+    logic.declare(OWNER, OBJECT, 1, 10, 2, [NODES[0]], WAIT_MS)
+    assert [each.node_id for each in logic.plan(0.0)] == [NODES[3]]
