@@ -126,6 +126,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """How long `put` and task results wait for object store space while none can be freed."""
     held_state_bytes_max: int = 2 << 30
     """The most state of durable actors that a node holds in its memory."""
+    owner_fate_sharing: int = 0
+    """1: objects are lost when their owner crashes, and nothing is recorded for a successor."""
     stop_drain_ms: int = 5_000
     """How long a stopping node may take to transfer state that drivers on other nodes need."""
 

@@ -532,7 +532,7 @@ class ObjectFreedError(ObjectLostError):
 
 
 class OwnerDiedError(ObjectLostError):
-    """The object was lost because its owner died. Create it in the driver or a longer-lived actor."""
+    """The object's owner was killed, or died without a successor. Create it in the driver or a longer-lived actor."""
 
 
 class ObjectFetchTimedOutError(ObjectLostError):

@@ -48,4 +48,6 @@ def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Packed:
         ids[ref._id] = None
     for ref in payload.refs:
         ids[ref._id] = None
+    if not core.runtime.is_driver:
+        core.escapes.before_call(payload.refs, deps)
     return data, tuple(deps), tuple(ids), kept

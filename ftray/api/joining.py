@@ -215,6 +215,7 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
     ):
         core.ownership_transfer().hand_over()
     with core.runtime.lock:
+        core.escapes.discard()
         if outcome is not None:
             core.task_manager.history.record(outcome)
         core.task_manager.history.close()

@@ -78,7 +78,7 @@ class Loss:
 class LineageReferences:
     """Keeps the reference table in step with the lineage and the reruns. Calls `on_revived(object_id)`."""
 
-    __slots__ = ("_lineage", "_on_revived", "_table", "losses", "runs")
+    __slots__ = ("_lineage", "_on_revived", "_table", "losses", "on_changed", "runs")
 
     def __init__(self, lineage: Lineage, table: ReferenceTable, on_revived: Callable[[bytes], None]) -> None:
         self._lineage = lineage
@@ -86,6 +86,8 @@ class LineageReferences:
         self._on_revived = on_revived
         self.runs: dict[bytes, Rerun] = {}
         self.losses: dict[bytes, Loss] = {}
+        self.on_changed: Callable[[bytes], None] | None = None
+        """Called with a task that has entered or left the lineage."""
 
     # --- lineage -----------------------------------------------------------------------------------------------------
 
@@ -107,6 +109,8 @@ class LineageReferences:
         size = TASK_BYTES + len(record.frame) + len(record.args)
         gone = self._lineage.keep(task.task_id, record, size, results, needs, yielded)
         self.forget(gone if former is None else (former, *gone))
+        if self.on_changed is not None:
+            self.on_changed(task.task_id)
         return len(needs)
 
     def _can_reconstruct(self, object_id: bytes) -> bool:
@@ -118,6 +122,8 @@ class LineageReferences:
         for each in gone:
             holds, each.task.holds = each.task.holds, ()
             self._table.remove_submitted(holds)
+            if self.on_changed is not None:
+                self.on_changed(each.task_id)
 
     # --- reruns ------------------------------------------------------------------------------------------------------
 

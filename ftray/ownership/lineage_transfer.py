@@ -8,7 +8,7 @@ Consecutive releases share a cluster: the structures here may only grow by trail
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 import msgspec
 
@@ -93,12 +93,19 @@ def pack(
     lineage: Lineage, functions: Mapping[bytes, bytes], lost_nodes: Mapping[bytes, str], copies: Copies | None = None
 ) -> bytes:
     """No task of the lineage may be running."""
-    packed = PackedLineage([], {}, {}, dict(lost_nodes), copies or {})
-    for found in lineage.tasks.values():
+    packed = pack_tasks(lineage.tasks.values())
+    packed.functions = {x: functions[x] for x in (each.function.function_id for each in packed.tasks if not each.actor)}
+    packed.lost_nodes, packed.copies = dict(lost_nodes), copies or {}
+    return msgspec.msgpack.encode(packed)
+
+
+def pack_tasks(entries: Iterable[LineageEntry], not_held: Collection[bytes] = ()) -> PackedLineage:
+    """Without their functions. The packed tasks do not hold the arguments in `not_held`."""
+    packed = PackedLineage([], {}, {}, {})
+    for found in entries:
         task: TaskRecord = found.task
         info, cls = task.function, task.cls.family if task.actor is None else None
         if cls is not None:
-            packed.functions[info.function_id] = functions[info.function_id]
             packed.classes[cls.class_id] = _Class(
                 cls.resources, cls.name, cls.retriable, cls.environment, cls.spread, cls.where, cls.group, cls.want_max
             )
@@ -116,7 +123,9 @@ def pack(
                 **{name: getattr(task, name) for name in _COPIED},
             )
         )  # fmt: skip
-    return msgspec.msgpack.encode(packed)
+        if not_held:
+            packed.tasks[-1].holds = tuple(x for x in task.holds if x not in not_held)
+    return packed
 
 
 def unpack(data: bytes) -> PackedLineage:

@@ -93,6 +93,10 @@ class Reconstruction:
         self.enabled = True
         self.lineage.bytes_max = lineage_bytes_max
 
+    def watch_lineage(self, on_changed: Callable[[bytes], None]) -> None:
+        """From now on, calls back with each task that enters or leaves the lineage."""
+        self._references.on_changed = on_changed
+
     def prepare_transfer(self, can_transfer: Callable[[TaskRecord], bool]) -> dict[bytes, str]:
         """Undoes all recovery in progress because the owner exits; its successor restarts it on demand. Returns the
         nodes whose objects are lost, and why.
@@ -361,6 +365,11 @@ class Reconstruction:
         if entry is not None and entry.owner is None and location is not None and location.node_id == node_id:
             self._mark_lost(object_id, why)
             self._recover(object_id)
+
+    def on_result_lost(self, object_id: bytes, why: str) -> None:
+        """Nothing is making this pending object, because its task was running for a crashed owner."""
+        if (error := self._reconstruct(object_id, b"", why)) is not None:
+            self._fail(object_id, error)
 
     def _recover(self, object_id: bytes) -> None:
         """Starts the recovery of a pending object. A revived one has no copies to search for."""

@@ -12,6 +12,7 @@ from ftray.exceptions import (
     ObjectReconstructionFailedError,
     ObjectReconstructionFailedLineageEvictedError,
     ObjectReconstructionFailedMaxAttemptsExceededError,
+    OwnerDiedError,
 )
 from ftray.ids import PUT_INDEX
 from ftray.ownership.calls import DEAD
@@ -33,6 +34,12 @@ def no_lineage_error(object_id: bytes, lineage: Lineage | None, node_id: bytes, 
         return ObjectReconstructionFailedLineageEvictedError(name, text, node_id=node)
     text = f"{why}; it has no lineage, for example because its task was cancelled or ended when there was one node"
     return ObjectReconstructionFailedError(name, text, node_id=node)
+
+
+def not_taken_over(object_id: bytes, owner: bytes) -> FtrayError:
+    """The error for an object that the successor of its crashed owner does not have."""
+    why = "its owner was killed, or died before the reference had left it in an argument or a result"
+    return OwnerDiedError(object_id.hex(), why, owner=owner.hex())
 
 
 def may_rerun(task: TaskRecord) -> bool:

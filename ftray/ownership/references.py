@@ -335,6 +335,14 @@ class ReferenceTable:
             self._uncover(entry)
             self.release(object_id, entry)
 
+    def register_again(self, owner: bytes) -> list[bytes]:
+        """An owner's successor knows no borrowers. Returns `registering`, which the caller must send to it."""
+        for object_id in self._borrowed_from.get(owner, ()):
+            entry = self.entries[object_id]
+            if entry.registration == REGISTERED:
+                entry.registration = REGISTERING
+        return self.registering(owner)
+
     def registering(self, owner: bytes) -> list[bytes]:
         """The objects of an owner whose `AddBorrower` is unanswered."""
         entries = self.entries

@@ -23,6 +23,7 @@ from ftray.perf import (
     listing,
     machines,
     nodes,
+    owners,
     tls,
 )
 from ftray.perf import measures as m
@@ -114,6 +115,14 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     Benchmark("get-10000", "get of 10,000 objects", "ms", m.get_many, False, None, ray(10)),
     Benchmark(
         "get-arrays", "get of 10,000 small numpy arrays", "ms", m.get_arrays, False, None, ray(10), needs="numpy"
+    ),
+    Benchmark(
+        "returned-refs", "tasks that return a reference, of the rate with fate sharing", "×",
+        owners.returned_references, True, 0.8, session=None, ours_alone=True,
+    ),
+    Benchmark(
+        "nodes-returned-refs", "the same over two nodes, 200 in flight", "×", owners.returned_references_on_nodes,
+        True, 0.8, rounds=3, session=None, ours_alone=True,
     ),
     Benchmark("retry", "task's retry after SIGKILL", "ms", m.retry, False, 30, rounds=30),
     Benchmark("restart", "actor's restart after SIGKILL", "ms", m.restart, False, 50, rounds=30),

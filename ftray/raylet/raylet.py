@@ -43,7 +43,10 @@ from ftray.raylet.cluster.quarantine import Quarantine
 from ftray.raylet.cluster.relay import ClientRelay
 from ftray.raylet.drain.draining import NodeControl, NodeDrain
 from ftray.raylet.drain.object_migration import ObjectMigration
+from ftray.raylet.drain.owner_records import OwnerRecords
+from ftray.raylet.drain.roll_calls import RollCalls
 from ftray.raylet.drain.successors import Successors
+from ftray.raylet.drain.takeover import Takeovers
 from ftray.raylet.drain.worker_eviction import WorkerEviction
 from ftray.raylet.holding.holder import Holder
 from ftray.raylet.holding.upkeep import Upkeep, holder_choices
@@ -71,6 +74,7 @@ from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.wire import messages as m
 from ftray.wire import node_messages as n
+from ftray.wire import owner_messages as o
 from ftray.wire.group_messages import GroupMessage
 from ftray.wire.handover import Handover
 from ftray.wire.handshake import ROLE_CLIENT, ROLE_HOLDER, ROLE_RAYLET, ROLE_TOOL, ROLE_TRANSFER
@@ -130,8 +134,12 @@ class Raylet:
         self.worker_faults = WorkerFaults(node_id, status, exits, self.history)
         self.memory = MemoryMonitor(reactor, services, clients, processes, leases, actors, self.supervisor)
 
-        successors = Successors(reactor, status, gcs, clients, processes, pool, exits, peers, loads, store, demand)
-        self.successors = successors
+        records = self.records = OwnerRecords(reactor, info, gcs, peers, demand.view)
+        successors = self.successors = Successors(
+            reactor, status, gcs, clients, processes, pool, exits, peers, loads, store, demand, jobs, records
+        )
+        self.takeovers = Takeovers(reactor, info, gcs, peers, records, successors)
+        self.roll_calls = RollCalls(reactor, node_id, clients, peers, store, copies, successors, self.takeovers)
         self.eviction = WorkerEviction(
             reactor, status, clients, processes, setups, leases, actors, groups, successors, demand.view
         )
@@ -140,7 +148,7 @@ class Raylet:
             reactor, services, info, status, partial(holder_choices, node_id, peers, demand.view.stays)
         )
         self.upkeep = Upkeep(reactor, info, status, gcs, peers, self.holder, demand.view.stays)
-        drained = (self.eviction, self.migration, self.upkeep)
+        drained = (self.eviction, self.migration, self.upkeep, records)
         self.drain = NodeDrain(reactor, services, status, control, clients, demand, drained)
 
         self.liveness = Liveness(reactor, info, status, clients, processes, exits, successors)
@@ -156,6 +164,7 @@ class Raylet:
 
         self._route_clients()
         self._route_peers()
+        self._wire_crash_recovery()
         self._subscribe_to_local_events()
         self._subscribe_to_peer_events()
         services.start(self.memory.run)
@@ -174,11 +183,12 @@ class Raylet:
     def _greeting(self, node_id: bytes) -> list[m.Message]:
         leases = dict.fromkeys(sorted(self.successors.pending()), ()) | self.demand.leases_at(node_id)
         successors = (n.SuccessorLocation(*each) for each in self.successors.local().items())
-        return [n.NodeHello(self.info.node_id, leases, node_id, checks_owners=True), *successors]
+        return [n.NodeHello(self.info.node_id, leases, node_id, checks_owners=True, keeps_records=True), *successors]
 
     def _needed(self) -> list[bytes]:
         parts = (self.demand, self.leases, self.pulls, self.prefetches, self.replicas, self.relay, self.successors)
         found = [node_id for part in parts for node_id in part.needed_nodes()]
+        found += [*self.records.needed_nodes(), *self.roll_calls.needed_nodes()]
         return [*found, *self.jobs.driver_nodes.values(), *self.store.current_owner_nodes()]
 
     def _socket_of(self, worker_id: bytes) -> str:
@@ -235,7 +245,7 @@ class Raylet:
         remote.register(m.ReturnLeases, lambda client, message: leases.end_returned(client, message.lease_ids))
         remote.register(PrefetchObjects, pulls.prefetch)
         remote.register(m.ObjectsMovedAck, self.migration.on_move_seen)
-        remote.register(m.CheckLiveness, self.liveness.on_check_liveness)
+        remote.register(m.CheckLiveness, self._on_remote_liveness_check)
         remote.register(m.Unregister, lambda client, message: self.processes.send_last_output(client))
         about_workers: dict[type[m.Message], Callable[[Client, Any], None]] = {
             m.KillWorker: leases.on_kill_worker,
@@ -264,6 +274,30 @@ class Raylet:
         replies.register(n.ObjectsFound, self.copies.on_found)
         replies.register(n.ObjectsTaken, self._on_taken)
         replies.register(n.SuccessorStarted, self.successors.on_hosted)
+
+    def _wire_crash_recovery(self) -> None:
+        """Before the other subscribers: they must find a node's death undecided."""
+        records, takeovers, calls, peers = self.records, self.takeovers, self.roll_calls, self.peers
+        local, requests, replies = self.client_server.router, self.peer_server.router, peers.router
+        local.register(o.RecordObjects, records.on_record)
+        local.register(o.RollCallAnswer, calls.on_process_answer)
+        requests.register(o.CopyRecords, records.on_copy)
+        requests.register(o.KeepRecords, records.on_keep)
+        requests.register(o.RollCall, calls.on_call)
+        replies.register(o.RecordsHeld, records.on_held)
+        replies.register(o.RollCallAnswer, calls.on_node_answer)
+        self.relay.when_decided = self.peer_server.when_decided = takeovers.when_decided
+        self.peer_server.has_moved = self.successors.has_moved
+        peers.on_record.subscribe(records.on_node_record, takeovers.on_node_record)
+        peers.on_node_death.subscribe(takeovers.on_node_death, calls.on_node_death, records.on_node_death)
+        peers.on_connected.subscribe(records.review, lambda peer: calls.ask(peer.node_id))
+        for event in (peers.on_disconnected, peers.on_suspect, peers.on_checked):
+            event.subscribe(records.review)
+        self.peer_server.on_hello.subscribe(records.review, lambda link, leases: calls.ask(link.peer))
+        self.successors.on_ready.subscribe(calls.on_successor_ready)
+
+    def _on_remote_liveness_check(self, client: Client, message: m.CheckLiveness) -> None:
+        self.takeovers.when_decided(partial(self.liveness.on_check_liveness, client, message))
 
     def _query_server(self, control: NodeControl) -> QueryServer:
         reactor, gcs, clients, queries = self.reactor, self.gcs, self.clients, self.worker_queries
@@ -333,7 +367,10 @@ class Raylet:
     def _on_sealed(self, client: Client, message: m.SealObject) -> None:
         self.store.seal(client, message)
         client.sealed.append(message.object_id)
-        self.store.free_if_ownerless(message.object_id, self.peers.dead)
+        if self.takeovers.undecided:
+            self.takeovers.when_decided(partial(self.store.free_if_ownerless, message.object_id, self.peers.dead))
+        else:
+            self.store.free_if_ownerless(message.object_id, self.peers.dead)
         if self.traces.jobs:
             self.traces.holds(client.job_id, message.object_id)
 
@@ -386,7 +423,7 @@ class Raylet:
         peers.on_suspect.subscribe(self.replicas.on_unreachable)
         peers.on_node_death.subscribe(self.replicas.on_node_death)  # before the owners hear of it
         peers.on_joined.subscribe(lambda record: self.usage.on_node_joined())
-        peers.on_joined.subscribe(demand.on_joined)
+        peers.on_joined.subscribe(demand.on_joined, lambda record: self.successors.on_node_joined(record.node_id))
         peers.on_connected.subscribe(
             demand.on_connected, lambda peer: self.prefetches.on_connected(peer.node_id), relay.on_connected,
             self.loads.queries.on_connected, copies.on_connected,
@@ -420,8 +457,10 @@ class Raylet:
         worker_id, activity = client.worker_id, self.supervisor.activity(client)
         self.worker_queries.on_client_gone(client, activity)
         has_successor = self.successors.on_client_gone(client)
-        if not has_successor:
+        has_died = not has_successor or self.successors.has_crashed(worker_id)  # and so have the actors that it owned
+        if has_died:
             self.exits.on_link_closed(client, activity, reason)
+        if not has_successor:
             self.liveness.on_death(worker_id)
         self.handover.gone(worker_id)
         self.demand.on_client_gone(worker_id)
@@ -430,7 +469,7 @@ class Raylet:
             self.history.flush()  # A finished job has its failures on record.
             self.jobs.on_driver_gone(client, self.exits.get(worker_id))
         else:
-            self.supervisor.on_worker_gone(client, activity, has_successor)
+            self.supervisor.on_worker_gone(client, activity, not has_died)
             self.worker_faults.on_worker_gone(client, activity)
         self.leases.on_owner_gone(client)
         self.pulls.on_client_gone(client)
@@ -462,6 +501,7 @@ class Raylet:
     def on_fenced(self, reason: str, incarnation: int) -> None:
         """Ends all work here, since other nodes have taken it over."""
         self.history.on_fenced(incarnation)
+        self.takeovers.on_fenced(incarnation)
         for client in list(self.clients.by_id.values()):
             self.processes.kill(client.worker_id, f"its node was fenced: {reason}")
             self.reactor.drop(client.link, f"the node was fenced: {reason}")

@@ -71,13 +71,15 @@ class NodeContents(NamedTuple):
     """Restartable actors that no other node can host; a suitable node may still join."""
     states: int = 0
     """Copies of durable actors' state that other nodes have not replaced yet."""
+    records: int = 0
+    """Owners on other nodes whose records are held here."""
 
     def left(self) -> dict[str, int]:
         """Counts by kind, for display."""
         counts = {
             "tasks": len(self.tasks), "actors": len(self.actors), "placement groups": len(self.bundles),
             "objects": len(self.objects), "owners": len(self.owners), "actor states": self.states,
-            PROGRAMS: self.drivers,
+            "records of owners": self.records, PROGRAMS: self.drivers,
         }  # fmt: skip
         return {what: count for what, count in counts.items() if count}
 

@@ -88,11 +88,19 @@ class TransferOwnership(Message, tag=122):
     """The processes that hold the objects."""
     needed_for_restart: bool = False
     """Detached actors may need the objects to restart, regardless of the current holders."""
+    unfinished: bool = False
+    """Recorded objects are still pending, and the process owns no actor: better treat its exit as a crash."""
 
 
 class BecomeSuccessor(Message, tag=123):
     """To a new worker with the id of an exited one: be its successor. Payload as in `TransferOwnership`. Reply:
     `SuccessorReady`."""
+
+    generation: int = 0
+    crashed: bool = False
+    """The payload is the records of a crashed owner instead."""
+    killed: bool = False
+    """`ftray.kill` has ended that owner."""
 
 
 class SuccessorReady(Message, tag=124):

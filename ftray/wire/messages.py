@@ -48,6 +48,7 @@ from ftray.wire.liveness_messages import CheckLiveness as CheckLiveness
 from ftray.wire.liveness_messages import LivenessMessage
 from ftray.wire.liveness_messages import LivenessReply as LivenessReply
 from ftray.wire.node_messages import NodeMessage
+from ftray.wire.owner_messages import OwnerMessage
 from ftray.wire.peer_messages import AddBorrowers as AddBorrowers
 from ftray.wire.peer_messages import BorrowersAdded as BorrowersAdded
 from ftray.wire.peer_messages import ObjectResolved as ObjectResolved
@@ -120,6 +121,8 @@ class RegisterClient(Message, tag=20):
     """The driver wants its job's `TraceEvents`."""
     wants_peer_states: bool = False
     """False from releases that cannot decode `PeerStates`."""
+    answers_roll_calls: bool = False
+    """False from releases that cannot decode `owner_messages.py`."""
 
 
 class TraceEvents(Message, tag=115):
@@ -196,6 +199,8 @@ class Registered(Message, tag=40):
     """The raylet accepts `RecordHistory`."""
     keeps_copies: bool = False
     """The raylet accepts `KeepCopies` and `CountNodes`."""
+    keeps_records: bool = False
+    """The raylet accepts `RecordObjects`."""
 
 
 class DeathCauseReply(Message, tag=46):
@@ -335,7 +340,7 @@ ANY_MESSAGE = (
     | GcsCommand | GcsRead | GcsWatch | GcsResult | GcsChanges | GcsHeartbeat | StartActor | StopActor | JobEnded
     | NodeFenced | GcsHeads | GcsFollower | GcsPing | GcsLoads | RaftPacket | ToolQuery | ToolReply | GroupMessage
     | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage
-    | RecordHistory | HolderMessage
+    | RecordHistory | HolderMessage | OwnerMessage
     | LivenessMessage | NodeMessage | TraceEvents
 )  # fmt: skip
 

@@ -21,6 +21,8 @@ class NodeHello(Message, tag=100):
     """The intended receiver: another node may have its address by now."""
     checks_owners: bool = False
     """The sender's release answers `CheckOwners`."""
+    keeps_records: bool = False
+    """The sender's release knows `owner_messages.py`."""
 
 
 class NodeLoad(Message, tag=101):
@@ -146,6 +148,10 @@ class StartSuccessor(Message, tag=125):
 
     worker_id: bytes
     job_id: bytes
+    generation: int = 0
+    crashed: bool = False
+    killed: bool = False
+    """These three are as in `BecomeSuccessor`."""
 
 
 class SuccessorStarted(Message, tag=126):
@@ -176,6 +182,8 @@ class NodeRemoved(Message, tag=109):
     """The successors' endpoints."""
     routine: bool = False
     """It was drained or had no CPUs, so the driver warns only if it lost something."""
+    undecided: bool = False
+    """More of its processes may get successors. `OwnersDecided` follows."""
 
 
 class PeerStates(Message, tag=150):

@@ -6,18 +6,22 @@ Role: pure data, a part of the union in `messages.py`, which re-exports these na
 from ftray.wire.values import Message, Value
 
 
-class PeerHello(Message, tag=1):
+class PeerHello(Message, tag=1, omit_defaults=True):
     worker_id: bytes
     node_id: bytes
     job_id: bytes
     endpoint: str
     pid: int
+    generation: int = 0
+    """See `ownership/generations.py`."""
 
 
-class AddBorrowers(Message, tag=10):
+class AddBorrowers(Message, tag=10, omit_defaults=True):
     """The sender borrows these objects from the receiver. Answered by `BorrowersAdded`."""
 
     object_ids: tuple[bytes, ...]
+    detached: bool = False
+    """The sender is a detached actor."""
 
 
 class BorrowersAdded(Message, tag=11):

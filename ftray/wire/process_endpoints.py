@@ -23,6 +23,11 @@ class ProcessEndpoint(NamedTuple):
     node_id: bytes = b""
 
 
+def worker_socket(session_dir: str, worker_id: bytes, successor: bool) -> str:
+    """A successor has a socket of its own, so that no task meant for its predecessor reaches it."""
+    return f"unix:{session_dir}/sockets/{'s' if successor else 'w'}-{worker_id.hex()[:12]}.sock"
+
+
 def format_process_endpoint(place: ProcessEndpoint) -> str:
     """Formats an endpoint."""
     return f"{place.address};{place.node_id.hex()};{place.socket}" if place.address else place.socket

@@ -27,6 +27,7 @@ from ftray.ownership.references import (
 )
 from ftray.wire.messages import GcsEndpoints
 from ftray.wire.node_messages import NodeRemoved
+from ftray.wire.owner_messages import OwnersDecided
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.rpc.function_table import FunctionTable
@@ -44,10 +45,12 @@ if TYPE_CHECKING:
     from ftray.worker.execution_wiring import Execution
     from ftray.worker.submission.actor_submitter import ActorSubmitter
     from ftray.worker.submission.cancellation import TaskCanceller
+    from ftray.worker.submission.escapes import Escapes
     from ftray.worker.submission.lease_requests import LeaseRequests
     from ftray.worker.submission.ownership_transfer import OwnershipTransfer
     from ftray.worker.submission.placement_groups import GroupWatcher
     from ftray.worker.submission.recovery import Recovery
+    from ftray.worker.submission.roll_call import RollCalls
     from ftray.worker.submission.streams import StreamManager
     from ftray.worker.submission.task_manager import TaskManager
     from ftray.worker.submission.task_submitter import TaskSubmitter
@@ -72,6 +75,8 @@ class Core:
     leases: LeaseRequests
     failures: WorkerFailures
     unfinished_tasks: UnfinishedTasks
+    escapes: Escapes
+    roll_calls: RollCalls
     ownership_transfer: Callable[[], OwnershipTransfer]
 
     def __init__(self, runtime: Runtime, gcs: GcsAccess, objects_type: type[ObjectAccess] = ObjectAccess) -> None:
@@ -87,6 +92,9 @@ class Core:
         self.objects = objects_type(runtime, self.raylet, gcs, self.peers, self.callbacks)
         self.borrowing = Borrowing(runtime, self.peers, self.objects)
         self.raylet.router.register(NodeRemoved, self._on_node_dead)
+        self.raylet.router.register(OwnersDecided, self._on_owners_decided)
+        self._undecided: dict[bytes, set[bytes]] = {}
+        """By dead node: its processes, which may yet get successors."""
         self.raylet.router.register(GcsEndpoints, lambda message: gcs.set_endpoints(message.endpoints))
         self.adopt_config(runtime.config)
 
@@ -116,6 +124,8 @@ class Core:
                     self._on_freed(effect.object_id, effect.entry)
                 elif isinstance(effect, Forgot):
                     self.objects.forgot(effect.object_id, effect.entry)
+                    if effect.object_id in self.escapes.recorded:
+                        self.escapes.on_freed(effect.object_id)
                     if effect.object_id.endswith(HANDLE_INDEX):
                         self.actors.on_handle_freed(effect.object_id)
                 elif isinstance(effect, AddBorrower):
@@ -135,6 +145,8 @@ class Core:
 
     def _on_freed(self, object_id: bytes, entry: Entry) -> None:
         self.objects.freed(object_id, entry)
+        if object_id in self.escapes.recorded:
+            self.escapes.on_freed(object_id)
         if entry.state is IN_STORE:
             self.recovery.on_freed(object_id, entry.value.node_id)
         elif entry.task is not None:
@@ -178,7 +190,17 @@ class Core:
         log_summary(node_id, why, *lost, warn=self.runtime.is_driver and (any(lost) or not message.routine))
         if self.execution is not None:
             self.execution.receiver.on_node_dead(node_id, why)
-        self.liveness.on_node_dead(node_id, why, processes, message.successors)
+        if message.undecided:
+            self._undecided.setdefault(node_id, set()).update(processes)
+        else:
+            self.liveness.on_node_dead(node_id, why, processes, message.successors)
+        self.runtime.flush()
+
+    def _on_owners_decided(self, message: OwnersDecided) -> None:
+        processes = self._undecided.pop(message.node_id, set())
+        self.liveness.on_node_dead(message.node_id, message.why, processes, message.successors)
+        for worker_id in sorted(processes & message.successors.keys()):
+            self.peers.drop_links(worker_id, message.node_id, message.why)
         self.runtime.flush()
 
     def stop_loop(self) -> None:

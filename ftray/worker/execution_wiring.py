@@ -17,6 +17,7 @@ from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.cancellation import CancelHandler
 from ftray.worker.execution.cpu_release import CpuRelease
+from ftray.worker.execution.crashed_callers import CrashedCallers
 from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.environment import JobSetup
 from ftray.worker.execution.executor import Executor
@@ -67,7 +68,7 @@ class Execution:
             shutdown.graceful = True
 
         def on_inherit(link: Link, message: messages.BecomeSuccessor, payload: bytes | bytearray) -> None:
-            ownership_transfer().restore(bytes(payload))
+            ownership_transfer().restore(message, bytes(payload))
             state.lingers = True
             receiver.post(messages.ExitWorker("no process holds its predecessor's objects any more"))
 
@@ -83,6 +84,7 @@ class Execution:
         results = ResultWriter(runtime, state, replies, generators, objects, liveness)
         arguments = ArgumentLoader(runtime, objects)
         deferred = DeferredCalls(runtime, state, receiver, objects)
+        self.callers = CrashedCallers(state, receiver, deferred)
         migration = Migration(runtime, receiver)
         self.shutdown = shutdown = Shutdown(
             runtime, state, receiver, replies, owned, migration, functions, events, output, raylet, submitter.leave,

@@ -14,6 +14,7 @@ from ftray.store.arena import Arena
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, ROLE_TASK
 from ftray.wire.messages import RegisterClient
+from ftray.wire.process_endpoints import worker_socket
 from ftray.wire.reactor import Handler, Link
 from ftray.wire.resolver import NAMES
 from ftray.worker import core as core_module
@@ -61,7 +62,7 @@ def worker_main(start: WorkerStart) -> None:
         fork_guard.install()
         debugging.install(f"{start.session_dir}/sockets")
         install_stack_signal()
-    endpoint = f"unix:{start.session_dir}/sockets/w-{start.worker_id.hex()[:12]}.sock"
+    endpoint = worker_socket(start.session_dir, start.worker_id, start.is_successor)
     runtime = Runtime(
         start.config, start.token, start.cluster_id, start.worker_id, endpoint, is_driver=False, tls_dir=start.tls_dir
     )
@@ -72,13 +73,14 @@ def worker_main(start: WorkerStart) -> None:
         runtime, core.raylet, core.gcs, core.liveness, core.peers, core.functions, core.objects, core.callbacks,
         core.submitter, core.actors, core.canceller, core.ownership_transfer, output, core.unfinished_tasks.report_exit,
     )  # fmt: skip
+    core.roll_calls.callers = execution.callers
     NAMES.share(start.session_dir)
     core.objects.arena = Arena(start.arena_fd, start.arena_bytes)
     core.peers.absent = start.is_successor
 
     def accept(link: Link) -> Handler | None:
         if link.role == ROLE_TASK:
-            return execution.receiver.accept(link)
+            return None if start.is_successor else execution.receiver.accept(link)
         return core.peers if link.role == ROLE_PEER else None
 
     runtime.reactor.listen(endpoint, Arrivals(runtime.reactor, accept, start.worker_id).accept)

@@ -1,4 +1,4 @@
-"""Owners that end in good order: what others hold of them goes on."""
+"""Owners that exit or crash: what others hold of them goes on."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from integration.harness import is_running, wait_for_file, wait_for_none, wait_u
 import ftray
 from ftray.api.context import ask_raylet
 from ftray.cluster_utils import Cluster
-from ftray.exceptions import OwnerDiedError
 
 LIMIT_S = 30.0
 PROGRAM = """
@@ -132,6 +131,17 @@ def test_what_an_actor_has_given_away_outlives_it(cluster: Cluster) -> None:
     assert float(ftray.get(total.remote(kept[0]), timeout=LIMIT_S)) == 300_000
     assert ftray.get(kept[1], timeout=LIMIT_S) == 5
     (heir,) = keepers()
-    os.kill(heir, signal.SIGKILL)  # a crash is a crash
-    with pytest.raises(OwnerDiedError):
-        wait_until(lambda: ftray.get(total.remote(kept[0]), timeout=LIMIT_S) != 300_000, LIMIT_S)
+    os.kill(heir, signal.SIGKILL)
+    wait_until(lambda: not is_running(heir), LIMIT_S)
+    assert float(ftray.get(total.remote(kept[0]), timeout=LIMIT_S)) == 300_000
+    del kept
+    wait_for_none(keepers, LIMIT_S)
+
+
+def test_what_a_task_has_returned_outlives_its_node(cluster: Cluster, tmp_path: Path) -> None:
+    node = cluster.add_node(1, resources={"doomed": 1})
+    maker = Maker.options(resources={"doomed": 1}).remote()
+    refs = [*ftray.get(maker.make.remote(5)), *ftray.get(maker.begin.remote(str(tmp_path / "end")))]
+    cluster.remove_node(node, allow_graceful=False)
+    (tmp_path / "end").touch()
+    assert ftray.get(refs, timeout=LIMIT_S) == [5, 7]

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import signal
 from typing import Any
 
 import numpy as np
 import pytest
-from integration.harness import wait_until
+from integration.harness import is_running, wait_until
 
 import ftray
 from ftray.api.context import ask_raylet
@@ -62,7 +61,9 @@ def test_get_of_what_an_owner_known_to_be_dead_owned_fails_at_once(session: Any)
     """The answer comes while the objects are still being asked for."""
     owner, reader = Owner.remote(), Reader.remote()
     refs = ftray.get(owner.put.remote(6))
-    os.kill(ftray.get(owner.pid.remote()), signal.SIGKILL)
+    pid = ftray.get(owner.pid.remote())
+    ftray.kill(owner)
+    wait_until(lambda: not is_running(pid))
     for some in (refs[:1], refs[1:2], refs[2:]):  # the first time it finds out, then it knows
         with pytest.raises(OwnerDiedError):
             ftray.get(reader.read.remote(some), timeout=20)
@@ -73,7 +74,7 @@ def test_a_large_object_whose_owner_died_says_so(session: Any) -> None:
     owner = LargeOwner.remote()
     (ref,) = ftray.get(owner.put.remote(3 << 20))
     ftray.wait([ref])
-    os.kill(ftray.get(owner.pid.remote()), signal.SIGKILL)
+    ftray.kill(owner)
     wait_until(lambda: not ask_raylet("memory")["objects"], what="the object is gone")
     with pytest.raises(OwnerDiedError):
         ftray.get(ref, timeout=20)

@@ -9,7 +9,7 @@ from integration.harness import wait_for_file, wait_until
 from simulated.harness import TIMEOUT_S, simulated
 
 import ftray
-from ftray.exceptions import ActorDiedError, OwnerDiedError
+from ftray.exceptions import ActorDiedError
 from ftray.sim.cluster.scenario import Fault
 
 SIZE = 200_000
@@ -117,7 +117,7 @@ def successors(cluster):
     return [core for _, core in cluster.world.cluster.cores() if core.peers.is_successor]
 
 
-@simulated(nodes=0)
+@simulated(nodes=0, settings={"owner_fate_sharing": 1})
 def test_a_successor_that_starts_after_its_holders_gave_up_on_it_ends(cluster):
     a, b = cluster.add_node(resources={"a": 9}), cluster.add_node(resources={"b": 9})
     ballast = ftray.put(bytes(8 << 20))  # The successor goes to the node with the emptiest store.
@@ -151,8 +151,7 @@ def test_an_actor_that_is_interrupted_waits_briefly_for_results_that_it_has_lent
     short, long = ftray.get(lender.lend.remote())
     cluster.drain(a, deadline_s=0.0)
     assert ftray.get(short) is None
-    with pytest.raises(OwnerDiedError, match="before it was made"):
-        ftray.get(long)
+    assert ftray.get(long) is None  # its successor has run it again
 
 
 @pytest.mark.parametrize("how", ["sigterm", "drain"])
@@ -165,8 +164,7 @@ def test_a_slow_submitted_task_does_not_cost_an_idle_owner_its_other_objects(clu
     else:
         cluster.drain(a, deadline_s=1.0)
     assert ftray.get(ready) == "ready"
-    with pytest.raises(OwnerDiedError, match="before it was made"):
-        ftray.get(slow)
+    assert ftray.wait([slow], timeout=5.0)[0] == []  # it runs again
 
 
 @simulated(cpus=1, latency_ms=5.0)

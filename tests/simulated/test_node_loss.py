@@ -328,8 +328,7 @@ def test_what_an_actor_made_that_is_dead(cluster):
     doomed.die()
     with pytest.raises(errors.ObjectReconstructionFailedError, match=r"Maker.make created it"):
         ftray.get(made, timeout=LIMIT_S)
-    with pytest.raises(errors.OwnerDiedError, match="node is dead"):
-        ftray.get(put, timeout=LIMIT_S)
+    assert ftray.get(put, timeout=LIMIT_S).sum() == LARGE
     with pytest.raises(errors.ActorDiedError, match="node"):
         ftray.get(maker.make.remote(), timeout=LIMIT_S)
 

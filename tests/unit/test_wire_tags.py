@@ -30,6 +30,8 @@ TAGS = """
 230:HolderHello 231:WatchHolders 232:HolderChoices 233:ReadState 234:StateFound 235:WriteState 236:WriteAccepted
 237:StatePart 238:StateAck 239:HolderRefusal
 210:KeepCopies 211:CopiesKept 212:CountNodes 213:NodesCounted 214:TaskClock
+200:RecordObjects 201:RecordsHeld 202:CopyRecords 203:KeepRecords 204:RollCall 205:RollCallAnswer 206:BorrowersKnown
+207:Lent 208:OwnersDecided
 """
 
 

@@ -59,6 +59,10 @@ class PeerServer:
         self.on_client_gone: Event[[Client]] = Event()
         self.on_owner_gone: Event[[bytes]] = Event()
         """A remote process is dead, and has no successor."""
+        self.when_decided: Callable[[Callable[[], object]], object] = lambda then: then()
+        """Delays a call until the successors of dead nodes' owners are known."""
+        self.has_moved: Callable[[bytes, bytes], bool] = lambda worker_id, node_id: False
+        """Whether a process has a successor elsewhere than on that node."""
         self._received: dict[bytes, int] = {}
         """The newest `SequencedMessage` from each node."""
         self._followed: dict[bytes, set[bytes]] = {}
@@ -88,6 +92,7 @@ class PeerServer:
             self._reactor.drop(link, why or "it uses this node's id")
             return
         link.peer = node_id
+        (self._peers.up_to_date if message.keeps_records else self._peers.outdated).add(node_id)
         former, links[node_id] = links.get(node_id), link
         if former is not None:
             former.close("the node has reconnected")
@@ -115,6 +120,10 @@ class PeerServer:
         self._followed.pop(node_id, None)
         self._release_clients(node_id, keep={})
         for owner in self._owners.owners_on(node_id):
+            self.when_decided(partial(self._release_objects, owner, node_id))
+
+    def _release_objects(self, owner: bytes, node_id: bytes) -> None:
+        if not self.has_moved(owner, node_id):
             self._owners.owner_gone(owner)
 
     def on_unlinked(self, peer: Peer) -> None:
@@ -127,6 +136,10 @@ class PeerServer:
         """Releases everything held for other nodes, which consider this one dead."""
         nodes = {client.node_id for client in self._clients.remote.values()}
         for node_id in sorted(nodes | self._peers.inbound.keys() | self._owners.owner_nodes()):
+            for worker_id in self._clients.on_node(node_id):  # they are not dead
+                self._forget_client(worker_id)
+            for owner in self._owners.owners_on(node_id):
+                self._owners.owner_gone(owner)
             self.release_node(node_id)
 
     # --- owners of objects --------------------------------------------------------------------------------------------
@@ -149,7 +162,8 @@ class PeerServer:
     def _on_client_message(self, link: Link, relayed: FromRemoteClient) -> None:
         worker_id = relayed.worker_id
         client = self._clients.remote.get(worker_id)
-        if client is None:
+        if client is None or client.node_id != link.peer:
+            self._forget_client(worker_id)  # a successor may overtake the news of its former node's death
             proxy = ProxyLink(self._peers, link.peer, worker_id)
             client = Client(proxy, RegisterClient(worker_id, 0, "", driver=True), link.peer)
             self._clients.remote[worker_id] = client
@@ -169,14 +183,15 @@ class PeerServer:
 
     def _on_client_died(self, link: Link, message: ClientDied) -> None:
         self._followed.get(link.peer, set()).discard(message.worker_id)
-        self._remove_client(message.worker_id, message.has_successor)
-        if not message.has_successor and message.worker_id not in self._clients.by_id:
-            self._owners.note_dead(message.worker_id)
+        self._forget_client(message.worker_id)
+        if not message.has_successor:
+            self.when_decided(partial(self._release_owner, message.worker_id, link.peer, reported=True))
 
     def _release_clients(self, node_id: bytes, keep: dict[bytes, tuple[int, ...]]) -> None:
         for worker_id in self._clients.on_node(node_id):
             if worker_id not in keep:
-                self._remove_client(worker_id)
+                self._forget_client(worker_id)
+                self.when_decided(partial(self._release_owner, worker_id, node_id))
 
     def _forget_client(self, worker_id: bytes) -> None:
         client = self._clients.remote.pop(worker_id, None)
@@ -184,8 +199,9 @@ class PeerServer:
             client.gone = True
             self.on_client_gone.emit(client)
 
-    def _remove_client(self, worker_id: bytes, has_successor: bool = False) -> None:
-        self._forget_client(worker_id)
-        if not has_successor and worker_id not in self._clients.by_id:  # else its successor is here
+    def _release_owner(self, worker_id: bytes, node_id: bytes, reported: bool = False) -> None:
+        if worker_id not in self._clients.by_id and not self.has_moved(worker_id, node_id):
             self.on_owner_gone.emit(worker_id)
             self._owners.owner_gone(worker_id)
+            if reported:
+                self._owners.note_dead(worker_id)

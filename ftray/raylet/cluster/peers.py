@@ -118,6 +118,9 @@ class PeerNodes:
         """The peers that this node dials and monitors, whether or not their links are open."""
         self.rejoined: dict[bytes, int] = {}
         """The incarnations of the live peers that have been fenced before."""
+        self.up_to_date: set[bytes] = set()
+        self.outdated: set[bytes] = set()
+        """The live nodes that have dialled this one, by whether they know `wire/owner_messages.py`."""
         self.dead: OrderedDict[bytes, str] = OrderedDict()
         """Dead nodes, with the reason."""
         self.inbound: dict[bytes, Link] = {}
@@ -326,6 +329,8 @@ class PeerNodes:
         why = self.dead[node_id] = f"its node is dead: {cause}"
         if len(self.dead) > DEAD_NODES_MAX:
             self.dead.popitem(last=False)
+        self.outdated.discard(node_id)
+        self.up_to_date.discard(node_id)
         self.on_listed_dead.emit(node_id, why)
         peer = self.alive.pop(node_id, None)
         if peer is None:

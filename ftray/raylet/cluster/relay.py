@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 from msgspec.structs import asdict
@@ -22,6 +23,7 @@ from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.workers.liveness import Liveness, SuccessorTable
 from ftray.wire import messages as m
 from ftray.wire.node_messages import ClientDied, FromRemoteClient, NodeRemoved, PeerStates, ToRemoteClient
+from ftray.wire.owner_messages import OwnersDecided
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import ObjectsPrefetched
@@ -49,6 +51,8 @@ class ClientRelay:
         self._liveness, self._successors, self._leases = liveness, successors, leases
         self.on_prefetched: Event[[bytes, Client, ObjectsPrefetched]] = Event()
         self.output_queries = PeerQueries(reactor, always_answered=False)
+        self.when_decided: Callable[[Callable[[], object], bytes], None]
+        """Delays a call until the successors of dead nodes' owners, also of that node's, are known."""
         self._workers: OrderedDict[bytes, bytes] = OrderedDict()
         """Remote worker that a local client has or had leased -> its node."""
         self._liveness_queries: dict[bytes, dict[tuple[bytes, bytes], str]] = defaultdict(dict)
@@ -72,10 +76,18 @@ class ClientRelay:
             self._reply_node_lost(node_id, client, message)
 
     def on_check_liveness(self, client: Client, message: m.CheckLiveness) -> None:
+        node_id = parse_process_endpoint(message.endpoint).node_id
+        self.when_decided(partial(self._check_liveness, client, message), node_id)
+
+    def _check_liveness(self, client: Client, message: m.CheckLiveness) -> None:
+        if client.gone:
+            return
         message.endpoint = self._successors.endpoints.get(message.worker_id, message.endpoint)
         node_id = parse_process_endpoint(message.endpoint).node_id or self._workers.get(message.worker_id, b"")
         peer = self._peers.alive.get(node_id)
-        if node_id in self._peers.dead:
+        if self._successors.is_pending(message.worker_id):
+            self._liveness.on_check_liveness(client, message)
+        elif node_id in self._peers.dead:
             client.link.send(m.LivenessReply(message.worker_id, ProcessStatus.GONE, self._peers.dead[node_id]))
         elif peer is None:
             self._liveness.on_check_liveness(client, message)
@@ -159,7 +171,16 @@ class ClientRelay:
         self.on_unreachable(peer)  # before `NodeRemoved`, whose summary counts these tasks
         self._liveness_queries.pop(peer.node_id, None)
         why = self._peers.dead[peer.node_id]
-        self._clients.broadcast(NodeRemoved(peer.node_id, why, self._successors.endpoints, peer.routine_exit))
+        clients, endpoints = list(self._clients.by_id.values()), self._successors.endpoints
+        for client in clients:
+            client.link.send(NodeRemoved(peer.node_id, why, endpoints, peer.routine_exit, client.answers_roll_calls))
+
+        def on_decided() -> None:
+            for client in clients:
+                if client.answers_roll_calls:
+                    client.link.send(OwnersDecided(peer.node_id, why, endpoints))
+
+        self.when_decided(on_decided, b"")
 
     def on_suspects_changed(self) -> None:
         for client in self._clients.by_id.values():

@@ -48,7 +48,7 @@ class ActorStartup:
         spec = msgspec.msgpack.decode(payload, type=ActorCreation)
         state.actor_id, state.incarnation, state.creation = message.actor_id, message.incarnation, spec
         self._output.set_actor(spec.class_name)
-        self._host.detached = not message.owner
+        self._host.detached = self._runtime.detached = not message.owner
         self._runtime.actor_place = spec.place
         if spec.asynchronous == "trio":
             from ftray.worker.actor_host.trio_mode import TrioMode  # few workers need it

@@ -280,6 +280,8 @@ class GeneratorRunner:
             self._objects.write(object_id, serialized, link.peer.worker_id, False, attempt, link.peer.node_id)
             data = b""
             value = Value(IN_STORE, size, runtime.node_id, refs)
+        if refs and runtime.escapes is not None:
+            runtime.escapes.wait([ref.object_id for ref in refs])
         if refs:  # after every step that can fail or be interrupted, or they would leak
             token = (message.task_id, message.attempt, index)
             with runtime.lock:

@@ -152,6 +152,9 @@ class OwnedState:
         return pending
 
     def needs_successor(self) -> bool:
+        escapes = self._runtime.escapes
+        if escapes is not None and escapes.rebuilding:
+            return True
         return bool(self._runtime.table.holders()) or self._actors.creation.may_restart_detached()
 
     def linger(self, deferred_replies: Sized, free_memory: Callable[[], None]) -> None:
@@ -166,7 +169,7 @@ class OwnedState:
                     bool(deferred_replies or self._actors.creation.waiting)
                     or self.needs_successor()
                     or self._gcs.client.has_commands()
-                    or self.has_unfinished_tasks()
+                    or (not runtime.generation and self.has_unfinished_tasks())  # else they are only reruns
                 )
                 if not needed and not any(entry.pinned and entry.owner is None for entry in runtime.entries.values()):
                     return

@@ -6,6 +6,7 @@ Role: shell, in workers. If a task keeps references, its reply is deferred until
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from ftray import system
@@ -37,6 +38,18 @@ class ReplySender:
         self._record_event = events.append if events.capacity else None
         self.deferred: dict[Any, tuple[Link, Message, Any]] = {}
         """By task and attempt; under the runtime's lock."""
+        self._unrecorded: dict[Any, bool] = {}
+        """Replies that wait for the records of their references -> whether that is all that they wait for."""
+
+    def record_first(self, message: Push, object_ids: list[bytes]) -> None:
+        """Makes the next reply wait until these objects would survive this worker. Under the runtime's lock."""
+        escapes, token = self._runtime.escapes, (message.task_id, message.attempt)
+        if escapes is not None and not escapes.escape(object_ids, partial(self._on_recorded, token)):
+            self._unrecorded[token] = False
+
+    def _on_recorded(self, token: Any) -> None:
+        if self._unrecorded.pop(token, False):
+            self.on_registered(token)
 
     def send(self, link: Link, message: Push, reply: Message, payload: bytes, held: bool) -> None:
         """Queues or defers a reply. `held`: the task was begun in the reference table."""
@@ -58,6 +71,8 @@ class ReplySender:
                     owned.report()
                 self.deferred[token] = (link, reply, payload)
                 registered = runtime.table.end_task(token)
+                if token in self._unrecorded:
+                    self._unrecorded[token], registered = registered, False
                 runtime.flush()
                 if not registered or self.deferred.pop(token, None) is None:
                     return
@@ -73,6 +88,9 @@ class ReplySender:
 
     def on_registered(self, token: Any) -> None:
         """Sends a deferred reply: the references that its task kept are registered. Under the runtime's lock."""
+        if token in self._unrecorded:
+            self._unrecorded[token] = True
+            return
         deferred = self.deferred.pop(token, None)
         if deferred is not None:
             link, reply, payload = deferred

@@ -228,7 +228,11 @@ class Shutdown:
         with self._runtime.lock:
             if self._raylet.link is not None:
                 self._runtime.reactor.read_rest(self._raylet.link)  # `PrepareExit` was sent before the signal
-            return self.graceful and self._owned.needs_successor()
+            needed = self._owned.needs_successor()
+            if not needed and self._runtime.escapes is not None:
+                self._runtime.escapes.discard()
+                self._runtime.reactor.flush_dirty()
+            return self.graceful and needed
 
     def _start_deadline(self) -> None:
         """Starts the `EXIT_TIMEOUT_S` deadline."""

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from ftray.ownership.objects import INLINE, PENDING, location_of
+from ftray.ownership.recovery_errors import not_taken_over
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import error_payload
 from ftray.wire import values as kinds
@@ -35,6 +36,7 @@ class Borrowing:
     """Sends the messages that the reference table asks for, and applies those of peers."""
 
     def __init__(self, runtime: Runtime, peers: Peers, objects: ObjectAccess) -> None:
+        self._runtime = runtime
         self._table = runtime.table
         self._peers = peers
         self._objects = objects
@@ -55,7 +57,7 @@ class Borrowing:
         if line is None:
             self._objects.fail_objects_of(owner, endpoint)
         else:
-            line.ask(AddBorrowers(tuple(object_ids)))
+            line.ask(AddBorrowers(tuple(object_ids), self._runtime.detached))
 
     def remove_borrower(self, owner: bytes, endpoint: str, object_ids: list[bytes]) -> None:
         line = self._peers.link_to(owner, endpoint)
@@ -85,13 +87,23 @@ class Borrowing:
 
     def _on_borrowers_added(self, link: Link, message: BorrowersAdded, payload: bytes | bytearray) -> None:
         link.tag.outbox.answered()
+        if message.missing and self._peers.has_crashed(link.tag.worker_id):
+            self._fail_not_taken_over(link.tag.worker_id, message.missing)
         self._table.registered(link.tag.worker_id, message.object_ids, message.missing)
+
+    def _fail_not_taken_over(self, owner: bytes, object_ids: tuple[bytes, ...]) -> None:
+        for object_id in object_ids:
+            if (entry := self._table.entries.get(object_id)) is not None and entry.state is PENDING:
+                self._runtime.states.fail(object_id, entry, not_taken_over(object_id, owner))
 
     def _on_add_borrowers(self, link: Link, message: AddBorrowers, payload: bytes | bytearray) -> None:
         borrower = link.peer.worker_id
         missing = tuple(x for x in message.object_ids if not self._table.borrower_added(x, borrower))
         known = tuple(x for x in message.object_ids if x not in missing) if missing else message.object_ids
-        link.send(BorrowersAdded(known, missing))
+        answer = partial(link.send, BorrowersAdded(known, missing))
+        escapes, outlives_job = self._runtime.escapes, message.detached or link.peer.job_id != self._runtime.job_id
+        if escapes is None or escapes.on_borrowed(known, outlives_job, answer):
+            answer()
 
     def _on_remove_borrowers(self, link: Link, message: RemoveBorrowers, payload: bytes | bytearray) -> None:
         for object_id in message.object_ids:
@@ -109,19 +121,25 @@ class Borrowing:
             self._table.pin_forever(object_id)
 
     def _on_resolve(self, link: Link, message: ResolveObjects, payload: bytes | bytearray) -> None:
+        if self._runtime.generation and self._runtime.escapes is not None:
+            self._runtime.escapes.on_requested()
         for object_id in message.object_ids:
             entry = self._table.entries.get(object_id)
-            if entry is None:
+            if entry is None and self._runtime.generation:
+                error = error_payload(not_taken_over(object_id, self._runtime.worker_id))
+                link.send(ObjectResolved(object_id, Value(kinds.ERROR, len(error))), error)
+            elif entry is None:
                 link.send(ObjectResolved(object_id, Value(kinds.MISSING, 0)))
             elif entry.state is PENDING:
-                self._objects.add_waiter(object_id, entry, Callback(partial(_send_value, link)))
+                self._objects.add_waiter(object_id, entry, Callback(partial(self._send_value, link)))
             else:
-                _send_value(link, object_id, entry)
+                self._send_value(link, object_id, entry)
 
-
-def _send_value(link: Link, object_id: bytes, entry: Entry) -> None:
-    value, payload = value_of(entry)
-    link.send(ObjectResolved(object_id, value), payload)
+    def _send_value(self, link: Link, object_id: bytes, entry: Entry) -> None:
+        value, payload = value_of(entry)
+        send, escapes = partial(link.send, ObjectResolved(object_id, value), payload), self._runtime.escapes
+        if escapes is None or escapes.before_reading(object_id, send):
+            send()
 
 
 def value_of(entry: Entry) -> tuple[Value, bytes]:

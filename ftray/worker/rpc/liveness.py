@@ -23,8 +23,9 @@ from ftray.ownership.failure_detector import (
     WatchGcs,
     pause_ms,
 )
+from ftray.wire.handshake import ROLE_TASK
 from ftray.wire.messages import CheckLiveness, LivenessReply
-from ftray.wire.process_endpoints import parse_process_endpoint
+from ftray.wire.process_endpoints import ProcessEndpoint, parse_process_endpoint
 from ftray.wire.reactor import Handler, Link
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.raylet_client import RayletClient
@@ -34,14 +35,16 @@ log = logging.getLogger("ftray.worker")
 
 SILENT_MS = 1_000.0
 """A peer that stays silent this long on a connection it has not refused is suspected dead."""
+GENERATIONS_MAX = 10_000
 
 
 class _Dial:
     """A link that is not open yet."""
 
-    __slots__ = ("by_node", "endpoint", "link", "on_open", "tries", "worker_id")
+    __slots__ = ("by_node", "endpoint", "link", "on_open", "role", "tries", "worker_id")
 
-    def __init__(self, worker_id: bytes, endpoint: str, on_open: Callable[[Link], None] | None) -> None:
+    def __init__(self, worker_id: bytes, endpoint: str, role: int, on_open: Callable[[Link], None] | None) -> None:
+        self.role = role
         self.on_open = on_open
         self.worker_id = worker_id
         self.endpoint = endpoint
@@ -67,6 +70,8 @@ class Liveness:
         self._dials: dict[bytes, list[_Dial]] = {}
         self._successors: dict[bytes, str] = {}
         """The endpoints of successors, by the id of the process they replace."""
+        self.generations: dict[bytes, int] = {}
+        """Of the successors of crashed processes."""
         self._waiting: dict[bytes, list[Callable[[], None]]] = {}
         """Reconnect callbacks, run once a process is known to be alive."""
         raylet.router.register(LivenessReply, self.on_raylet_report)
@@ -79,7 +84,7 @@ class Liveness:
     ) -> Link:  # fmt: skip
         """A link to a process, which may take long to open. If the process dies first, the link closes without a
         handshake, and nothing was sent. Raises ValueError for an invalid endpoint."""
-        dial = _Dial(worker_id, endpoint, on_open)
+        dial = _Dial(worker_id, endpoint, role, on_open)
         where, process = self._route(dial)
         dial.link = link = self._runtime.reactor.dial(where, role, handler, partial(self._failed, dial), process)
         link.on_open = partial(self._opened, dial)
@@ -87,10 +92,15 @@ class Liveness:
         self._runtime.reactor.call_later(SILENT_MS, partial(self._silent, dial))
         return link
 
+    def _place(self, dial: _Dial) -> ProcessEndpoint:
+        """A successor runs no tasks."""
+        moved = self._successors.get(dial.worker_id) if dial.role != ROLE_TASK else None
+        return parse_process_endpoint(moved or dial.endpoint)
+
     def _route(self, dial: _Dial) -> tuple[str, bytes]:
         """The address to dial and, if that is a node, the target process. A process whose socket exists is on this
         machine, possibly in another node."""
-        place = parse_process_endpoint(self._successors.get(dial.worker_id, dial.endpoint))
+        place = self._place(dial)
         if not place.address or place.node_id == self._runtime.node_id:
             return place.socket, b""
         if not dial.by_node and system.exists(place.socket.removeprefix("unix:")):
@@ -114,7 +124,7 @@ class Liveness:
                 del self._dials[dial.worker_id]
 
     def _failed(self, dial: _Dial, link: Link, reason: str, refused: bool) -> None:
-        place = parse_process_endpoint(self._successors.get(dial.worker_id, dial.endpoint))
+        place = self._place(dial)
         if refused and not link.process and place.address and place.node_id != self._runtime.node_id:
             dial.by_node = True  # the socket file may be stale, or shared by several machines
             self._redial(dial, link)
@@ -127,6 +137,8 @@ class Liveness:
 
     def _redial(self, dial: _Dial, link: Link) -> None:
         why = self.dead.get(dial.worker_id)
+        if dial.role == ROLE_TASK and dial.worker_id in self.generations:
+            why = why or "its process has ended"
         if link.closed:
             self._forget(dial)  # no longer needed
         elif why is not None:
@@ -173,6 +185,18 @@ class Liveness:
             self.detector.moved(worker_id, endpoint)
         self._run_effects()
 
+    def on_successor(self, worker_id: bytes, endpoint: str, generation: int) -> bool:
+        """A crashed process has a successor. Returns whether that is news, and of use."""
+        if worker_id in self.dead or self.generations.get(worker_id, 0) >= generation:
+            return False
+        self.generations[worker_id], self._successors[worker_id] = generation, endpoint
+        if len(self.generations) > GENERATIONS_MAX:
+            self._successors.pop(oldest := next(iter(self.generations)), None)
+            del self.generations[oldest]
+        self.detector.moved(worker_id, endpoint)
+        self._run_effects()
+        return True
+
     # --- verdicts ----------------------------------------------------------------------------------------------------
 
     def on_raylet_report(self, message: LivenessReply) -> None:
@@ -215,6 +239,7 @@ class Liveness:
         runtime, worker_id = self._runtime, death.worker_id
         self._waiting.pop(worker_id, None)
         self._successors.pop(worker_id, None)
+        self.generations.pop(worker_id, None)
         self._gcs.forget_death(worker_id)
         for dial in self._dials.pop(worker_id, ()):
             if dial.link is not None:

@@ -28,6 +28,7 @@ from ftray.wire.messages import (
     RecallTasks,
     ResolveObjects,
 )
+from ftray.wire.owner_messages import Lent
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Link
 from ftray.worker.rpc.liveness import Liveness
@@ -85,16 +86,21 @@ class Peers:
         self.absent = False
         """Peers are ignored: a successor replaces this process, or this one is about to become a successor."""
         self.is_successor = False
+        self.on_lent: Callable[[Link, Lent], None] = lambda link, message: None
+        """Set in the successor of a crashed process."""
         self._query_numbers = itertools.count(1)
         self._queries: dict[int, Callable[[bytes | None], None]] = {}
         self.router = Router()
         self.router.register_raw(PeerPing, lambda link, ping, _: link.send(PeerPong(ping.number)))
         self.router.register_raw(LivenessReply, self._on_declared_dead)
+        self.router.register_raw(Lent, lambda link, message, _: self.on_lent(link, message))
         self.router.register_raw(ClientReply, self._on_query_reply)
 
     def hello(self) -> PeerHello:
         runtime = self._runtime
-        return PeerHello(runtime.worker_id, runtime.node_id, runtime.job_id, runtime.endpoint, system.getpid())
+        return PeerHello(
+            runtime.worker_id, runtime.node_id, runtime.job_id, runtime.endpoint, system.getpid(), runtime.generation
+        )
 
     def link_to(self, worker_id: bytes, endpoint: str) -> Line | None:
         """The line to a process, created on first use; None if the process is dead."""
@@ -138,6 +144,36 @@ class Peers:
                 link.close(why)
         return line.endpoint if line is not None else ""
 
+    def restart(self, worker_id: bytes, endpoint: str, needed: bool) -> Line | None:
+        """Replaces the links to a crashed process by a line to its successor, if there was one or one is `needed`. No
+        reference table effect may be pending."""
+        incoming = self.incoming.get(worker_id)
+        if incoming is not None and self._is_superseded(incoming.peer):
+            self.incoming.pop(worker_id).close("its process has died")
+        line = self.outgoing.get(worker_id)
+        if line is None and needed and worker_id not in self.dead:
+            line = self.outgoing[worker_id] = Line(worker_id, endpoint)
+        if line is not None:
+            if line.link is not None:
+                line.link.close("its process has died")
+            line.link, line.endpoint = None, endpoint
+            self.reconnect(line)
+        return line
+
+    def has_crashed(self, worker_id: bytes) -> bool:
+        return worker_id in self._liveness.generations
+
+    def _is_superseded(self, peer: PeerHello) -> bool:
+        return peer.generation < self._liveness.generations.get(peer.worker_id, 0)
+
+    def drop_links(self, worker_id: bytes, node_id: bytes, why: str) -> None:
+        """Treats the links to a process on a dead node as broken."""
+        line, incoming = self.outgoing.get(worker_id), self.incoming.get(worker_id)
+        if incoming is not None and incoming.peer.node_id == node_id:
+            self._runtime.reactor.drop(incoming, why)
+        if line is not None and line.link is not None:
+            self._runtime.reactor.drop(line.link, why)
+
     def recall(self, worker_id: bytes, endpoint: str, task_ids: tuple[bytes, ...]) -> None:
         line = self.link_to(worker_id, endpoint)
         if line is not None:
@@ -160,7 +196,7 @@ class Peers:
             link.send(message)
         registering = self._runtime.table.registering(line.worker_id)
         if unconfirmed or registering:
-            line.ask(AddBorrowers(tuple(registering)))
+            line.ask(AddBorrowers(tuple(registering), self._runtime.detached))
         if unanswered := self.resolving.get(line.worker_id):
             link.send(ResolveObjects(tuple(sorted(unanswered))))
         self._runtime.reactor.flush_dirty()
@@ -204,6 +240,8 @@ class Peers:
             link.send(LivenessReply(message.worker_id, ProcessStatus.GONE, why))
             reactor.flush_dirty()
             reactor.drop(link, "it is known to be dead")  # it would never be removed from the tables
+        elif self._is_superseded(message):
+            reactor.drop(link, "a successor has replaced it")
         else:
             link.peer = message
             former, self.incoming[message.worker_id] = self.incoming.get(message.worker_id), link

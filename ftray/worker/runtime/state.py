@@ -20,6 +20,7 @@ from ftray.ownership.references import ReferenceTable
 from ftray.wire.loop import BackgroundLoop
 from ftray.wire.reactor import Reactor
 from ftray.worker.runtime.context import TaskContext, current_task
+from ftray.worker.runtime.escapes import EscapeRecorder
 from ftray.worker.runtime.observer import TaskObserver
 
 IDLE_TICK_MS, IDLE_TICK_MAX_MS = 100, 800
@@ -82,6 +83,11 @@ class Runtime:
         """The placement group of the actor hosted here."""
         self.observer: TaskObserver | None = None
         """Set while the job is traced."""
+        self.escapes: EscapeRecorder | None = None
+        self.generation = 0
+        """Above 0 if a process with this id has crashed."""
+        self.detached = False
+        """This worker hosts a detached actor."""
         self.closed = False
         self.close_reason = ""
         self.on_effects_run: Callable[[], None] | None = None

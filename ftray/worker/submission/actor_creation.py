@@ -88,6 +88,8 @@ class ActorCreator:
         """
         actor_id = creation.task_id
         self._runtime.check_entry()
+        if holds and register.detached and self._runtime.escapes is not None:
+            self._runtime.escapes.keep_arguments(actor_id, creation.class_name, holds)
         answer = Answer()
         with self._runtime.lock:
             self._runtime.process_releases()
@@ -197,6 +199,8 @@ class ActorCreator:
         """Releases the arguments: the constructor will not run again."""
         self.waiting.discard(actor_id)
         holds = self.holds.pop(actor_id, None)
+        if holds is not None and self._runtime.escapes is not None:
+            self._runtime.escapes.release_arguments(actor_id)
         if holds:
             self._runtime.table.remove_submitted(holds)
             self._runtime.run_effects()

@@ -14,6 +14,7 @@ from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.retries import Retries
 from ftray.wire import messages
 from ftray.wire.node_messages import LeaseUnreachable, PeerStates
+from ftray.wire.reactor import Link
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.objects.copies import ObjectCopies
@@ -29,12 +30,14 @@ from ftray.worker.submission.attempt_cancellation import AttemptCanceller
 from ftray.worker.submission.cancellation import TaskCanceller
 from ftray.worker.submission.copied_results import CopiedResults
 from ftray.worker.submission.dependencies import DependencyResolver
+from ftray.worker.submission.escapes import Escapes
 from ftray.worker.submission.history import OwnerHistory
 from ftray.worker.submission.lease_requests import LeaseRequests
 from ftray.worker.submission.oom_retries import OomRetries
 from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.resubmission import Resubmitter
+from ftray.worker.submission.roll_call import RollCalls
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_log import TaskLog
 from ftray.worker.submission.task_manager import TaskManager
@@ -68,8 +71,14 @@ class Submission:
             from ftray.worker.submission.ownership_transfer import OwnershipTransfer  # few processes need it
 
             return OwnershipTransfer(
-                runtime, raylet, liveness, peers, functions, dispatcher, logic, recovery, groups, actors, copies
-            )
+                runtime, raylet, gcs, liveness, peers, functions, dispatcher, logic, recovery, groups, actors, copies,
+                escapes,
+            )  # fmt: skip
+
+        def channels_to(worker_id: bytes) -> list[Link]:
+            links = [submitter.channels.get(worker_id)]
+            links += [calls.link for calls in actors.calls.values() if calls.worker_id == worker_id]
+            return [link for link in links if link is not None]
 
         config = runtime.config
         dispatcher = TaskDispatcher(
@@ -107,6 +116,9 @@ class Submission:
         self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver)
         self.unfinished_tasks = UnfinishedTasks(runtime, submitter, actors, log)
         self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors)
+        escapes = Escapes(runtime, raylet, functions, copies, logic, resubmitter, actors.calls)
+        self.escapes = runtime.escapes = escapes
+        self.roll_calls = RollCalls(runtime, raylet, liveness, peers, channels_to)
         self.ownership_transfer: Callable[[], OwnershipTransfer] = ownership_transfer
 
         resubmitter.connect(streams, tasks, submitter, failures, actors, self.canceller)

@@ -102,6 +102,8 @@ class DependencyResolver:
         task.pushed = True
         if task.attempt and not task.rerun:
             recorder.count(RETRIES)
+            if self._runtime.escapes is not None:
+                self._runtime.escapes.on_task_changed(task.task_id)
         if task.frame:
             header_len, _ = PREFIX.unpack_from(task.frame)
             message: Any = decode(task.frame[8 : 8 + header_len])

@@ -5,8 +5,9 @@ state and sends it to its node (`TransferOwnership`). The successor is a new wor
 state, reconnects, and stays until none of its objects is held (`worker/execution/owned_state.py`).
 
 Rules:
-- Objects still pending when their owner exits fail, since the tasks were the owner's. Workers wait for them first.
-  Actors wait for those that others hold, unless they exit voluntarily. An interrupted owner waits only briefly.
+- Unfinished tasks are not transferred. Workers wait for them first. Actors wait for those that others hold, unless
+  they exit voluntarily. An interrupted owner waits only briefly. If results are still pending then, the node treats the
+  exit as a crash (`crash_recovery.py`). They fail instead if that would end actors, or if the job has ended.
 - The lineage is transferred too (`ownership/lineage_transfer.py`), with its functions. It follows the pickled `Will`,
   where a successor of the previous release ignores it.
 - A peer that is not connected at the time learns the successor's address from its node.
@@ -37,15 +38,18 @@ from ftray.ownership.ownership_transfer import (
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.serialization.errors import error_payload
 from ftray.serialization.pickled_names import stable_name
-from ftray.wire.messages import SuccessorReady, TransferOwnership, decode, encode
+from ftray.wire.messages import BecomeSuccessor, SuccessorReady, TransferOwnership, decode, encode
 from ftray.wire.reactor import Link
 from ftray.worker.objects.copies import ObjectCopies
 from ftray.worker.rpc.function_table import FunctionTable
+from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.peers import Line, Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.crash_recovery import CrashRecovery
+from ftray.worker.submission.escapes import Escapes
 from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.recovery import Recovery
 
@@ -79,9 +83,9 @@ class OwnershipTransfer:
     """Packs the state of an exiting owner, and unpacks it in the successor."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, liveness: Liveness, peers: Peers, functions: FunctionTable,
-        dispatcher: TaskDispatcher, reconstruction: Reconstruction, recovery: Recovery, groups: GroupWatcher,
-        actors: ActorSubmitter, copies: ObjectCopies,
+        self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
+        functions: FunctionTable, dispatcher: TaskDispatcher, reconstruction: Reconstruction, recovery: Recovery,
+        groups: GroupWatcher, actors: ActorSubmitter, copies: ObjectCopies, escapes: Escapes,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._raylet = raylet
@@ -94,13 +98,15 @@ class OwnershipTransfer:
         self._groups = groups
         self._actors = actors
         self._copies = copies
+        self._gcs = gcs
+        self._escapes = escapes
 
     def hand_over(self) -> None:
         """Transfers ownership to a successor if others need that. This process then talks only to its node, and must
         exit after `flush_before_exit`. Not under the lock."""
         with self._runtime.lock:
             link = self._raylet.link
-            if link is None:
+            if link is None or self._escapes.rebuilding:  # its records serve the next successor
                 return
             self._runtime.process_releases()
             self._send_state(link)
@@ -127,6 +133,7 @@ class OwnershipTransfer:
         may_restart = self._actors.creation.may_restart_detached()
         holders = sorted(self._runtime.table.holders())
         if not holders and not may_restart:
+            self._escapes.discard()
             return
         self._runtime.reactor.flush_dirty()
         incoming = {worker_id: link.peer for worker_id, link in self._peers.incoming.items()}
@@ -144,9 +151,14 @@ class OwnershipTransfer:
             {x: (incoming[x].endpoint, incoming[x].node_id) for x in holders if x in incoming},
             actors,
         )
+        unfinished = not creation.owned and any(
+            entry.owner is None and entry.state is PENDING and object_id in self._escapes.recorded
+            for object_id, entry in self._runtime.entries.items()
+        )
         self._peers.leave()
+        self._escapes.stop()
         link.send(
-            TransferOwnership(tuple(holders), may_restart),
+            TransferOwnership(tuple(holders), may_restart, unfinished),
             pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes, self._copies.states()),
         )
 
@@ -178,11 +190,18 @@ class OwnershipTransfer:
             return FAILED.value, error_payload(entry.value)
         return entry.state.value, tuple(entry.value) if entry.state is IN_STORE else bytes(entry.value)
 
-    def restore(self, payload: bytes) -> None:
-        """Makes this new worker the successor of an exited process. Under the core's lock."""
+    def restore(self, message: BecomeSuccessor, payload: bytes) -> None:
+        """Makes this new worker the successor of an exited or crashed process. Under the core's lock."""
+        self._runtime.generation = message.generation
+        self._peers.absent, self._peers.is_successor = False, True
+        if message.crashed:
+            CrashRecovery(
+                self._runtime, self._raylet, self._gcs, self._peers, self._reconstruction, self._recovery,
+                self._actors, self._copies, self._escapes, self._restore_lineage,
+            ).restore(message, payload)  # fmt: skip
+            return
         stream = io.BytesIO(payload)
         received: Will = pickle.load(stream)
-        self._peers.absent, self._peers.is_successor = False, True
         import_references(self._runtime.table, received.estate)
         for object_id, (state, value) in received.values.items():
             entry = self._runtime.entries.get(object_id)
@@ -213,5 +232,6 @@ class OwnershipTransfer:
             if endpoint:
                 self._peers.link_to(worker_id, endpoint)  # a holder that considers this process dead reports that
             self._liveness.lost(worker_id, endpoint, "its connection to the previous owner process has closed", node_id)
+        self._escapes.record_all((x, name, holds) for x, (name, owned, holds) in received.actors.items() if not owned)
         self._raylet.send(SuccessorReady())
         self._runtime.flush()

@@ -101,6 +101,10 @@ class Recovery:
         self._logic.on_unreadable(object_id, node_id, why)
         self._run_effects()
 
+    def on_result_lost(self, object_id: bytes, why: str) -> None:
+        self._logic.on_result_lost(object_id, why)
+        self._run_effects()
+
     def on_node_dead(self, node_id: bytes, why: str) -> int:
         count = self._logic.on_node_dead(node_id, why, self._runtime.reactor.now_ms())
         self._lost.on_node_dead(node_id)

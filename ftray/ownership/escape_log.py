@@ -1,0 +1,363 @@
+"""The records from which a successor rebuilds a crashed owner: what to write, and how to read it back.
+
+Role: pure. An object *escapes* when a reference to it leaves its owner. From then until it is freed it has a record,
+and so has all that it depends on: the objects inside it, its unfinished task or its lineage, and their arguments.
+
+| key | record |
+| --- | --- |
+| an object's id | `ObjectRecord` |
+| a task's id | a `PackedLineage` of that task |
+| `FUNCTION` + id | the serialized function |
+| `ACTOR` + id | `Arguments` of a detached actor |
+
+Rules
+- Each batch of changes leaves the records closed under these dependencies. A task that is ending may be neither
+  unfinished nor in the lineage, so deletions wait for a batch that reviews the tasks.
+- Reference counts are not recorded. The successor holds everything until it has heard from all processes.
+- A successor treats a pending object as lost: its task is in the lineage, and runs again if its retries allow that.
+- Attempts may have started since a task was recorded. The successor skips attempt numbers, because the ids of what
+  a task makes depend on them, and an id must never get a second meaning.
+- Records only grow by trailing fields with defaults: a successor may be of the next release.
+
+Rejected: recording the borrowers (a write for each borrow); a snapshot of the table (its cost grows with the table).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from ftray.ownership.lineage import ALL_RETURNS, Lineage, LineageEntry, Yielded
+from ftray.ownership.lineage_references import TASK_BYTES
+from ftray.ownership.lineage_transfer import PackedLineage, pack_tasks, unpack
+from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location, ObjectTable
+from ftray.ownership.recovery_errors import may_rerun
+from ftray.ownership.references import Entry, ReferenceTable
+from ftray.ownership.streams import item_index
+from ftray.ownership.tasks import TaskRecord
+
+FUNCTION, ACTOR = b"function:", b"actor:"
+FUNCTIONS_MAX = 64
+"""Above this many recorded functions, those that no recorded task uses are deleted."""
+_PENDING, _INLINE, _IN_STORE, _FAILED = PENDING.value, INLINE.value, IN_STORE.value, FAILED.value
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class ObjectRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
+    state: int = _PENDING
+    value: bytes = b""
+    """The serialized value or error, or the node of a stored object."""
+    contains: tuple[bytes, ...] = ()
+    size: int = 0
+    copies: int = 0
+    keepers: tuple[bytes, ...] = ()
+    """The durable actors whose states refer to it."""
+    lender: tuple[bytes, str] | None = None
+    """For a borrowed object, which has nothing else: its owner and the endpoint."""
+
+
+class Arguments(msgspec.Struct, array_like=True):
+    """The objects from which a detached actor restarts."""
+
+    class_name: str
+    holds: tuple[bytes, ...]
+
+
+class Owner(Protocol):
+    """What the log asks of the rest of its process."""
+
+    def unfinished(self, task_id: bytes) -> TaskRecord | None: ...
+    def is_handle(self, object_id: bytes) -> bool: ...
+    def function(self, function_id: bytes) -> bytes | None: ...
+    def packed_error(self, error: object) -> bytes: ...
+    def copies_of(self, object_id: bytes) -> int: ...
+    def keepers_of(self, entry: Entry) -> tuple[bytes, ...]: ...
+    def on_recorded(self, object_id: bytes, entry: Entry) -> None:
+        """An owned object that is pending or stored has got a new record."""
+
+
+class EscapeLog:
+    """The keys that one owner has recorded, and the changes that it has yet to send."""
+
+    def __init__(self, table: ReferenceTable, lineage: Lineage, owner: Owner) -> None:
+        self._entries, self._lineage, self._owner = table.entries, lineage, owner
+        self.objects: dict[bytes, int] = {}
+        """The size of each recorded object's record."""
+        self.size_bytes = 0
+        self.changes: dict[bytes, bytes] = {}
+        self._deleted: dict[bytes, bytes] = {}
+        self._tasks: dict[bytes, tuple[int, bytes]] = {}
+        """The size and function of each recorded task."""
+        self._results: dict[bytes, dict[bytes, None]] = {}
+        """By task: its recorded results that are pending or stored."""
+        self._stale: dict[bytes, None] = {}
+        """Tasks to review."""
+        self._functions: set[bytes] = set()
+        self._actors: set[bytes] = set()
+        self._kept: set[bytes] = set()
+
+    @property
+    def count(self) -> int:
+        return len(self.objects) + len(self._actors)
+
+    @property
+    def keeps_for_actors(self) -> bool:
+        return bool(self._actors or self._kept)
+
+    @property
+    def needs_review(self) -> bool:
+        return bool(self._deleted or self._stale)
+
+    # --- events ------------------------------------------------------------------------------------------------------
+
+    def add(self, object_ids: Iterable[bytes]) -> None:
+        """Records the objects that are not yet recorded, and their dependencies."""
+        left = [x for x in object_ids if x not in self.objects]
+        while left:
+            object_id = left.pop()
+            if object_id not in self.objects:
+                self._write_object(object_id, left)
+
+    def update(self, object_id: bytes) -> None:
+        """Records an object again, if it is recorded."""
+        if object_id in self.objects:
+            left: list[bytes] = []
+            self._write_object(object_id, left)
+            self.add(left)
+
+    def on_freed(self, object_id: bytes) -> None:
+        """A recorded object has left the reference table."""
+        if object_id not in self._entries:  # else it is back already
+            self.size_bytes -= self.objects.pop(object_id)
+            self._delete(object_id)
+            if self._kept:
+                self._kept.discard(object_id)
+            if self._results:
+                self._drop_result(object_id)
+
+    def on_task_changed(self, task_id: bytes) -> bool:
+        """A task was retried, or has entered or left the lineage. Returns whether that concerns the records."""
+        if task_id in self._tasks or task_id in self._results:
+            self._stale[task_id] = None
+            return True
+        return False
+
+    def add_actor(self, actor_id: bytes, class_name: str, holds: Collection[bytes]) -> None:
+        self.add(holds)
+        self._actors.add(actor_id)
+        self._put(ACTOR + actor_id, _encode(Arguments(class_name, tuple(x for x in holds if x in self.objects))))
+
+    def remove_actor(self, actor_id: bytes) -> None:
+        if actor_id in self._actors:
+            self._actors.remove(actor_id)
+            self._delete(ACTOR + actor_id)
+
+    def take(self, review: bool = True) -> dict[bytes, bytes]:
+        """The next batch of changes. No task may be ending during a `review`."""
+        if review:
+            while self._stale:
+                self._review(self._stale.popitem()[0])
+            if len(self._functions) > FUNCTIONS_MAX:
+                for function_id in sorted(self._functions - {each for _, each in self._tasks.values()}):
+                    self._functions.remove(function_id)
+                    self._delete(FUNCTION + function_id)
+            if self._deleted:
+                self.changes.update(self._deleted)
+                self._deleted.clear()
+        changes, self.changes = self.changes, {}
+        return changes
+
+    # --- writing -----------------------------------------------------------------------------------------------------
+
+    def _put(self, key: bytes, record: bytes) -> None:
+        self.changes[key] = record
+        if self._deleted:
+            self._deleted.pop(key, None)
+
+    def _delete(self, key: bytes) -> None:
+        self._deleted[key] = b""
+
+    def _write_object(self, object_id: bytes, left: list[bytes]) -> None:
+        """Appends the objects that it depends on to `left`."""
+        entry, owner = self._entries.get(object_id), self._owner
+        if entry is None or (entry.owner is None and owner.is_handle(object_id)):
+            return  # an actor ends with its owner, or has none
+        if entry.owner is not None:
+            record = ObjectRecord(lender=(entry.owner, entry.owner_endpoint))
+        elif entry.state is INLINE:
+            record = ObjectRecord(_INLINE, entry.value)
+        elif entry.state is IN_STORE:
+            record = ObjectRecord(_IN_STORE, entry.value.node_id, (), entry.value.size, owner.copies_of(object_id))
+        else:
+            record = ObjectRecord(_FAILED, owner.packed_error(entry.value)) if entry.state is FAILED else ObjectRecord()
+        if entry.owner is None:
+            if entry.contains:
+                record.contains = entry.contains
+                left += entry.contains
+            if entry.borrowers and (keepers := owner.keepers_of(entry)):
+                record.keepers = keepers
+                self._kept.add(object_id)
+            elif self._kept:
+                self._kept.discard(object_id)
+        data = _encode(record)
+        self.size_bytes += len(data) - self.objects.get(object_id, 0)
+        self.objects[object_id] = len(data)
+        self._put(object_id, data)
+        if entry.owner is None and (entry.state is PENDING or entry.state is IN_STORE):
+            task_id = object_id[:16]
+            self._results.setdefault(task_id, {})[object_id] = None
+            if task_id not in self._tasks:
+                self._write_tasks(task_id, left)
+            owner.on_recorded(object_id, entry)
+        elif self._results:
+            self._drop_result(object_id)
+
+    def _drop_result(self, object_id: bytes) -> None:
+        results = self._results.get(task_id := object_id[:16])
+        if results is not None:
+            results.pop(object_id, None)
+            if not results:
+                del self._results[task_id]
+                self.on_task_changed(task_id)
+
+    def _write_tasks(self, first: bytes, left: list[bytes]) -> bool:
+        """Records a task, and the unrecorded lineage behind it. False if the task is unknown or not needed."""
+        found = self._lineage.tasks.get(first) or self._unfinished(first)
+        tasks = [found] if found is not None else []
+        while tasks:
+            each = tasks.pop()
+            if each is not found and each.task_id in self._tasks:
+                continue
+            task: TaskRecord = each.task
+            function_id = task.function.function_id if task.actor is None else b""
+            if function_id and function_id not in self._functions and (code := self._owner.function(function_id)):
+                self._functions.add(function_id)
+                self._put(FUNCTION + function_id, code)
+            data = _encode(pack_tasks([each], {x for x in task.holds if self._is_own_handle(x)}))
+            self.size_bytes += len(data) - self._tasks.get(each.task_id, (0,))[0]
+            self._tasks[each.task_id] = len(data), function_id
+            self._put(each.task_id, data)
+            left += task.holds
+            tasks += [self._lineage.tasks[x[:16]] for x in each.needs]
+        return found is not None
+
+    def _is_own_handle(self, object_id: bytes) -> bool:
+        return self._owner.is_handle(object_id) and self._entries[object_id].owner is None
+
+    def _unfinished(self, task_id: bytes) -> LineageEntry | None:
+        task = self._owner.unfinished(task_id) if task_id in self._results else None
+        if task is None or task.cancelled:
+            return None
+        record = (task.original or task).for_lineage(task.holds)
+        if not may_rerun(record):  # it only explains the loss
+            record.frame, record.args, record.holds = b"", b"", ()
+        yielded = ALL_RETURNS if task.num_returns >= 0 else Yielded(0, complete=False)
+        return LineageEntry(task_id, record, TASK_BYTES + len(record.frame) + len(record.args), (), yielded)
+
+    def _review(self, task_id: bytes) -> None:
+        left: list[bytes] = []
+        if not self._write_tasks(task_id, left) and task_id in self._tasks:
+            self.size_bytes -= self._tasks.pop(task_id)[0]
+            self._delete(task_id)
+        self.add(left)
+
+    def results_of(self, task_id: bytes) -> list[bytes]:
+        """The recorded results of a task that were pending or stored."""
+        return list(self._results.get(task_id, ()))
+
+
+# --- reading ---------------------------------------------------------------------------------------------------------
+
+
+class Recovered(NamedTuple):
+    objects: dict[bytes, ObjectRecord]
+    lineage: PackedLineage
+    actors: dict[bytes, Arguments]
+
+
+def read_records(records: Mapping[bytes, bytes], only_kept: bool, attempts_skipped: int) -> Recovered:
+    """What a successor takes over. `only_kept`: only what actors need in order to restart."""
+    objects: dict[bytes, ObjectRecord] = {}
+    packed: dict[bytes, PackedLineage] = {}
+    result = Recovered({}, PackedLineage([], {}, {}, {}), {})
+    for key, data in records.items():
+        if len(key) == 20:
+            objects[key] = msgspec.msgpack.decode(data, type=ObjectRecord)
+        elif len(key) == 16:
+            packed[key] = unpack(data)
+        elif key.startswith(FUNCTION):
+            result.lineage.functions[key.removeprefix(FUNCTION)] = data
+        elif key.startswith(ACTOR):
+            result.actors[key.removeprefix(ACTOR)] = msgspec.msgpack.decode(data, type=Arguments)
+    _drop_incomplete(packed, objects)
+
+    left = [x for x, each in objects.items() if each.lender is None and (each.keepers or not only_kept)]
+    left += [x for each in result.actors.values() for x in each.holds]
+    tasks: dict[bytes, PackedLineage] = {}
+    while left:
+        key = left.pop()
+        if key in objects and key not in result.objects:
+            record = result.objects[key] = objects[key]
+            left += record.contains
+            if record.lender is None and record.state in (_PENDING, _IN_STORE):
+                left.append(key[:16])
+        elif key in packed and key not in tasks:
+            tasks[key] = packed[key]
+            left += [*packed[key].tasks[0].holds, *(x[:16] for x in packed[key].tasks[0].needs)]
+
+    held: dict[bytes, list[bytes]] = {}
+    for object_id, record in result.objects.items():
+        if record.lender is None and record.state in (_PENDING, _IN_STORE):
+            held.setdefault(object_id[:16], []).append(object_id)
+    for task_id, each in tasks.items():
+        (task,) = each.tasks
+        task.held = tuple(held.get(task_id, ()))
+        if task.num_returns < 0:  # only items can be made again
+            indexes = {x: item_index(x, task.num_returns) for x in task.held}
+            if not task.yielded.complete:
+                stored = (index for x, index in indexes.items() if objects[x].state == _IN_STORE)
+                task.yielded = Yielded(max(task.yielded.items, max(stored, default=-1) + 1), complete=False)
+            task.held = tuple(x for x, index in indexes.items() if 0 <= index < task.yielded.items)
+        task.last_attempt = max(task.attempt, task.last_attempt) + attempts_skipped
+        task.unstarted += attempts_skipped
+        result.lineage.tasks.append(task)
+        result.lineage.classes.update(each.classes)
+    return result
+
+
+def _drop_incomplete(packed: dict[bytes, PackedLineage], objects: Collection[bytes]) -> None:
+    """Removes the tasks with an argument that is not recorded and cannot be made again."""
+    while broken := [
+        task_id for task_id, each in packed.items()
+        if any(x not in objects for x in each.tasks[0].holds) or any(x[:16] not in packed for x in each.tasks[0].needs)
+    ]:  # fmt: skip
+        for task_id in broken:
+            del packed[task_id]
+
+
+def import_records(
+    table: ReferenceTable, states: ObjectTable, recovered: Recovered, each_owned: Callable[[bytes, ObjectRecord], None]
+) -> None:
+    """Fills the empty table of a successor. Every object gets one local reference, which stands for the borrowers that
+    have yet to register. Borrowed ones register again."""
+    for object_id, record in recovered.objects.items():
+        if record.lender is None:
+            table.add_owned(object_id)
+        else:
+            table.add_borrowed(object_id, *record.lender).local += 1
+            table.register(object_id)
+    for holds in (*(x.holds for x in recovered.lineage.tasks), *(x.holds for x in recovered.actors.values())):
+        table.add_submitted(holds)
+    for object_id, record in recovered.objects.items():
+        entry = table.entries[object_id]
+        if record.contains:
+            table.set_contains(object_id, [x for x in record.contains if x in recovered.objects])
+        if record.state == _FAILED:
+            states.fail(object_id, entry, record.value)
+        elif record.state != _PENDING:
+            stored = record.state == _IN_STORE
+            states.resolve(object_id, entry, Location(record.value, record.size) if stored else record.value)
+        if record.lender is None:
+            each_owned(object_id, record)

@@ -1,0 +1,93 @@
+"""Messages that let objects outlive a crash of their owner.
+
+Role: pure data, a part of the union in `messages.py`. Raylets treat records as opaque; `ownership/escape_log.py` has
+their format. A *generation* counts the crashes of one owner id.
+"""
+
+from ftray.wire.values import Message
+
+
+class RecordObjects(Message, tag=200):
+    """From an owner to its raylet: changes to its records, where an empty value deletes one. `RecordsHeld` answers,
+    unless `number` is 0."""
+
+    number: int
+    changes: dict[bytes, bytes]
+    objects: int
+    """How many objects and actors are recorded now. With none, a crash needs no successor."""
+    kept: bool = False
+    """Some are kept for an actor, and so survive `ftray.kill` of their owner."""
+    reset: bool = False
+    """The changes replace all earlier records."""
+
+
+class RecordsHeld(Message, tag=201):
+    """The records up to this number survive their owner."""
+
+    number: int
+
+
+class CopyRecords(Message, tag=202):
+    """From a raylet to its holder: changes to the records of one owner. Answered by `RecordsHeld`."""
+
+    number: int
+    incarnation: int
+    worker_id: bytes
+    job_id: bytes
+    generation: int
+    killed: bool
+    update: RecordObjects | None
+    """None deletes the owner."""
+    more: bool = False
+    """The next message continues this one. They apply together."""
+
+
+class KeepRecords(Message, tag=203):
+    """From a raylet to a present or former holder: drop the records of all its owners but these. Answered by
+    `RecordsHeld`, unless `number` is 0."""
+
+    number: int
+    incarnation: int
+    worker_ids: tuple[bytes, ...]
+
+
+class RollCall(Message, tag=204):
+    """From the node of successors to all nodes, and from those to their processes: register again with these owners.
+    Answered by `RollCallAnswer` when that is done."""
+
+    number: int
+    owners: dict[bytes, tuple[str, int]]
+    """The endpoint and generation of each successor."""
+    dead_nodes: tuple[tuple[bytes, int], ...] = ()
+    """Nodes and incarnations whose owners the receiver must have taken over before it answers."""
+
+
+class RollCallAnswer(Message, tag=205):
+    number: int
+
+
+class BorrowersKnown(Message, tag=206):
+    """To a successor: every live process has answered the roll call."""
+
+
+class Lent(Message, tag=207):
+    """To a successor: what the sender still holds for the crashed process. It releases what it does not need."""
+
+    object_ids: tuple[bytes, ...]
+    replies: tuple[tuple[bytes, int, int], ...]
+    """As in `ReturnsHeld`."""
+
+
+class OwnersDecided(Message, tag=208):
+    """From a raylet to its processes, after an `undecided` `NodeRemoved`: that node's processes are dead, except those
+    with successors."""
+
+    node_id: bytes
+    why: str
+    successors: dict[bytes, str]
+
+
+OwnerMessage = (
+    RecordObjects | RecordsHeld | CopyRecords | KeepRecords | RollCall | RollCallAnswer | BorrowersKnown | Lent
+    | OwnersDecided
+)  # fmt: skip

@@ -1,0 +1,47 @@
+"""How the components report references that leave this process.
+
+Role: leaf. `worker/submission/escapes.py` implements it, and has the rules. Methods run under the runtime's lock unless
+noted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Container, Iterable
+from typing import Protocol
+
+
+class EscapeRecorder(Protocol):
+    rebuilding: bool
+    """This process replaces a crashed one, and does not know all its borrowers yet."""
+
+    @property
+    def recorded(self) -> Container[bytes]: ...
+
+    def escape(self, object_ids: Iterable[bytes], on_held: Callable[[], None]) -> bool:
+        """True if the owned ones among these objects would survive a crash now. Else `on_held` is called when they
+        would."""
+
+    def wait(self, object_ids: Collection[bytes]) -> None:
+        """Like `escape`, and blocks. Not under the lock."""
+
+    def on_borrowed(self, object_ids: Collection[bytes], outlives_job: bool, on_held: Callable[[], None]) -> bool:
+        """Like `escape`, for objects whose new borrower awaits its acknowledgement."""
+
+    def before_reading(self, object_id: bytes, on_held: Callable[[], None]) -> bool:
+        """Like `escape`, for a recorded object whose value is about to be sent to a borrower."""
+
+    def on_requested(self) -> None:
+        """A borrower waits for a value."""
+
+    def keep_arguments(self, actor_id: bytes, class_name: str, holds: Collection[bytes]) -> None:
+        """Like `wait`, for the arguments of a detached actor."""
+
+    def release_arguments(self, actor_id: bytes) -> None: ...
+
+    def on_keepers_changed(self, object_ids: Iterable[bytes]) -> None:
+        """Durable actors have begun or ceased to keep these objects."""
+
+    def on_task_changed(self, task_id: bytes) -> None: ...
+
+    def discard(self) -> None:
+        """This process exits, and needs no successor."""

@@ -1,0 +1,177 @@
+"""An owner's records against a model that sees its whole table: what a successor would rebuild after any batch."""
+
+from __future__ import annotations
+
+import itertools
+
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+
+from ftray.ids import PUT_INDEX, return_id
+from ftray.ownership.dispatch import TaskDispatcher
+from ftray.ownership.escape_log import FUNCTION, EscapeLog, import_records, read_records
+from ftray.ownership.lineage import ALL_RETURNS, Lineage
+from ftray.ownership.lineage_references import LineageReferences
+from ftray.ownership.objects import IN_STORE, PENDING, Location, ObjectTable
+from ftray.ownership.references import Forgot, Freed, ReferenceTable
+from ftray.ownership.tasks import FunctionInfo, TaskRecord
+
+OWNER, LENDER, NODE = b"o" * 16, b"l" * 16, b"n" * 16
+SKIPPED = 1000
+picks = st.lists(st.integers(0, 50), max_size=3)
+
+
+class Records(RuleBasedStateMachine):
+    def __init__(self):
+        super().__init__()
+        self.table = ReferenceTable(OWNER)
+        self.states = ObjectTable(self.table.entries)
+        self.lineage = Lineage(1 << 30)
+        self.references = LineageReferences(self.lineage, self.table, lambda object_id: None)
+        self.log = EscapeLog(self.table, self.lineage, self)
+        self.references.on_changed = self.log.on_task_changed
+        self.cls = TaskDispatcher(8, 8, 1000.0, 1000.0).class_for("shape", {"CPU": 1.0}, "f")
+        self.numbers = itertools.count(1)
+        self.held = []
+        self.tasks = {}
+        self.escaped = set()
+        self.stored = {}
+
+    # --- the log's questions ---
+
+    def unfinished(self, task_id):
+        return self.tasks.get(task_id)
+
+    def is_handle(self, object_id):
+        return False
+
+    def function(self, function_id):
+        return b"code"
+
+    def packed_error(self, error):
+        return error
+
+    def copies_of(self, object_id):
+        return 0
+
+    def keepers_of(self, entry):
+        return ()
+
+    def on_recorded(self, object_id, entry):
+        pass
+
+    # --- the program ---
+
+    def new_id(self):
+        return next(self.numbers).to_bytes(16, "big")
+
+    def some(self, positions):
+        return list(dict.fromkeys(self.held[x % len(self.held)] for x in positions)) if self.held else []
+
+    def send(self, review=True):
+        while effects := self.table.take_effects():
+            for effect in effects:
+                if isinstance(effect, Freed | Forgot):
+                    self.escaped.discard(effect.object_id)
+                    if effect.object_id in self.log.objects:
+                        self.log.on_freed(effect.object_id)
+                    self.references.forget(self.lineage.freed(effect.object_id))
+        self.stored = {key: value for key, value in (self.stored | self.log.take(review)).items() if value}
+
+    @rule(inner=picks, large=st.booleans())
+    def put(self, inner, large):
+        object_id = self.new_id() + PUT_INDEX
+        self.states.resolve(object_id, self.table.add_owned(object_id), Location(NODE, 9) if large else object_id)
+        self.table.set_contains(object_id, self.some(inner))
+        self.held.append(object_id)
+
+    @rule()
+    def borrow(self):
+        object_id = self.new_id() + PUT_INDEX
+        self.table.add_borrowed(object_id, LENDER, "there").local += 1
+        self.held.append(object_id)
+
+    @rule(arguments=picks, retries=st.sampled_from((0, 3)))
+    def submit(self, arguments, retries):
+        task = TaskRecord(self.new_id(), FunctionInfo(b"f", "f"), 1, retries, holds=tuple(self.some(arguments)))
+        task.cls, self.tasks[task.task_id] = self.cls, task
+        self.table.add_submitted(task.holds)
+        self.table.add_owned(object_id := return_id(task.task_id, 0))
+        self.held.append(object_id)
+
+    @precondition(lambda self: self.tasks)
+    @rule(which=st.integers(0, 50), outcome=st.sampled_from(("small", "large", "error")))
+    def finish(self, which, outcome):
+        task = self.tasks.pop(list(self.tasks)[which % len(self.tasks)])
+        entry = self.table.entries.get(object_id := return_id(task.task_id, 0))
+        if entry is not None:
+            if outcome == "error":
+                self.states.fail(object_id, entry, b"error")
+            else:
+                self.states.resolve(object_id, entry, Location(NODE, 9) if outcome == "large" else object_id)
+            self.log.update(object_id)
+            self.send(review=False)
+            self.escaped_objects_can_be_rebuilt()
+            if outcome == "large":
+                self.references.remember(task, [object_id], ALL_RETURNS)
+        self.table.remove_submitted(task.holds)
+        self.send()
+
+    @rule(positions=picks)
+    def escape(self, positions):
+        owned = [x for x in self.some(positions) if self.table.entries[x].owner is None]
+        self.escaped.update(owned)
+        self.log.add(owned)
+        self.send()
+
+    @rule(positions=picks)
+    def release(self, positions):
+        for object_id in self.some(positions):
+            self.held.remove(object_id)
+            self.table.remove_local(object_id)
+        self.send()
+
+    # --- the model ---
+
+    @invariant()
+    def escaped_objects_can_be_rebuilt(self):
+        recovered = read_records(self.stored, False, SKIPPED)
+        table = ReferenceTable(OWNER)
+        import_records(table, ObjectTable(table.entries), recovered, lambda object_id, record: None)
+        table.check()
+        tasks = {task.task_id: task for task in recovered.lineage.tasks}
+
+        def check_task(task_id):
+            task = tasks[task_id]
+            assert task.last_attempt >= SKIPPED
+            for object_id in task.holds:
+                check(object_id)
+            for object_id in task.needs:
+                check_task(object_id[:16])
+
+        def check(object_id):
+            old, new, task_id = self.table.entries[object_id], table.entries[object_id], object_id[:16]
+            assert (new.owner, new.state, new.value, new.contains) == (old.owner, old.state, old.value, old.contains)
+            for inner in old.contains or ():
+                check(inner)
+            if old.owner is None and (
+                old.state is PENDING or (old.state is IN_STORE and task_id in self.lineage.tasks)
+            ):
+                assert object_id in tasks[task_id].held
+                if (running := self.tasks.get(task_id)) is not None and running.retries_left:
+                    assert tasks[task_id].holds == running.holds
+                check_task(task_id)
+
+        for object_id in self.escaped:
+            check(object_id)
+
+    def teardown(self):
+        while self.tasks:
+            self.finish(0, "large")
+        while self.held:
+            self.release([0])
+        assert [key for key in self.stored if not key.startswith(FUNCTION)] == []
+        assert (self.log.count, self.log.size_bytes) == (0, 0)
+
+
+TestRecords = Records.TestCase

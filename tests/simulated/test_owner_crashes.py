@@ -1,0 +1,312 @@
+"""Objects outlive a crash of their owner's process or node."""
+
+from __future__ import annotations
+
+import signal
+import time
+
+import pytest
+from integration.harness import wait_until
+from simulated.harness import TIMEOUT_S, id_of, simulated
+
+import ftray
+from ftray import system
+from ftray.exceptions import ActorDiedError, ObjectReconstructionFailedError, OwnerDiedError
+from ftray.sim.cluster.scenario import Fault
+from ftray.worker.core import get_core
+
+LARGE = 300_000
+SEEDS = (0, 1)
+VALUES = [b"small", bytes(LARGE), b"r" * 10, b"r" * LARGE, b"p" * 10, b"p" * LARGE]
+
+
+@ftray.remote
+def make(letter, size, gate=None):
+    if gate is not None:
+        wait_until(gate.exists, TIMEOUT_S, "the gate opens")
+    return letter * size
+
+
+@ftray.remote
+def same(value):
+    return value
+
+
+@ftray.remote(num_cpus=0)
+class Maker:
+    def where(self):
+        return ftray.get_runtime_context().get_node_id(), system.getpid()
+
+    def every_kind(self, gate, **options):
+        """Puts, finished results and pending results, small and large. The last has a pending argument."""
+        task = make.options(num_cpus=0, **options)
+        finished = [task.remote(b"r", 10), task.remote(b"r", LARGE)]
+        ftray.wait(finished, num_returns=2)
+        pending = [task.remote(b"p", 10, gate), same.remote(task.remote(b"p", LARGE, gate))]
+        return [ftray.put(b"small"), ftray.put(bytes(LARGE)), *finished, *pending]
+
+    def put(self, value):
+        return [ftray.put(value)]
+
+    def run(self, function, *args):
+        return function(self, *args)
+
+    def items(self):
+        for index in range(3):
+            yield [ftray.put(index)]
+
+
+@ftray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)
+class Keeper:
+    def __init__(self, value=None):
+        self.value = value
+
+    def keep(self, value):
+        self.value = value
+
+    def wait(self, gate):
+        wait_until(gate.exists, TIMEOUT_S, "the gate opens")
+
+    def read(self):
+        return self.value
+
+
+def maker_on_new_node(cluster):
+    """The node's holder, which is the next by id, is not the head."""
+    while True:
+        node = cluster.add_node(2, resources={"far": 10})
+        ring = sorted((host for host, _ in raylets(cluster)), key=id_of)
+        if ring[(ring.index(node) + 1) % len(ring)] in cluster.nodes:
+            return node, Maker.options(resources={"far": 1}).remote()
+        cluster.kill_node(node)
+
+
+def holder_of(cluster, node):
+    return [host for host in cluster.nodes if id_of(host) == node.node.raylet.records.holder.hex()]
+
+
+def crash(cluster, actor):
+    cluster.process(*ftray.get(actor.where.remote())).send_signal(signal.SIGKILL)
+    with pytest.raises(ActorDiedError):
+        ftray.get(actor.where.remote())
+
+
+def raylets(cluster):
+    return [(host, host.node.raylet) for host in cluster.world.cluster.hosts if host.running]
+
+
+def successor_of(cluster, ref):
+    """The host and the client of the process that has taken over the reference's owner."""
+    owner = ref.wire().owner
+
+    def found():
+        hosts = [(host, raylet) for host, raylet in raylets(cluster) if owner in raylet.successors.local()]
+        assert len(hosts) <= 1
+        return hosts and (hosts[0][0], hosts[0][1].clients.by_id[owner])
+
+    wait_until(found, TIMEOUT_S, "a successor is ready")
+    return found()
+
+
+def wait_until_held(cluster, host, ref):
+    """Waits until another node has the records of an owner that runs on `host`."""
+    owner, records = ref.wire().owner, host.node.raylet.records
+
+    def is_held():
+        return records.is_protected and any(raylet.records.held_for(owner) for _, raylet in raylets(cluster))
+
+    wait_until(is_held, TIMEOUT_S, "the records are held")
+
+
+def wait_until_nothing_is_left(cluster):
+    def is_clean(raylet):
+        records = [*raylet.records.own.values(), *(x for y in raylet.records.held.values() for x in y.values())]
+        return not (raylet.successors.local() or list(raylet.store.primaries()) or any(x.objects for x in records))
+
+    wait_until(lambda: all(is_clean(raylet) for _, raylet in raylets(cluster)), TIMEOUT_S, "everything is freed")
+
+
+def get(refs):
+    return ftray.get(refs, timeout=TIMEOUT_S)
+
+
+@simulated(nodes=0, driver_cpus=2, seeds=SEEDS)
+def test_every_kind_of_object_outlives_its_owners_process_and_that_of_its_successor(cluster, tmp_path):
+    maker = Maker.remote()
+    refs = get(maker.every_kind.remote(tmp_path / "gate"))
+    crash(cluster, maker)
+    host, client = successor_of(cluster, refs[0])
+    cluster.process(id_of(host), client.pid).send_signal(signal.SIGKILL)
+    (tmp_path / "gate").touch()
+    assert get(refs) == VALUES
+    del refs
+    wait_until_nothing_is_left(cluster)
+
+
+@simulated(nodes=2, seeds=SEEDS)
+def test_every_kind_of_object_outlives_its_owners_node_and_that_of_its_successor(cluster, tmp_path):
+    node, maker = maker_on_new_node(cluster)
+    refs = get(maker.every_kind.remote(tmp_path / "gate"))
+    cluster.kill_node(node)
+    host, _ = successor_of(cluster, refs[0])
+    wait_until_held(cluster, host, refs[0])
+    time.sleep(1)  # for the put's new second copy
+    cluster.kill_node(host)
+    (tmp_path / "gate").touch()
+    assert get(refs) == VALUES
+    del refs
+    wait_until_nothing_is_left(cluster)
+
+
+@simulated(nodes=3, seeds=SEEDS)
+def test_records_move_when_their_holder_drains_or_dies(cluster):
+    node, maker = maker_on_new_node(cluster)
+    (ref,) = get(maker.put.remote("value"))
+    for end in (cluster.drain, cluster.kill_node):
+        holder = node.node.raylet.records.holder
+        for host in holder_of(cluster, node):
+            end(host)
+            wait_until(lambda old=holder: node.node.raylet.records.holder != old, TIMEOUT_S, "the holder changes")
+        wait_until_held(cluster, node, ref)
+    cluster.kill_node(node)
+    assert get(ref) == "value"
+
+
+@simulated(nodes=1, seeds=SEEDS)
+def test_nested_references_of_two_owners_on_one_dead_node(cluster):
+    node, inner = maker_on_new_node(cluster)
+    outer = Maker.options(resources={"far": 1}).remote()
+    (ref,) = get(outer.run.remote(lambda self, other: [ftray.put(ftray.get(other.put.remote("deep")))], inner))
+    items = [get(item)[0] for item in inner.items.options(num_returns="streaming").remote()]
+    cluster.kill_node(node)
+    assert get(items) == [0, 1, 2]
+    del items
+    time.sleep(15)  # past the roll call, after which only the other successor holds the inner object
+    assert get(get(ref)[0]) == "deep"
+    del ref
+    wait_until_nothing_is_left(cluster)
+
+
+@simulated(nodes=1, seeds=SEEDS)
+def test_a_reference_in_a_call_that_is_still_queued_when_its_owner_crashes(cluster, tmp_path):
+    keeper, maker = Keeper.remote(), Maker.remote()
+    get(keeper.read.remote())
+    keeper.wait.remote(tmp_path / "gate")
+    get(maker.run.remote(lambda self, keeper: bool(keeper.keep.remote([ftray.put("item")])), keeper))
+    time.sleep(0.5)
+    crash(cluster, maker)
+    time.sleep(15)
+    (tmp_path / "gate").touch()
+    wait_until(lambda: get(keeper.read.remote()), TIMEOUT_S, "the call has run")
+    assert get(get(keeper.read.remote())[0]) == "item"
+
+
+@simulated(nodes=1)
+def test_a_stopped_borrower_keeps_its_objects_and_those_that_never_escaped_are_freed(cluster):
+    maker, keeper = Maker.remote(), Maker.remote()
+
+    def make_and_keep(self, keeper):
+        self.private = ftray.put(bytes(LARGE))
+        ftray.get(keeper.run.remote(lambda other, refs: setattr(other, "refs", refs), [ftray.put("kept")]))
+
+    get(maker.run.remote(make_and_keep, keeper))
+    stopped = cluster.process(*get(keeper.where.remote()))
+    stopped.freeze()
+    crash(cluster, maker)
+    time.sleep(15)
+    stopped.thaw()
+    time.sleep(1)
+    assert get(keeper.run.remote(lambda self: ftray.get(self.refs[0]))) == "kept"
+    wait_until(lambda: not any(list(x.store.primaries()) for _, x in raylets(cluster)), TIMEOUT_S, "the put is freed")
+
+
+@simulated(nodes=1)
+def test_a_successor_releases_what_only_the_crashed_process_had_borrowed(cluster):
+    maker, lent = Maker.remote(), ftray.put("lent")
+    (ref,) = get(maker.run.remote(lambda self, refs: setattr(self, "refs", refs) or [ftray.put(1)], [lent]))
+    assert get_core().runtime.table.borrowed_by
+    crash(cluster, maker)
+    wait_until(lambda: not get_core().runtime.table.borrowed_by, TIMEOUT_S, "the borrow ends")
+    assert get(ref) == 1
+
+
+@simulated(nodes=1)
+def test_a_pending_task_that_may_not_run_twice_fails(cluster, tmp_path):
+    maker = Maker.remote()
+    refs = get(maker.every_kind.remote(tmp_path / "gate", max_retries=0))
+    crash(cluster, maker)
+    assert get(refs[:4]) == VALUES[:4]
+    for ref in refs[4:]:
+        with pytest.raises(ObjectReconstructionFailedError, match="owner died before.*max_retries is 0"):
+            get(ref)
+
+
+@simulated(nodes=1)
+def test_ftray_kill_loses_everything_but_the_arguments_of_detached_actors(cluster):
+    def deploy(self):
+        ftray.get(Keeper.options(name="k", lifetime="detached").remote(bytes(LARGE)).read.remote())
+        return [ftray.put("returned")]
+
+    plain, deployer = Maker.remote(), Maker.remote()
+    refs = get(plain.put.remote("returned")) + get(deployer.run.remote(deploy))
+    for actor, ref in zip((plain, deployer), refs, strict=True):
+        ftray.kill(actor)
+        time.sleep(1)
+        with pytest.raises(OwnerDiedError):
+            get(ref)
+    keeper = ftray.get_actor("k")
+    ftray.kill(keeper, no_restart=False)
+    assert get(keeper.read.remote()) == bytes(LARGE)
+    ftray.kill(keeper)
+    del refs, ref
+    wait_until_nothing_is_left(cluster)
+
+
+@simulated(nodes=1, settings={"owner_fate_sharing": 1})
+def test_the_setting_restores_fate_sharing(cluster):
+    node, far = maker_on_new_node(cluster)
+    near = Maker.remote()
+    refs = get(near.put.remote(1)) + get(far.put.remote(2))
+    crash(cluster, near)
+    cluster.kill_node(node)
+    for ref in refs:
+        with pytest.raises(OwnerDiedError):
+            get(ref)
+
+
+@simulated(nodes=1)
+def test_actors_still_end_with_their_owner(cluster):
+    maker = Maker.remote()
+    child, ref = get(maker.run.remote(lambda self: (Keeper.remote(), ftray.put(1))))
+    get(child.read.remote())
+    crash(cluster, maker)
+    assert get(ref) == 1
+    with pytest.raises(ActorDiedError):
+        wait_until(lambda: get(child.read.remote()), TIMEOUT_S, "the child ends")
+
+
+@simulated(nodes=3, seeds=SEEDS)
+def test_borrowers_get_an_error_when_a_node_dies_with_its_holder(cluster):
+    node, maker = maker_on_new_node(cluster)
+    (ref,) = get(maker.put.remote("value"))
+    doomed = [node, *holder_of(cluster, node)]
+    for host in doomed:
+        host.expects_exit = True
+        host.process.send_signal(signal.SIGKILL)
+    for host in doomed:
+        cluster.wait_for_exit(host)
+    with pytest.raises(OwnerDiedError):
+        get(ref)
+
+
+@simulated(nodes=2, settings={"heartbeat_timeout_protected_ms": 10_000})
+def test_a_frozen_node_that_comes_back_starts_no_second_successor(cluster):
+    node, maker = maker_on_new_node(cluster)
+    ref, unread = get(maker.put.remote("value")) + get(maker.put.remote("unread"))
+    process = cluster.process(*get(maker.where.remote()))
+    cluster.world.inject(Fault("freeze_node", target=cluster.nodes.index(node), duration_ms=12_000))
+    process.send_signal(signal.SIGKILL)
+    assert get(ref) == "value"
+    read = ftray.remote(resources={"far": 1})(lambda refs: ftray.get(refs[0]))
+    assert get(read.remote([unread])) == "unread"
+    assert successor_of(cluster, ref)[0] is not node
