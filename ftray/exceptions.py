@@ -568,6 +568,10 @@ class CopiesUnavailableError(FtrayError, ValueError):
     """The cluster cannot keep that many copies on different nodes now. Add nodes, or lower `copies`."""
 
 
+class CheckpointError(FtrayError):
+    """The checkpoint directory or a stored result cannot be used. Check the folder or URL that is named."""
+
+
 class GetTimeoutError(FtrayError, TimeoutError):
     """The objects were not ready within the timeout; their tasks continue. Wait longer."""
 

@@ -122,7 +122,9 @@ pread = os.pread
 preadv = os.preadv
 pwrite = os.pwrite
 posix_fallocate = os.posix_fallocate
+fsync = os.fsync
 makedirs = os.makedirs
+listdir = os.listdir
 replace = os.replace
 unlink = os.unlink
 exists = os.path.exists
@@ -133,6 +135,21 @@ chdir = os.chdir
 
 def file_size(fd: int) -> int:
     return os.fstat(fd).st_size
+
+
+def file_stamp(path: str) -> tuple[int, int]:
+    """A file's size, and its modification time in nanoseconds."""
+    found = os.stat(path)
+    return found.st_size, found.st_mtime_ns
+
+
+def sync_directory(path: str) -> None:
+    """Makes the names in a directory durable."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
 
 
 def import_path() -> list[str]:

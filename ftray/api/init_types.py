@@ -30,6 +30,19 @@ def check_names(others: Mapping[str, Any], init: Callable[..., Any]) -> None:
         raise TypeError(f"ftray.init() has no option {unknown[0]!r}{hint}")
 
 
+def checkpoint_location(directory: object, environ: Mapping[str, str]) -> str:
+    """The checkpoint directory as a string; empty for none. Raises TypeError or ValueError."""
+    if directory is None:
+        directory = environ.get("FTRAY_CHECKPOINT_DIR", "")
+    elif hasattr(directory, "__fspath__"):
+        directory = directory.__fspath__()
+    if not isinstance(directory, str):
+        raise TypeError(f"checkpoint_dir must be a path or a URL, not {directory!r}")
+    if "\0" in directory or not is_text(directory):
+        raise ValueError(f"checkpoint_dir must be valid UTF-8 text without NUL characters, not {directory!r}")
+    return directory
+
+
 def check_types(
     address: object, namespace: object, logging_level: object, system_config: object, flags: Mapping[str, object]
 ) -> None:

@@ -53,6 +53,7 @@ def join(
     runtime_env: Mapping[str, Any] | None = None,
     own_node: bool = True,
     trace: TraceFiles | None = None,
+    checkpoint_dir: str = "",
 ) -> tuple[Core, OutputPrinter | None]:
     """Connects this process as a driver to the node that `info` describes.
 
@@ -139,6 +140,10 @@ def join(
         core.runtime.start_loop()
         if submitted is not None:
             runtime_env = submitted.attach(core, runtime_env)
+        if checkpoint_dir:
+            from ftray.api.checkpointing import begin
+
+            begin(core, checkpoint_dir)
         if not own_node:
             runtime_env = _with_thread_counts(runtime_env)
         if runtime_env:
@@ -209,6 +214,8 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
     """Unregisters and closes everything; pending references then fail. If the node keeps running, the driver's objects
     that others hold stay available. `failure` is what has ended the program."""
     core_module.set_core(None)
+    if core.checkpoints is not None:
+        core.checkpoints.close()
     outcome = job_failed(core.runtime, failure) if failure is not None else None
     if not (node_ends or core.runtime.closed) and (
         core.runtime.table.holders() or core.actors.creation.may_restart_detached()

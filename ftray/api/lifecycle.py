@@ -15,7 +15,7 @@ import sys
 import threading
 
 from ftray.api.importing import load
-from ftray.api.init_types import check_names, check_trace, check_types, dashboard_fields, set_level
+from ftray.api.init_types import check_names, check_trace, check_types, checkpoint_location, dashboard_fields, set_level
 from ftray.session.launcher import STOP_TIMEOUT_S, NodeProcess, NotStartedError
 
 TYPE_CHECKING = False
@@ -115,6 +115,7 @@ def init(
     include_dashboard: bool | None = None,
     dashboard_host: str | None = None,
     dashboard_port: int | None = None,
+    checkpoint_dir: str | os.PathLike[str] | None = None,
     _system_config: Mapping[str, Any] | None = None,
     **others: Any,
 ) -> Session:
@@ -149,10 +150,14 @@ def init(
     `progress=True` shows a progress bar for each `get` and `wait` of this program that takes over a second. The default
     is FTRAY_PROGRESS.
 
+    `checkpoint_dir` (default: FTRAY_CHECKPOINT_DIR) is a folder or an fsspec URL for the results of tasks with
+    `checkpoint=True`. A later run of the program with the same directory skips those calls. An empty string means none.
+
     Returns a `Session`, usable as a context manager. Raises AlreadyInitializedError (unless `ignore_reinit_error`),
     ClusterNotFoundError if there is nothing to join, GcsUnavailableError if too few heads are running,
     AuthenticationError for a wrong token, ValueError or TypeError for invalid arguments, RuntimeEnvSetupError for a
-    runtime_env that is unsupported or cannot be packaged, FtrayError if the node cannot start.
+    runtime_env that is unsupported or cannot be packaged, CheckpointError for an unusable `checkpoint_dir`,
+    FtrayError if the node cannot start.
     """
     flags = {
         "log_to_driver": log_to_driver,
@@ -163,6 +168,7 @@ def init(
     }
     check_trace(trace, local_mode)
     dashboard = dashboard_fields(include_dashboard, dashboard_host, dashboard_port)
+    checkpoints = checkpoint_location(checkpoint_dir, os.environ)
     if progress is None:
         progress = os.environ.get("FTRAY_PROGRESS", "").strip().lower() not in ("", "0", "false", "no", "off")
     if others:
@@ -190,10 +196,11 @@ def init(
         _starting = True
         try:
             if local_mode:
-                return _start_session(address, new_node, namespace or "", runtime_env, _system_config)
+                return _start_session(address, new_node, namespace or "", runtime_env, _system_config, checkpoints)
             session = _begin(
-                address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace, dashboard
-            )
+                address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace, dashboard,
+                checkpoints,
+            )  # fmt: skip
             _show_progress(bool(progress))
             return session
         finally:
@@ -246,6 +253,7 @@ def _begin(
     system_config: Mapping[str, Any] | None,
     trace: bool | str,
     dashboard: Mapping[str, Any],
+    checkpoint_dir: str,
 ) -> Session:
     global _session, _node, _registered_at_fork
     if not _registered_at_fork:
@@ -289,7 +297,7 @@ def _begin(
             usual = os.path.join(info["session_dir"], "logs", f"trace-{os.getpid()}")
             traced = TraceFiles(trace if isinstance(trace, str) else usual)
         core, printer = joining.join(
-            info, namespace, log_to_driver, REGISTER_TIMEOUT_S, runtime_env, own_cluster, traced
+            info, namespace, log_to_driver, REGISTER_TIMEOUT_S, runtime_env, own_cluster, traced, checkpoint_dir
         )
     except BaseException:
         node, _node = _node, None
@@ -309,6 +317,7 @@ def _start_session(
     namespace: str,
     runtime_env: Mapping[str, Any] | None,
     system_config: Mapping[str, Any] | None,
+    checkpoint_dir: str,
 ) -> Session:
     global _session
     if address not in (None, "local"):
@@ -322,6 +331,14 @@ def _start_session(
     core, info = local.begin(namespace, new_node, runtime_env, system_config)
     _session = Session(core, info, None)
     atexit.register(shutdown)
+    if checkpoint_dir:
+        from ftray.api.checkpointing import begin
+
+        try:
+            begin(core, checkpoint_dir)
+        except BaseException:
+            shutdown()
+            raise
     return _session
 
 

@@ -28,7 +28,7 @@ AHEAD_OPTIONS = ("generator_backpressure_num_objects", "_generator_backpressure_
 """Two names for one option: the maximum number of unread items of a streaming task."""
 TASK_OPTIONS = frozenset(
     (*COMMON, "num_returns", "max_calls", "max_retries", "retry_exceptions", "speculative", *AHEAD_OPTIONS)
-) | {"copies", "timeout_s"}
+) | {"copies", "timeout_s", "checkpoint"}
 ACTOR_OPTIONS = frozenset(
     (
         *COMMON,
@@ -53,6 +53,7 @@ TASK_ONLY_OPTIONS = {
     "speculative": "its state is in one process, and what a second run of a call did to another would be lost",
     "copies": "let a method return ftray.put(value, copies=...), or make the actor durable to keep its state",
     "timeout_s": "ending a call would kill the actor. Use ftray.get(ref, timeout=...), and then ftray.kill",
+    "checkpoint": "its results depend on its state: keep that with durable=True, or move the work into a task",
 }
 """Task-only option -> the reason why actors lack it."""
 
@@ -122,7 +123,7 @@ def _check_value(name: str, value: Any, what: str) -> None:
     elif name == "lifetime":
         if value not in ("detached", "non_detached"):
             raise ValueError(f"lifetime of {what} must be 'detached' or None, not {value!r}")
-    elif name in ("get_if_exists", "allow_out_of_order_execution", "speculative"):
+    elif name in ("get_if_exists", "allow_out_of_order_execution", "speculative", "checkpoint"):
         if not isinstance(value, bool):
             raise TypeError(f"{name} of {what} must be a bool, not {value!r}")
     elif name == "event_loop" and value not in ("asyncio", "trio"):
@@ -190,6 +191,15 @@ def check_speculative(options: Mapping[str, Any], function: Any, what: str) -> N
         raise ValueError(
             f"speculative=True is not for generators, such as {what}: what one run has yielded may have been read when "
             "the other one ends first"
+        )
+
+
+def check_checkpoint(options: Mapping[str, Any], function: Any, what: str) -> None:
+    """Raises ValueError for a checkpointed task without a fixed number of results."""
+    if options.get("checkpoint") and return_count(options, function) < 0:
+        raise ValueError(
+            f"checkpoint=True is not for generators, such as {what}: a call is stored when it ends, but its items are "
+            "read before. Return a list, set num_returns to their number, or make each item a task"
         )
 
 

@@ -19,6 +19,7 @@ from ftray.api.generators import generator_result
 from ftray.api.options import (
     TASK_OPTIONS,
     backpressure_limit,
+    check_checkpoint,
     check_options,
     check_speculative,
     exception_names,
@@ -42,6 +43,7 @@ from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
     from ftray.api.actor import ActorClass
+    from ftray.api.checkpointing import Submitter
     from ftray.api.typed import ClassOf, Decorator, P, Plain, R, References, RemoteClass, Several, T
 
 _LAZY_ATTRIBUTES = frozenset(("_function", "_ftray_info", "_ftray_class", "_arity", "_num_returns"))
@@ -62,6 +64,7 @@ class RemoteFunction(Runs[F]):
         self._what = f"the remote function {getattr(function, '__qualname__', function)}"
         check_options(options, TASK_OPTIONS, self._what)
         check_speculative(options, function, self._what)
+        check_checkpoint(options, function, self._what)
         self._placing = placing_of(options, resource_needs(options, 1.0), self._what)
         self._needs = self._placing.needs
         self._by_placement_group: dict[bytes, RemoteFunction[F]] = {}
@@ -74,7 +77,8 @@ class RemoteFunction(Runs[F]):
         self._solo = False
         self._retry_exceptions = exception_names(options.get("retry_exceptions"))
         self._shared: dict[Any, Any] = {} if shared is None else shared
-        """Session -> FunctionInfo; shared by all option sets of one function."""
+        """Session -> what it has exported; shared by all option sets of one function."""
+        self._checkpointing: Submitter | None = None
         self._core: Core | None = None
         self._ftray_info: FunctionInfo
         self._num_returns: int
@@ -112,13 +116,22 @@ class RemoteFunction(Runs[F]):
 
     def _ftray_bind(self, core: Core) -> None:
         """First call in a session: serialises and exports the function. Raises SerializationError, ValueError."""
-        info: FunctionInfo | None = self._shared.get(core.runtime.worker_id)
+        exported = self._shared.get(core.runtime.worker_id)
+        if exported is None:
+            self._shared.clear()
+            exported = self._shared[core.runtime.worker_id] = {}
+        checkpointing = None
+        if core.checkpoints is not None or self._options.get("checkpoint"):
+            from ftray.api.checkpointing import bind
+
+            checkpointing = bind(core, self._function, self._options, exported, RemoteFunction)
+        variant = checkpointing and checkpointing.variant
+        info: FunctionInfo | None = exported.get(variant)
         if info is None:
-            data, function_id = serialize_function(self._function)
+            data, function_id = serialize_function(checkpointing.runner if checkpointing else self._function)
             info = FunctionInfo(function_id, self._function.__qualname__)
             core.functions.export(info, data)
-            self._shared.clear()
-            self._shared[core.runtime.worker_id] = info
+            exported[variant] = info
         name = self._options.get("name")
         placing = self._placing
         speculative = self._options.get("speculative")
@@ -158,7 +171,9 @@ class RemoteFunction(Runs[F]):
             if placing.group and not self._ftray_class.group:
                 self._ftray_class.group = placing.group[:GROUP_ID_BYTES]
                 core.groups.use(self._ftray_class)
-        self._core = core
+        if checkpointing is not None:
+            checkpointing.set_environment(environment)
+        self._checkpointing, self._core = checkpointing, core
 
     @remote_attribute
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -184,6 +199,9 @@ class RemoteFunction(Runs[F]):
             arity.check(self._function.__qualname__, args, kwargs)
         if self._copies > 1:
             check_nodes(core, self._copies, self._what)
+        submit = None
+        if self._checkpointing is not None:
+            args, submit = self._checkpointing.prepare(context, args, kwargs)
         data, deps, holds, kept = pack(core, args, kwargs)
         count = self._num_returns
         task_id = context.prefix + context.counter().to_bytes(4, "little")
@@ -194,7 +212,10 @@ class RemoteFunction(Runs[F]):
         )  # fmt: skip
         if count < 0:
             task.ahead_max = self._ahead_max
-        core.submitter.submit(task, data)
+        if submit is None:
+            core.submitter.submit(task, data)
+        else:
+            submit(task, data)
         if kept:
             kept.clear()
         if count == 1:

@@ -78,13 +78,18 @@ def describe_differences(pickled: bytes | bytearray | memoryview) -> str:
 def _reader_version(package: str) -> str:
     if sys.modules.get(package) is not None:
         return _loaded_version(package) or "unknown version"
-    spec = _find_without_importing(package)
+    spec = find_without_importing(package)
     if spec is None:
         return "not installed"
     return _installed_version(package, spec.origin or "") or "unknown version"
 
 
-def _find_without_importing(package: str) -> ModuleSpec | None:
+def distribution_version(package: str, file: str) -> str:
+    """The version of the package at `file`, or an empty string."""
+    return _installed_version(package, file) or _loaded_version(package)
+
+
+def find_without_importing(package: str) -> ModuleSpec | None:
     top, *rest = package.split(".")
     try:
         spec = find_spec(top)

@@ -13,7 +13,7 @@ from ftray.serialization.codec import set_default_ref_loader
 from ftray.wire import metrics
 from ftray.wire.messages import ClientQuery, ClientReply
 from ftray.wire.reactor import Link
-from ftray.worker.core import Core
+from ftray.worker.core import CHECKPOINTS_QUESTION, Core
 from ftray.worker.rpc import recent_exports
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.runtime.metrics import Reporter, send_report
@@ -41,6 +41,12 @@ def assemble(runtime: Runtime, session_dir: str) -> Core:
 def _on_query(core: Core, link: Link, message: ClientQuery, payload: bytes | bytearray) -> None:
     if message.what == recent_exports.QUESTION:
         core.functions.on_query(link, message)
+        return
+    if message.what == CHECKPOINTS_QUESTION and core.checkpoints is not None:
+        core.checkpoints.on_query(link, message)
+        return
+    if message.what == CHECKPOINTS_QUESTION:
+        link.send(ClientReply(message.request, "this process has no checkpoints"))
         return
     if message.what == metrics.QUERY:
         send_report(core.raylet.link)

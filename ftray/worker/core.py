@@ -8,7 +8,7 @@ No component refers to `Core`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ftray import system
 from ftray.config import Config
@@ -25,9 +25,10 @@ from ftray.ownership.references import (
     RemoveBorrower,
     TaskMayReply,
 )
-from ftray.wire.messages import GcsEndpoints
+from ftray.wire.messages import ClientQuery, GcsEndpoints
 from ftray.wire.node_messages import NodeRemoved
 from ftray.wire.owner_messages import OwnersDecided
+from ftray.wire.reactor import Link
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.rpc.function_table import FunctionTable
@@ -57,8 +58,19 @@ if TYPE_CHECKING:
     from ftray.worker.submission.unfinished_tasks import UnfinishedTasks
     from ftray.worker.submission.worker_failures import WorkerFailures
 
+CHECKPOINTS_QUESTION = "checkpoints"
 HANDLE_INDEX = bytes(4)
 """The end of the id of the object that stands for an actor's handle."""
+
+
+class CheckpointHooks(Protocol):
+    """The components of `ftray/checkpoints`, as the runtime uses them."""
+
+    def on_query(self, link: Link, message: ClientQuery) -> None: ...
+
+    def on_freed(self, object_id: bytes) -> None: ...
+
+    def close(self) -> None: ...
 
 
 class Core:
@@ -83,6 +95,7 @@ class Core:
         self.runtime = runtime
         runtime.hooks = self
         self.execution: Execution | None = None
+        self.checkpoints: CheckpointHooks | None = None
         self.gcs = gcs
         self.callbacks = Callbacks(runtime)
         self.raylet = RayletClient(runtime, self.fail_all)
@@ -126,6 +139,8 @@ class Core:
                     self.objects.forgot(effect.object_id, effect.entry)
                     if effect.object_id in self.escapes.recorded:
                         self.escapes.on_freed(effect.object_id)
+                    if self.checkpoints is not None:
+                        self.checkpoints.on_freed(effect.object_id)
                     if effect.object_id.endswith(HANDLE_INDEX):
                         self.actors.on_handle_freed(effect.object_id)
                 elif isinstance(effect, AddBorrower):
@@ -147,6 +162,8 @@ class Core:
         self.objects.freed(object_id, entry)
         if object_id in self.escapes.recorded:
             self.escapes.on_freed(object_id)
+        if self.checkpoints is not None:
+            self.checkpoints.on_freed(object_id)
         if entry.state is IN_STORE:
             self.recovery.on_freed(object_id, entry.value.node_id)
         elif entry.task is not None:

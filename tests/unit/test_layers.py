@@ -62,6 +62,7 @@ CORE = (
 )  # fmt: skip
 BELOW_API = (
     *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
+    "ftray.checkpoints",
 )  # fmt: skip
 WORKER_LAYERS = ("runtime", "rpc", "objects", "submission", "execution", "actor_host", "diagnostics")
 RAYLET_LAYERS = (
@@ -106,6 +107,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.session": CORE,
     **layered("ftray.raylet", RAYLET_LAYERS, (*CORE, "ftray.session", "ftray.autoscaler")),
     **layered("ftray.worker", WORKER_LAYERS, (*CORE, "ftray.serialization")),
+    "ftray.checkpoints": (*CORE, "ftray.serialization", "ftray.worker"),
     "ftray.admin": (*CORE, "ftray.session", "ftray.autoscaler"),
     "ftray.slurm": (*CORE, "ftray.session"),
     "ftray.autoscaler": (*CORE, "ftray.session", "ftray.slurm"),

@@ -110,7 +110,11 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
         "pwrite": lambda fd, data, offset: _opened(fd, File).write_at(bytes(data), offset),
         "posix_fallocate": lambda fd, offset, size: _opened(fd, File).reserve(offset + size),
         "file_size": lambda fd: len(_opened(fd, File).data),
+        "file_stamp": _file_stamp,
+        "fsync": _sync,
+        "sync_directory": _sync,
         "makedirs": _ignore,
+        "listdir": _listdir,
         "replace": _replace,
         "unlink": _unlink,
         "exists": lambda path: path in _process().machine.files or path in _process().machine.bound,
@@ -194,6 +198,21 @@ def _sendfile(socket_fd: int, fd: int, offset: int, count: int) -> int:
     sent = end.send(_pread(fd, min(count, end.buffer_bytes), offset))
     end.machine.on_sendfile(_process(), fd, offset, sent)
     return sent
+
+
+def _file_stamp(path: str) -> tuple[int, int]:
+    files = _process().machine.files
+    if path not in files:
+        raise os_error(errno.ENOENT)
+    return len(files[path]), 0
+
+
+def _sync(what: int | str) -> None:
+    sleep(_process().machine.disk.draw_sync_ms() / 1000.0)
+
+
+def _listdir(path: str) -> list[str]:
+    return [name for folder, name in map(os.path.split, _process().machine.files) if folder == path]
 
 
 def _replace(source: str, target: str) -> None:

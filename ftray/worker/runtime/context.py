@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextvars
 import itertools
+from typing import Any
 
 from ftray.ids import children_prefix
 
@@ -16,11 +17,13 @@ class TaskContext:
 
     __slots__ = (
         "_prefix", "actor_id", "attempt", "caller", "cancelled", "counter", "function_name", "own_name", "place",
-        "task_id",
+        "scope", "task_id",
     )  # fmt: skip
 
     caller: bytes
     """Set only in a detached actor's calls: the calling job, or empty for the actor's own."""
+    scope: Any
+    """Set only in a job with checkpoints: what names the calls that it submits (`checkpoints/keys.py`)."""
 
     def __init__(self, prefix: bytes, task_id: bytes, attempt: int = 0, name: str = "", actor_id: bytes = b"") -> None:
         self._prefix = prefix

@@ -7,7 +7,7 @@ into the reference table, and the task's lineage is kept (`recovery.py`).
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Protocol
 
 from ftray.exceptions import TaskCancelledError
 from ftray.ids import RETURN_INDEX, return_id, return_ids
@@ -35,6 +35,14 @@ def cancelled_error(task: TaskRecord) -> TaskCancelledError:
     return TaskCancelledError(task.task_id.hex(), task.function.name)
 
 
+class CheckpointedTasks(Protocol):
+    """See `checkpoints/calls.py`."""
+
+    def holds_back(self, task: TaskRecord, message: TaskReturns | None, payload: Any) -> bool: ...
+
+    def on_failed(self, task: TaskRecord) -> None: ...
+
+
 class TaskManager:
     """Records task results and errors, and releases task arguments."""
 
@@ -50,6 +58,7 @@ class TaskManager:
         self._recovery = recovery
         self.history = history
         self.log = log
+        self.checkpoints: CheckpointedTasks | None = None
         self.unfinished: dict[bytes, TaskRecord] = {}
         """Tasks and actor calls that wait for dependencies."""
         self.parked: dict[bytes, tuple[TaskRecord, str]] = {}
@@ -62,6 +71,8 @@ class TaskManager:
 
     def done(self, task: TaskRecord, payload: Any) -> None:
         """A task has returned one small value, without references: the common case."""
+        if self.checkpoints is not None and self.checkpoints.holds_back(task, None, payload):
+            return
         runtime = self._runtime
         if runtime.observer is not None:
             runtime.observer.on_task_finished(task, ())
@@ -183,6 +194,8 @@ class TaskManager:
 
     def finish(self, task: TaskRecord, message: TaskReturns, payload: Any, worker_id: bytes, endpoint: str) -> None:
         """Records a task's returns, takes over the references in them, and releases its arguments."""
+        if self.checkpoints is not None and self.checkpoints.holds_back(task, message, payload):
+            return
         if self._runtime.observer is not None:
             self._runtime.observer.on_task_finished(task, message.returns)
         if task.cancelled:
@@ -228,6 +241,8 @@ class TaskManager:
             return
         if task.cancelled:
             error = cancelled_error(task)
+        if self.checkpoints is not None:
+            self.checkpoints.on_failed(task)
         self.log.on_failed(task, error)
         if task.deps:
             self.unfinished.pop(task.task_id, None)

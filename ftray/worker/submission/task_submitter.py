@@ -147,6 +147,38 @@ class TaskSubmitter:
                     self._leases.fail_if_still_infeasible(task.cls, runtime.config.infeasible_timeout_ms)
                 self._leases.send()
 
+    def hold(self, task: TaskRecord, payload: bytes, reason: str) -> None:
+        """Like `submit` for a task with a fixed number of returns, but parks it. `reason` says what it waits for."""
+        runtime = self._runtime
+        if runtime.released:
+            runtime.process_releases()
+        if runtime.closed:
+            raise FtrayError(f"this session is over: {runtime.close_reason}")
+        task.args = payload
+        runtime.table.add_returns(return_ids(task.task_id, task.num_returns))
+        runtime.table.add_submitted(task.holds)
+        runtime.tick_soon()
+        if self._objects.sites is not None:
+            note_site(self._objects.sites, task.task_id + INDEX0)
+        self.parked[task.task_id] = task, reason
+
+    def start(self, task: TaskRecord, payload: bytes) -> None:
+        """Sends or queues a task that was held, and has been taken out of `parked`."""
+        if self._runtime.observer is not None:
+            self._runtime.observer.on_task_submitted(task)
+        task.args = payload
+        if task.deps and self.waits(task):
+            self._runtime.flush()
+            return
+        if task.deps and self._reconstruction.enabled:
+            self._prefer_argument_node(task)
+        self.dispatcher.enqueue(task)
+        self.push()
+        if self.dispatcher.demands:
+            if task.cls.class_id in self.infeasible_classes:
+                self._leases.fail_if_still_infeasible(task.cls, self._runtime.config.infeasible_timeout_ms)
+            self._leases.send()
+
     def waits(self, task: TaskRecord) -> bool:
         """Makes a task wait for its pending dependencies. True if there are any, or one has failed."""
         return not self._resolver.wait(task, self._on_resolved) or task.deps_left > 0

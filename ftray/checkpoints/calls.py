@@ -1,0 +1,281 @@
+"""The owner's side of checkpointed calls: names each, completes it from its record or runs it, and commits its results.
+
+Role: shell, under the runtime's lock unless noted. A call passes these steps:
+
+    identify its inputs -> look up its key -> complete it from the record
+                                           -> run it -> commit its results -> deliver them
+
+It is parked in the task manager except while it runs, so it can be cancelled and listed like any task. A step that
+finds it gone from there does nothing. Whatever goes wrong with a checkpoint, the call runs and delivers its results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from ftray.checkpoints import formats, results
+from ftray.checkpoints.fingerprint import combine
+from ftray.checkpoints.formats import Large, Record
+from ftray.checkpoints.identities import HashRemotely, Identities, Identity
+from ftray.checkpoints.keys import Scope, replace_ticket, ticket_of
+from ftray.checkpoints.requests import Address, Job, Requests
+from ftray.checkpoints.store import CheckpointStore
+from ftray.ids import return_ids
+from ftray.ownership.objects import INLINE, PENDING
+from ftray.ownership.tasks import TaskRecord
+from ftray.wire import values as kinds
+from ftray.wire.messages import TaskReturns
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.task_manager import TaskManager
+from ftray.worker.submission.task_submitter import TaskSubmitter
+
+
+class Function(NamedTuple):
+    """A checkpointed function with its options."""
+
+    name: str
+    label: bytes
+    """Its part of a call's name."""
+    code: bytes
+    classes: Sequence[type]
+    hash_remotely: HashRemotely
+
+
+class Call:
+    __slots__ = (
+        "arguments", "classes", "function", "identities", "inputs", "key", "payload", "scope", "task", "ticket",
+    )  # fmt: skip
+
+    task: TaskRecord
+    payload: bytes
+
+    def __init__(
+        self, function: Function, scope: Scope, arguments: bytes, inputs: Sequence[bytes], classes: Sequence[type],
+        ticket: int,
+    ) -> None:  # fmt: skip
+        self.function = function
+        self.scope = scope
+        self.arguments = arguments
+        """The hash of the arguments, without the values of references."""
+        self.inputs = inputs
+        """The objects that they refer to."""
+        self.classes = classes
+        self.ticket = ticket
+        """The placeholder in `payload`."""
+        self.identities: list[Identity] = []
+        self.key = b""
+
+
+class CheckpointedCalls:
+    """`store` is the directory, in the driver."""
+
+    on_large_result: Callable[[Call, list[bytes], bool], None]
+    """Receives a call before it releases its arguments, its large results, and whether it has run."""
+
+    def __init__(
+        self, runtime: Runtime, job: Job, store: CheckpointStore | None, requests: Requests, identities: Identities,
+        tasks: TaskManager, submitter: TaskSubmitter,
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._job = job
+        self._store = store
+        self._requests = requests
+        self._identities = identities
+        self._tasks = tasks
+        self._submitter = submitter
+        self._address = Address(runtime.worker_id, runtime.endpoint)
+        self._running: dict[bytes, Call] = {}
+        self._warned: set[tuple[str, str]] = set()
+        self.used: set[bytes] = set()
+        """The objects whose identities are part of keys."""
+
+    def warn(self, function: str, topic: str, why: str) -> None:
+        """The driver logs one warning for each function and topic."""
+        if (function, topic) not in self._warned:
+            self._warned.add((function, topic))
+            text = f"{function} is not checkpointed, and will run again in a later run: {why}"
+            if self._store is not None:
+                self._store.warn(function, topic, text)
+            else:
+                self._requests.send(self._job.driver, "warn", (function, topic, text), lambda result: None)
+
+    # --- before it runs -----------------------------------------------------------------------------------------------
+
+    def submit(self, call: Call) -> None:
+        """Adds the returns, as `TaskSubmitter.submit` does. Not under the lock. In the driver, a stored call whose
+        inputs are identified is complete on return."""
+        runtime = self._runtime
+        runtime.check_entry()
+        self._identities.hash_ready(call.inputs)
+        with runtime.lock:
+            self._submitter.hold(call.task, call.payload, "waits for its arguments, to look up its checkpoint")
+            identities = self._identities.get_all(call.inputs) if self._store is not None else None
+            if identities is None:
+                self._identities.request_all(call.inputs, call.function.hash_remotely, partial(self._look_up, call))
+                runtime.flush()
+                return
+            self._name(call, identities)
+        assert self._store is not None
+        record = None
+        try:
+            record = self._store.lookup(call.function.name, call.key) if call.key else None
+        finally:
+            with runtime.lock:
+                self._on_record(call, record)
+                if runtime.table.effects:
+                    runtime.run_effects()
+
+    def _name(self, call: Call, identities: list[Identity]) -> None:
+        """Sets the key, if the call can have one."""
+        function = call.function
+        hashes = [each for each in identities if isinstance(each, bytes)]
+        if len(hashes) < len(identities):
+            if why := next(each for each in identities if isinstance(each, str)):
+                self.warn(function.name, "arguments", why)
+            return
+        try:
+            name = call.scope.name_call(function.label, call.arguments, *hashes)
+        except OSError as error:
+            self.warn(function.name, "write", str(error))
+            return
+        call.identities, call.key = identities, combine(name, function.code)
+        call.payload = replace_ticket(call.payload, call.ticket, ticket_of(name, stores=True))
+        self.used.update(call.inputs)
+
+    def _look_up(self, call: Call, identities: list[Identity]) -> None:
+        def answered(content: bytes | None) -> None:
+            self._on_record(call, None if content is None else formats.decode_record(content))
+
+        if self._is_parked(call):
+            self._name(call, identities)
+        if call.key:
+            self._requests.send(self._job.driver, "lookup", (call.function.name, call.key), answered)
+        else:  # not at once: a failure would recurse through a chain of calls
+            self._runtime.reactor.call_later(0, partial(self._run_unnamed, call))
+
+    def _run_unnamed(self, call: Call) -> None:
+        self._on_record(call, None)
+        self._runtime.flush()
+
+    def _is_parked(self, call: Call) -> bool:
+        return self._tasks.parked.get(call.task.task_id, (None,))[0] is call.task and not self._runtime.closed
+
+    def _on_record(self, call: Call, record: Record | None) -> None:
+        if self._runtime.closed or not self._tasks.unpark(call.task):
+            return
+        if record is None or len(record.values) != call.task.num_returns:
+            self.run(call)
+            return
+        self._resolve(call, record, ran=False)
+        self._tasks.release(call.task)
+
+    def run(self, call: Call) -> None:
+        """Starts a call that `TaskSubmitter.hold` has added, and that is no longer parked."""
+        if call.key:
+            self._running[call.task.task_id] = call
+        self._submitter.start(call.task, call.payload)
+
+    def _resolve(self, call: Call, record: Record, ran: bool) -> None:
+        object_ids = return_ids(call.task.task_id, call.task.num_returns)
+        classes = (*call.function.classes, *call.classes) if record.classes else ()
+        payloads = results.payloads_of(record, classes, self._job, call.function.name, self._address, object_ids)
+        entries, states = self._runtime.entries, self._runtime.states
+        wanted, large = [], []
+        for object_id, value, payload, identity in zip(
+            object_ids, record.values, payloads, results.identities_of(call.key, record)
+        ):
+            if (entry := entries.get(object_id)) is not None and entry.state is PENDING:
+                self._identities.known[object_id] = identity
+                states.resolve(object_id, entry, payload, wake=False)
+                wanted.append((object_id, entry))
+                if isinstance(value, Large):
+                    large.append(object_id)
+        if large:
+            self.on_large_result(call, large, ran)
+        for object_id, entry in wanted:
+            states.wake(object_id, entry)
+
+    # --- after it has run ---------------------------------------------------------------------------------------------
+
+    def on_failed(self, task: TaskRecord) -> None:
+        self._running.pop(task.task_id, None)
+
+    def holds_back(self, task: TaskRecord, message: TaskReturns | None, payload: Any) -> bool:
+        """A task has returned: one small value, or what `message` says. True if its results are delivered from here,
+        once they are durable."""
+        call = self._running.pop(task.task_id, None)
+        if call is None or task.cancelled:
+            return False
+        payloads = [bytes(payload)] if message is None else self._split(call, message, bytes(payload))
+        if payloads is None or not self._are_storable(call, payloads):
+            return False
+        call.task = task
+        self._tasks.parked[task.task_id] = task, "has returned, and waits until its checkpoint is written"
+        # An input that was reconstructed meanwhile may have another value than the key says.
+        self._identities.request_all(call.inputs, call.function.hash_remotely, partial(self._commit, call, payloads))
+        return True
+
+    def _split(self, call: Call, message: TaskReturns, payload: bytes) -> list[bytes] | None:
+        if any(value.refs for value in message.returns):
+            self.warn(call.function.name, "result", results.BOUND_TO_SESSION)
+            return None
+        if any(value.kind != kinds.INLINE for value in message.returns):
+            return None  # its worker could not store it, and has warned
+        payloads, offset = [], 0
+        for size in message.sizes or [value.size for value in message.returns]:
+            payloads.append(payload[offset : offset + size])
+            offset += size
+        return payloads
+
+    def _are_storable(self, call: Call, payloads: list[bytes]) -> bool:
+        if all(map(results.is_storable, payloads)):
+            return True
+        self.warn(call.function.name, "result", results.BOUND_TO_SESSION)
+        return False
+
+    def _commit(self, call: Call, payloads: list[bytes], identities: list[Identity]) -> None:
+        record = results.record_of(payloads)
+        if identities == call.identities:
+            self._send_commit(call, record, partial(self._deliver, call, record))
+        else:
+            self._deliver(call, record, None)
+
+    def _send_commit(self, call: Call, record: Record, reply: Callable[[bytes | None], None]) -> None:
+        content = record if self._store is not None else formats.encode_record(record)
+        self._requests.send(self._job.driver, "commit", (call.function.name, call.key, content), reply)
+
+    def _deliver(self, call: Call, record: Record, result: bytes | None) -> None:
+        task = call.task
+        if not self._runtime.closed and self._tasks.unpark(task):
+            self._resolve(call, record, ran=True)
+            self._tasks.finish(task, TaskReturns(task.task_id, 0, ()), b"", b"", "")
+
+    # --- local mode ---------------------------------------------------------------------------------------------------
+
+    def run_locally(self, call: Call) -> None:
+        """All steps, where submitting a task runs it. The inputs must be ready. Not under the lock."""
+        assert self._store is not None
+        runtime, task = self._runtime, call.task
+        self._identities.hash_ready(call.inputs)
+        with runtime.lock:
+            self._name(call, self._identities.get_all(call.inputs) or [""] * len(call.inputs))
+        record = self._store.lookup(call.function.name, call.key, verify=True) if call.key else None
+        if record is not None and len(record.values) == task.num_returns:
+            with runtime.lock:
+                self._submitter.hold(task, call.payload, "")
+                self._on_record(call, record)
+                runtime.flush()
+            return
+        self._submitter.submit(task, call.payload)
+        object_ids = return_ids(task.task_id, task.num_returns)
+        with runtime.lock:
+            entries = [runtime.entries[object_id] for object_id in object_ids]
+            if not call.key or not entries or any(entry.state is not INLINE for entry in entries):
+                return
+            if not self._are_storable(call, payloads := [entry.value for entry in entries]):
+                return
+            record = results.record_of(payloads)
+            self._identities.known.update(zip(object_ids, results.identities_of(call.key, record)))
+        self._requests.ask(self._job.driver, "commit", call.function.name, call.key, record)

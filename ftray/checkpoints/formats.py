@@ -1,0 +1,200 @@
+"""The names and contents of checkpoint files; docs/internals/checkpoints.md describes them.
+
+Role: pure. No input makes a reader raise anything but `FormatError`, and a damaged record hides no other record.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from hashlib import blake2b
+from struct import Struct
+from typing import NamedTuple
+from zlib import crc32
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+VERSION = 1
+LOG_MAGIC, VALUE_MAGIC = b"FTRAYLOG", b"FTRAYVAL"
+HEADER_BYTES = 64
+"""The magic, the version, and zeros. A value after it is aligned as in the object store."""
+KEY_BYTES = 16
+TITLE_KEY = bytes(KEY_BYTES)
+FRAME_BYTES_MAX = 256 << 20
+READ_BYTES = 1 << 20
+
+_FRAME_MAGIC = b"\xf7REC"
+_FRAME = Struct("<4sIIQ")
+"""The magic, the body's length, the CRC-32 of that length, and the XXH3-64 of the body."""
+_NAME = re.compile(r"ftray-([0-9a-f]{16})-[0-9a-f]{32}\.(log|value)(\.[0-9a-f]{16}\.tmp)?")
+
+
+class FormatError(ValueError):
+    """A file or record cannot be used. The message continues the sentence "It ..."."""
+
+
+class FileName(NamedTuple):
+    group: str
+    kind: str
+    """`log` or `value`, or `tmp` for one whose writer has not finished it."""
+
+
+class Title(msgspec.Struct):
+    """The first record of a log."""
+
+    function: str
+    created_s: float
+
+
+class Large(msgspec.Struct, array_like=True):
+    """A value that has a file of its own."""
+
+    digest: bytes
+    """The XXH3-128 of the value."""
+    size: int
+    stamp: int = 0
+    """The file's modification time in nanoseconds when the record was written; 0 if the storage has none."""
+
+
+class Record(msgspec.Struct, array_like=True):
+    """The results of one call."""
+
+    values: list[bytes | Large]
+    classes: dict[str, str] = {}
+    """The ids of the classes that the values contain by value, and their names as `module:qualname`."""
+
+
+class Frame(NamedTuple):
+    offset: int
+    key: bytes
+    data: bytes
+    """The whole frame."""
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_records, _titles = msgspec.msgpack.Decoder(Record), msgspec.msgpack.Decoder(Title)
+_DECODING_ERRORS = (msgspec.DecodeError, UnicodeError, RecursionError)
+
+
+def group_of(function: str) -> str:
+    """The part of a file's name that says whose results it has."""
+    return blake2b(function.encode(), digest_size=8).hexdigest()
+
+
+def log_name(group: str, created_s: float, unique: bytes) -> str:
+    """Names sort by age."""
+    return f"ftray-{group}-{int(created_s * 1e6):016x}{unique[:8].hex()}.log"
+
+
+def value_name(group: str, digest: bytes) -> str:
+    return f"ftray-{group}-{digest.hex()}.value"
+
+
+def temporary_name(name: str, unique: bytes) -> str:
+    return f"{name}.{unique[:8].hex()}.tmp"
+
+
+def parse_name(name: str) -> FileName | None:
+    """None for a file that is not ftray's."""
+    match = _NAME.fullmatch(name)
+    return None if match is None else FileName(match[1], "tmp" if match[3] else match[2])
+
+
+def header(magic: bytes) -> bytes:
+    return (magic + VERSION.to_bytes(4, "little")).ljust(HEADER_BYTES, b"\0")
+
+
+def check_header(data: bytes, magic: bytes) -> None:
+    """Raises FormatError."""
+    if len(data) < HEADER_BYTES or not data.startswith(magic):
+        raise FormatError("is not a checkpoint file, or its start is damaged")
+    version = int.from_bytes(data[len(magic) : len(magic) + 4], "little")
+    if version != VERSION:
+        raise FormatError(f"has format version {version}, but this release of ftray reads only version {VERSION}")
+
+
+def log_start(title: Title) -> bytes:
+    return header(LOG_MAGIC) + frame(TITLE_KEY, _encode(title))
+
+
+def frame(key: bytes, content: bytes) -> bytes:
+    body = key + content
+    return _FRAME.pack(_FRAME_MAGIC, len(body), _length_check(len(body)), xxh3_64_intdigest(body)) + body
+
+
+def _length_check(length: int) -> int:
+    return crc32(length.to_bytes(4, "little"))
+
+
+def encode_record(record: Record) -> bytes:
+    return _encode(record)
+
+
+def decode_record(content: bytes) -> Record:
+    """Raises FormatError."""
+    try:
+        record = _records.decode(content)
+    except _DECODING_ERRORS:
+        raise FormatError("has a record that cannot be decoded") from None
+    for value in record.values:
+        if not value or (isinstance(value, Large) and (len(value.digest) != 16 or value.size <= 0)):
+            raise FormatError("has a record with an invalid value")
+    return record
+
+
+def decode_title(content: bytes) -> Title:
+    """Raises FormatError."""
+    try:
+        return _titles.decode(content)
+    except _DECODING_ERRORS:
+        raise FormatError("has a title that cannot be decoded") from None
+
+
+def content_of(data: bytes, key: bytes) -> bytes:
+    """What `frame(key, content)` was given. Raises FormatError."""
+    content = data[_FRAME.size + KEY_BYTES :]
+    if frame(key, content) != data:
+        raise FormatError("has a damaged record")
+    return content
+
+
+class LogReader:
+    """Iterates over the intact frames of a log of `size` bytes, which `read(offset, count)` supplies in pieces. Raises
+    FormatError if it is no log of this version."""
+
+    def __init__(self, read: Callable[[int, int], bytes], size: int, read_bytes: int = READ_BYTES) -> None:
+        self._read = read
+        self._size = size
+        self._read_bytes = read_bytes
+        self._start, self._window = 0, b""
+        self.damaged_bytes = 0
+        """What has been skipped, apart from a last frame that is cut short: its writer was killed, or is at work."""
+
+    def _at(self, offset: int, count: int) -> bytes:
+        end = min(offset + count, self._size)
+        if end > self._start + len(self._window) or offset < self._start:
+            self._start = offset
+            self._window = self._read(offset, min(max(count, self._read_bytes), self._size - offset))
+        return self._window[offset - self._start : end - self._start]
+
+    def __iter__(self) -> Iterator[Frame]:
+        check_header(self._at(0, HEADER_BYTES), LOG_MAGIC)
+        offset = HEADER_BYTES
+        while len(head := self._at(offset, _FRAME.size)) == _FRAME.size:
+            magic, length, check, checksum = _FRAME.unpack(head)
+            if magic == _FRAME_MAGIC and KEY_BYTES <= length <= FRAME_BYTES_MAX and check == _length_check(length):
+                data = self._at(offset, _FRAME.size + length)
+                if len(data) < _FRAME.size + length:
+                    return
+                if xxh3_64_intdigest(data[_FRAME.size :]) == checksum:
+                    yield Frame(offset, data[_FRAME.size : _FRAME.size + KEY_BYTES], data)
+                else:
+                    self.damaged_bytes += len(data)
+                offset += len(data)
+            else:
+                ahead = self._at(offset + 1, 4096)
+                found = ahead.find(_FRAME_MAGIC)
+                skipped = 1 + (found if found >= 0 else max(0, len(ahead) - len(_FRAME_MAGIC)))
+                self.damaged_bytes += skipped
+                offset += skipped

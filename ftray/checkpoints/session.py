@@ -1,0 +1,95 @@
+"""The checkpoint components of one driver or worker: `Core.checkpoints`.
+
+Role: wiring. A driver has them from `init` on. A worker gets them with its first task of such a job, or when it reads a
+stub. Only a driver has the service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ftray.checkpoints.calls import CheckpointedCalls
+from ftray.checkpoints.identities import Identities, Identity
+from ftray.checkpoints.keys import Scope
+from ftray.checkpoints.large_values import LargeValues
+from ftray.checkpoints.repairs import Repairs
+from ftray.checkpoints.requests import Job, Requests
+from ftray.checkpoints.service import CheckpointService, Reply
+from ftray.checkpoints.store import CheckpointStore
+from ftray.checkpoints.stubs import decode_stub
+from ftray.wire.messages import ClientQuery, ClientReply
+from ftray.wire.reactor import Link
+from ftray.worker.core import Core, get_core
+
+
+class Checkpoints:
+    calls: CheckpointedCalls
+
+    def __init__(self, core: Core) -> None:
+        self.requests = Requests(core.runtime, core.peers, core.objects, self._serve)
+        self.large_values = LargeValues(core.runtime, self.requests)
+        self.job: Job | None = None
+        """None if this process only reads another job's results."""
+        self.scopes: dict[bytes, Scope | None] = {}
+        """The driver's under an empty name, and those of actors by incarnation."""
+        self._service: CheckpointService | None = None
+        self._identities: Identities | None = None
+        self._repairs: Repairs | None = None
+
+    def join(
+        self, core: Core, job: Job, hash_value: Callable[[Any], Identity], store: CheckpointStore | None = None
+    ) -> None:
+        """Lets this process submit checkpointed calls. Not under the lock."""
+        runtime, tasks, submitter = core.runtime, core.task_manager, core.submitter
+        service = None if store is None else CheckpointService(runtime, store)
+        with runtime.lock:
+            if self.job is None:
+                self._service = service
+                self._identities = identities = Identities(runtime, core.objects, hash_value)
+                self.calls = CheckpointedCalls(runtime, job, store, self.requests, identities, tasks, submitter)
+                self._repairs = Repairs(runtime, self.calls, identities, tasks, submitter)
+                self.calls.on_large_result = self._repairs.keep
+                tasks.checkpoints = self.calls
+                self.job = job
+
+    def _serve(self, operation: str, arguments: Sequence[Any], reply: Reply) -> None:
+        if operation == "recompute" and self._repairs is not None:
+            self._repairs.recompute(arguments[0], reply)
+        elif self._service is not None:
+            self._service.request(operation, arguments, reply)
+        else:
+            reply(None)
+
+    def on_query(self, link: Link, message: ClientQuery) -> None:
+        def reply(result: bytes | None) -> None:
+            if not link.closed:
+                link.send(ClientReply(message.request, "no result" if result is None else ""), result or b"")
+
+        self._serve(message.arguments["operation"], message.arguments["arguments"], reply)
+
+    def on_freed(self, object_id: bytes) -> None:
+        """An owned or borrowed object has left the reference table."""
+        if self._identities is not None and self._repairs is not None:
+            self._identities.forget(object_id)
+            self.calls.used.discard(object_id)
+            if self._repairs.kept:
+                self._repairs.on_freed(object_id)
+
+    def close(self) -> None:
+        if self._service is not None:
+            self._service.close()
+
+
+def checkpoints_of(core: Core) -> Checkpoints:
+    """Not under the lock."""
+    if core.checkpoints is None:
+        with core.runtime.lock:
+            core.checkpoints = core.checkpoints or Checkpoints(core)
+    assert isinstance(core.checkpoints, Checkpoints)
+    return core.checkpoints
+
+
+def load_stub(data: bytes) -> Any:
+    """Unpickles a stub. Pickles name this function: do not move it."""
+    return checkpoints_of(get_core()).large_values.load(decode_stub(data))

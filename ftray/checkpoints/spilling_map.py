@@ -1,0 +1,69 @@
+"""A map of byte strings that uses bounded memory.
+
+Role: shell. The newest entries are in a dict, and the others in a temporary SQLite database, which is created when it
+is first needed and has no name on disk. If that fails, as on a full disk, the entries stay in memory. Not thread-safe.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import sqlite3
+
+MEMORY_BYTES_MAX = 4 << 20
+ENTRY_BYTES = 150
+"""What a dict and two bytes objects add to an entry."""
+
+
+class SpillingMap:
+    __slots__ = ("_bytes_max", "_database", "_recent", "_size_bytes")
+
+    def __init__(self, bytes_max: float = MEMORY_BYTES_MAX) -> None:
+        self._recent: dict[bytes, bytes] = {}
+        self._size_bytes = 0
+        self._bytes_max = bytes_max
+        self._database: sqlite3.Connection | None = None
+
+    def get(self, key: bytes) -> bytes | None:
+        """Raises OSError if the database cannot be read."""
+        value = self._recent.get(key)
+        if value is None and self._database is not None:
+            try:
+                row = self._database.execute("SELECT value FROM map WHERE key = ?", (key,)).fetchone()
+            except self._database.Error as error:
+                raise OSError(f"a temporary file cannot be read: {error}") from None
+            return None if row is None else row[0]
+        return value
+
+    def set(self, key: bytes, value: bytes) -> None:
+        self._recent[key] = value
+        self._size_bytes += ENTRY_BYTES + len(value)
+        if self._size_bytes > self._bytes_max:
+            self._spill()
+
+    def _spill(self) -> None:
+        try:
+            import sqlite3
+        except ImportError:  # Python can be built without it.
+            self._bytes_max = float("inf")
+            return
+        try:
+            if self._database is None:
+                database = sqlite3.connect("", check_same_thread=False)
+                database.execute("CREATE TABLE map (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID")
+                self._database = database
+            with self._database:
+                self._database.executemany("INSERT OR REPLACE INTO map VALUES (?, ?)", sorted(self._recent.items()))
+        except sqlite3.Error:
+            self._bytes_max = 2 * self._size_bytes
+        else:
+            self._recent, self._size_bytes = {}, 0
+
+    def close(self) -> None:
+        if self._database is not None:
+            self._database.close()
+        self._database, self._recent = None, {}
+
+    def __del__(self) -> None:
+        self.close()

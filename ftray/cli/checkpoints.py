@@ -1,0 +1,117 @@
+"""`ftray checkpoints`: lists and deletes the stored results of resumable jobs."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import click
+
+from ftray.cli.options import json_option
+from ftray.cli.output import finish
+from ftray.cli.tables import Rows, console, size
+from ftray.wire.text import visible
+
+
+def _not_empty(context: click.Context, parameter: click.Parameter, value: str) -> str:
+    if not value:
+        raise click.BadParameter("it is empty: give a folder or a URL")
+    return value
+
+
+directory_argument = click.argument("directory", envvar="FTRAY_CHECKPOINT_DIR", callback=_not_empty)
+
+
+@click.group("checkpoints")
+def command() -> None:
+    """List or delete the stored results of tasks with checkpoint=True.
+
+    DIRECTORY is the folder or URL given to ftray.init(checkpoint_dir=...); the default is FTRAY_CHECKPOINT_DIR. No
+    cluster is needed.
+
+    \b
+    Examples:
+      ftray checkpoints list /data/checkpoints
+      ftray checkpoints delete /data/checkpoints --function train
+
+    \b
+    Exit codes:
+      0  success
+      1  the directory cannot be read or changed, or has no such function
+      2  usage error
+    """
+
+
+@command.command("list")
+@directory_argument
+@json_option
+def list_command(directory: str, as_json: bool) -> None:
+    """Show how many results of each function DIRECTORY has, and which logs are damaged.
+
+    \b
+    Examples:
+      ftray checkpoints list /data/checkpoints
+      ftray checkpoints list s3://bucket/checkpoints --json
+
+    \b
+    Exit codes:
+      0  listed
+      1  the directory cannot be read
+      2  usage error
+    """
+
+    def body() -> dict[str, Any]:
+        from ftray.checkpoints.catalog import list_checkpoints
+        from ftray.checkpoints.storage import open_storage
+
+        return list_checkpoints(open_storage(directory))
+
+    finish(as_json, body, _show_list)
+
+
+@command.command("delete")
+@directory_argument
+@click.option("--function", "functions", metavar="NAME", multiple=True, help="Only this function's; may be repeated.")
+@json_option
+def delete_command(directory: str, functions: tuple[str, ...], as_json: bool) -> None:
+    """Delete the checkpoints in DIRECTORY, so that their tasks run again. Other files and the folder itself stay.
+
+    \b
+    Examples:
+      ftray checkpoints delete /data/checkpoints
+      ftray checkpoints delete /data/checkpoints --function train
+
+    \b
+    Exit codes:
+      0  deleted, or there were none
+      1  the directory cannot be changed, or has no such function
+      2  usage error
+    """
+
+    def body() -> dict[str, Any]:
+        from ftray.checkpoints.catalog import delete_checkpoints
+        from ftray.checkpoints.storage import open_storage
+
+        names = [name.encode(errors="replace").decode() for name in functions]
+        return delete_checkpoints(open_storage(directory), names)
+
+    finish(as_json, body, _show_deleted)
+
+
+def _show_list(answer: dict[str, Any]) -> None:
+    if not answer["checkpoints"]:
+        click.echo(f"no checkpoints in {visible(answer['directory'])}")
+        return
+    rows = Rows("function", "results", "size", "last written")
+    for each in answer["checkpoints"]:
+        written = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each["updated_s"])) if each["updated_s"] else ""
+        rows.add(each["function"] or "(unknown)", f"{each['results']:,}", size(each["size_bytes"]), written)
+    console().print(rows)
+    for each in answer["checkpoints"]:
+        for problem in each["problems"]:
+            console().print(visible(problem), style="yellow", soft_wrap=True)
+
+
+def _show_deleted(answer: dict[str, Any]) -> None:
+    results = f"{answer['results']:,} result{'' if answer['results'] == 1 else 's'}"
+    click.echo(f"deleted {results} ({size(answer['size_bytes'])}) from {visible(answer['directory'])}")
