@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from ftray.checkpoints import formats, results
 from ftray.checkpoints.fingerprint import combine
 from ftray.checkpoints.formats import Large, Record
+from ftray.checkpoints.handoff import Handoff
 from ftray.checkpoints.identities import HashRemotely, Identities, Identity
 from ftray.checkpoints.keys import Scope, replace_ticket, ticket_of
 from ftray.checkpoints.requests import Address, Job, Requests
@@ -76,7 +77,7 @@ class CheckpointedCalls:
 
     def __init__(
         self, runtime: Runtime, job: Job, store: CheckpointStore | None, requests: Requests, identities: Identities,
-        tasks: TaskManager, submitter: TaskSubmitter,
+        tasks: TaskManager, submitter: TaskSubmitter, handoff: Handoff,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._job = job
@@ -85,6 +86,7 @@ class CheckpointedCalls:
         self._identities = identities
         self._tasks = tasks
         self._submitter = submitter
+        self._handoff = handoff
         self._address = Address(runtime.worker_id, runtime.endpoint)
         self._running: dict[bytes, Call] = {}
         self._warned: set[tuple[str, str]] = set()
@@ -153,11 +155,7 @@ class CheckpointedCalls:
         if call.key:
             self._requests.send(self._job.driver, "lookup", (call.function.name, call.key), answered)
         else:  # not at once: a failure would recurse through a chain of calls
-            self._runtime.reactor.call_later(0, partial(self._run_unnamed, call))
-
-    def _run_unnamed(self, call: Call) -> None:
-        self._on_record(call, None)
-        self._runtime.flush()
+            self._handoff.post_locked(partial(self._on_record, call, None))
 
     def _is_parked(self, call: Call) -> bool:
         return self._tasks.parked.get(call.task.task_id, (None,))[0] is call.task and not self._runtime.closed

@@ -295,6 +295,5 @@ class Fingerprinter:
             module = getattr(value, "__module__", None) or kind.__module__
             own = getattr(value, "__dict__", None) if version_of(module) is None else sys.modules.get(module)
             return self._tagged("named", (kind, reduced, own))
-        make, arguments, state, items, pairs, *rest = (*reduced, None, None, None)
-        items, pairs = list(items or ()), list(pairs or ())
-        return self._tagged("object", (kind, make, arguments, state, items, pairs, len(reduced) > 5 and rest[0]))
+        parts = [list(part) if index in (3, 4) and part is not None else part for index, part in enumerate(reduced)]
+        return self._tagged("object", (kind, *parts))  # Parts 3 and 4 were iterators of its items.

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from ftray.checkpoints.handoff import Handoff
 from ftray.checkpoints.stubs import is_stub
 from ftray.ownership.objects import FAILED, INLINE, PENDING
 from ftray.ownership.references import Entry
@@ -30,9 +31,10 @@ HashRemotely = Callable[[ObjectRef[Any]], ObjectRef[Identity]]
 class Identities:
     """`hash_value` gives the identity of a loaded value."""
 
-    def __init__(self, runtime: Runtime, objects: ObjectAccess, hash_value: Callable[[Any], Identity]) -> None:
+    def __init__(self, runtime: Runtime, objects: ObjectAccess, handoff: Handoff, hash_value: Callable[[Any], Identity]) -> None:
         self._runtime = runtime
         self._objects = objects
+        self._handoff = handoff
         self._hash_value = hash_value
         self.known: dict[bytes, Identity] = {}
         self._locations: dict[bytes, object] = {}
@@ -136,11 +138,8 @@ class Identities:
                 if location is not None:
                     self._locations[object_id] = location
                 self._answer(object_id, identity)
-            self._runtime.flush()
 
-        with self._runtime.lock:
-            if not self._runtime.closed:
-                self._runtime.reactor.call_later(0, record)
+        self._handoff.post(record)
 
 
 def _is_small(entry: Entry) -> bool:

@@ -13,6 +13,7 @@ from functools import lru_cache
 from hashlib import blake2b
 from importlib.util import resolve_name
 from pathlib import Path
+from zipimport import zipimporter
 
 from ftray.checkpoints.bytecode import Import
 from ftray.serialization.package_versions import distribution_version, find_without_importing
@@ -119,5 +120,6 @@ def _read(module: str, file: str) -> bytes:
         return Path(file).read_bytes()
     except NotADirectoryError:  # inside a zip file
         loader = getattr(find_without_importing(module), "loader", None)
-        data: bytes = getattr(loader, "get_data", Path.read_bytes)(file)
-        return data
+        if not isinstance(loader, zipimporter):
+            raise
+        return loader.get_data(file)

@@ -61,7 +61,7 @@ class Repairs:
     def keep(self, call: Call, objects: list[bytes], ran: bool) -> None:
         entries = self._runtime.entries
         stored_bytes = sum(found.size for x in call.task.holds if (found := location_of(entries.get(x))) is not None)
-        if ran and stored_bytes:
+        if (ran and stored_bytes) or not self._runtime.endpoint:  # Local mode verifies values when it finds them.
             return
         kept = self.kept[call.task.task_id] = _Kept(call, objects, CALL_BYTES + len(call.payload) + stored_bytes)
         self._runtime.table.add_submitted(call.task.holds)

@@ -18,10 +18,10 @@ from typing import Any
 from ftray import system
 from ftray.checkpoints import formats
 from ftray.checkpoints.formats import Record
+from ftray.checkpoints.handoff import Handoff
 from ftray.checkpoints.keys import Scope
 from ftray.checkpoints.store import CheckpointStore
 from ftray.wire.threads import start_thread
-from ftray.worker.runtime.state import Runtime
 
 log = logging.getLogger("ftray.checkpoints")
 
@@ -35,8 +35,8 @@ CLOSE_TIMEOUT_S = 30.0
 
 
 class CheckpointService:
-    def __init__(self, runtime: Runtime, store: CheckpointStore) -> None:
-        self._runtime = runtime
+    def __init__(self, handoff: Handoff, store: CheckpointStore) -> None:
+        self._handoff = handoff
         self.store = store
         self._queue: system.SimpleQueue[Request | None] = system.SimpleQueue()
         self._uploads: dict[bytes, tuple[float, dict[int, bytes]]] = {}
@@ -90,16 +90,12 @@ class CheckpointService:
         return result
 
     def _send(self, replies: list[tuple[Reply, bytes | None]]) -> None:
-        """Through a timer, which wakes the thread that waits in the reactor."""
         if replies:
-            with self._runtime.lock:
-                if not self._runtime.closed:
-                    self._runtime.reactor.call_later(0, partial(self._deliver, replies))
+            self._handoff.post(partial(self._deliver, replies))
 
     def _deliver(self, replies: list[tuple[Reply, bytes | None]]) -> None:
         for reply, result in replies:
             reply(result)
-        self._runtime.flush()
 
     # --- operations ---------------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ftray.checkpoints.calls import CheckpointedCalls
+from ftray.checkpoints.handoff import Handoff
 from ftray.checkpoints.identities import Identities, Identity
 from ftray.checkpoints.keys import Scope
 from ftray.checkpoints.large_values import LargeValues
@@ -33,6 +34,7 @@ class Checkpoints:
         """None if this process only reads another job's results."""
         self.scopes: dict[bytes, Scope | None] = {}
         """The driver's under an empty name, and those of actors by incarnation."""
+        self._handoff: Handoff | None = None
         self._service: CheckpointService | None = None
         self._identities: Identities | None = None
         self._repairs: Repairs | None = None
@@ -42,12 +44,12 @@ class Checkpoints:
     ) -> None:
         """Lets this process submit checkpointed calls. Not under the lock."""
         runtime, tasks, submitter = core.runtime, core.task_manager, core.submitter
-        service = None if store is None else CheckpointService(runtime, store)
         with runtime.lock:
             if self.job is None:
-                self._service = service
-                self._identities = identities = Identities(runtime, core.objects, hash_value)
-                self.calls = CheckpointedCalls(runtime, job, store, self.requests, identities, tasks, submitter)
+                self._handoff = handoff = Handoff(runtime)
+                self._service = None if store is None else CheckpointService(handoff, store)
+                self._identities = identities = Identities(runtime, core.objects, handoff, hash_value)
+                self.calls = CheckpointedCalls(runtime, job, store, self.requests, identities, tasks, submitter, handoff)
                 self._repairs = Repairs(runtime, self.calls, identities, tasks, submitter)
                 self.calls.on_large_result = self._repairs.keep
                 tasks.checkpoints = self.calls
@@ -79,6 +81,8 @@ class Checkpoints:
     def close(self) -> None:
         if self._service is not None:
             self._service.close()
+        if self._handoff is not None:
+            self._handoff.close()
 
 
 def checkpoints_of(core: Core) -> Checkpoints:

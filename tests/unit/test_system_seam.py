@@ -52,6 +52,7 @@ NOT_SIMULATED = {
 """Whole modules, by what they do. The simulator does not run these parts."""
 
 ALLOWED = {
+    "checkpoints/storage.py": {"os.path.expanduser"},  # of the user's argument
     "api/output.py": {"os.get_terminal_size"},  # only for a real terminal
     "session/addresses.py": {"os.path.abspath"},  # of a path on the command line
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server
