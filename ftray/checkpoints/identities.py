@@ -31,7 +31,9 @@ HashRemotely = Callable[[ObjectRef[Any]], ObjectRef[Identity]]
 class Identities:
     """`hash_value` gives the identity of a loaded value."""
 
-    def __init__(self, runtime: Runtime, objects: ObjectAccess, handoff: Handoff, hash_value: Callable[[Any], Identity]) -> None:
+    def __init__(
+        self, runtime: Runtime, objects: ObjectAccess, handoff: Handoff, hash_value: Callable[[Any], Identity]
+    ) -> None:
         self._runtime = runtime
         self._objects = objects
         self._handoff = handoff

@@ -1,9 +1,9 @@
 """Names calls so that another run of the program gives them the same names.
 
-Role: logic. A call's *name* is a hash of its submitter's scope, its function, its arguments, and the number of equal
-calls before it in that scope. It is also the scope of the calls that it submits, so a retried task finds its children's
-checkpoints, and two tasks never share one. The *key* of a checkpoint adds the code to the name: changing a task keeps
-the checkpoints of its children.
+Role: shell only in that its counts may spill to disk. A call's *name* is a hash of its submitter's scope, its function,
+its arguments, and the number of equal calls before it in that scope. It is also the scope of the calls that it submits,
+so a retried task finds its children's checkpoints, and two tasks never share one. The *key* of a checkpoint adds the
+code to the name: changing a task keeps the checkpoints of its children.
 
 A worker gets the name as a *ticket*, an extra last argument. That is an integer of fixed size, so it can be replaced in
 arguments that are already pickled. A negative ticket means that the result is not stored.

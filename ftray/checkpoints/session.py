@@ -49,7 +49,9 @@ class Checkpoints:
                 self._handoff = handoff = Handoff(runtime)
                 self._service = None if store is None else CheckpointService(handoff, store)
                 self._identities = identities = Identities(runtime, core.objects, handoff, hash_value)
-                self.calls = CheckpointedCalls(runtime, job, store, self.requests, identities, tasks, submitter, handoff)
+                self.calls = CheckpointedCalls(
+                    runtime, job, store, self.requests, identities, tasks, submitter, handoff
+                )
                 self._repairs = Repairs(runtime, self.calls, identities, tasks, submitter)
                 self.calls.on_large_result = self._repairs.keep
                 tasks.checkpoints = self.calls
