@@ -167,8 +167,11 @@ class Fingerprinter:
         parts = self._tagged("function", (function.__name__, version))
         if version is not None:
             parts += self._tagged("of", (module, code.co_qualname))
+            public = str(function.__module__), function.__qualname__
             if find_by_name(module, code.co_qualname) is function:
                 return parts
+            if version_of(public[0]) is not None and find_by_name(*public) is function:  # decorated by its package
+                return parts + self._tagged("as", (public, version_of(public[0])))
         summary = summarize(code)
         parts += [summary.digest, self._at("a default", (function.__defaults__, function.__kwdefaults__))]
         parts.append(self._at(f"an attribute of {function.__name__}", vars(function)))

@@ -93,7 +93,7 @@ class LargeValues:
         problem = str(error) if isinstance(error, FormatError) else "cannot be read"
         what = f"the checkpoint {hide_credentials(stub.job.location)}/{name} of {stub.function} {problem}"
         self._requests.ask(stub.job.driver, "warn", stub.function, "read", f"{what}: its call runs again")
-        reply = None if stub.owner is None else self._requests.ask(stub.owner, "recompute", stub.object_id)
+        reply = stub.owner and self._requests.ask(stub.owner, "recompute", stub.object_id, needs_cpu=True)
         if reply is None or reply.startswith(REFUSED):
             why = "its task is not known any more" if reply is None else reply[1:].decode()
             raise CheckpointError(f"{what}, and {why}. Run the program again: it recomputes what is missing")

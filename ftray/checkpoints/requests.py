@@ -7,6 +7,7 @@ reply may be lost, and answered with None when that process is dead.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from ftray.checkpoints.service import Reply
@@ -14,7 +15,7 @@ from ftray.worker.core import CHECKPOINTS_QUESTION
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import Answer
+from ftray.worker.runtime.waiting import Answer, block
 
 CHECK_MS = 250.0
 
@@ -72,13 +73,15 @@ class Requests:
         self._pending[number] = _Pending(to, line.link, operation, arguments, reply)
         self._check_soon()
 
-    def ask(self, to: Address, operation: str, *arguments: Any) -> bytes | None:
-        """Sends a request and waits for the reply. Not under the lock."""
+    def ask(self, to: Address, operation: str, *arguments: Any, needs_cpu: bool = False) -> bytes | None:
+        """Sends a request and waits for the reply. `needs_cpu`: the reply waits for a task, so a worker lends its CPU.
+        Not under the lock."""
         answer = Answer()
         with self._runtime.lock:
             self.send(to, operation, arguments, answer.give)
             self._runtime.flush()
-        while not self._objects.block(answer.waiter, 1.0):
+        wait = self._objects.block if needs_cpu else partial(block, self._runtime.reactor)
+        while not wait(answer.waiter, 1.0):
             self._runtime.check_open()
         result: bytes | None = answer.message
         return result

@@ -73,7 +73,7 @@ def test_the_lock_names_no_host_and_no_path_of_a_machine(name: str) -> None:
         assert len(packages) > 10 and all("--hash=sha256:" in each for each in packages)
 
 
-OF_WHO_USES_THEM = {"dask", "greenlet", "hypothesis", "joblib", "kubernetes", "mypy", "numpy", "pytest"}
+OF_WHO_USES_THEM = {"dask", "greenlet", "hypothesis", "fsspec", "joblib", "kubernetes", "mypy", "numpy", "pytest"}
 """Imported only by what is for their users, or says that they are missing."""
 
 

@@ -53,6 +53,7 @@ NOT_SIMULATED = {
 
 ALLOWED = {
     "checkpoints/storage.py": {"os.path.expanduser"},  # of the user's argument
+    "checkpoints/fingerprint.py": {"threading.Lock", "threading.RLock", "threading.local"},  # types in users' values
     "api/output.py": {"os.get_terminal_size"},  # only for a real terminal
     "session/addresses.py": {"os.path.abspath"},  # of a path on the command line
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server
