@@ -19,16 +19,19 @@ from ftray.api.actor_facts import (
     ClassFacts,
     HandleFacts,
     NamedFacts,
+    check_durable,
     check_groups,
     defined_as,
     needs_instance,
     out_of_order,
+    restart_limit,
 )
 from ftray.api.actor_handles import ActorHandle as ActorHandle
 from ftray.api.actor_handles import ActorMethod as ActorMethod
 from ftray.api.actor_handles import _load_handle as _load_handle  # pickled handles use this path
 from ftray.api.arguments import pack
 from ftray.api.entry import get_core, running_core
+from ftray.api.fostering import foster
 from ftray.api.options import ACTOR_OPTIONS, METHOD_OPTIONS, check_options, check_text, missing, resource_needs
 from ftray.api.placing import captured, is_placed, placing_of
 from ftray.api.typed import Makes, P, T, remote_attribute
@@ -119,6 +122,7 @@ class ActorClass(Makes[T, P]):
         placing_of(options, resource_needs(options, 0.0), f"the remote class {cls.__name__}")
         known = self._ftray_definition.facts or ClassFacts(cls)
         out_of_order(options, known.asynchronous, cls.__name__)
+        check_durable(options, known.asynchronous, cls.__name__)
         if options.get("concurrency_groups"):
             check_groups(self._ftray_handle_facts(known))
 
@@ -172,8 +176,11 @@ class ActorClass(Makes[T, P]):
         while True:
             actor_id = context.prefix + context.counter().to_bytes(4, "little")
             creation, register = self._ftray_specs(core, actor_id, info, packed, facts, known.asynchronous)
+            worker = core.worker_state
+            if worker is not None and worker.creation is not None and worker.creation.durable and not register.detached:
+                register = foster(core, worker.actor_id, creation, register)
             if name:
-                named = msgspec.msgpack.encode(NamedFacts(core.runtime.endpoint, facts))
+                named = msgspec.msgpack.encode(NamedFacts(core.runtime.endpoint, facts, _handle_owner(creation)))
                 with core.runtime.lock:
                     core.gcs.command(JobKvPut(core.runtime.job_id, HANDLES, actor_id, named), lambda result: None)
             made = core.actors.creation.create(creation, register, deps, holds, wait=bool(name))
@@ -198,10 +205,11 @@ class ActorClass(Makes[T, P]):
         return HandleFacts(
             class_name=name,
             methods=known.methods,
-            max_task_retries=options.get("max_task_retries") or 0,
+            max_task_retries=restart_limit(options, "max_task_retries"),
             max_pending_calls=-1 if pending_max is None else pending_max,
             groups=tuple(options.get("concurrency_groups") or ()),
             out_of_order=out_of_order(options, known.asynchronous, name),
+            durable=bool(options.get("durable")),
         )
 
     def _ftray_exported(self, core: Core) -> FunctionInfo:
@@ -221,7 +229,7 @@ class ActorClass(Makes[T, P]):
         options = self._ftray_options
         concurrency = options.get("max_concurrency")
         detached = options.get("lifetime") == "detached"
-        max_restarts = options.get("max_restarts") or 0
+        max_restarts = restart_limit(options, "max_restarts")
         name = options.get("name") or ""
         environment = core.runtime.environment
         if options.get("runtime_env"):
@@ -247,6 +255,8 @@ class ActorClass(Makes[T, P]):
             out_of_order=facts.out_of_order,
             environment=environment,
             place=placing.group,
+            durable=facts.durable,
+            checkpoint_every=options.get("checkpoint_every") or 0,
         )
         registration: dict[str, Any] = dict(  # noqa: C408
             actor_id=actor_id,
@@ -403,8 +413,8 @@ def _handle_of(core: Core, record: ActorRecord) -> ActorHandle | None:
     if answer.message is None:
         return None
     named = msgspec.msgpack.decode(answer.message, type=NamedFacts)
-    handle = _new_handle(core, record, named.owner_endpoint, named.facts)
-    return handle if _keeps_actor_alive(core, handle._ftray_ref) else None
+    handle = _new_handle(core, record, named.handle_owner, named.owner_endpoint, named.facts)
+    return handle if named.handle_owner or _keeps_actor_alive(core, handle._ftray_ref) else None
 
 
 def _keeps_actor_alive(core: Core, ref: ObjectRef[Any]) -> bool:
@@ -418,15 +428,21 @@ def _keeps_actor_alive(core: Core, ref: ObjectRef[Any]) -> bool:
     return entry is not None and entry.state is not FAILED
 
 
-def _new_handle(core: Core, record: ActorRecord, owner_endpoint: str, facts: HandleFacts) -> ActorHandle:
-    object_id = record.actor_id + INDEX0
+def _handle_owner(creation: ActorCreation) -> bytes:
+    return creation.owner if creation.fostered else b""
+
+
+def _new_handle(
+    core: Core, record: ActorRecord, handle_owner: bytes, owner_endpoint: str, facts: HandleFacts
+) -> ActorHandle:
+    object_id, owner = record.actor_id + INDEX0, handle_owner or record.owner_worker_id
     with core.runtime.lock:
-        if record.owner_worker_id is None or record.owner_worker_id == core.runtime.worker_id:
+        if owner is None or owner == core.runtime.worker_id:
             entry = core.runtime.table.add_owned(object_id)
             if entry.state is PENDING:
                 core.runtime.states.resolve(object_id, entry, NONE_PICKLED)
         else:
-            core.runtime.table.add_borrowed(object_id, record.owner_worker_id, owner_endpoint).local += 1
+            core.runtime.table.add_borrowed(object_id, owner, owner_endpoint).local += 1
             core.runtime.table.register(object_id)
         core.runtime.flush()
     return ActorHandle(ObjectRef(object_id, core.objects), facts)
@@ -440,7 +456,7 @@ def current_actor(core: Core) -> ActorHandle:
         raise RuntimeError("current_actor is for methods of actors")
     facts = HandleFacts(
         creation.class_name, ClassFacts(worker.actor_class).methods, creation.max_task_retries,
-        groups=tuple(creation.concurrency_groups), out_of_order=creation.out_of_order,
+        groups=tuple(creation.concurrency_groups), out_of_order=creation.out_of_order, durable=creation.durable,
     )  # fmt: skip
     answer = Answer()
     with core.runtime.lock:
@@ -450,7 +466,7 @@ def current_actor(core: Core) -> ActorHandle:
     core.runtime.check_open()
     if answer.message is None:
         raise RuntimeError("the GCS does not know this actor any more")
-    return _new_handle(core, answer.message, creation.owner_endpoint, facts)
+    return _new_handle(core, answer.message, _handle_owner(creation), creation.owner_endpoint, facts)
 
 
 def list_named_actors(all_namespaces: bool = False) -> list[Any]:

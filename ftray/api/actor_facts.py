@@ -47,6 +47,7 @@ class HandleFacts(msgspec.Struct, array_like=True, frozen=True):
     max_pending_calls: int = -1
     groups: tuple[str, ...] = ()
     out_of_order: bool = False
+    durable: bool = False
 
 
 class NamedFacts(msgspec.Struct, array_like=True, frozen=True):
@@ -54,6 +55,8 @@ class NamedFacts(msgspec.Struct, array_like=True, frozen=True):
 
     owner_endpoint: str
     facts: HandleFacts
+    handle_owner: bytes = b""
+    """The process that counts its handles, if that is not its owner."""
 
 
 class ClassFacts:
@@ -139,6 +142,38 @@ def unknown_group(group: str, what: str, groups: tuple[str, ...]) -> ValueError:
     """Returns the error for an unknown concurrency group."""
     known = f"it has {', '.join(map(repr, groups))}" if groups else "it has none (option concurrency_groups)"
     return ValueError(f"the actor of {what} has no concurrency group {group!r}: {known}")
+
+
+def check_durable(options: Mapping[str, Any], asynchronous: bool, class_name: str) -> None:
+    """Raises ValueError if the options of a durable actor contradict each other."""
+    what = f"the remote class {class_name}"
+    if not options.get("durable"):
+        if options.get("checkpoint_every") is not None and options.get("durable") is None:
+            raise ValueError(f"checkpoint_every of {what} is an option of durable actors: add durable=True")
+        return
+    concurrency = options.get("max_concurrency")
+    if options.get("concurrency_groups"):
+        cause, remedy = "concurrency_groups", "Remove that option"
+    elif concurrency is not None and concurrency > 1:
+        cause, remedy = f"max_concurrency={concurrency}", "Remove that option"
+    elif asynchronous and concurrency is None:
+        cause, remedy = "async methods that run concurrently", "Use plain methods"
+    else:
+        return
+    if asynchronous:
+        remedy = "Set max_concurrency=1 and no groups, so that each coroutine ends before the next call begins"
+    raise ValueError(
+        f"durable=True of {what} cannot be combined with {cause}: the state is saved between calls, and is "
+        f"consistent only while none runs. {remedy}."
+    )
+
+
+def restart_limit(options: Mapping[str, Any], name: str) -> int:
+    """The value of `max_restarts` or `max_task_retries`. A durable actor has no limit unless one is given."""
+    limit: int | None = options.get(name)
+    if limit is None:
+        return -1 if options.get("durable") else 0
+    return limit
 
 
 def out_of_order(options: Mapping[str, Any], asynchronous: bool, class_name: str) -> bool:

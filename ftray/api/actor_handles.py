@@ -120,6 +120,8 @@ class ActorHandle(Of[T_co]):
             self._ftray_calls: ActorCalls = core.actors.watch(ref._id[:16], facts.class_name)
             self._ftray_calls.out_of_order = facts.out_of_order
             self._ftray_calls.pending_max = facts.max_pending_calls
+            if facts.durable:
+                core.actors.mark_durable(self._ftray_calls)
             core.runtime.flush()
 
     @property

@@ -53,6 +53,10 @@ class RuntimeContext:
         """The id of the running task or actor call; None in a driver."""
         return self._context.task_id.hex() or None
 
+    def get_call_id(self) -> str | None:
+        """An idempotency key: the same in all attempts of this task or actor call. None in a driver."""
+        return self.get_task_id()
+
     def get_task_name(self) -> str | None:
         """The name from `options(name=...)` of the task or actor call, or else the function name; None in a driver."""
         return self._context.function_name or None

@@ -42,6 +42,8 @@ ACTOR_OPTIONS = frozenset(
         "concurrency_groups",
         "max_pending_calls",
         "allow_out_of_order_execution",
+        "durable",
+        "checkpoint_every",
     )
 )
 METHOD_OPTIONS = frozenset(
@@ -88,7 +90,7 @@ def _check_value(name: str, value: Any, what: str) -> None:
         _seconds(name, value, what)
     elif name == "runtime_env":
         RuntimeEnv.of(value)
-    elif name == "max_concurrency":
+    elif name in ("max_concurrency", "checkpoint_every"):
         _integer(name, value, what, 1, "")
     elif name == "max_pending_calls":
         if value != -1:
@@ -123,7 +125,7 @@ def _check_value(name: str, value: Any, what: str) -> None:
     elif name == "lifetime":
         if value not in ("detached", "non_detached"):
             raise ValueError(f"lifetime of {what} must be 'detached' or None, not {value!r}")
-    elif name in ("get_if_exists", "allow_out_of_order_execution", "speculative", "checkpoint"):
+    elif name in ("get_if_exists", "allow_out_of_order_execution", "speculative", "checkpoint", "durable"):
         if not isinstance(value, bool):
             raise TypeError(f"{name} of {what} must be a bool, not {value!r}")
     elif name == "event_loop" and value not in ("asyncio", "trio"):

@@ -43,7 +43,7 @@ class ActorCalls:
     """All calls of this process to one actor."""
 
     __slots__ = (
-        "actor_id", "cause", "connecting", "endpoint", "grouped", "handle_id", "incarnation", "inflight",
+        "actor_id", "cause", "connecting", "durable", "endpoint", "grouped", "handle_id", "incarnation", "inflight",
         "inflight_max", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
         "pending_max", "queue", "ran", "site", "state", "taken_out", "unowned", "waiting", "worker_id",
     )  # fmt: skip
@@ -86,6 +86,8 @@ class ActorCalls:
         """The method running when the last incarnation died, as far as this caller knows."""
         self.name_kept = False
         """The GCS stores metadata for handles obtained by name, which is deleted with the actor."""
+        self.durable: list[bytes] | None = None
+        """For a durable actor: the calls whose replies have arrived, which it has not been told yet."""
         self.unowned = False
         """No handle is left here; the record is still watched for the references in the constructor's arguments."""
 

@@ -18,6 +18,7 @@ from ftray.perf import (
     cluster_size,
     dashboard,
     drains,
+    durable,
     gcs,
     jobs,
     listing,
@@ -142,6 +143,18 @@ BENCHMARKS: tuple[Benchmark, ...] = (
         rounds=2,
     ),
     of_nodes("nodes-calls", "calls to another node, one by one", "/s", nodes.calls, True, None, ray(8)),
+    of_nodes(
+        "durable-sync", "durable calls, one by one (Ray: an ordinary actor)", "/s", durable.calls_sync, True, 2_000,
+        ray(1),
+    ),
+    of_nodes(
+        "durable-1000", "durable calls, 1,000 in flight (Ray: an ordinary actor)", "/s", durable.calls_in_flight, True,
+        15_000, ray(1),
+    ),
+    of_nodes(
+        "durable-failover", "durable actor's answer after its node's SIGKILL", "ms", durable.failover, False, 300,
+        ours_alone=True,
+    ),
     of_nodes(
         "nodes-transfer", "100 MB to a node on the same machine, by memory copy", "GB/s", nodes.transfer, True, None,
         ray(3, **{SOCKET: 0.6}),

@@ -107,7 +107,7 @@ def _our_cluster(host: str) -> Any:
 
 
 @contextlib.contextmanager
-def _nodes(system: Any, num_cpus: int = 1) -> Iterator[Nodes]:
+def started_nodes(system: Any, num_cpus: int = 1) -> Iterator[Nodes]:
     nodes = Nodes(system, num_cpus)
     try:
         yield nodes
@@ -117,14 +117,14 @@ def _nodes(system: Any, num_cpus: int = 1) -> Iterator[Nodes]:
 
 def tasks(system: Any) -> Samples:
     """Small tasks per second, over all nodes."""
-    with _nodes(system):
+    with started_nodes(system):
         task = system.remote(remote.nothing)
         yield from rates(lambda: system.get([task.remote() for _ in range(TASKS)]), TASKS)
 
 
 def balanced(system: Any) -> Samples:
     """Total time of tasks of very different lengths on all nodes, as a multiple of the time with no idle CPU."""
-    with _nodes(system, BALANCED_CPUS):
+    with started_nodes(system, BALANCED_CPUS):
         task, chance, cpus = system.remote(remote.sleep_for), random.Random(1), NODES * BALANCED_CPUS
         system.get([task.remote(BALANCED_S[1]) for _ in range(8 * cpus)])  # starts all workers
         while True:
@@ -136,7 +136,7 @@ def balanced(system: Any) -> Samples:
 
 def groups(system: Any) -> Samples:
     """Placement groups per second, with a bundle on each of two nodes: created, awaited and removed, one by one."""
-    with _nodes(system):
+    with started_nodes(system):
         module = importlib.import_module(f"{system.__name__}.util.placement_group")
 
         def one() -> None:
@@ -149,14 +149,14 @@ def groups(system: Any) -> Samples:
 
 def calls(system: Any) -> Samples:
     """Calls per second of an actor on another node, one by one."""
-    with _nodes(system) as nodes:
+    with started_nodes(system) as nodes:
         actor = nodes.on("node1", remote.Counter).remote()
         yield from rates(lambda: system.get(actor.nothing.remote()))
 
 
 def transfer(system: Any) -> Samples:
     """Gigabytes per second from one node to a task on another. On one machine, ftray copies from memory to memory."""
-    with _nodes(system) as nodes:
+    with started_nodes(system) as nodes:
         yield from transfers(nodes)
 
 
@@ -178,7 +178,7 @@ def transfers(nodes: Nodes) -> Samples:
 
 def shuffle(system: Any) -> Samples:
     """Milliseconds of a shuffle from eight tasks to eight others."""
-    with _nodes(system) as nodes:
+    with started_nodes(system) as nodes:
         names = [f"node{number % NODES}" for number in range(PARTS)]
         makers = {name: nodes.on(name, remote.make_parts, num_returns=PARTS) for name in set(names)}
         readers = {name: nodes.on(name, remote.block_bytes) for name in set(names)}
@@ -193,7 +193,7 @@ def shuffle(system: Any) -> Samples:
 
 def lost(system: Any) -> Samples:
     """Milliseconds to reconstruct an object whose node was killed."""
-    with _nodes(system) as nodes:
+    with started_nodes(system) as nodes:
         yield from reconstructions(nodes)
 
 

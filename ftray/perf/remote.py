@@ -38,6 +38,17 @@ class Counter:
         return os.getpid()
 
 
+class Tally:
+    """An actor with state."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+
 class AsyncCounter:
     """An actor whose methods are coroutines."""
 

@@ -23,11 +23,14 @@ from typing import Any
 
 from ftray.api.actor import ActorClass, exit_actor, kill
 from ftray.api.context import get_runtime_context
+from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get, wait
 from ftray.exceptions import ActorDiedError
+from ftray.ids import TASK_ID_BYTES
 from ftray.worker.objects.refs import ObjectRef
 
 GRACE_PERIOD_S = 5.0
+CHECKPOINT_EVERY = 1_000
 WAITERS_MAX = 1 << 30
 """Blocked calls count towards the actor's concurrency and the caller's calls in flight, so both limits are lifted."""
 
@@ -44,19 +47,34 @@ class Queue:
     """A first-in, first-out queue in an actor. The actor ends with the last handle or on `shutdown`.
 
     `maxsize` is the maximum number of items; 0 or less means no limit. `actor_options` are the actor's options
-    (`{"num_cpus": 1}`, `{"name": "jobs"}`). A reference put as an item is resolved: `get` returns its value.
+    (`{"num_cpus": 1}`, `{"name": "jobs"}`). A reference put as an item is resolved: `get` returns its value. A
+    `durable` queue keeps its items when its actor's process or node dies, and neither loses nor repeats one.
 
     Raises TypeError for invalid arguments. All methods raise ActorDiedError if the actor is dead or shut down.
     """
 
-    def __init__(self, maxsize: int = 0, actor_options: dict[str, Any] | None = None) -> None:
+    durable = False
+
+    def __init__(self, maxsize: int = 0, actor_options: dict[str, Any] | None = None, *, durable: bool = False) -> None:
         if isinstance(maxsize, bool) or not isinstance(maxsize, int):
             raise TypeError(f"maxsize must be a whole number of items, not {maxsize!r}")
         if actor_options is not None and not isinstance(actor_options, dict):
             raise TypeError(f"actor_options must be a dict of options, not {type(actor_options).__name__}")
+        if not isinstance(durable, bool):
+            raise TypeError(f"durable must be a bool, not {durable!r}")
         self.maxsize = maxsize
-        options = {"max_concurrency": WAITERS_MAX, **(actor_options or {})}
-        self.actor: Any = ActorClass(_QueueActor, options).remote(maxsize)
+        options = dict(actor_options or {})
+        self.durable = durable or options.get("durable") is True
+        self.actor: Any
+        if self.durable and not _in_local_mode():
+            from ftray.util.durable_queue import DurableQueueActor
+
+            options = {"checkpoint_every": CHECKPOINT_EVERY, **options, "durable": True}
+            self.actor = ActorClass(DurableQueueActor, options).remote(maxsize)
+        else:
+            self.durable = False
+            options = {"max_concurrency": WAITERS_MAX, **options, "durable": False}
+            self.actor = ActorClass(_QueueActor, options).remote(maxsize)
         self._lift_limit()
 
     def _lift_limit(self) -> None:
@@ -188,8 +206,14 @@ class Queue:
             raise
 
     def _take_back(self, ref: ObjectRef[Any], method: str) -> None:
-        if self.actor is not None:
+        if self.actor is None:
+            return
+        if not self.durable:
             getattr(self.actor, method).remote(ref.task_id(), [ref])
+            return
+        self.actor.withdraw.remote(ref.binary()[:TASK_ID_BYTES])
+        if method == "give_back":
+            self.actor.give_back.remote(ref)
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
@@ -204,10 +228,19 @@ class Queue:
         if actor is None:
             return
         if not force:
+            if self.durable:
+                actor.close.remote()
             done, _ = wait([actor.stop.remote()], timeout=grace_period_s)
             if done:
                 return
         kill(actor)
+
+
+def _in_local_mode() -> bool:
+    """There, no process can die, and only a coroutine can wait without blocking the program."""
+    from ftray.api.local.core import LocalCore  # few programs need it
+
+    return isinstance(get_core(), LocalCore)
 
 
 def _check(block: bool, timeout: float | None) -> None:

@@ -74,3 +74,7 @@ class ActorCreation(msgspec.Struct, array_like=True):
     environment: str = ""
     place: bytes = b""
     """As in `PushTask`."""
+    durable: bool = False
+    checkpoint_every: int = 0
+    fostered: bool = False
+    """`owner` counts its handles, but the GCS has another owner for it (`api/fostering.py`)."""

@@ -14,6 +14,7 @@ from ftray.wire import metrics
 from ftray.wire.messages import ClientQuery, ClientReply
 from ftray.wire.reactor import Link
 from ftray.worker.core import CHECKPOINTS_QUESTION, Core
+from ftray.worker.objects import keeping
 from ftray.worker.rpc import recent_exports
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.runtime.metrics import Reporter, send_report
@@ -48,6 +49,9 @@ def _on_query(core: Core, link: Link, message: ClientQuery, payload: bytes | byt
     if message.what == CHECKPOINTS_QUESTION:
         link.send(ClientReply(message.request, "this process has no checkpoints"))
         return
+    if message.what == keeping.QUERY:
+        core.keepers.on_query(link, message)
+        return
     if message.what == metrics.QUERY:
         send_report(core.raylet.link)
         link.send(ClientReply(message.request), b"{}")
@@ -80,4 +84,5 @@ def add_submission(core: Core, **types: Any) -> None:
     core.leases, core.failures, core.ownership_transfer = built.leases, built.failures, built.ownership_transfer
     core.reconstruction, core.recovery = built.reconstruction, built.recovery
     core.escapes, core.roll_calls = built.escapes, built.roll_calls
+    core.escapes.keepers, core.escapes.adopt_keeper = core.keepers, core.keepers.adopt
     core.unfinished_tasks = built.unfinished_tasks

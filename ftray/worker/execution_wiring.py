@@ -12,7 +12,7 @@ from ftray import system
 from ftray.wire import messages
 from ftray.wire.reactor import Link
 from ftray.worker.actor_host.host import ActorHost
-from ftray.worker.actor_host.startup import ActorStartup
+from ftray.worker.actor_host.startup import ActorStartup, LoadArguments
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.cancellation import CancelHandler
@@ -30,11 +30,12 @@ from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.results import ResultWriter
 from ftray.worker.execution.shutdown import Shutdown
-from ftray.worker.execution.state import WorkerState
+from ftray.worker.execution.state import ActorMode, WorkerState
 from ftray.worker.execution.task_events import TaskEvents
 from ftray.worker.execution.task_interrupts import TaskInterrupts
 from ftray.worker.execution.task_runner import TaskRunner
 from ftray.worker.objects.access import ObjectAccess
+from ftray.worker.objects.keeping import Keepers, KeptReferences
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
@@ -57,12 +58,18 @@ class Execution:
         self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
         function_table: FunctionTable, objects: ObjectAccess, callbacks: Callbacks, submitter: TaskSubmitter,
         actors: ActorSubmitter, canceller: TaskCanceller, ownership_transfer: Callable[[], OwnershipTransfer],
-        output: OutputCapture, report_tasks: Callable[[], None],
+        output: OutputCapture, report_tasks: Callable[[], None], keepers: Keepers,
     ) -> None:  # fmt: skip
         def start_tracing() -> None:
             from ftray.worker.diagnostics.tracing import trace_worker  # few jobs are traced
 
             trace_worker(runtime, raylet, functions.task_name)
+
+        def start_durable(spec: messages.ActorCreation, load: LoadArguments) -> ActorMode:
+            from ftray.worker.actor_host.durable.startup import start_durable  # few actors are durable
+
+            kept = KeptReferences(runtime, peers, keepers, state.actor_id)
+            return start_durable(runtime, host, receiver, replies, objects, gcs, liveness, kept, spec, load)
 
         def on_prepare_exit(message: messages.PrepareExit) -> None:
             shutdown.graceful = True
@@ -101,7 +108,7 @@ class Execution:
             runtime, state, receiver, arguments, results, replies, generators, deferred, callbacks,
             shutdown.force_exit, output,
         )  # fmt: skip
-        startup = ActorStartup(runtime, host, functions, arguments, replies, output, objects, raylet)
+        startup = ActorStartup(runtime, host, functions, arguments, replies, output, objects, raylet, start_durable)
         self.executor = Executor(
             runtime, state, receiver, runner, results, replies, owned, setup, migration, shutdown, deferred,
             startup.create_actor,

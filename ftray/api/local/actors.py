@@ -19,7 +19,7 @@ from ftray.api.local.calls import Call, IdRef
 from ftray.api.local.core import Place
 from ftray.api.local.items import LoopProducer, Producer
 from ftray.api.local.loops import AsyncioLoop, Loop, TrioLoop, run_to_completion
-from ftray.exceptions import ActorExit
+from ftray.exceptions import ActorExit, SerializationError
 from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorPlacing, DeathCauseRecord, RegisterActor
 from ftray.gcs.state.lifecycle import WAITING
 from ftray.gcs.state.tables import ActorRecord
@@ -27,10 +27,12 @@ from ftray.ids import WORKER_ID_BYTES
 from ftray.ownership.calls import DEAD, ActorCalls
 from ftray.ownership.dispatch import Lease
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.serialization.actor_state import StateCodec
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import ActorCreation
 from ftray.worker.actor_host.modes import ActorMethods
 from ftray.worker.execution.generators import iterate
+from ftray.worker.rpc.held_state import STATE_BYTES_MAX
 from ftray.worker.runtime.coroutines import must_await
 from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import death_error
@@ -55,6 +57,27 @@ class LocalActor:
         """The instance and its method lookup."""
         self.loop: Loop | None = None
         self.lock = threading.RLock()
+        self.codec: StateCodec | None = None
+        self.saved: tuple[bytes, list[Any]] | None = None
+        """A durable actor's pickled state, and the references in it."""
+
+    def save(self) -> None:
+        """Saves a durable actor's state. Raises SerializationError, after returning to the state saved before."""
+        if not self.creation.durable or self.mode is None:
+            return
+        self.codec = self.codec or StateCodec(type(self.mode.instance), STATE_BYTES_MAX)
+        try:
+            self.saved = self.codec.dump(self.mode.instance)
+        except SerializationError:
+            self.restore()
+            raise
+
+    def restore(self) -> bool:
+        """Replaces the instance with the saved one, if there is one."""
+        if self.codec is None or self.saved is None:
+            return False
+        self.mode = ActorMethods(self.creation, self.codec.load(self.saved[0]))
+        return True
 
 
 class MethodCall(Call):
@@ -74,11 +97,24 @@ class MethodCall(Call):
             self.core.actors.exits(self.local_actor, self.task, error)
             return False
         try:
+            self.local_actor.save()
+        except SerializationError as unsaved:
+            error = unsaved
+        try:
             return super().failed(error)
         except BaseException:
             if self.local_actor.loop is None:
                 raise
             return False  # the loop's thread is not the driver's: leave the error for `get`
+
+    def deliver(self, result: Any) -> bool:
+        self.local_actor.save()
+        return super().deliver(result)
+
+    def done(self) -> None:
+        if self.task.num_returns != 1:  # a generator has run since `deliver`
+            self.local_actor.save()
+        super().done()
 
     def producer(self, result: Any) -> Producer:
         if self.local_actor.loop is None:
@@ -194,7 +230,9 @@ class LocalActors(ActorSubmitter):
         birth = ConstructorCall(core, local_actor)
         command: Any
         try:
-            if local_actor.loop is None:
+            if local_actor.restore():
+                pass
+            elif local_actor.loop is None:
                 birth.run()
             else:
                 run_to_completion(local_actor.loop, birth.coroutine)
@@ -277,6 +315,7 @@ class ConstructorCall(Call):
 
     def _on_constructed(self, instance: Any) -> None:
         self.local_actor.mode = ActorMethods(self.local_actor.creation, instance)
+        self.local_actor.save()
 
 
 class LocalCreator(ActorCreator):

@@ -27,12 +27,16 @@ from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.context import current_task, task_context
 from ftray.worker.runtime.state import Runtime
 
+LoadArguments = Callable[[], tuple[list[Any], dict[str, Any]]]
+
 
 class ActorStartup:
     def __init__(
         self, runtime: Runtime, host: ActorHost, functions: FunctionCache, arguments: ArgumentLoader,
         replies: ReplySender, output: OutputCapture, objects: ObjectAccess, raylet: RayletClient,
+        start_durable: Callable[[ActorCreation, LoadArguments], ActorMode],
     ) -> None:  # fmt: skip
+        self._start_durable = start_durable
         self._runtime = runtime
         self._host = host
         self._functions = functions
@@ -50,7 +54,7 @@ class ActorStartup:
         self._output.set_actor(spec.class_name)
         self._host.detached = self._runtime.detached = not message.owner
         self._runtime.actor_place = spec.place
-        if spec.asynchronous == "trio":
+        if spec.asynchronous == "trio" and not spec.durable:
             from ftray.worker.actor_host.trio_mode import TrioMode  # few workers need it
 
             state.actor = TrioMode(self._host, spec, partial(self._construct, spec))
@@ -77,9 +81,8 @@ class ActorStartup:
         try:
             state.actor_class = self._functions.load(spec.class_id)
             push = PushActorTask(actor_id, actor_id, "__init__", 0, incarnation, len(spec.args), spec.deps)
-            args, kwargs = self._arguments.load_with_refs(push, spec.args + b"".join(spec.inline), wait=False)
-            mode = make(state.actor_class, args, kwargs)
-            del args, kwargs
+            load = partial(self._arguments.load_with_refs, push, spec.args + b"".join(spec.inline), wait=False)
+            mode = self._start_durable(spec, load) if spec.durable else make(state.actor_class, *load())
             self._output.set_actor(actor_display_name(mode.instance, spec.class_name))
         except ArgumentsPendingError as pending:
             # Reconstructing the arguments may need the actor's own GPU. The raylet starts over when this worker ends.

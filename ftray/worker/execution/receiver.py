@@ -157,13 +157,17 @@ class TaskReceiver:
 
     def remove(self, matches: Callable[[Link, Any], bool]) -> list[tuple[Link, Any]]:
         """Reads the channels, and removes the matching pushes from the queue. The caller wakes the reader thread."""
+        return [(link, message) for link, message, _ in self.take(matches)]
+
+    def take(self, matches: Callable[[Link, Any], bool]) -> list[tuple[Link, Any, Any]]:
+        """Like `remove`, with the payloads."""
         removed, kept = [], []
         with self.reactor.lock:
             self.handle_events()
             while self.pending:
-                link, message, _ = item = self.pending.popleft()
+                link, message, payload = item = self.pending.popleft()
                 if link is not None and matches(link, message):
-                    removed.append((link, message))
+                    removed.append((link, message, payload))
                 else:
                     kept.append(item)
             self.pending.extend(kept)

@@ -7,6 +7,7 @@ Role: shell, in workers. If a task keeps references, its reply is deferred until
 from __future__ import annotations
 
 from functools import partial
+from collections.abc import Callable
 from typing import Any
 
 from ftray import system
@@ -38,6 +39,8 @@ class ReplySender:
         self._record_event = events.append if events.capacity else None
         self.deferred: dict[Any, tuple[Link, Message, Any]] = {}
         """By task and attempt; under the runtime's lock."""
+        self.awaited: dict[Any, Callable[[], None]] = {}
+        """The same for calls whose replies are sent by others: what to call in place of that."""
         self._unrecorded: dict[Any, bool] = {}
         """Replies that wait for the records of their references -> whether that is all that they wait for."""
 
@@ -97,6 +100,8 @@ class ReplySender:
             with self._channels.lock:
                 link.send(reply, payload)
                 self._channels.flush_dirty()
+        elif token in self.awaited:
+            self.awaited.pop(token)()
 
     def wait_for_deferred(self, handoff_wait_ms: float = HANDOFF_WAIT_MS) -> None:
         """Before exit, waits a bounded time for deferred replies and the acknowledgement of returned references."""

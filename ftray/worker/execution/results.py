@@ -52,6 +52,20 @@ def explain_unserializable(result: Any, error: SerializationError) -> Exception:
     )
 
 
+def split_returns(result: Any, count: int) -> list[Any]:
+    """The values of a task with several returns. Raises ValueError."""
+    if not isinstance(result, tuple | list) and hasattr(result, "__iter__") and not isinstance(result, str | bytes):
+        result = list(result)
+    if not isinstance(result, tuple | list):
+        raise ValueError(
+            f"num_returns is {count}, but the task returned one {type(result).__name__}: return a tuple or "
+            f"list of {count} values"
+        )
+    if len(result) != count:
+        raise ValueError(f"num_returns is {count}, but the task returned {len(result)} values")
+    return list(result)
+
+
 class ResultWriter:
     """Builds the replies to tasks and actor calls. `held`: the task was begun in the reference table."""
 
@@ -96,20 +110,7 @@ class ResultWriter:
         elif count == 0:
             results = []
         else:
-            if (
-                not isinstance(result, tuple | list)
-                and hasattr(result, "__iter__")
-                and not isinstance(result, str | bytes)
-            ):
-                result = list(result)
-            if not isinstance(result, tuple | list):
-                raise ValueError(
-                    f"num_returns is {count}, but the task returned one {type(result).__name__}: return a tuple or "
-                    f"list of {count} values"
-                )
-            if len(result) != count:
-                raise ValueError(f"num_returns is {count}, but the task returned {len(result)} values")
-            results = list(result)
+            results = split_returns(result, count)
         result = None
         parts: list[bytes] = []
         kept: list[tuple[Any, list[bytes]]] = []

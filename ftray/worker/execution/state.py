@@ -19,11 +19,13 @@ Push = PushTask | PushActorTask
 class ActorMode(Protocol):
     """Runs the calls of the hosted actor: serially, in threads, or in event loops."""
 
-    instance: Any
     serial: bool
     """`dispatch` runs the call in the main thread."""
     takes_over: bool
     """`serve` is called instead of waiting for arrivals."""
+
+    @property
+    def instance(self) -> Any: ...
 
     def dispatch(self, link: Link, message: Any, payload: Any) -> None:
         """Runs or schedules a call."""

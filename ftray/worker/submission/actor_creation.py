@@ -17,8 +17,8 @@ from typing import Any, Protocol
 import msgspec
 
 from ftray.exceptions import ActorDiedError, ActorExistsError, GcsUnavailableError
-from ftray.gcs.state.commands import ActorOutOfScope, KvDelete, RegisterActor
-from ftray.gcs.state.tables import Code
+from ftray.gcs.state.commands import ActorOutOfScope, KillActor, KvDelete, RegisterActor
+from ftray.gcs.state.tables import ActorRecord, Code
 from ftray.ids import RETURN_INDEX
 from ftray.ownership.calls import DEAD, ActorCalls
 from ftray.ownership.objects import FAILED, PENDING
@@ -74,6 +74,8 @@ class ActorCreator:
         self._actors = actors
         self.owned: set[bytes] = set()
         """Non-detached actors created here."""
+        self._fostered: dict[bytes, ActorOutOfScope | KillActor] = {}
+        """Those of them that have another owner in the GCS, or none -> the command that ends them."""
         self.holds: dict[bytes, tuple[bytes, ...]] = {}
         """Actors created here -> the object ids in their constructor arguments."""
         self.waiting: set[bytes] = set()
@@ -88,7 +90,7 @@ class ActorCreator:
         """
         actor_id = creation.task_id
         self._runtime.check_entry()
-        if holds and register.detached and self._runtime.escapes is not None:
+        if holds and (register.detached or creation.fostered) and self._runtime.escapes is not None:
             self._runtime.escapes.keep_arguments(actor_id, creation.class_name, holds)
         answer = Answer()
         with self._runtime.lock:
@@ -99,7 +101,9 @@ class ActorCreator:
                 self.holds[actor_id] = holds
             calls = self._actors.watch(actor_id, creation.class_name)
             calls.name_kept = bool(register.name)
-            if not register.detached:
+            if creation.fostered:
+                self._foster(actor_id, register.detached)
+            elif not register.detached:
                 self.owned.add(actor_id)
             self._register(creation, register, deps, wait, answer)
             self._runtime.tick_soon()
@@ -177,6 +181,7 @@ class ActorCreator:
         """Another actor has the name, so there is nothing to kill."""
         self.release_arguments(actor_id)
         self.owned.discard(actor_id)
+        self._fostered.pop(actor_id, None)
         self._delete_handle_metadata(actor_id)
         self._actors.forget(actor_id)
 
@@ -212,13 +217,41 @@ class ActorCreator:
             self.owned.discard(actor_id)
             self.release_arguments(actor_id)
             self._delete_handle_metadata(actor_id)
+            end = self._fostered.pop(actor_id, None)
             if calls.state != DEAD:
-                self._gcs.command(ActorOutOfScope(actor_id, self._runtime.worker_id), lambda result: None)
+                self._gcs.command(end or ActorOutOfScope(actor_id, self._runtime.worker_id), lambda result: None)
             return True
         if actor_id in self.holds and calls.state != DEAD:
             return False  # detached, and it may restart
         self.release_arguments(actor_id)
         return True
+
+    def adopt_fostered(self, actor_id: bytes) -> None:
+        """In the successor of the process that counted an actor's handles: takes over its end, if it is fostered."""
+
+        def on_read(record: ActorRecord | None) -> None:
+            if record is None:
+                self._actors.mark_dead(actor_id, ActorDiedError("its creator died first", actor_id=actor_id.hex()))
+            self.settle_handle(actor_id)
+            if record is not None and self._is_fostered(record):
+                calls = self._actors.watch(actor_id, record.class_name)
+                self._foster(actor_id, record.detached)
+                if calls.handle_id not in self._runtime.entries and self.on_handle_freed(calls):
+                    self._actors.forget(actor_id)
+            self._runtime.flush()
+
+        if actor_id not in self._actors.calls:
+            self._actors.watch(actor_id, "")
+        self._gcs.actor(actor_id, on_read)
+
+    def _foster(self, actor_id: bytes, detached: bool) -> None:
+        self.owned.add(actor_id)
+        kill = KillActor(actor_id, True, "all handles to it went out of scope")
+        self._fostered[actor_id] = kill if detached else ActorOutOfScope(actor_id)
+
+    def _is_fostered(self, record: ActorRecord) -> bool:
+        creation = msgspec.msgpack.decode(record.creation, type=ActorCreation) if record.creation else None
+        return creation is not None and creation.fostered and creation.owner == self._runtime.worker_id
 
     def _delete_handle_metadata(self, actor_id: bytes) -> None:
         calls = self._actors.calls.get(actor_id)

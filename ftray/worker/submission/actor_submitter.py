@@ -55,6 +55,7 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import cause_of, death_error, unregistered_error
+from ftray.worker.submission.actor_receipts import LARGE_BYTES, Receipts
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_manager import TaskManager
@@ -94,6 +95,7 @@ class ActorSubmitter:
         self._out_bytes_max = OUT_BYTES_MAX
         self.creation = ActorCreator(runtime, gcs, objects, self)
         self._placement_waits = ActorWaits(runtime.reactor, gcs.nodes)
+        self._receipts = Receipts(runtime.reactor)
 
     # --- handles -----------------------------------------------------------------------------------------------------
 
@@ -106,6 +108,15 @@ class ActorSubmitter:
             self._gcs.watch_actor(actor_id, self._on_record)
         calls.unowned = False
         return calls
+
+    def mark_durable(self, calls: ActorCalls) -> None:
+        """Called for each handle of a durable actor, so before any call is submitted."""
+        if calls.durable is None:
+            calls.durable = []
+            if calls.link is not None:
+                self._receipts.open(calls)
+            if calls.state == ALIVE:
+                self.creation.release_arguments(calls.actor_id)
 
     def on_handle_freed(self, object_id: bytes) -> None:
         """No handle is left here or, for an actor created here, anywhere."""
@@ -126,6 +137,7 @@ class ActorSubmitter:
         if calls is not None:
             self._gcs.unwatch_actor(actor_id)
             if calls.link is not None:
+                self._receipts.send(calls)
                 link, calls.link = calls.link, None
                 link.tag = None
                 link.close("no handle is left")
@@ -299,6 +311,8 @@ class ActorSubmitter:
         task = calls.inflight.pop(task_id, None)
         if task is not None and task.group:
             calls.left_lane(task)
+        if calls.durable is not None and task is not None:
+            self._receipts.add(calls, task_id, kind is TaskFailed or len(payload) > LARGE_BYTES)
         if calls.queue or calls.lanes:
             self.pump(calls)
         if task is None:
@@ -325,7 +339,7 @@ class ActorSubmitter:
             self.unanswered.setdefault(calls.actor_id, []).append(task)
             return
         task.cancelled = task.cancelled or message.cancelled
-        if is_retriable(task, message) and task.spend_retry():
+        if message.mro and is_retriable(task, message) and task.spend_retry():
             calls.requeue(task)
             self.pump(calls)
         else:
@@ -389,7 +403,9 @@ class ActorSubmitter:
                 # It has no owner to do this. All watchers send it; the command is idempotent.
                 self._gcs.command(KvDelete(HANDLES, actor_id), lambda result: None)
             self._on_dead(calls)
-        elif record.state == ActorState.ALIVE and 0 <= record.max_restarts <= record.restarts:
+        elif record.state == ActorState.ALIVE and (
+            0 <= record.max_restarts <= record.restarts or calls.durable is not None
+        ):
             self.creation.release_arguments(actor_id)
         if calls.unowned and actor_id not in self.creation.holds:
             self.forget(actor_id)
@@ -429,6 +445,8 @@ class ActorSubmitter:
         link.on_drained = self._on_drained
         link.send(self._peers.hello())
         calls.connected(link, again)
+        if calls.durable is not None:
+            self._receipts.open(calls)
         self.pump(calls)
         link.flush()
 

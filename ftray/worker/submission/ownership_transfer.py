@@ -219,6 +219,7 @@ class OwnershipTransfer:
             calls.unowned = calls.handle_id not in self._runtime.entries
             if owned:
                 self._actors.creation.owned.add(actor_id)
+                self._actors.creation.adopt_fostered(actor_id)
             if holds:
                 self._actors.creation.holds[actor_id] = holds
         for worker_id, (endpoint, unacknowledged) in received.lines.items():
@@ -227,6 +228,9 @@ class OwnershipTransfer:
                 line.outbox.restore(deque(decode(message) for message in unacknowledged))
                 self._peers.reconnect(line)
         for worker_id in sorted(self._runtime.table.holders()):
+            if worker_id in self._escapes.keepers:
+                self._escapes.adopt_keeper(worker_id, [])
+                continue
             endpoint, node_id = received.borrowers.get(worker_id, ("", b""))
             endpoint = endpoint or received.lines.get(worker_id, ("",))[0]
             if endpoint:

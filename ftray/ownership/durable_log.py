@@ -1,0 +1,207 @@
+"""What a durable actor commits, and the records in which it does so.
+
+Role: pure. The content is the last pickled state, the calls that have run since (`checkpoint_every`), the replies that
+their callers may not have received, and how often single calls were running in a crash. A record is a *snapshot* of all
+that, or the *change* since the previous record. Any prefix of the records restores a content in which a call has had
+its effect if and only if it has a stored reply, or its caller will never send it again.
+
+A reply is stored under its call's id until the caller acknowledges it, reconnects without asking for it, or dies. So
+the size depends on the calls in flight, not on the calls made.
+
+Rejected: a sequence number for each caller (calls that block, as a queue's do, end out of order, and one of them would
+keep all later replies; and every push of every actor would need the field).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Sequence
+
+import msgspec
+
+from ftray.wire.messages import Ref
+
+VERSION = 1
+LOG_BYTES_MIN = 256 << 10
+"""Changes are appended until they exceed the content's own size by this much."""
+OVERHEAD_BYTES = 64
+"""An upper bound on the encoding of one reply, value or call, beside its data."""
+SUSPECTS_MAX = 256
+
+
+class Reply(msgspec.Struct, array_like=True, gc=False):
+    """Any reply but a single value without references, which is stored as its bytes."""
+
+    values: list[bytes] = []
+    refs: dict[int, tuple[Ref, ...]] = {}
+    """The references inside the values, by index."""
+    yielded: bool = False
+    """The values are a generator's."""
+    error: bytes | None = None
+    mro: tuple[str, ...] = ()
+    """As in `TaskFailed`. Empty for an error that `retry_exceptions` does not apply to."""
+    exits: bool = False
+
+
+class LoggedCall(msgspec.Struct, array_like=True, gc=False):
+    """A call that is replayed on the last pickled state."""
+
+    task_id: bytes
+    method: str
+    num_returns: int
+    args: bytes
+    digest: bytes
+    """Of its outcome."""
+
+
+class Address(msgspec.Struct, array_like=True, gc=False, frozen=True):
+    endpoint: str
+    node_id: bytes
+
+
+Stored = tuple[bytes, bytes | Reply]
+"""A caller and its reply."""
+
+
+class Record(msgspec.Struct, array_like=True):
+    """The stored format. A snapshot is the change from nothing. `forgotten` applies before `replies`."""
+
+    version: int = VERSION
+    state: bytes | None = None
+    """Replaces the state, and the calls of earlier records."""
+    calls: list[LoggedCall] = []
+    forgotten: list[bytes] = []
+    replies: dict[bytes, Stored] = {}
+    callers: dict[bytes, Address | None] = {}
+    suspects: dict[bytes, int] = {}
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Record).decode
+
+
+def size_of(reply: bytes | Reply) -> int:
+    """An upper bound on a reply's bytes in a record."""
+    if isinstance(reply, bytes):
+        return OVERHEAD_BYTES + len(reply)
+    size = OVERHEAD_BYTES * (1 + len(reply.values)) + sum(map(len, reply.values)) + len(reply.error or b"")
+    return size + len(_encode((reply.refs, reply.mro)))
+
+
+def size_of_call(call: LoggedCall) -> int:
+    return OVERHEAD_BYTES + 4 * len(call.method) + len(call.args)
+
+
+class DurableLog:
+    """The content, and its change since the last record."""
+
+    def __init__(self) -> None:
+        self.state = b""
+        self.calls: list[LoggedCall] = []
+        self.replies: dict[bytes, Stored] = {}
+        self.callers: dict[bytes, Address] = {}
+        """Where to ask whether a caller with replies is alive."""
+        self.suspects: dict[bytes, int] = {}
+        """Calls that were started alone and have not ended -> how often."""
+        self.calls_bytes = self.replies_bytes = 0
+        self._change = Record()
+        self._appended_bytes: int | None = None
+        """Since the last snapshot; None before this process's first."""
+
+    @classmethod
+    def restore(cls, records: Iterable[bytes]) -> DurableLog:
+        """The content after a snapshot and its changes. Raises ValueError for records of another format."""
+        log = cls()
+        for data in records:
+            try:
+                record = _decode(data)
+            except msgspec.MsgspecError as error:
+                raise ValueError(f"it is damaged, or was written by a later release ({error})") from None
+            if record.version != VERSION:
+                raise ValueError(f"it has format {record.version}, and this release reads format {VERSION}")
+            log._apply(record)
+        log._change = Record()
+        return log
+
+    def _apply(self, record: Record) -> None:
+        if record.state is not None:
+            self.set_state(record.state)
+        self.add_calls(record.calls)
+        self.forget(record.forgotten)
+        for task_id, (caller, reply) in record.replies.items():
+            self.add_reply(caller, task_id, reply)
+        for caller, address in record.callers.items():
+            self.set_caller(caller, address)
+        self.suspects = record.suspects
+
+    # --- changes -----------------------------------------------------------------------------------------------------
+
+    def set_state(self, state: bytes) -> None:
+        if self.calls or state != self.state:
+            self.state = self._change.state = state
+            self.calls, self._change.calls, self.calls_bytes = [], [], 0
+
+    def add_calls(self, calls: Sequence[LoggedCall]) -> None:
+        self.calls += calls
+        self._change.calls += calls
+        self.calls_bytes += sum(map(size_of_call, calls))
+
+    def add_reply(self, caller: bytes, task_id: bytes, reply: bytes | Reply) -> None:
+        self.replies[task_id] = self._change.replies[task_id] = caller, reply
+        self.replies_bytes += size_of(reply)
+
+    def forget(self, task_ids: Iterable[bytes]) -> None:
+        """Drops the replies of calls that will not be repeated."""
+        replies, change = self.replies, self._change
+        for task_id in task_ids:
+            stored = replies.pop(task_id, None)
+            if stored is not None:
+                self.replies_bytes -= size_of(stored[1])
+                if change.replies.pop(task_id, None) is None:
+                    change.forgotten.append(task_id)
+
+    def set_caller(self, caller: bytes, address: Address | None) -> None:
+        """None removes it."""
+        self._change.callers[caller] = address
+        if address is None:
+            self.callers.pop(caller, None)
+        else:
+            self.callers[caller] = address
+
+    def suspect(self, task_id: bytes) -> None:
+        """Counts a start of this call. `acquit` undoes all of them, so those that remain ended in a crash."""
+        self.suspects[task_id] = self.suspects.pop(task_id, 0) + 1
+        if len(self.suspects) > SUSPECTS_MAX:  # their callers have given up
+            del self.suspects[next(iter(self.suspects))]
+
+    def acquit(self, task_id: bytes) -> None:
+        self.suspects.pop(task_id, None)
+
+    # --- queries -----------------------------------------------------------------------------------------------------
+
+    def reply(self, caller: bytes, task_id: bytes) -> bytes | Reply | None:
+        """The stored reply of a call that has had its effect."""
+        stored = self.replies.get(task_id)
+        return stored[1] if stored is not None and stored[0] == caller else None
+
+    def replies_to(self, caller: bytes, without: Container[bytes] = ()) -> list[bytes]:
+        return [task_id for task_id, (to, _) in self.replies.items() if to == caller and task_id not in without]
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.state) + self.calls_bytes + self.replies_bytes
+
+    # --- records -----------------------------------------------------------------------------------------------------
+
+    def take_record(self, room_bytes: int) -> tuple[bytes, bool]:
+        """The next record, and whether it is a snapshot. A change that exceeds `room_bytes` becomes a snapshot."""
+        change, self._change = self._change, Record()
+        size = self.size_bytes
+        mostly_new = change.state is not None and len(change.state) > max(size // 2, LOG_BYTES_MIN // 16)
+        if self._appended_bytes is not None and not mostly_new:
+            change.suspects = self.suspects
+            data = _encode(change)
+            self._appended_bytes += len(data)
+            if len(data) <= room_bytes and self._appended_bytes <= size + LOG_BYTES_MIN:
+                return data, False
+        self._appended_bytes = 0
+        return _encode(Record(VERSION, self.state, self.calls, [], self.replies, {**self.callers}, self.suspects)), True

@@ -1,0 +1,27 @@
+"""What a caller tells a durable actor beside its calls.
+
+Role: pure data. These notices are pushes of reserved methods that get no reply, so they keep their order with the calls
+and cost other actors nothing. Their payloads are task ids, end to end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ftray.ids import TASK_ID_BYTES
+from ftray.wire.messages import PushActorTask
+
+RESUME = "__ftray_resume__"
+"""The first push on a channel. `attempt` is the channel's number, which grows with each channel of the caller. The ids
+are of the calls that an earlier channel may have carried, and that have no answer."""
+RECEIVED = "__ftray_received__"
+"""The ids are of calls whose replies have arrived."""
+
+
+def notice(actor_id: bytes, method: str, task_ids: Iterable[bytes], number: int = 0) -> tuple[PushActorTask, bytes]:
+    return PushActorTask(b"", actor_id, method, 0, number), b"".join(task_ids)
+
+
+def task_ids_in(payload: bytes | bytearray | memoryview) -> list[bytes]:
+    data = bytes(payload)
+    return [data[start : start + TASK_ID_BYTES] for start in range(0, len(data), TASK_ID_BYTES)]

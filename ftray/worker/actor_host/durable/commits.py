@@ -1,0 +1,204 @@
+"""Output commit: sends a durable actor's log to its holder, and then the replies that depend on it.
+
+Role: shell around `ownership/durable_log.py`. The main thread *stages* calls: it puts their effect into the log. One
+commit is in flight at a time, and takes all that was staged meanwhile. Whichever thread reads its acknowledgement sends
+its replies and the next commit, so a long call delays neither.
+
+Rules:
+- Every reply waits for a commit that begins after its call, also a stored reply and that of a call that changed
+  nothing. The holder refuses a replaced incarnation, so no reply is stale.
+- A reference is kept for the actor before a record names it, and released after a record without it is held.
+- Methods run under the runtime's lock unless noted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+from ftray.ownership.durable_log import DurableLog, Reply
+from ftray.worker.actor_host.durable.outcomes import Call, messages_of
+from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.execution.replies import ReplySender
+from ftray.worker.objects.keeping import KeptReferences
+from ftray.worker.rpc.held_state import STATE_BYTES_MAX, HeldState
+from ftray.worker.rpc.liveness import Liveness
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.waiting import Waiter, block
+
+RECHECK_S = 0.05
+
+
+class Committer:
+    def __init__(
+        self, runtime: Runtime, log: DurableLog, held: HeldState, kept: KeptReferences, receiver: TaskReceiver,
+        replies: ReplySender, liveness: Liveness,
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._log = log
+        self._held = held
+        self._kept = kept
+        self._receiver = receiver
+        self._replies = replies
+        self._liveness = liveness
+        self._state_refs: list[Any] = []
+        self._reply_refs: dict[bytes, list[Any]] = {}
+        self._staged: list[Call] = []
+        self._dropped: list[Any] = []
+        """References that the next record no longer names."""
+        self._due = False
+        self._sent: list[Call] | None = None
+        """The calls of the commit in flight."""
+        self._waiter: Waiter | None = None
+        self._registering: list[Any] = []
+
+    @property
+    def busy(self) -> bool:
+        return self._sent is not None
+
+    def unanswered(self) -> list[bytes]:
+        """The calls that wait for a commit."""
+        return [call.message.task_id for call in (*(self._sent or ()), *self._staged)]
+
+    # --- references --------------------------------------------------------------------------------------------------
+
+    def end_task(self, call: Call) -> None:
+        """Ends a call that had references in its arguments. `keep` waits until those still held are registered."""
+        token = call.message.task_id, call.message.attempt
+        self._runtime.process_releases()
+        if not self._runtime.table.end_task(token) and token not in self._registering:
+            self._registering.append(token)
+            self._replies.awaited[token] = partial(self._on_registered, token)
+        self._runtime.flush()
+
+    def _on_registered(self, token: Any) -> None:
+        self._registering.remove(token)
+        self._notify()
+
+    def keep(self, state_refs: list[Any] | None, calls: Sequence[Call], wait: bool = True) -> None:
+        """Keeps the references of what is staged next. None: the state stays. Not under the lock."""
+        refs = [ref for call in calls if call.refs for ref in call.refs]
+        if state_refs and state_refs != self._state_refs:
+            refs += state_refs
+        if refs:
+            with self._runtime.lock:
+                self._kept.add(refs, self._notify)
+                self._runtime.flush()
+        if wait and (refs or self._registering):
+            self.wait_until(lambda: not self._registering and self._kept.confirmed())
+
+    def adopt(self, state_refs: list[Any], reply_refs: dict[bytes, list[Any]]) -> None:
+        """Takes over the references of a restored log, which are kept already."""
+        self._state_refs, self._reply_refs = state_refs, reply_refs
+        self._kept.add([*state_refs, *(ref for refs in reply_refs.values() for ref in refs)], self._notify)
+
+    # --- staging -----------------------------------------------------------------------------------------------------
+
+    def set_state(self, state: bytes, refs: list[Any]) -> None:
+        self._log.set_state(state)
+        if refs != self._state_refs:
+            self._dropped += self._state_refs
+            self._state_refs = refs
+
+    def stage(self, calls: Iterable[Call]) -> None:
+        """Stores the replies of calls whose effect is in the log, and commits."""
+        log = self._log
+        for call in calls:
+            call.payload = None
+            if call.caller:
+                log.add_reply(call.caller, call.message.task_id, call.reply)
+                if call.refs:
+                    self._reply_refs[call.message.task_id] = call.refs
+            self._staged.append(call)
+        self.commit()
+
+    def repeat(self, call: Call) -> None:
+        """Answers a call with its stored reply."""
+        call.refs = self._reply_refs.get(call.message.task_id)
+        self._staged.append(call)
+        self.commit()
+
+    def forget(self, task_ids: Sequence[bytes]) -> None:
+        """Drops stored replies. That is committed with the next call, or now if it releases references."""
+        self._log.forget(task_ids)
+        if self._reply_refs:
+            self._dropped += [ref for task_id in task_ids for ref in self._reply_refs.pop(task_id, ())]
+            if self._dropped:
+                self.commit()
+
+    # --- committing --------------------------------------------------------------------------------------------------
+
+    def commit(self) -> None:
+        """Commits the log now, or after the commit in flight."""
+        self._due = self._sent is not None
+        if not self._due:
+            self._sent, self._staged = self._staged, []
+            dropped, self._dropped = self._dropped, []
+            self._send(self._log.take_record(STATE_BYTES_MAX - self._held.size_bytes), partial(self._on_held, dropped))
+            self._runtime.reactor.flush_dirty()
+
+    def _send(self, record: tuple[bytes, bool], on_held: Callable[[], None]) -> None:
+        self._held.commit(record[0], record[1], on_held)
+
+    def _on_held(self, dropped: list[Any]) -> None:
+        calls, self._sent = self._sent or [], None
+        for call in calls:
+            self._answer(call)
+            if call.refs and not call.caller:
+                dropped += call.refs
+        if calls:
+            self._receiver.flush_channels()
+            if any(call.link.writing for call in calls):
+                self._runtime.run_in_loop(self._receiver.schedule_flush)  # the main thread may be in a long call
+        if dropped:
+            self._kept.remove(dropped)
+            self._runtime.tick_soon()
+            self._runtime.flush()
+        if self._due:
+            self.commit()
+        self._notify()
+
+    def _answer(self, call: Call) -> None:
+        link, message, reply = call.link, call.message, call.reply
+        if call.refs and not link.closed and link.peer.worker_id not in self._liveness.dead:
+            assert isinstance(reply, Reply)
+            table = self._runtime.table
+            for index, refs in reply.refs.items():
+                if (token := (message.task_id, message.attempt, index)) not in table.handoffs:
+                    table.hand_off(token, [ref.object_id for ref in refs], link.peer.worker_id)
+        items, last, payload = messages_of(call)
+        if items:
+            with self._receiver.reactor.lock:
+                for item, data in items:
+                    link.send(item, data)
+        self._replies.send(link, message, last, payload, False)
+
+    # --- waiting, in the main thread and not under the lock ----------------------------------------------------------
+
+    def settle(self, timeout_s: float | None = None) -> bool:
+        """Waits until all that is staged is held and answered, or for one turn of at most `timeout_s`."""
+        if timeout_s is not None:
+            return self._wait(self._is_settled, timeout_s) or self._is_settled()
+        self.wait_until(self._is_settled)
+        return True
+
+    def _is_settled(self) -> bool:
+        return self._sent is None
+
+    def wait_until(self, condition: Callable[[], bool]) -> None:
+        while not self._wait(condition, RECHECK_S):
+            self._runtime.check_open()
+
+    def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        with self._runtime.lock:
+            if condition():
+                return True
+            waiter = self._waiter = Waiter(1)
+        block(self._runtime.reactor, waiter, timeout_s)
+        return False
+
+    def _notify(self) -> None:
+        waiter, self._waiter = self._waiter, None
+        if waiter is not None:
+            waiter.ready(b"", None)  # type: ignore[arg-type]

@@ -1,0 +1,113 @@
+"""What `checkpoint_every` needs to know about calls: which need no replay, and whether a replay had the same outcome.
+
+Role: shell, because it runs the `__reduce__` methods of results.
+
+Rejected: hashing a result's pickle (equal values have different pickles in two processes, because of the order of sets
+and the identity of strings).
+"""
+
+from __future__ import annotations
+
+import dis
+import marshal
+from hashlib import blake2b
+from itertools import pairwise
+from pickle import PickleBuffer
+from types import BuiltinFunctionType, FunctionType
+from typing import Any
+
+from ftray.worker.objects.refs import ObjectRef
+
+DIGEST_BYTES = 8
+_SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
+_MARSHAL_VERSION = 2
+"""The last one whose output does not depend on the identity of objects."""
+_REFLECTION = frozenset(("super", "locals", "vars", "eval", "exec", "_getframe", "currentframe"))
+
+
+def digest_of(value: Any) -> bytes:
+    """A hash that is the same for equal values in any process. What cannot be taken apart counts by its type alone."""
+    try:
+        return _digest(value, {})
+    except RecursionError:
+        return bytes(DIGEST_BYTES)
+
+
+def _hash(*parts: Any) -> bytes:
+    hashed = blake2b(digest_size=DIGEST_BYTES)
+    for part in parts:
+        hashed.update(part)
+    return hashed.digest()
+
+
+def _digest(value: Any, seen: dict[int, tuple[Any, bytes]]) -> bytes:
+    kind = type(value)
+    if kind in _SCALARS or (kind in (list, tuple) and _SCALARS.issuperset(map(type, value))):
+        return _hash(marshal.dumps(value, _MARSHAL_VERSION))
+    if id(value) not in seen:
+        seen[id(value)] = value, b"cycle"
+        seen[id(value)] = value, _hash(kind.__name__.encode(), *_parts(value, kind, seen))
+    return seen[id(value)][1]
+
+
+def _parts(value: Any, kind: type, seen: dict[int, tuple[Any, bytes]]) -> list[Any]:
+    if kind is list or kind is tuple:
+        return [_digest(item, seen) for item in value]
+    if kind is dict or isinstance(value, set | frozenset):
+        return sorted(_digest(item, seen) for item in (value.items() if kind is dict else value))
+    if kind is PickleBuffer:
+        return [value.raw()]
+    if kind is bytearray or kind is memoryview:
+        return [bytes(value)]
+    if isinstance(value, type | FunctionType | BuiltinFunctionType):
+        return [value.__name__.encode()]
+    if kind is ObjectRef:  # reducing it would pin its object
+        return [value.binary()]
+    try:
+        reduced = value.__reduce_ex__(5)
+        if not isinstance(reduced, str):
+            _, args, state, items, pairs = (*reduced, None, None, None)[:5]
+            reduced = args, state, list(items or ()), dict(pairs or ())
+    except Exception:
+        return []
+    return [_digest(reduced, seen)]
+
+
+class Readers:
+    """Recognises calls that cannot change the instance, such as one that returns a count and the process id.
+
+    The proof is in the bytecode: the method uses `self` only to read attributes, and these hold immutable scalars.
+    """
+
+    def __init__(self) -> None:
+        self._read: dict[Any, tuple[str, ...] | None] = {}
+
+    def only_reads(self, method: Any, instance: Any) -> bool:
+        function = getattr(method, "__func__", None)
+        if type(function) is not FunctionType or method.__self__ is not instance:
+            return False
+        code = function.__code__
+        if code not in self._read:
+            self._read[code] = _attributes_read(function)
+        names = self._read[code]
+        if names is None:
+            return False
+        attributes = getattr(instance, "__dict__", {})
+        return all(name in attributes and type(attributes[name]) in _SCALARS for name in names)
+
+
+def _attributes_read(function: FunctionType) -> tuple[str, ...] | None:
+    """None if the function does anything else with its first argument."""
+    code = function.__code__
+    if not code.co_argcount or code.co_varnames[0] in code.co_cellvars or not _REFLECTION.isdisjoint(code.co_names):
+        return None
+    own = code.co_varnames[0]
+    steps = list(dis.get_instructions(code))
+    names = []
+    for step, following in pairwise(steps):
+        used = step.argval if type(step.argval) is tuple else (step.argval,)
+        if step.opcode in dis.haslocal and own in used:
+            if "LOAD_FAST" not in step.opname or own in used[:-1] or following.opname != "LOAD_ATTR":
+                return None
+            names.append(following.argval)
+    return tuple(names)

@@ -1,0 +1,227 @@
+"""Runs methods on the instance of a durable actor, and rebuilds the instance from the log.
+
+Role: shell, in the actor's main thread. A coroutine method runs to its end before the next call begins.
+
+With `checkpoint_every`, a call is logged only if its arguments alone repeat it. One that takes or returns references,
+submits tasks, calls `put` or is cancelled is followed by a snapshot instead, so a replay never repeats those effects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any
+
+from ftray import system
+from ftray.exceptions import FtrayError, SerializationError
+from ftray.ids import children_prefix
+from ftray.ownership.durable_log import DurableLog, LoggedCall, Reply
+from ftray.serialization.actor_state import StateCodec
+from ftray.serialization.codec import deserialize_args, serialize
+from ftray.wire.messages import ActorCreation, PushActorTask
+from ftray.worker.actor_host.durable.outcomes import Call, OutcomePacker
+from ftray.worker.actor_host.durable.parking import Expire, Park
+from ftray.worker.actor_host.durable.replay import Readers, digest_of
+from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
+from ftray.worker.actor_host.modes import ActorMethods
+from ftray.worker.objects.store_client import ArgumentsPendingError
+from ftray.worker.runtime.context import TaskContext, current_task
+from ftray.worker.runtime.coroutines import must_await
+from ftray.worker.runtime.fork_guard import end_child
+from ftray.worker.runtime.state import Runtime
+
+
+class CallRunner:
+    """Owns the instance. `end_task` ends a call whose arguments had references, under the runtime's lock."""
+
+    def __init__(
+        self, runtime: Runtime, host: ActorHost, spec: ActorCreation, codec: StateCodec, packer: OutcomePacker,
+        end_task: Callable[[Call], None],
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._host = host
+        self._spec = spec
+        self._codec = codec
+        self._packer = packer
+        self._end_task = end_task
+        self.methods = ActorMethods(spec, None)
+        self.context: TaskContext | None = None
+        """Of the running call."""
+        self.logged: list[LoggedCall] | None = None
+        """What repeats the calls since `begin_batch`; None if the state has to be pickled."""
+        self._readers = Readers()
+        self._checks_replay = not getattr(host.state.actor_class, "__ftray_deterministic__", False)
+        self._reruns = 0
+        self._await = _blocking_runner(spec.asynchronous) if spec.asynchronous else None
+        self.begin_batch()
+
+    def begin_batch(self) -> None:
+        self.logged = [] if self._spec.checkpoint_every > 1 else None
+
+    def construct(self, cls: type, args: list[Any], kwargs: dict[str, Any]) -> None:
+        async def construct() -> Any:
+            return cls(*args, **kwargs)
+
+        self.methods = ActorMethods(self._spec, self._await(construct()) if self._await else cls(*args, **kwargs))
+
+    # --- calls -------------------------------------------------------------------------------------------------------
+
+    def run(self, call: Call, again: bool) -> Park | Expire | None:
+        """Runs a call and sets its reply, unless it parks or crashes the actor. `again`: it has run here before.
+
+        Raises ArgumentsPendingError."""
+        host, message = self._host, call.message
+        context = self._context_of(message, again)
+        started = host.state.started[message.task_id] = system.perf_counter()
+        if host.detached:
+            host.on_detached_call(call.link, context, started)
+        variable = current_task.set(context)
+        call.reply, call.refs, call.digests = b"", None, None
+        held = ran = failed = False
+        data: bytes | None = None
+        request = None
+        try:
+            args, kwargs, held = host.load_arguments(message, call.payload, again or host.deferred.closed)
+            method = self.methods.method(message)
+            if self.logged is not None and not self._readers.only_reads(method, self.methods.instance):
+                ran, data = True, _loggable_arguments(call, args, kwargs, held)
+                call.digests = [] if self._checks_replay else None
+            request = self._invoke(call, method, args, kwargs)
+        except BaseException as error:
+            if isinstance(error, ArgumentsPendingError):
+                raise
+            failed = True
+            if host.state.forked:
+                end_child(error)
+            if not exit_uncleanly(host.state, error):
+                self._packer.fail(call, error, context.function_name)
+        finally:
+            args = kwargs = None  # type: ignore[assignment]
+            current_task.reset(variable)
+            self.context = None
+            del host.state.started[message.task_id]
+        if held:
+            with self._runtime.lock:
+                self._end_task(call)
+        if self._runtime.observer is not None and request is None:
+            self._runtime.observer.on_task_ran(message, started, failed)
+        call.work_us = int((system.perf_counter() - started) * 1e6)
+        if ran and request is None:
+            self._log(call, data, context)
+        return request
+
+    def _context_of(self, message: PushActorTask, again: bool) -> TaskContext:
+        prefix = b""
+        if again:  # its children must not get the ids of those of its earlier run
+            self._reruns += 1
+            prefix = children_prefix(self._runtime.worker_id + message.task_id, self._reruns)
+        name = self.methods.name(message.method)
+        context = self.context = TaskContext(prefix, message.task_id, message.attempt, name, message.actor_id)
+        if message.name:
+            context.rename(message.name)
+        return context
+
+    def _invoke(self, call: Call, method: Any, args: list[Any], kwargs: dict[str, Any]) -> Park | Expire | None:
+        result = method(*args, **kwargs)
+        if self._await is not None:
+            if must_await(result):
+                result = self._await(result)
+            if hasattr(result, "__aiter__") and call.message.num_returns not in (0, 1):
+                result = _blocking_iterator(aiter(result), self._await)
+        if self._host.state.forked:
+            end_child()
+        if type(result) is Park or type(result) is Expire:
+            return result
+        self._packer.succeed(call, result, self._is_cancelled)
+        return None
+
+    def _is_cancelled(self) -> bool:
+        return self.context is not None and self.context.cancelled
+
+    def _log(self, call: Call, data: bytes | None, context: TaskContext) -> None:
+        message, reply = call.message, call.reply
+        has_children = context.counter() > 0
+        exits = isinstance(reply, Reply) and reply.exits
+        if self.logged is None or data is None or call.refs or has_children or context.cancelled or exits:
+            self.logged = None
+        else:
+            self.logged.append(LoggedCall(message.task_id, message.method, message.num_returns, data, _digest(call)))
+
+    # --- restoring ---------------------------------------------------------------------------------------------------
+
+    def restore(self, log: DurableLog, on_ref: Callable[..., Any] | None = None) -> None:
+        """Replaces the instance with the log's. Raises FtrayError."""
+        name = self._spec.class_name
+        self.methods = ActorMethods(self._spec, None)  # first: both instances may not fit in memory
+        try:
+            self.methods = ActorMethods(self._spec, self._codec.load(log.state, on_ref))
+        except Exception as error:
+            raise SerializationError(
+                f"the saved state of the durable actor {name} cannot be loaded: {type(error).__name__}: {error}. "
+                "Its `__setstate__` must accept what its `__getstate__` returns, in a new process."
+            ) from error
+        for index, logged in enumerate(log.calls):
+            if self._replay(logged) != logged.digest:
+                raise FtrayError(
+                    f"the state of the durable actor {name} cannot be restored: the replay of {name}.{logged.method}, "
+                    f"call {index + 1} after the last checkpoint, had another result than the call itself. With "
+                    "checkpoint_every, methods must be deterministic: remove that option, or pass times and random "
+                    "numbers as arguments."
+                )
+        self.begin_batch()
+
+    def _replay(self, logged: LoggedCall) -> bytes:
+        message = PushActorTask(logged.task_id, self._spec.task_id, logged.method, logged.num_returns)
+        call = Call(None, message, b"", b"")  # type: ignore[arg-type]
+        call.digests = [] if self._checks_replay else None
+        variable = current_task.set(self._context_of(message, True))
+        try:
+            self._invoke(call, self.methods.method(message), *deserialize_args(logged.args))
+        except BaseException as error:
+            self._packer.fail(call, error, logged.method)
+        finally:
+            current_task.reset(variable)
+            self.context = None
+        return _digest(call)
+
+
+def _digest(call: Call) -> bytes:
+    digests = call.digests
+    if digests is None:
+        return b""
+    return digests[0] if len(digests) == 1 else digest_of(digests)
+
+
+def _loggable_arguments(call: Call, args: list[Any], kwargs: dict[str, Any], held: bool) -> bytes | None:
+    """The arguments with their values in place of top-level references. None if a replay cannot use them."""
+    if call.message.method == "__ftray_call__":  # nothing is known about the function
+        return None
+    if not held:
+        return bytes(call.payload)
+    try:
+        serialized = serialize([args, kwargs])
+    except SerializationError:
+        return None
+    return None if serialized.refs else serialized.to_bytes()
+
+
+def _blocking_runner(library: str) -> Callable[[Any], Any]:
+    """A function that waits for an awaitable in the actor's event loop, which runs only meanwhile."""
+
+    async def awaited(awaitable: Any) -> Any:
+        return await awaitable
+
+    if library == "trio":
+        import trio
+
+        return lambda awaitable: trio.run(awaited, awaitable)
+    import asyncio  # slow to import
+
+    loop = asyncio.new_event_loop()
+    asyncio.set_event_loop(loop)
+    return lambda awaitable: loop.run_until_complete(awaited(awaitable))
+
+
+def _blocking_iterator(iterator: AsyncIterator[Any], wait: Callable[[Any], Any]) -> Iterator[Any]:
+    end = object()
+    while (item := wait(anext(iterator, end))) is not end:
+        yield item

@@ -1,0 +1,174 @@
+"""Keeps the objects that a durable actor's state refers to, also while the actor has no process.
+
+Role: shell, under the runtime's lock. The actor itself, not its worker, borrows them: a *keeper* is a borrower whose id
+is made from the actor's. An owner removes it when the actor says so, or is dead for good. `KeptReferences` is the
+actor's side and `Keepers` the owner's.
+
+The request is a query, which an owner of an earlier release refuses. Its objects then last only as long as a process
+of the actor holds them. A crash between a request and the commit that it belongs to keeps an object until the actor
+ends.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from ftray.gcs.client import Watch
+from ftray.gcs.state.tables import ActorRecord, ActorState, Change, Table
+from ftray.ids import WORKER_ID_BYTES
+from ftray.ownership.references import LOST
+from ftray.wire.messages import ClientQuery, ClientReply
+from ftray.wire.reactor import Link
+from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.worker.rpc.peers import Peers
+from ftray.worker.runtime.state import Runtime
+
+QUERY = "keep"
+ASK_AGAIN_MS = 1_000.0
+"""A reply that had to wait may be lost with its link, or with its owner."""
+_MARK = b"K"
+
+
+class Keepers:
+    """The durable actors that keep objects of this process. As a container, it tells keepers from processes."""
+
+    def __init__(self, runtime: Runtime, gcs: GcsAccess) -> None:
+        self._runtime = runtime
+        self._gcs = gcs
+        self._watch: Watch | None = None
+        self._watched: set[bytes] = set()
+
+    def __contains__(self, borrower: object) -> bool:
+        return isinstance(borrower, bytes) and len(borrower) > WORKER_ID_BYTES
+
+    def on_query(self, link: Link, message: ClientQuery) -> None:
+        asked = message.arguments
+        reply = partial(link.send, ClientReply(message.request))
+        if self.change(asked["keeper"], asked["add"], asked["remove"], reply):
+            reply()
+
+    def change(self, keeper: bytes, add: list[bytes], remove: list[bytes], on_safe: Callable[[], None]) -> bool:
+        """True if the added objects would survive this process now. Else `on_safe` is called when they would."""
+        table, escapes = self._runtime.table, self._runtime.escapes
+        self.adopt(keeper, add)
+        for object_id in remove:
+            table.borrower_removed(object_id, keeper)
+        if keeper not in table.borrowed_by:
+            self._unwatch(keeper)
+        if escapes is None:
+            return True
+        escapes.on_keepers_changed(add + remove)
+        return not add or escapes.escape(add, on_safe)
+
+    def adopt(self, keeper: bytes, object_ids: Iterable[bytes] = ()) -> None:
+        """Adds a keeper's objects, and follows its actor."""
+        table, client = self._runtime.table, self._gcs.client
+        for object_id in object_ids:
+            table.borrower_added(object_id, keeper)
+        if keeper in table.borrowed_by and keeper not in self._watched:
+            self._watched.add(keeper)
+            if self._watch is None:
+                self._watch = client.watch((Table.ACTORS,), (), self._on_record)
+            client.add_watch_key(self._watch, keeper.removeprefix(_MARK))
+
+    def _unwatch(self, keeper: bytes) -> None:
+        if keeper in self._watched and self._watch is not None:
+            self._watched.discard(keeper)
+            self._gcs.client.remove_watch_key(self._watch, keeper.removeprefix(_MARK))
+
+    def _on_record(self, change: Change) -> None:
+        if isinstance(change.record, ActorRecord):
+            self._on_read(change.key, change.record)
+        else:  # a head that lags may not know the actor yet
+            self._gcs.actor(change.key, partial(self._on_read, change.key))
+
+    def _on_read(self, actor_id: bytes, record: ActorRecord | None) -> None:
+        if record is None or record.state == ActorState.DEAD:
+            keeper = _MARK + actor_id
+            self.change(keeper, [], sorted(self._runtime.table.borrowed_by.get(keeper, ())), _ignored)
+            self._runtime.flush()
+
+
+def _ignored(*_: Any) -> None:
+    """Nothing waits for a removal."""
+
+
+class KeptReferences:
+    """Counts the uses of references in one durable actor's log, and tells their owners of the first and the last."""
+
+    def __init__(self, runtime: Runtime, peers: Peers, own: Keepers, actor_id: bytes) -> None:
+        self._runtime = runtime
+        self._peers = peers
+        self._own = own
+        self._keeper = _MARK + actor_id
+        self._uses: Counter[bytes] = Counter()
+        self._unconfirmed: dict[object, bytes | None] = {}
+        """Requests -> the owner that was asked."""
+
+    def add(self, refs: Iterable[ObjectRef[Any]], on_confirmed: Callable[[], None]) -> None:
+        """The caller holds the references until it has removed them. `on_confirmed` is called for each owner."""
+        new = []
+        for ref in refs:
+            self._uses[ref.binary()] += 1
+            if self._uses[ref.binary()] == 1:
+                new.append(ref.binary())
+        for owner, object_ids in self._by_owner(new).items():
+            self._unconfirmed[request := object()] = owner
+            self._ask(request, object_ids, on_confirmed)
+
+    def remove(self, refs: Iterable[ObjectRef[Any]]) -> None:
+        gone = []
+        for ref in refs:
+            self._uses[ref.binary()] -= 1
+            if not self._uses[ref.binary()]:
+                del self._uses[ref.binary()]
+                gone.append(ref.binary())
+        for owner, object_ids in self._by_owner(gone).items():
+            if owner is None:
+                self._own.change(self._keeper, [], object_ids, _ignored)
+            else:
+                self._send(owner, [], object_ids, _ignored)
+
+    def confirmed(self) -> bool:
+        """Whether all added references would survive this process, as far as their owners are alive."""
+        return all(owner in self._peers.dead for owner in self._unconfirmed.values())
+
+    def _by_owner(self, object_ids: list[bytes]) -> dict[bytes | None, list[bytes]]:
+        found: dict[bytes | None, list[bytes]] = {}
+        for object_id in object_ids:
+            entry = self._runtime.entries.get(object_id)
+            if entry is not None and (entry.owner is None or entry.registration != LOST):
+                found.setdefault(entry.owner, []).append(object_id)
+        return found
+
+    def _ask(self, request: object, object_ids: list[bytes], on_confirmed: Callable[[], None]) -> None:
+        def on_reply(*_: Any) -> None:
+            self._unconfirmed.pop(request, None)
+            on_confirmed()
+
+        def ask_again() -> None:
+            self._peers.cancel_query(number)
+            if request in self._unconfirmed:
+                self._ask(request, [x for x in object_ids if x in self._uses], on_confirmed)
+                self._runtime.flush()
+
+        owner = self._unconfirmed[request]
+        if owner is None:
+            if self._own.change(self._keeper, object_ids, [], on_reply):
+                on_reply()
+        elif number := self._send(owner, object_ids, [], on_reply):
+            self._runtime.reactor.call_later(ASK_AGAIN_MS, ask_again)
+        else:
+            on_reply()
+
+    def _send(self, owner: bytes, add: list[bytes], remove: list[bytes], on_reply: Callable[[Any], None]) -> int:
+        """Returns the query's number, or 0 if there is nothing to ask or the owner is dead."""
+        object_ids = add or remove
+        line = self._peers.link_to(owner, self._runtime.entries[object_ids[0]].owner_endpoint) if object_ids else None
+        if line is None:
+            return 0
+        return self._peers.ask(line, QUERY, {"keeper": self._keeper, "add": add, "remove": remove}, on_reply)
