@@ -45,6 +45,8 @@ class Node:
             demand=SimpleNamespace(
                 view=SimpleNamespace(staying=lambda: self.responsive), has_staying_peer=lambda: True
             ),
+            jobs=SimpleNamespace(with_job=lambda job_id, then: then()),
+            records=SimpleNamespace(own={}, forget=id, held_for=lambda worker_id: None),
         )
 
     def tick(self):
