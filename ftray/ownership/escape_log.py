@@ -56,8 +56,6 @@ class ObjectRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False
     """The durable actors whose states refer to it."""
     lender: tuple[bytes, str] | None = None
     """For a borrowed object, which has nothing else: its owner and the endpoint."""
-    handle: bool = False
-    """It counts the handles of an actor."""
 
 
 class Arguments(msgspec.Struct, array_like=True):
@@ -184,11 +182,8 @@ class EscapeLog:
     def _write_object(self, object_id: bytes, left: list[bytes]) -> None:
         """Appends the objects that it depends on to `left`."""
         entry, owner = self._entries.get(object_id), self._owner
-        if entry is None:
-            return
-        handle = entry.owner is None and owner.is_handle(object_id)
-        if handle and object_id not in self.objects and not owner.keepers_of(entry):
-            return  # an actor ends with its owner, or has none, unless a durable actor has created it
+        if entry is None or (entry.owner is None and owner.is_handle(object_id)):
+            return  # an actor ends with its owner, or has none
         if entry.owner is not None:
             record = ObjectRecord(lender=(entry.owner, entry.owner_endpoint))
         elif entry.state is INLINE:
@@ -198,7 +193,6 @@ class EscapeLog:
         else:
             record = ObjectRecord(_FAILED, owner.packed_error(entry.value)) if entry.state is FAILED else ObjectRecord()
         if entry.owner is None:
-            record.handle = handle
             if entry.contains:
                 record.contains = entry.contains
                 left += entry.contains
@@ -211,7 +205,7 @@ class EscapeLog:
         self.size_bytes += len(data) - self.objects.get(object_id, 0)
         self.objects[object_id] = len(data)
         self._put(object_id, data)
-        if entry.owner is None and not handle and (entry.state is PENDING or entry.state is IN_STORE):
+        if entry.owner is None and (entry.state is PENDING or entry.state is IN_STORE):
             task_id = object_id[:16]
             self._results.setdefault(task_id, {})[object_id] = None
             if task_id not in self._tasks:

@@ -85,4 +85,5 @@ def add_submission(core: Core, **types: Any) -> None:
     core.reconstruction, core.recovery = built.reconstruction, built.recovery
     core.escapes, core.roll_calls = built.escapes, built.roll_calls
     core.escapes.keepers, core.escapes.adopt_keeper = core.keepers, core.keepers.adopt
+    core.escapes.fostered = core.actors.creation.fostered
     core.unfinished_tasks = built.unfinished_tasks

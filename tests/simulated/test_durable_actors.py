@@ -291,6 +291,7 @@ def test_an_actor_that_it_has_created_stays_alive(cluster, kind):
     time.sleep(5)
     assert get(get(actor.kept_value.remote()).add.remote(2)) == 2
     get(actor.keep.remote(None))
+    wait_until(lambda: not ftray.util.list_named_actors(), 60, "the child ends with its last handle")
 
 
 def make_durable_child(instance):

@@ -18,10 +18,10 @@ import msgspec
 
 from ftray.exceptions import ActorDiedError, ActorExistsError, GcsUnavailableError
 from ftray.gcs.state.commands import ActorOutOfScope, KillActor, KvDelete, RegisterActor
-from ftray.gcs.state.tables import ActorRecord, Code
+from ftray.gcs.state.tables import Code
 from ftray.ids import RETURN_INDEX
 from ftray.ownership.calls import DEAD, ActorCalls
-from ftray.ownership.objects import FAILED, PENDING
+from ftray.ownership.objects import FAILED, INLINE, PENDING
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import load_task_error
 from ftray.wire.messages import ActorCreation, Dependency
@@ -33,6 +33,9 @@ from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.streams import NONE_PICKLED as NONE_PICKLED
 
 INDEX0 = RETURN_INDEX[0]
+FOSTERED = (NONE_PICKLED + b"fostered", NONE_PICKLED + b"fostered, detached")
+"""The values of fostered actors' handle objects, by which a successor recognises them. Both load as None."""
+OUT_OF_SCOPE = "all handles to it went out of scope"
 
 Deps = tuple[tuple[int | str, bytes], ...]
 
@@ -74,8 +77,8 @@ class ActorCreator:
         self._actors = actors
         self.owned: set[bytes] = set()
         """Non-detached actors created here."""
-        self._fostered: dict[bytes, ActorOutOfScope | KillActor] = {}
-        """Those of them that have another owner in the GCS, or none -> the command that ends them."""
+        self.fostered: dict[bytes, bool] = {}
+        """Those of them that have another owner in the GCS (`api/fostering.py`) -> whether they are detached there."""
         self.holds: dict[bytes, tuple[bytes, ...]] = {}
         """Actors created here -> the object ids in their constructor arguments."""
         self.waiting: set[bytes] = set()
@@ -181,7 +184,7 @@ class ActorCreator:
         """Another actor has the name, so there is nothing to kill."""
         self.release_arguments(actor_id)
         self.owned.discard(actor_id)
-        self._fostered.pop(actor_id, None)
+        self.fostered.pop(actor_id, None)
         self._delete_handle_metadata(actor_id)
         self._actors.forget(actor_id)
 
@@ -192,7 +195,8 @@ class ActorCreator:
         if entry is None or entry.owner is not None or entry.state is not PENDING:
             return
         if error is None:
-            self._runtime.states.resolve(object_id, entry, NONE_PICKLED)
+            detached = self.fostered.get(actor_id)
+            self._runtime.states.resolve(object_id, entry, NONE_PICKLED if detached is None else FOSTERED[detached])
         else:
             self._runtime.states.fail(object_id, entry, error)
 
@@ -217,41 +221,28 @@ class ActorCreator:
             self.owned.discard(actor_id)
             self.release_arguments(actor_id)
             self._delete_handle_metadata(actor_id)
-            end = self._fostered.pop(actor_id, None)
+            detached = self.fostered.pop(actor_id, None)
+            end: ActorOutOfScope | KillActor = ActorOutOfScope(actor_id, self._runtime.worker_id)
+            if detached is not None:
+                end = KillActor(actor_id, True, OUT_OF_SCOPE) if detached else ActorOutOfScope(actor_id)
             if calls.state != DEAD:
-                self._gcs.command(end or ActorOutOfScope(actor_id, self._runtime.worker_id), lambda result: None)
+                self._gcs.command(end, lambda result: None)
             return True
         if actor_id in self.holds and calls.state != DEAD:
             return False  # detached, and it may restart
         self.release_arguments(actor_id)
         return True
 
-    def adopt_fostered(self, actor_id: bytes) -> None:
-        """In the successor of the process that counted an actor's handles: takes over its end, if it is fostered."""
-
-        def on_read(record: ActorRecord | None) -> None:
-            if record is None:
-                self._actors.mark_dead(actor_id, ActorDiedError("its creator died first", actor_id=actor_id.hex()))
-            self.settle_handle(actor_id)
-            if record is not None and self._is_fostered(record):
-                calls = self._actors.watch(actor_id, record.class_name)
-                self._foster(actor_id, record.detached)
-                if calls.handle_id not in self._runtime.entries and self.on_handle_freed(calls):
-                    self._actors.forget(actor_id)
-            self._runtime.flush()
-
-        if actor_id not in self._actors.calls:
-            self._actors.watch(actor_id, "")
-        self._gcs.actor(actor_id, on_read)
+    def adopt_fostered(self) -> None:
+        """In a successor: takes over the end of the fostered actors whose handle objects it has inherited."""
+        for object_id, entry in list(self._runtime.entries.items()):
+            if entry.owner is None and entry.state is INLINE and entry.value in FOSTERED:
+                self._actors.watch(object_id[:16], "")
+                self._foster(object_id[:16], bool(FOSTERED.index(entry.value)))
 
     def _foster(self, actor_id: bytes, detached: bool) -> None:
         self.owned.add(actor_id)
-        kill = KillActor(actor_id, True, "all handles to it went out of scope")
-        self._fostered[actor_id] = kill if detached else ActorOutOfScope(actor_id)
-
-    def _is_fostered(self, record: ActorRecord) -> bool:
-        creation = msgspec.msgpack.decode(record.creation, type=ActorCreation) if record.creation else None
-        return creation is not None and creation.fostered and creation.owner == self._runtime.worker_id
+        self.fostered[actor_id] = detached
 
     def _delete_handle_metadata(self, actor_id: bytes) -> None:
         calls = self._actors.calls.get(actor_id)

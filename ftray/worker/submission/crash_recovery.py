@@ -76,9 +76,7 @@ class CrashRecovery:
         for actor_id, calls in list(actors.calls.items()):
             if calls.handle_id not in runtime.entries:
                 self._gcs.actor(actor_id, partial(self._on_own_actor, actor_id))
-        for object_id, record in recovered.objects.items():
-            if record.handle:
-                actors.creation.adopt_fostered(object_id[:16])
+        actors.creation.adopt_fostered()
         for actor_id, object_ids in self._kept.items():
             escapes.adopt_keeper(actor_id, object_ids)
         escapes.record_all((x, each.class_name, each.holds) for x, each in recovered.actors.items())
@@ -86,7 +84,7 @@ class CrashRecovery:
         runtime.flush()
 
     def _on_imported(self, object_id: bytes, record: ObjectRecord) -> None:
-        if record.state == PENDING.value and not record.handle:
+        if record.state == PENDING.value:
             self._unfinished.append(object_id)
         if record.state in (PENDING.value, IN_STORE.value):
             self._reconstruction.moved.add(object_id)  # its copies may be anywhere

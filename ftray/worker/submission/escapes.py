@@ -64,6 +64,8 @@ class Escapes:
         self.on_requested: Callable[[], None] = lambda: None
         self.keepers: Container[bytes] = ()
         """The borrowers that are durable actors."""
+        self.fostered: Container[bytes] = ()
+        """The actors that outlive this process, whose handle objects are recorded like others."""
         self.adopt_keeper: Callable[[bytes, list[bytes]], None] = lambda actor_id, object_ids: None
         self._reset = True
         self._ended = self._warned = self._review_due = False
@@ -266,7 +268,7 @@ class Escapes:
     # --- the log's questions -----------------------------------------------------------------------------------------
 
     def is_handle(self, object_id: bytes) -> bool:
-        return object_id[16:] == INDEX0 and object_id[:16] in self._actors
+        return object_id[16:] == INDEX0 and object_id[:16] in self._actors and object_id[:16] not in self.fostered
 
     def function(self, function_id: bytes) -> bytes | None:
         return self._functions.recent.get(function_id)

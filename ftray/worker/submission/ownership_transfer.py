@@ -219,9 +219,9 @@ class OwnershipTransfer:
             calls.unowned = calls.handle_id not in self._runtime.entries
             if owned:
                 self._actors.creation.owned.add(actor_id)
-                self._actors.creation.adopt_fostered(actor_id)
             if holds:
                 self._actors.creation.holds[actor_id] = holds
+        self._actors.creation.adopt_fostered()
         for worker_id, (endpoint, unacknowledged) in received.lines.items():
             if unacknowledged or self._runtime.table.registering(worker_id):
                 line = self._peers.outgoing[worker_id] = Line(worker_id, endpoint)
