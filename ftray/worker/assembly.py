@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("ftray.worker")
 
 
-def assemble(runtime: Runtime, session_dir: str) -> Core:
+def assemble(runtime: Runtime, session_dir: str, gcs_client_id: bytes = b"") -> Core:
     """Creates the components of a driver or worker, without connecting."""
-    client = GcsClient(runtime.reactor, [f"unix:{session_dir}/sockets/gcs.sock"], runtime.worker_id)
+    client = GcsClient(runtime.reactor, [f"unix:{session_dir}/sockets/gcs.sock"], gcs_client_id or runtime.worker_id)
     core = Core(runtime, GcsAccess(runtime.reactor, client))
     add_submission(core)
     for router in (core.raylet.router, core.peers.router):

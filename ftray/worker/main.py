@@ -10,6 +10,7 @@ import logging
 import sys
 
 from ftray import system
+from ftray.ids import content_hash
 from ftray.store.arena import Arena
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, ROLE_TASK
@@ -66,7 +67,9 @@ def worker_main(start: WorkerStart) -> None:
     runtime = Runtime(
         start.config, start.token, start.cluster_id, start.worker_id, endpoint, is_driver=False, tls_dir=start.tls_dir
     )
-    core = assemble(runtime, start.session_dir)
+    # A successor has its predecessor's worker id, under which the GCS would take its commands for stale copies.
+    own_id = content_hash(start.worker_id + start.node_id + b"%d" % system.getpid()) if start.is_successor else b""
+    core = assemble(runtime, start.session_dir, own_id)
     runtime.node_id = start.node_id
     runtime.raylet_endpoint = start.raylet_endpoint
     core.execution = execution = Execution(
