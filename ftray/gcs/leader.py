@@ -153,9 +153,8 @@ class Leader:
         for effect in effects:
             proposed = self._run_effects(effect) or proposed
         if checks_health and (suspects := self.health.suspects()):  # after the effects, which mark them as silent
-            for effect in self.durable_actors.fail_over(
-                state, suspects, self.health.tracked_count, self.actors.placement
-            ):
+            actors, nodes = self.actors, self.health.tracked_count
+            for effect in self.durable_actors.fail_over(state, suspects, nodes, actors.placement, actors.runs_durable):
                 proposed = self._run_effects(effect) or proposed
         return proposed
 

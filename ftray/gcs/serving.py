@@ -34,11 +34,12 @@ WhenConfirmed = Callable[[Link, "GcsRead | None"], None]
 class Client:
     """The state of one link, kept in `link.peer`."""
 
-    __slots__ = ("client_id", "leaves", "node_id", "rolled_back", "seen", "snapshot", "waits", "watcher")
+    __slots__ = ("client_id", "leaves", "node_id", "rolled_back", "runs_durable", "seen", "snapshot", "waits", "watcher")
 
     def __init__(self, link: Link, client_id: bytes, node_id: bytes) -> None:
         self.client_id = client_id
         self.node_id = node_id
+        self.runs_durable = False
         self.leaves = False
         """The node has declared itself dead. It is stopping and needs no fencing."""
         self.seen = -1

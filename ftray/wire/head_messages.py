@@ -17,6 +17,8 @@ class GcsHello(Message, tag=60):
 
     client_id: bytes
     node_id: bytes = b""
+    runs_durable: bool = False
+    """The raylet's workers know durable actors. Those of earlier releases would run one as an ordinary actor."""
 
 
 class GcsCommand(Message, tag=61):

@@ -290,3 +290,30 @@ def test_the_previous_release_refuses_work_whose_packages_it_cannot_install(
     for _ in range(2):
         assert "field 'pip' is not available in this version" in read_line(driver)
     assert driver.wait(20) == 0
+
+
+@pytest.mark.slow
+def test_a_node_of_the_previous_release_neither_runs_a_durable_actor_nor_holds_its_state(
+    previous: Path, cluster: MixedCluster
+) -> None:
+    wait_ready(cluster.start_only_head(ROOT))
+    wait_ready(cluster.start_node(previous, "old", "--address", cluster.heads[0], "--num-cpus", "8"))
+    code = """if True:
+        import sys, ftray
+        ftray.init(address=sys.argv[1])
+
+        @ftray.remote(durable=True, num_cpus=1)
+        class Counter:
+            value = 0
+            def add(self):
+                self.value += 1
+                return self.value
+
+        counter = Counter.remote()
+        for _ in range(3):
+            print(ftray.get(counter.add.remote(), timeout=30), flush=True)
+            ftray.kill(counter, no_restart=False)
+    """
+    driver = cluster.python(ROOT, "head", "-c", code, cluster.heads[0])
+    assert [read_line(driver) for _ in range(3)] == ["1", "2", "3"]
+    assert driver.wait(20) == 0

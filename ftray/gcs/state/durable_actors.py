@@ -10,7 +10,10 @@ limit, end actors that it owns, find no other node, or find no copy of the state
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
+
+import msgspec
+from msgspec.structs import replace
 
 from ftray.gcs.state import holder_records as records
 from ftray.gcs.state.commands import ActorDied, DeathCauseRecord, KvDelete
@@ -19,8 +22,26 @@ from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import ActorRecord, Change, Table
+from ftray.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
+from ftray.wire.values import ActorCreation
 
 SUSPECT = "its node is suspect, and its state is held elsewhere"
+
+
+def is_durable(actor: ActorRecord) -> bool:
+    try:
+        return msgspec.msgpack.decode(actor.creation, type=ActorCreation).durable
+    except (msgspec.MsgspecError, ValueError):
+        return False
+
+
+def durable_where(store: Store, actor: ActorRecord, runs_durable: Callable[[bytes], bool]) -> Where | None:
+    """A durable actor's constraints, which exclude the nodes that are not known to run durable actors."""
+    others = tuple(x.hex() for x in store.nodes if store.node_alive(x) and not runs_durable(x))
+    if not others:
+        return actor.where
+    where = actor.where or Where()
+    return replace(where, hard=(*where.hard, LabelRule(NODE_ID_LABELS[0], NOT_IN, others)))
 
 
 class DurableActors:
@@ -67,7 +88,10 @@ class DurableActors:
             effects += [Submit(KvDelete(records.NAMESPACE, key)) for key in unused]
         return effects
 
-    def fail_over(self, state: GcsState, suspects: Collection[bytes], nodes: int, placement: Placement) -> list[Effect]:
+    def fail_over(
+        self, state: GcsState, suspects: Collection[bytes], nodes: int, placement: Placement,
+        runs_durable: Callable[[bytes], bool],
+    ) -> list[Effect]:  # fmt: skip
         """Ends the incarnations that can go on elsewhere, unless most `nodes` are suspect: the fault may be here."""
         if not self._keys or 2 * len(suspects) > nodes:
             return []
@@ -80,7 +104,7 @@ class DurableActors:
             and actor.max_restarts < 0
             and not store.actors_owned_by(actor.worker_id)
             and self._is_held_elsewhere(store, actor, suspects)
-            and placement.choose(to_units(actor.resources), b"", actor.where) is not None
+            and placement.choose(to_units(actor.resources), b"", durable_where(store, actor, runs_durable)) is not None
         ]
 
     def _is_held_elsewhere(self, store: Store, actor: ActorRecord, suspects: Collection[bytes]) -> bool:

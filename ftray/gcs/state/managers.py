@@ -13,10 +13,11 @@ the actors table (every raylet would read every actor).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 
 from ftray.gcs.state.commands import ActorDied, ActorPlacing, AnyCommand, DeathCauseRecord
+from ftray.gcs.state.durable_actors import durable_where, is_durable
 from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode
 from ftray.gcs.state.lifecycle import ON_NODE, WAITING
 from ftray.gcs.state.lost_resources import LostResources, never_fitted
@@ -62,7 +63,8 @@ class _Tracked:
     """The manager's state for one actor. Lost with the leader, at the cost of a duplicate effect."""
 
     __slots__ = (
-        "alive_ms", "due_ms", "infeasible_ms", "proposed", "reason", "reported", "quick_failures", "sent", "waits",
+        "alive_ms", "due_ms", "durable", "infeasible_ms", "proposed", "reason", "reported", "quick_failures", "sent",
+        "waits",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -75,7 +77,7 @@ class _Tracked:
         self.due_ms = 0.0
         self.quick_failures = 0
         self.infeasible_ms: float | None = None
-        self.reported = False
+        self.reported = self.durable = False
         self.reason = ""
 
 
@@ -84,10 +86,12 @@ class ActorManager:
 
     __slots__ = (
         "_dirty", "_infeasible_after_ms", "_lost", "_placement", "_queued", "_capacity_freed", "_seen", "_waiting",
-        "_tracked", "_wake_at_ms",
+        "_tracked", "_wake_at_ms", "runs_durable",
     )  # fmt: skip
 
     def __init__(self, state: GcsState, *, infeasible_after_ms: float = INFEASIBLE_AFTER_MS) -> None:
+        self.runs_durable: Callable[[bytes], bool] = lambda node_id: True
+        """Whether a node is connected, and of a release that knows durable actors."""
         self._infeasible_after_ms = infeasible_after_ms
         self._placement = Placement()
         self._lost = LostResources()
@@ -148,7 +152,7 @@ class ActorManager:
 
         Earlier requests are resent, unwanted actors are stopped, and missing ones are reported dead.
         """
-        here = set(hosted)
+        here, self._capacity_freed = set(hosted), True  # A durable actor may have waited for it.
         store = state.store
         for actor in store.actors_on(node_id):
             if actor.state is ActorState.ALIVE and (actor.actor_id, actor.incarnation) not in here:
@@ -318,7 +322,7 @@ class ActorManager:
         no_room: dict[Shape, str],
     ) -> None:
         if tracked.waits != actor.incarnation:
-            tracked.waits = actor.incarnation
+            tracked.waits, tracked.durable = actor.incarnation, is_durable(actor)
             tracked.sent.clear()  # earlier incarnations: a failing constructor causes many
             tracked.due_ms = self._due_ms(actor, tracked, now_ms)
         if tracked.due_ms > now_ms:
@@ -327,11 +331,12 @@ class ActorManager:
             return
         tracked.due_ms = 0.0
         asked = to_units(actor.resources)
-        shape = (tuple(sorted(asked.items())), actor.where)
+        where = durable_where(state.store, actor, self.runs_durable) if tracked.durable else actor.where
+        shape = (tuple(sorted(asked.items())), where)
         node_id = None
         if shape not in no_room:
             crashed_on = actor.cause.node_id if actor.cause is not None and actor.kind is DeathKind.WORKER_DIED else ""
-            node_id = self._placement.choose(asked, actor.owner_node_id, actor.where, crashed_on)
+            node_id = self._placement.choose(asked, actor.owner_node_id, where, crashed_on)
             if node_id is None and actor.namespace == SUBMISSIONS and actor.where is not None:
                 # A submitted job prefers the nodes that are no heads, but does not wait for them.
                 node_id = self._placement.choose(asked, actor.owner_node_id, Where(hard=actor.where.hard), crashed_on)
@@ -361,6 +366,8 @@ class ActorManager:
             tracked.reason = "waits until other actors or placement groups release resources" + (
                 f", or until the {silent} silent nodes respond" if silent else ""
             )
+            if where is not actor.where:
+                tracked.reason += "; it is durable, and so cannot run on nodes of an earlier release"
             return
         if awaited := self._lost.reason(actor.resources, actor.where):
             tracked.infeasible_ms, tracked.reported, tracked.reason = None, False, awaited
