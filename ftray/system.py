@@ -234,6 +234,14 @@ def process_name(pid: int) -> str:
         return ""
 
 
+def trim_heap() -> None:
+    """Returns the free pages of the C heap to the system, if the C library can."""
+    import ctypes
+
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(0)
+
+
 def machine_memory() -> tuple[int, int]:
     """The machine's used and total bytes. Memory that is available without swapping counts as unused."""
     total = available = 0

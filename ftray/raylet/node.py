@@ -105,7 +105,6 @@ class Node:
         from ftray.raylet.autoscaling.host import AutoscalerHost
         from ftray.raylet.cluster.membership import Membership
         from ftray.raylet.gcs_events import GcsEvents
-        from ftray.raylet.holding.state_files import StateFiles
         from ftray.raylet.joining import Joiner, bind_address, listen_tcp
         from ftray.raylet.objects.store_service import StoreService
         from ftray.raylet.objects.transfers import Transfers
@@ -155,6 +154,8 @@ class Node:
         )
         cleanups += (transfers.close, raylet.handover.close, raylet.close)
         if hosting is not None and spec.gcs_dir is not None:
+            from ftray.raylet.holding.state_files import StateFiles
+
             raylet.holder.use_files(StateFiles(services, self._storage.files, spec.gcs_dir, hosting.fsync))
         reactor.listen(info.raylet_endpoint, self._accept)
 

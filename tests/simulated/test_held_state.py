@@ -178,6 +178,30 @@ def test_a_cut_off_actor_is_replaced_long_before_its_node_is_dead_and_is_fenced(
     wait_until(lambda: host in counter.holders() or not host.node.raylet.holder.copies, 10.0, "its copy is dropped")
 
 
+@ftray.remote(num_cpus=0)
+def keep_adding(actor, calls):
+    counts = []
+    for _ in range(calls):
+        counts.append(ftray.get(actor.add.remote()))
+        time.sleep(0.1)
+    return counts
+
+
+@simulated(nodes=3)
+def test_an_old_incarnation_that_still_reaches_its_holders_answers_no_call(cluster):
+    counter = counter_apart(cluster)
+    host, head = counter.host(), cluster.world.cluster.home
+    beside = keep_adding.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(host), False), max_retries=0)
+    theirs = beside.remote(counter.actor, 30)
+    time.sleep(0.5)
+    directions = [(host.machine, head.machine), (head.machine, host.machine)]
+    cluster.world.cluster.network.cut(directions)
+    ours = ftray.get([counter.actor.add.remote() for _ in range(5)], timeout=LIMIT_S)
+    time.sleep(1.0)
+    cluster.world.cluster.network.heal(directions)
+    assert sorted(ours + ftray.get(theirs, timeout=LIMIT_S)) == list(range(counter.count + 1, counter.count + 36))
+
+
 @simulated(nodes=3)
 def test_both_holders_may_drain_at_once(cluster):
     counter = counter_apart(cluster, ballast=300_000)
@@ -232,6 +256,18 @@ def test_one_of_three_heads_may_lose_its_file(cluster, damaged):
     cycle_power(cluster, heads, files[damaged].data.clear)
     counter.add()
     counter.end()
+
+
+@pytest.mark.slow
+@simulated(nodes=2, heads=3, driver_on_head=False)
+def test_the_file_of_a_head_that_was_down_is_not_used(cluster):
+    counter, heads = Checked(cluster, lifetime="detached", name="counter"), cluster.world.cluster.heads
+    stale = next(each for each in heads if files_of(each))
+    stale.machine.power_off()
+    counter.add()
+    cycle_power(cluster, heads, lambda: [files_of(each)[0].data.clear() for each in heads if each is not stale])
+    with pytest.raises(ActorDiedError, match="all its copies were lost"):
+        counter.add()
 
 
 @simulated(nodes=2, driver_on_head=False)

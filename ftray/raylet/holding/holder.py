@@ -9,21 +9,26 @@ Rules: nobody is greeted before the files are loaded. A fenced node keeps its co
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
+from ftray import system
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.holder_records import RANK_BYTES
 from ftray.holding.copies import SUPERSEDED, Copy, Tag
-from ftray.holding.links import PartStream
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.services import Services
-from ftray.raylet.holding.state_files import StateFiles
 from ftray.wire import holder_messages as h
 from ftray.wire.messages import Message
 from ftray.wire.reactor import Link, Reactor
 
+if TYPE_CHECKING:
+    from ftray.raylet.holding.state_files import StateFiles
+
 COPY_ID_BYTES = 8
 ACTOR_ID_BYTES_MAX = 64
+TRIM_BYTES = 4 << 20
+"""Parts are too small for the C library to return their memory by itself."""
 PROGRESS_BYTES = 32 << 10
 """A long commit is acknowledged along the way, since the writer's pings wait behind it."""
 
@@ -94,7 +99,11 @@ class Holder:
 
     def drop(self, actor_id: bytes) -> None:
         """Deletes a copy that has no session."""
-        self.size_bytes -= self.copies.pop(actor_id).needed_bytes
+        copy = self.copies.pop(actor_id)
+        self.size_bytes -= copy.needed_bytes
+        copy.parts = []
+        if copy.size_bytes >= TRIM_BYTES:
+            self._services.start(self._services.in_thread_when_possible, system.trim_heap)
         if self._files is not None:
             self._files.remove(actor_id)
 
@@ -137,7 +146,7 @@ class Holder:
     def on_closed(self, link: Link, reason: str) -> None:
         self._links.pop(link, None)
         self._watchers.pop(link, None)
-        session: _Session | None = link.peer
+        session, link.peer = link.peer, None  # A cycle would keep the copy in memory.
         if session is not None and self.sessions.get(session.copy.actor_id) is session:
             copy = session.copy
             del self.sessions[copy.actor_id]
@@ -173,6 +182,8 @@ class Holder:
         if message.fetch != (link.peer is not None) or (message.fetch and not link.peer.copy.parts):
             raise ProtocolError("a reader must ask for a copy once, and fetch only one that exists")
         if message.fetch:
+            from ftray.holding.links import PartStream  # Few nodes need it, and each import delays `init`.
+
             PartStream(link).send(link.peer.copy.parts.copy(), link.peer.copy.number)
         elif copy is None:
             link.send(h.StateFound())

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence, Set
 from functools import partial
 from heapq import nsmallest
+from typing import TYPE_CHECKING
 
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state import holder_records as records
@@ -19,13 +20,15 @@ from ftray.gcs.state.holder_records import Holders
 from ftray.gcs.state.tables import ActorRecord, ActorState, Change, Table
 from ftray.holding.copies import SUPERSEDED, is_obsolete, lacks_nodes
 from ftray.holding.directory import Directory
-from ftray.holding.repair import Repair
 from ftray.raylet.base.events import Debounced
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.holding.holder import Holder
 from ftray.scheduling import draining as d
 from ftray.wire.reactor import Reactor, Timer
+
+if TYPE_CHECKING:
+    from ftray.holding.repair import Repair
 
 CHOICES_MAX = 16
 REVIEW_MS, REVIEW_MAX_MS, DRAINING_REVIEW_MS = 50.0, 30_000.0, 200.0
@@ -143,6 +146,8 @@ class Upkeep:
                 actor.incarnation, self._info.node_id, max(copy.fence[0], holders.rank if holders else b"")
             )
             if rank is not None:
+                from ftray.holding.repair import Repair  # Few nodes need it, and each import delays `init`.
+
                 kept.repaired_ms = self._reactor.now_ms()
                 directory = Directory(self._gcs, actor_id, self._info.raylet_endpoint)
                 kept.repair = Repair(self._reactor, directory, self._info.node_id, rank, actor.detached)

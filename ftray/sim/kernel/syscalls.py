@@ -133,6 +133,7 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
         "waitpid": _waitpid,
         "register_at_fork": _ignore,
         "adopt_orphans": _ignore,
+        "trim_heap": _ignore,
         "set_parent_death_signal": lambda signum: setattr(_process(), "parent_death_signal", signum),
         "set_process_name": lambda name: setattr(_process(), "name", name),
         "process_name": lambda pid: each.name if (each := _process().machine.processes.get(pid)) else "",
