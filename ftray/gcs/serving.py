@@ -34,7 +34,17 @@ WhenConfirmed = Callable[[Link, "GcsRead | None"], None]
 class Client:
     """The state of one link, kept in `link.peer`."""
 
-    __slots__ = ("client_id", "leaves", "node_id", "rolled_back", "runs_durable", "seen", "snapshot", "waits", "watcher")
+    __slots__ = (
+        "client_id",
+        "leaves",
+        "node_id",
+        "rolled_back",
+        "runs_durable",
+        "seen",
+        "snapshot",
+        "waits",
+        "watcher",
+    )
 
     def __init__(self, link: Link, client_id: bytes, node_id: bytes) -> None:
         self.client_id = client_id

@@ -196,7 +196,7 @@ def test_an_old_incarnation_that_still_reaches_its_holders_answers_no_call(clust
     time.sleep(0.5)
     directions = [(host.machine, head.machine), (head.machine, host.machine)]
     cluster.world.cluster.network.cut(directions)
-    ours = ftray.get([counter.actor.add.remote() for _ in range(5)], timeout=LIMIT_S)
+    ours = ftray.get([counter.actor.add.remote() for _ in range(5)], timeout=3.0)
     time.sleep(1.0)
     cluster.world.cluster.network.heal(directions)
     assert sorted(ours + ftray.get(theirs, timeout=LIMIT_S)) == list(range(counter.count + 1, counter.count + 36))

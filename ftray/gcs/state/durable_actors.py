@@ -35,9 +35,14 @@ def is_durable(actor: ActorRecord) -> bool:
         return False
 
 
-def durable_where(store: Store, actor: ActorRecord, runs_durable: Callable[[bytes], bool]) -> Where | None:
-    """A durable actor's constraints, which exclude the nodes that are not known to run durable actors."""
-    others = tuple(x.hex() for x in store.nodes if store.node_alive(x) and not runs_durable(x))
+def durable_where(
+    store: Store, actor: ActorRecord, placement: Placement, runs_durable: Callable[[bytes], bool]
+) -> Where | None:
+    """A durable actor's constraints. They exclude the nodes that are not known to run durable actors, and silent ones:
+    it must not wait for a node that it only prefers."""
+    others = tuple(
+        x.hex() for x in store.nodes if store.node_alive(x) and (placement.is_silent(x) or not runs_durable(x))
+    )
     if not others:
         return actor.where
     where = actor.where or Where()
@@ -104,7 +109,8 @@ class DurableActors:
             and actor.max_restarts < 0
             and not store.actors_owned_by(actor.worker_id)
             and self._is_held_elsewhere(store, actor, suspects)
-            and placement.choose(to_units(actor.resources), b"", durable_where(store, actor, runs_durable)) is not None
+            and placement.choose(to_units(actor.resources), b"", durable_where(store, actor, placement, runs_durable))
+            is not None
         ]
 
     def _is_held_elsewhere(self, store: Store, actor: ActorRecord, suspects: Collection[bytes]) -> bool:

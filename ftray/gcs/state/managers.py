@@ -331,7 +331,9 @@ class ActorManager:
             return
         tracked.due_ms = 0.0
         asked = to_units(actor.resources)
-        where = durable_where(state.store, actor, self.runs_durable) if tracked.durable else actor.where
+        where = actor.where
+        if tracked.durable:
+            where = durable_where(state.store, actor, self._placement, self.runs_durable)
         shape = (tuple(sorted(asked.items())), where)
         node_id = None
         if shape not in no_room:
@@ -366,7 +368,7 @@ class ActorManager:
             tracked.reason = "waits until other actors or placement groups release resources" + (
                 f", or until the {silent} silent nodes respond" if silent else ""
             )
-            if where is not actor.where:
+            if where is not actor.where and not silent:
                 tracked.reason += "; it is durable, and so cannot run on nodes of an earlier release"
             return
         if awaited := self._lost.reason(actor.resources, actor.where):

@@ -219,6 +219,9 @@ class Placement:
         """For leak checks: the number of holds."""
         return len(self._holds)
 
+    def is_silent(self, node_id: bytes) -> bool:
+        return node_id in self._silent
+
     def silent(self) -> int:
         """The number of silent nodes."""
         return len(self._silent)
