@@ -146,7 +146,8 @@ class Holder:
     def on_closed(self, link: Link, reason: str) -> None:
         self._links.pop(link, None)
         self._watchers.pop(link, None)
-        session, link.peer = link.peer, None  # A cycle would keep the copy in memory.
+        session: _Session | None = link.peer
+        link.peer = None  # A cycle would keep the copy in memory.
         if session is not None and self.sessions.get(session.copy.actor_id) is session:
             copy = session.copy
             del self.sessions[copy.actor_id]
