@@ -1,4 +1,4 @@
-"""What heads read back from their disk, and commands, which are in it: journals, snapshots.
+"""What heads read back from their disk, and commands, which are in it: journals, snapshots; and checkpoint logs.
 
 Checksums would keep the fuzzer out, so the targets compute them.
 """
@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import random
 import zlib
+from contextlib import suppress
 from pathlib import Path
 
+from ftray.checkpoints import formats
 from ftray.gcs import journal_format as jf
 from ftray.gcs.journal import Journal
 from ftray.gcs.state import commands as c
@@ -160,3 +162,38 @@ def commands_seeds() -> list[bytes]:
     said = [c.encode_command(command) for command in COMMANDS]
     framed = [len(each).to_bytes(2, "little") + each for each in said]
     return [b"".join(framed), b"".join(framed[:3]), *framed[:4]]
+
+
+# --- checkpoints ------------------------------------------------------------------------------------------------------
+
+
+def checkpoints(data: bytes) -> None:
+    """Any bytes as a log, as what follows a header, and as a record: refused, or read the same in any pieces."""
+    key = b"k" * formats.KEY_BYTES
+    intact = formats.header(formats.LOG_MAGIC) + formats.frame(key, data)
+    for log in (data, intact + data):
+        try:
+            frames = _frames(log, formats.READ_BYTES)
+        except formats.FormatError:
+            assert log is data
+            continue
+        assert frames == _frames(log, 7)
+        assert log is data or formats.content_of(frames[0].data, key) == data
+        for offset, found, frame in frames:
+            assert log[offset : offset + len(frame)] == frame
+            content = formats.content_of(frame, found)
+            with suppress(formats.FormatError):
+                formats.decode_title(content)
+            with suppress(formats.FormatError):
+                record = formats.decode_record(content)
+                assert formats.decode_record(formats.encode_record(record)) == record
+
+
+def _frames(log: bytes, read_bytes: int) -> list[formats.Frame]:
+    return list(formats.LogReader(lambda offset, count: log[offset : offset + count], len(log), read_bytes))
+
+
+def checkpoints_seeds() -> list[bytes]:
+    record = formats.encode_record(formats.Record([b"value", formats.Large(b"d" * 16, 9, 1)], {"id": "module:Class"}))
+    frame = formats.frame(b"k" * formats.KEY_BYTES, record)
+    return [record, frame + b"junk" + frame, formats.log_start(formats.Title("f", 1.0)) + frame]

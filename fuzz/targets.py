@@ -29,6 +29,7 @@ TARGETS = {
     "journal": Target(stored.journal, stored.journal_seeds),
     "snapshot": Target(stored.snapshot, stored.snapshot_seeds),
     "commands": Target(stored.commands, stored.commands_seeds),
+    "checkpoints": Target(stored.checkpoints, stored.checkpoints_seeds),
     "histories": Target(written.histories, written.histories_seeds),
     "schedules": Target(written.schedules, written.schedules_seeds),
     "suites": Target(written.suites, written.suites_seeds),

@@ -77,6 +77,8 @@ class Driver(msgspec.Struct, frozen=True):
     job_id: bytes
     pid: int
     incarnation: int
+    resumable: bool = False
+    """It has a checkpoint directory."""
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -118,6 +120,10 @@ class Job:
         """Whether the entrypoint may start once more."""
         limit = self.submission.request.max_restarts
         return limit < 0 or len(self.attempts) <= limit
+
+    def resumes(self, incarnation: int) -> bool:
+        """Whether the entrypoint starts again after it was killed: a rerun then skips what is done."""
+        return self.may_start and any(each.resumable and each.incarnation == incarnation for each in self.drivers)
 
     def log_name(self, incarnation: int) -> str:
         return f"{self.submission.supervisor.hex()}-{incarnation}"

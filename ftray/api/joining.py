@@ -138,12 +138,12 @@ def join(
             fork_guard.install()
         interrupts.install(core.runtime.run_in_loop)
         core.runtime.start_loop()
-        if submitted is not None:
-            runtime_env = submitted.attach(core, runtime_env)
         if checkpoint_dir:
             from ftray.api.checkpointing import begin
 
             begin(core, checkpoint_dir)
+        if submitted is not None:
+            runtime_env = submitted.attach(core, runtime_env)
         if not own_node:
             runtime_env = _with_thread_counts(runtime_env)
         if runtime_env:

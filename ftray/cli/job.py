@@ -220,7 +220,8 @@ def _yaml(text: str) -> Any:
 @click.option("--entrypoint-label-selector", type=JsonObject(numbers=False), help="Labels that its node must have.")
 @click.option(
     "--max-restarts", type=click.IntRange(min=-1), default=0, metavar="N",
-    help="How often to start the command again if its machine dies; -1: no limit.  [default: 0]",
+    help="How often to start the command again if its machine dies, or if it has a checkpoint directory and is "
+    "killed; -1: no limit.  [default: 0]",
 )  # fmt: skip
 @click.option("--no-wait", is_flag=True, help="Return once the job is submitted.")
 @click.argument("entrypoint", nargs=-1, required=True, type=click.UNPROCESSED)

@@ -46,6 +46,8 @@ def command(
     On first use, Ray is installed into its own environment in the user's cache, unless FTRAY_RAY_PYTHON names an
     interpreter that has it. It runs with a private home and without usage statistics.
 
+    checkpoint-sync is also measured on DBOS if FTRAY_DBOS_PYTHON names an interpreter that has it.
+
     The machines-* benchmarks use network namespaces, and are skipped without root.
 
     \b

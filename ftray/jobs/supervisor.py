@@ -179,15 +179,23 @@ class _Supervision:
                     continue
         exit_code = entrypoint.exit_code
         assert exit_code is not None, "its output could not be read"
+        killed = (exit_code < 0 or exit_code > 128) and not stopped
         if exit_code and not stopped:
-            self._exit_if_node_failed(name, killed=exit_code < 0 or exit_code > 128)
+            self._exit_if_node_failed(name, killed)
         self._exit_if_replaced()
+        if killed and not self._stop_requested and self._resumes():
+            writer.write(f"\n[ftray: the entrypoint was killed (exit code {exit_code}); its supervisor restarts]".encode())
+            os._exit(1)
         if writer.tail:
             tail = LogTail(self._incarnation, writer.size_bytes - len(writer.tail), writer.tail)
             self._patiently(
                 partial(self._connection.kv_put, TAILS, job.submission.supervisor, msgspec.msgpack.encode(tail))
             )
         return outcome_of(exit_code, stopped, writer.tail)
+
+    def _resumes(self) -> bool:
+        job = self._patiently(partial(self._table.stored, self._submission.submission_id))
+        return job is not None and job.resumes(self._incarnation)
 
     def _variables(self) -> dict[str, str]:
         runtime, submission = self._runtime, self._submission

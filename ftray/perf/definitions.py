@@ -15,6 +15,7 @@ from typing import Any
 from ftray.perf import (
     autoscaling,
     broadcasts,
+    checkpoints,
     cluster_size,
     dashboard,
     drains,
@@ -137,6 +138,22 @@ BENCHMARKS: tuple[Benchmark, ...] = (
         session=None,
     ),
     Benchmark("list-tasks", "listing of 10,000 tasks", "ms", listing.list_tasks, False, 300, session=None),
+    of_nodes(
+        "checkpoint-sync", "checkpointed tasks, one by one", "/s", checkpoints.one_by_one, True, None,
+        {checkpoints.DBOS: 1}, ours_alone=True,
+    ),
+    of_nodes(
+        "checkpoint-1000", "checkpointed tasks, 1,000 in flight", "/s", checkpoints.in_flight, True, 5_000,
+        ours_alone=True,
+    ),
+    of_nodes(
+        "checkpoint-resume", "100,000 finished tasks resumed", "s", checkpoints.resume, False, 10, rounds=3,
+        ours_alone=True,
+    ),
+    of_nodes(
+        "checkpoint-memory", "driver's growth over a million checkpointed tasks", "MB", checkpoints.memory, False, 20,
+        rounds=1, fresh=True, timeout_s=600.0, ours_alone=True,
+    ),
     of_nodes("nodes-tasks", "tasks over four nodes", "/s", nodes.tasks, True, None, ray(10)),
     of_nodes(
         "nodes-balanced", "10,000 tasks of 1 to 100 ms over four nodes, of the ideal", "×", nodes.balanced, False, 1.1,

@@ -6,6 +6,7 @@ Role: shell. All systems are measured in the same run, since only ratios within 
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from rich.table import Table
 
 from ftray.chaos import machines
 from ftray.exceptions import FtrayError
+from ftray.perf.checkpoints import DBOS, DBOS_VARIABLE
 from ftray.perf.definitions import BENCHMARKS, Benchmark
 from ftray.perf.environment import facts, interpreter_of
 from ftray.perf.figures import Figures, shown
@@ -145,6 +147,8 @@ def select(names: Sequence[str]) -> tuple[list[Benchmark], list[Growth]]:
 def systems_for(benchmark: Benchmark, others: dict[str, str]) -> dict[str, str]:
     """System -> interpreter, for each system that supports the benchmark, ftray first."""
     peers = {name: sys.executable for name, offers in PEERS.items() if benchmark.name in offers}
+    if peers.pop(DBOS, None) and (python := os.environ.get(DBOS_VARIABLE)):
+        peers[DBOS] = python
     return {OURS: sys.executable, **peers, **({} if benchmark.ours_alone else others)}
 
 

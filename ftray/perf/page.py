@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from ftray.perf import measures as m
+from ftray.perf.checkpoints import DBOS
 from ftray.perf.definitions import COPIES, EXECUTOR, MEMCPY, POOL, SOCKET
 from ftray.perf.figures import Figures, shown
 from ftray.perf.growth import MAY_GROW
@@ -156,7 +157,7 @@ def _peers(rows: Sequence[Row]) -> list[str]:
     """The systems that are always measured: pools, and the limit of the hardware."""
     lines = []
     for row in rows:
-        for system in (EXECUTOR, POOL, MEMCPY, SOCKET, COPIES):
+        for system in (EXECUTOR, POOL, MEMCPY, SOCKET, COPIES, DBOS):
             reached, target = row.ratio_to(system), row.benchmark.targets.get(system)
             if reached is None or target is None:
                 continue
@@ -166,6 +167,8 @@ def _peers(rows: Sequence[Row]) -> list[str]:
     if not lines:
         return []
     text = "The pools have two processes, like ftray's session. `memcpy` is a plain copy into warm shared memory."
+    if any(DBOS in row.figures for row in rows):
+        text += " DBOS, a library for durable workflows, runs steps one after another on SQLite."
     return [
         "## Against the standard library and the hardware",
         _prose(text),

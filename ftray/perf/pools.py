@@ -1,7 +1,8 @@
 """Baselines that need no installation, measured like ftray.
 
 Role: the standard library's process pools, with two processes, the same function, one by one and 1,000 in flight; and a
-plain copy into shared memory, which no store can beat.
+plain copy into shared memory, which no store can beat. DBOS is the exception: it runs in an interpreter that the user
+names.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ProcessPoolExecutor
 
-from ftray.perf import machines, nodes
+from ftray.perf import checkpoints, machines, nodes
 from ftray.perf.broadcasts import copies
 from ftray.perf.definitions import COPIES, EXECUTOR, MEMCPY, POOL, SOCKET
 from ftray.perf.measures import IN_FLIGHT, PUT_BYTES, SETTLE_S, Samples, rates
@@ -73,6 +74,7 @@ PEERS: Mapping[str, Mapping[str, Callable[[], Samples]]] = {
     POOL: {"tasks-sync": pool_sync, "tasks-1000": pool_in_flight},
     MEMCPY: {"put-100mb": copy_warm},
     SOCKET: {"nodes-transfer": nodes.bare_socket, "machines-transfer": machines.bare_socket},
+    checkpoints.DBOS: {"checkpoint-sync": checkpoints.dbos_steps},
     COPIES: {"nodes-broadcast": copies},
 }
 """Baseline -> benchmark name -> its equivalent measurement."""

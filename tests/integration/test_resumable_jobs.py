@@ -1,0 +1,134 @@
+"""Resumable jobs on real processes: a killed driver, a submitted job, local mode, and the options."""
+
+from __future__ import annotations
+
+import shlex
+import signal
+import sys
+
+import pytest
+from integration.harness import Driver, run_driver
+
+import ftray
+from ftray.cluster_utils import Cluster
+from ftray.exceptions import CheckpointError
+from ftray.job_submission import JobStatus, JobSubmissionClient
+
+PROGRAM = """
+import dataclasses, os, random, signal
+import ftray
+
+@dataclasses.dataclass
+class Part:
+    number: int
+    data: bytes
+
+def note(word):
+    with open(os.path.join(FOLDER, "ran"), "a") as file:
+        file.write(f"{word} ")
+
+@ftray.remote(checkpoint=True)
+def make(number, tags):
+    note(number)
+    return Part(number, random.randbytes(200_000 if number % 2 else 8))
+
+@ftray.remote(checkpoint=True)
+def start(part):
+    assert isinstance(part, Part)
+    return part.data[:STEP]
+
+ftray.init()
+for number in range(4):
+    ref = make.remote(number, {"a", "b", "c"})
+    part = ftray.get(ref)
+    assert part == Part(number, part.data) and ftray.get(start.remote(ref)) == part.data[:STEP]
+    if number == 1 and not os.path.exists(os.path.join(FOLDER, "killed")):
+        open(os.path.join(FOLDER, "killed"), "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def program(folder, step):
+    return f"FOLDER, STEP = {str(folder)!r}, {step}\n{PROGRAM}"
+
+
+@pytest.mark.heavy
+def test_a_killed_driver_resumes_on_a_new_cluster_with_changed_code(tmp_path):
+    env = {"FTRAY_CHECKPOINT_DIR": str(tmp_path / "checkpoints")}
+    with Driver(program(tmp_path, 2), {**env, "PYTHONHASHSEED": "1"}) as driver:
+        assert driver.finish(50) == -signal.SIGKILL, driver.dump()
+    with run_driver(program(tmp_path, 3), 50, {**env, "PYTHONHASHSEED": "2"}) as driver:
+        assert driver.err == ""
+    assert (tmp_path / "ran").read_text() == "0 1 2 3 "
+
+
+@pytest.mark.slow
+def test_a_submitted_job_whose_driver_is_killed_is_restarted(tmp_path):
+    with Cluster(heads=1, nodes=1, include_dashboard=True, fsync=False) as cluster:
+        client = JobSubmissionClient(cluster.dashboard_urls[0], headers={"Authorization": f"Bearer {cluster.token}"})
+        for name, directory, restarts, ran in (
+            ("resumes", "checkpoints", 1, "0 1 2 3 "), ("may not", "checkpoints", 0, "0 1 "), ("cannot", "", 1, "0 1 "),
+        ):  # fmt: skip
+            (folder := tmp_path / name).mkdir()
+            job_id = client.submit_job(
+                entrypoint=shlex.join([sys.executable, "-c", program(folder, 2)]), max_restarts=restarts,
+                runtime_env={"env_vars": {"FTRAY_CHECKPOINT_DIR": directory and str(folder / directory)}},
+            )  # fmt: skip
+            logs, job = "".join(client.follow_job_logs(job_id)), client.get_job_info(job_id)
+            expected = (JobStatus.SUCCEEDED, 1) if name == "resumes" else (JobStatus.FAILED, 0)
+            assert (job.status, job.restarts, (folder / "ran").read_text()) == (*expected, ran), logs
+
+
+@ftray.remote(checkpoint=True, num_returns=2)
+def pair(folder, value):
+    with (folder / "ran").open("a") as file:
+        file.write("x")
+    return value, bytes(100_000)
+
+
+def test_local_mode_resumes_and_recomputes_damaged_values(tmp_path):
+    def run(**options):
+        with ftray.init(local_mode=True, checkpoint_dir=tmp_path / "checkpoints", **options):
+            small, large = pair.remote(tmp_path, ftray.put(1))
+            assert ftray.get([small, pair.remote(tmp_path, large)[0]]) == [1, bytes(100_000)]
+        return len((tmp_path / "ran").read_text())
+
+    assert [run(), run(), run(runtime_env={"env_vars": {"UNUSED": "1"}})] == [2, 2, 2]
+    (value,) = (tmp_path / "checkpoints").glob("*.value")
+    value.write_bytes(value.read_bytes()[:-1] + b"!")
+    assert [run(), run()] == [3, 3]
+
+
+def test_variables_of_the_runtime_environment_count_if_the_code_names_them(tmp_path):
+    def read():
+        import os
+
+        return os.environ["SETTING"]
+
+    for value in ("1", "2"):
+        with ftray.init(local_mode=True, checkpoint_dir=tmp_path, runtime_env={"env_vars": {"SETTING": value}}):
+            assert ftray.get(ftray.remote(read).options(checkpoint=True).remote()) == value
+
+
+def test_without_a_directory_tasks_run_with_one_warning(tmp_path, caplog):
+    with ftray.init(local_mode=True, checkpoint_dir=""):
+        assert [ftray.get(pair.options(name=name).remote(tmp_path, 1)[0]) for name in "ab"] == [1, 1]
+    assert ["has no checkpoint directory" in message for message in caplog.messages] == [True]
+
+
+def test_bad_options_are_refused(tmp_path):
+    def generator():
+        yield
+
+    with pytest.raises(ValueError, match="not for generators"):
+        ftray.remote(checkpoint=True)(generator)
+    with pytest.raises(TypeError, match="must be a bool"):
+        pair.options(checkpoint="yes")
+    with pytest.raises(TypeError, match="durable=True"):
+        ftray.remote(checkpoint=True)(dict)
+    with pytest.raises(TypeError, match="must be a path or a URL"):
+        ftray.init(checkpoint_dir=1)
+    (tmp_path / "file").touch()
+    with pytest.raises(CheckpointError, match="cannot be used"):
+        ftray.init(local_mode=True, checkpoint_dir=tmp_path / "file")
+    assert not ftray.is_initialized()
