@@ -105,7 +105,7 @@ class DurableLog:
         self.calls_bytes = self.replies_bytes = 0
         self._change = Record()
         self._appended_bytes: int | None = None
-        """Since the last snapshot; None before this process's first."""
+        """Since the last snapshot; None before the first."""
 
     @classmethod
     def restore(cls, records: Iterable[bytes]) -> DurableLog:
@@ -119,6 +119,7 @@ class DurableLog:
             if record.version != VERSION:
                 raise ValueError(f"it has format {record.version}, and this release reads format {VERSION}")
             log._apply(record)
+            log._appended_bytes = 0 if log._appended_bytes is None else log._appended_bytes + len(data)
         log._change = Record()
         return log
 

@@ -69,7 +69,8 @@ class Queue:
         if self.durable and not _in_local_mode():
             from ftray.util.durable_queue import DurableQueueActor
 
-            options = {"checkpoint_every": CHECKPOINT_EVERY, **options, "durable": True}
+            options = {"checkpoint_every": CHECKPOINT_EVERY, "allow_out_of_order_execution": True, **options}
+            options["durable"] = True
             self.actor = ActorClass(DurableQueueActor, options).remote(maxsize)
         else:
             self.durable = False

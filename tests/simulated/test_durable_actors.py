@@ -17,6 +17,8 @@ from ftray.util.queue import Empty, Full, Queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ftray.worker.core import get_core
 
+pytestmark = pytest.mark.heavy
+
 SPOT = {"resources": {"spot": 0.01}}
 LARGE = 300_000
 LOGS = pytest.mark.parametrize("every", [None, 7])
@@ -114,6 +116,9 @@ class Writer:
             refs.append(actor.add.remote((name, number)))
             time.sleep(0.0003)
         return get(refs)
+
+    def submit(self, actor):
+        return [actor.add.remote("orphan")], system.getpid(), ftray.get_runtime_context().get_node_id()
 
     def write_and_die(self, actor):
         get([actor.add.remote(0) for _ in range(5)])
@@ -307,6 +312,34 @@ def test_replies_are_dropped_when_received_or_their_caller_is_dead(cluster):
             get(Writer.remote().write_and_die.remote(actor))
     time.sleep(10)
     assert get(actor.__ftray_call__.remote(stored_replies)) == (0, 1)
+
+
+@pytest.mark.parametrize("kind", ["worker", "node"])
+@simulated(nodes=1)
+def test_a_result_outlives_its_caller_without_a_second_run(cluster, tmp_path, kind):
+    actor, host = ledger(cluster), cluster.add_node(1, resources={"caller": 1})
+    get(actor.add.remote("first"))
+    actor.hold.remote(tmp_path / "open")
+    writer = Writer.options(resources={"caller": 1}).remote()
+    (ref,), pid, node_id = get(writer.submit.remote(actor))
+    time.sleep(1)
+    inject(cluster, kind, host, cluster.process(node_id, pid))
+    (tmp_path / "open").touch()
+    time.sleep(10)
+    assert get(ref) == 2
+    assert get(actor.read.remote()) == ["first", "orphan"]
+
+
+@simulated(nodes=0)
+def test_a_broken_channel_to_a_live_actor_repeats_nothing(cluster):
+    actor, core, refs = ledger(cluster), get_core(), []
+    for _ in range(3):
+        get(actor.__ftray_ready__.remote())
+        refs += [actor.add.remote(number) for number in range(len(refs), len(refs) + 30)]
+        with core.runtime.lock:
+            core.runtime.flush()
+            core.runtime.reactor.drop(actor._ftray_calls.link, "broken by a test")
+    assert get(refs) == list(range(1, 91))
 
 
 class Unloadable:

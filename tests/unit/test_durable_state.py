@@ -126,3 +126,14 @@ class Methods:
 def test_only_provable_readers_are_not_replayed(name):
     instance = Methods()
     assert Readers().only_reads(getattr(instance, name), instance) == name.startswith("reads")
+
+
+@pytest.mark.parametrize("base", [object, list, Exception, collections.OrderedDict])
+def test_an_instance_with_only_numbers_keeps_what_its_base_holds(base):
+    cls = type("Derived", (base,), {})
+    state = cls() if base is object else cls([(1, 2)])
+    state.count = 3
+    codec = StateCodec(cls, 1 << 20)
+    loaded = codec.load(codec.dump(state)[0])
+    assert (type(loaded), loaded.count) == (cls, 3)
+    assert base is object or repr(loaded) == repr(state)

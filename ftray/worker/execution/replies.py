@@ -6,8 +6,8 @@ Role: shell, in workers. If a task keeps references, its reply is deferred until
 
 from __future__ import annotations
 
-from functools import partial
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from ftray import system

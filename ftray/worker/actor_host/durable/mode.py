@@ -122,6 +122,8 @@ class DurableMode:
         host, callers = self._host, self._callers
         if self._parked.methods:
             self._review_parked()
+        if len(self._batch) == 1 and len(self._log.state) < LARGE_STATE_BYTES:
+            self._answer_at_once()
         self.stage()
         if callers.closed:
             self._retire_channels()
@@ -140,6 +142,16 @@ class DurableMode:
             deadline = self._parked.next_deadline()
             times = [at_s for at_s in (callers.check_at_s, deadline and deadline[0]) if at_s is not None]
             host.poll(min(max(0.0, min(times) - system.monotonic()), 3600.0) if times else -1)
+
+    def _answer_at_once(self) -> None:
+        """Commits a lone call and reads the acknowledgement in this thread, which saves waking the loop's."""
+        reactor = self._runtime.reactor
+        reactor.close_gate()
+        try:
+            self.stage()
+            self._commits.settle(SETTLE_S)
+        finally:
+            reactor.open_gate()
 
     def _retire_channels(self) -> None:
         closed = self._callers.closed
@@ -231,11 +243,13 @@ class DurableMode:
         self.stage()
         if self._log.suspects.get(task_id, 0) >= CRASHES_MAX:
             name = self._runner.methods.name(call.message.method)
-            self._refuse(call, WorkerCrashedError(
+            error = WorkerCrashedError()
+            error.args = (  # without the advice for tasks
                 f"the process of the durable actor died each time it ran this call of {name} ({CRASHES_MAX} times in a "
                 "row, with no other call). The call has had no effect on the state, and the actor serves other calls. "
-                "Look for a crash in the method, or a lack of memory."
-            ))  # fmt: skip
+                "Look for a crash in the method, or a lack of memory.",
+            )  # fmt: skip
+            self._refuse(call, error)
         elif not self._state.exit_reason:
             with lock:
                 self._log.suspect(task_id)
