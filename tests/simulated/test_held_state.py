@@ -246,6 +246,22 @@ def test_a_detached_actor_survives_power_cuts_during_calls(cluster):
     counter.end()
 
 
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+@simulated(nodes=1, driver_on_head=False)
+def test_a_detached_actor_survives_an_orderly_stop(cluster, signum):
+    counter, (head,) = Checked(cluster, lifetime="detached", name="counter"), cluster.world.cluster.heads
+    cluster.stop_node(cluster.nodes[0], signum)
+    time.sleep(3.0)  # longer than an actor waits that no node has ever fitted
+    head.expects_exit = True
+    head.process.send_signal(signum)
+    wait_until(lambda: not head.machine.alive(), LIMIT_S, "the head stops")
+    head.start()
+    time.sleep(3.0)
+    cluster.add_node()
+    counter.add()
+    counter.end()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("damaged", [0, 1])
 @simulated(nodes=2, heads=3, driver_on_head=False)

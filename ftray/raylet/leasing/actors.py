@@ -117,6 +117,8 @@ class Actors:
 
     def start(self, message: StartActor, creation: bytes) -> None:
         """The GCS has placed an actor here."""
+        if self._status.ending_workers:
+            return  # The GCS places it again when this node has left.
         token = (message.actor_id, message.incarnation)
         known = self.hosted.get(token)
         if known is not None:
@@ -321,7 +323,8 @@ class Actors:
             self._report_moved(actor, client)
             return CAUSE_WAIT_MS
         code = client.exit_code
-        exited = client.exit_reason is not None and not actor.stopping and not code
+        ends_with_node = self._status.ending_workers and actor.restartable
+        exited = client.exit_reason is not None and not actor.stopping and not code and not ends_with_node
         wait_ms = CAUSE_WAIT_MS if actor.restartable and not actor.stopping else GONE_WAIT_MS
 
         def report(record: DeathCauseRecord | None) -> None:
