@@ -17,6 +17,8 @@ from ftray.gcs.state import holder_records
 from ftray.sim.cluster.scenario import Fault
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+pytestmark = pytest.mark.heavy
+
 LIMIT_S = 100.0
 
 
@@ -335,7 +337,7 @@ def survive_random_faults(cluster, **options):
     counter.end()
 
 
-@pytest.mark.heavy
+@pytest.mark.slow
 @simulated(nodes=4, seeds=range(2))
 def test_the_state_survives_random_faults(cluster):
     survive_random_faults(cluster)
