@@ -10,6 +10,7 @@ Rules
 - A declaration is *settled* when the copies exist, when nothing more can be tried, or when its time is up and no
   transfer runs. Missing copies are tried again with a growing pause, and whenever a node joins or answers again.
 - Asking a node is idempotent, so asking a holder verifies its copy.
+- An earlier attempt of the object's task may have left another value on a node. It is freed before the node is asked.
 - No live copy is removed before its object is freed: readers may have been sent there. A transfer that was given up
   and then succeeds leaves one copy too many.
 
@@ -76,8 +77,8 @@ class CopySet:
     """The copies of one object. The dictionaries without values are ordered sets of nodes."""
 
     __slots__ = (
-        "asked", "attempt", "count", "deadline_ms", "holders", "owner", "refused", "reported", "request", "retry_ms",
-        "rounds", "searched", "searching", "size", "touched", "value", "why",
+        "asked", "attempt", "cleared", "count", "deadline_ms", "holders", "owner", "refused", "reported", "request",
+        "retry_ms", "rounds", "searched", "searching", "size", "touched", "value", "why",
     )  # fmt: skip
 
     def __init__(self, owner: bytes, size: int, value: int, attempt: int) -> None:
@@ -85,7 +86,8 @@ class CopySet:
         self.value = value
         """Tells this value from those of other attempts of the object's task."""
         self.attempt = attempt
-        """The attempt that made the value, until the first declaration is settled; then 0."""
+        """The attempt that made the value."""
+        self.cleared: dict[bytes, None] = {}
         self.count = self.request = self.rounds = 0
         self.holders: dict[bytes, None] = {}
         self.asked: dict[bytes, None] = {}
@@ -213,7 +215,7 @@ class Replication:
             return
         if not error:
             copies.holders[node_id] = None
-        elif node_id in copies.asked:
+        else:
             copies.holders.pop(node_id, None)
             copies.refused[node_id], copies.why = None, error
         copies.asked.pop(node_id, None)
@@ -261,7 +263,8 @@ class Replication:
                 if (node_id := self._choose(copies, nearby)) is None:
                     break
                 self._given[node_id] += copies.size
-                if copies.attempt:
+                if copies.attempt and node_id not in copies.cleared:
+                    copies.cleared[node_id] = None
                     self._clear(node_id, object_id, copies)
                 self._ask(node_id, object_id, copies)
         short = self._lacking(copies) > 0
@@ -274,7 +277,7 @@ class Replication:
         waited = copies.deadline_ms is not None
         if copies.deadline_ms is not None and not (copies.asked or copies.searching):
             if not hopeful or now_ms >= copies.deadline_ms:
-                copies.deadline_ms, copies.attempt = None, 0
+                copies.deadline_ms = None
         settled, nodes = copies.deadline_ms is None, tuple(copies.holders)
         if (waited and settled) or (nodes != copies.reported and (settled or copies.reported)):
             copies.reported = nodes
@@ -308,8 +311,9 @@ class Replication:
         return min([*filter(is_able, nearby)] or filter(is_able, self.targets), key=rank, default=None)
 
     def _verify(self, object_id: bytes, copies: CopySet) -> None:
-        for node_id in copies.holders:
-            if node_id in self.targets and node_id not in copies.asked and self._is_reachable(node_id):
+        """Nodes that have yet to answer are asked again: their copy may have been freed since the first request."""
+        for node_id in {**copies.holders, **copies.asked}:
+            if node_id in self.targets and self._is_reachable(node_id):
                 self._ask(node_id, object_id, copies)
 
     def _ask(self, node_id: bytes, object_id: bytes, copies: CopySet) -> None:

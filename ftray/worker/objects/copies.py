@@ -43,7 +43,7 @@ class Kept:
         """The node and attempt that made the value, if that was a task of this process."""
         self.nodes: tuple[bytes, ...] = ()
         self.missing = ""
-        """Why there are too few copies, if there are."""
+        """Why there were too few copies when the last wait for them ended, if there were."""
         self.waiters: list[Done] = []
 
 
@@ -98,6 +98,13 @@ class ObjectCopies:
         """An attempt has stored a value, which replaces any that the object had."""
         kept = self._declare(object_id, count, location.size, (location.node_id,), done, attempt=attempt)
         kept.origin, kept.nodes = (location.node_id, attempt), (location.node_id,)
+
+    def is_stale(self, object_id: bytes, node_id: bytes, attempt: int) -> bool:
+        """Whether what an attempt has stored on a node is known to be none of an object's copies."""
+        kept, location = self.kept.get(object_id), self._runtime.states.location(object_id)
+        if kept is None or kept.origin is None or location is None:
+            return False
+        return attempt != kept.origin[1] and node_id not in (location.node_id, *kept.nodes)
 
     def on_delivered(self, object_id: bytes, count: int, value: Location, attempt: int) -> None:
         """The owner has handled a task's value. It may have taken one that it was not expected to."""
@@ -161,11 +168,12 @@ class ObjectCopies:
         kept = self.kept.get(message.object_id)
         if kept is None or kept.request != message.request:
             return
-        before, kept.nodes, kept.missing = kept.nodes, message.nodes, message.missing
+        before, kept.nodes = kept.nodes, message.nodes
         self._follow(message.object_id, kept)
         if self.on_changed is not None and kept.nodes != before:
             self.on_changed(message.object_id)
-        if message.settled:
+        if message.settled and kept.waiters:
+            kept.missing = message.missing
             _wake(kept)
         self._runtime.flush()
 

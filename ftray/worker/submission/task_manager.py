@@ -180,7 +180,8 @@ class TaskManager:
         return task
 
     def _free_unused(self, object_ids: Iterable[bytes], node_id: bytes, attempt: int) -> None:
-        unused = tuple(x for x in object_ids if not self._reconstruction.may_be_on(x, node_id))
+        may_be_on, is_stale = self._reconstruction.may_be_on, self._objects.copies.is_stale
+        unused = tuple(x for x in object_ids if not may_be_on(x, node_id) or is_stale(x, node_id, attempt))
         if unused:
             self._objects.free_attempt(unused, node_id, attempt)
 
