@@ -6,6 +6,7 @@ so there is one clock for each lease, and killing the worker affects no other ta
 
 Rules
 - A report arrives after the event, so an attempt never expires early.
+- A worker may be stuck before it gets the task. It has the task's time, and at least `PICKUP_MS`, for its first report.
 - If a check comes late, the owner was stalled, and the result may be waiting in its socket. The attempt then gets
   `GRACE_MS` more, once.
 
@@ -19,6 +20,7 @@ from math import inf
 from ftray.ownership.dispatch import Lease
 from ftray.ownership.tasks import TaskRecord
 
+PICKUP_MS = 10_000.0
 LATE_MS = 50.0
 GRACE_MS = 250.0
 
@@ -36,6 +38,11 @@ class Deadlines:
 
     def __init__(self) -> None:
         self._clocks: dict[Lease, _Clock] = {}
+
+    def on_pushed(self, lease: Lease, task: TaskRecord, now_ms: float) -> float:
+        """Returns when the attempt expires unless its worker reports."""
+        clock = self._clocks[lease] = _Clock(task, now_ms + max(task.function.timeout_s * 1000.0, PICKUP_MS))
+        return clock.due_ms
 
     def on_clock(self, lease: Lease, task_id: bytes, ran_ms: float, running: bool, now_ms: float) -> float:
         """Records a worker's report, and returns when the attempt expires."""

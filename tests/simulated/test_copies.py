@@ -239,3 +239,44 @@ def test_a_task_can_be_cancelled_while_its_result_waits_for_a_node(cluster, tmp_
     with pytest.raises(ftray.exceptions.TaskCancelledError):
         ftray.get(ref, timeout=LIMIT_S)
     expect_copies(cluster, ref, 0)
+
+
+@simulated(nodes=3)
+def test_copies_outlive_the_node_of_their_owner_and_are_restored(cluster, tmp_path):
+    node = cluster.add_node(resources=PLACES)
+
+    @ftray.remote(**THERE, max_retries=0)
+    def owner():
+        made = make.options(copies=3).remote(tmp_path / "runs")
+        ready(made)
+        return [ftray.put(value(2), copies=3), made, ftray.put(b"small", copies=3)]
+
+    refs = ftray.get(owner.remote())
+    cluster.kill_node(node)
+    assert ftray.get(refs, timeout=LIMIT_S) == [value(2), value(), b"small"]
+    stored = [ref.binary() for ref in refs[:2]]
+    for object_id in stored:
+        wait_until(lambda object_id=object_id: len(holders(cluster, object_id)) >= 3, LIMIT_S)
+    del refs
+    for object_id in stored:
+        expect_copies(cluster, object_id, 0)
+
+
+@simulated(nodes=2)
+def test_the_value_of_an_attempt_that_lost_its_race_is_no_copy(cluster):
+    first = cluster.add_node(resources=PLACES)
+
+    @ftray.remote(**THERE, copies=2)
+    def by_attempt():
+        time.sleep(0.5)
+        return value(ftray.get_runtime_context().get_attempt_number())
+
+    ref = by_attempt.remote()
+    time.sleep(0.1)
+    second = cluster.add_node(resources=PLACES)
+    heal = isolate(cluster, first)
+    ready(ref)
+    heal()
+    expect_copies(cluster, ref, 2)
+    assert first not in holders(cluster, ref) and second in holders(cluster, ref)
+    assert ftray.get(ref) == value(1)

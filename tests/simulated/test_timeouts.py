@@ -52,6 +52,28 @@ def test_waiting_does_not_count_and_neighbours_lose_nothing(cluster):
     assert ftray.get(refs, timeout=30) == [0, 0, 1, 0, 0]
 
 
+@simulated(nodes=0, driver_cpus=1)
+def test_a_worker_that_is_stopped_before_the_task_arrives_is_replaced(cluster):
+    where = ftray.remote(lambda: (ftray.get_runtime_context().get_node_id(), system.getpid()))
+    cluster.process(*ftray.get(where.remote())).freeze()
+    assert ftray.get(sleep.remote(0, 0), timeout=30) == 1
+
+
+class SlowToLoad:
+    def __reduce__(self):
+        return load_slowly, ()
+
+
+def load_slowly():
+    time.sleep(30)
+    return 0
+
+
+@simulated()
+def test_loading_the_arguments_does_not_count(cluster):
+    assert ftray.get(sleep.remote(SlowToLoad()), timeout=60) == 0
+
+
 @simulated()
 def test_a_generator_is_not_charged_for_its_reader(cluster):
     @ftray.remote(timeout_s=2, max_retries=1, generator_backpressure_num_objects=1)
@@ -113,3 +135,17 @@ def test_a_result_in_time_counts_although_its_copies_are_late(cluster):
     assert not ftray.wait([ref], timeout=1, fetch_local=False)[0]
     network.heal(directions)
     assert len(ftray.get(ref, timeout=60)) == 300_000
+
+
+@simulated(nodes=1)
+def test_a_successor_enforces_the_timeout_of_a_task_that_it_resubmits(cluster):
+    node = cluster.add_node(resources=PLACES)
+
+    @ftray.remote(timeout_s=2, max_retries=3)
+    def stuck():
+        time.sleep(FOR_EVER_S)
+
+    (ref,) = ftray.get(ftray.remote(**THERE)(lambda: [stuck.remote()]).remote())
+    cluster.kill_node(node)
+    with pytest.raises(TaskTimeoutError):
+        ftray.get(ref, timeout=60)

@@ -17,6 +17,10 @@ class AttemptClock:
         self._ran_ms = 0.0
         self._since_s = 0.0
 
+    def hold(self, link: Link, task_id: bytes) -> None:
+        """The task has arrived, and its function or arguments have to be loaded first."""
+        _report(link, TaskClock(task_id, 0.0, running=False))
+
     def start(self, link: Link, task_id: bytes) -> None:
         self._ran_ms = 0.0
         self.resume(link, task_id)

@@ -68,6 +68,8 @@ class TaskRunner:
         result: Any = None
         try:
             function = self._functions.loaded.get(message.function_id)
+            if message.timed and (function is None or message.deps or message.args_bytes):
+                self._clock.hold(link, task_id)
             if function is None:
                 self._before_user_code()
                 function = self._functions.load(message.function_id, link.peer)

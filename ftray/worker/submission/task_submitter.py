@@ -241,6 +241,8 @@ class TaskSubmitter:
                 out = link.out
                 out += task.frame if task.attempt == 0 and task.frame else self._resolver.frame(task)
                 if len(lease.inflight) == 1 or len(out) > FLUSH_BYTES:
+                    if task.solo and task.function.timeout_s:
+                        self.timeouts.on_pushed(lease, task)
                     link.flush()
                 elif not link.dirty:
                     link.dirty = True

@@ -47,6 +47,9 @@ class TaskTimeouts:
         self._timer: Timer | None = None
         self._timer_ms = inf
 
+    def on_pushed(self, lease: Lease, task: TaskRecord) -> None:
+        self._check_at(self._deadlines.on_pushed(lease, task, self._runtime.reactor.now_ms()))
+
     def on_clock(self, lease: Lease, message: TaskClock) -> None:
         now_ms = self._runtime.reactor.now_ms()
         self._check_at(self._deadlines.on_clock(lease, message.task_id, message.ran_ms, message.running, now_ms))
