@@ -276,7 +276,8 @@ def test_the_value_of_an_attempt_that_lost_its_race_is_no_copy(cluster):
     second = cluster.add_node(resources=PLACES)
     heal = isolate(cluster, first)
     ready(ref)
+    cluster.drain(second)  # an object that has moved may have copies anywhere
     heal()
     expect_copies(cluster, ref, 2)
-    assert first not in holders(cluster, ref) and second in holders(cluster, ref)
+    assert first not in holders(cluster, ref)
     assert ftray.get(ref) == value(1)

@@ -6,7 +6,7 @@ import time
 
 import pytest
 from integration.harness import wait_for_text
-from simulated.harness import simulated
+from simulated.harness import id_of, simulated
 from simulated.test_history import outcomes, settled
 
 import ftray
@@ -131,10 +131,12 @@ def test_a_result_in_time_counts_although_its_copies_are_late(cluster):
     source, target = cluster.add_node(resources=PLACES), cluster.add_node()
     network, directions = cluster.world.cluster.network, [(source.machine, target.machine)]
     network.cut(directions)
-    ref = ftray.remote(**THERE, timeout_s=0.2, copies=3, max_retries=0)(lambda: bytes(300_000)).remote()
+    make = ftray.remote(**THERE, timeout_s=0.2, copies=3, max_retries=0)(lambda: (system.getpid(), bytes(300_000)))
+    ref = make.remote()
     assert not ftray.wait([ref], timeout=1, fetch_local=False)[0]
     network.heal(directions)
-    assert len(ftray.get(ref, timeout=60)) == 300_000
+    pid, _ = ftray.get(ref, timeout=60)
+    assert cluster.process(id_of(source), pid) is not None
 
 
 @simulated(nodes=1)
