@@ -76,6 +76,8 @@ class Lent(Message, tag=207):
     object_ids: tuple[bytes, ...]
     replies: tuple[tuple[bytes, int, int], ...]
     """As in `ReturnsHeld`."""
+    values: dict[bytes, bytes]
+    """The values that came with its references (`Ref.value`)."""
 
 
 class OwnersDecided(Message, tag=208):

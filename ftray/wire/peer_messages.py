@@ -14,6 +14,7 @@ class PeerHello(Message, tag=1, omit_defaults=True):
     pid: int
     generation: int = 0
     """See `ownership/generations.py`."""
+    is_driver: bool = False
 
 
 class AddBorrowers(Message, tag=10, omit_defaults=True):

@@ -24,12 +24,14 @@ MISSING = ValueKind(3)
 """The owner does not know the object (freed)."""
 
 
-class Ref(Message):
+class Ref(Message, omit_defaults=True):
     """A reference inside a value or an argument: the object, its owner and the owner's endpoint."""
 
     object_id: bytes
     owner: bytes
     endpoint: str
+    value: bytes = b""
+    """In a reply: the small value, which the receiver keeps for a successor of the owner."""
 
 
 class Value(Message):

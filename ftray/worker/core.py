@@ -139,8 +139,7 @@ class Core:
                     self._on_freed(effect.object_id, effect.entry)
                 elif isinstance(effect, Forgot):
                     self.objects.forgot(effect.object_id, effect.entry)
-                    if effect.object_id in self.escapes.recorded:
-                        self.escapes.on_freed(effect.object_id)
+                    self.escapes.on_forgot(effect.object_id)
                     if self.checkpoints is not None:
                         self.checkpoints.on_freed(effect.object_id)
                     if effect.object_id.endswith(HANDLE_INDEX):

@@ -13,6 +13,7 @@ import ftray
 from ftray import system
 from ftray.exceptions import ActorDiedError, ObjectReconstructionFailedError, OwnerDiedError
 from ftray.sim.cluster.scenario import Fault
+from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ftray.worker.core import get_core
 
 LARGE = 300_000
@@ -184,6 +185,26 @@ def test_nested_references_of_two_owners_on_one_dead_node(cluster):
     time.sleep(15)  # past the roll call, after which only the other successor holds the inner object
     assert get(get(ref)[0]) == "deep"
     del ref
+    wait_until_nothing_is_left(cluster)
+
+
+@pytest.mark.parametrize("dies", ["process", "node"])
+@simulated(nodes=2)
+def test_values_that_replies_have_carried_are_brought_to_the_successor(cluster, dies):
+    node, maker = maker_on_new_node(cluster)
+    keeper = Keeper.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(cluster.nodes[0]), False)).remote()
+    get([keeper.read.remote(), maker.put.remote("the first reply waits for its record")])
+    process = cluster.process(*get(maker.where.remote()))
+    refs = [ref for index in range(3) for ref in get(maker.put.remote(index))]
+    get(keeper.keep.remote([refs.pop()]))
+    assert not {ref.binary() for ref in refs} & node.node.raylet.records.own[refs[0].wire().owner].items.keys()
+    if dies == "node":
+        cluster.kill_node(node)
+    else:
+        process.send_signal(signal.SIGKILL)
+    assert get(same.remote(refs[0])) == 0
+    assert get([*refs, *get(keeper.read.remote())]) == [0, 1, 2]
+    del refs, keeper
     wait_until_nothing_is_left(cluster)
 
 

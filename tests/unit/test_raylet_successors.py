@@ -13,7 +13,7 @@ from ftray.wire.node_messages import StartSuccessor, SuccessorStarted
 
 OWNER, JOB = b"w" * 16, b"job."
 HERE, OTHER, THIRD = b"h" * 16, b"o" * 16, b"t" * 16
-CLIENT = SimpleNamespace(worker_id=OWNER, job_id=JOB, driver=False, endpoint="unix:/w")
+CLIENT = SimpleNamespace(generation=0, worker_id=OWNER, job_id=JOB, driver=False, endpoint="unix:/w")
 
 
 class Link:
@@ -38,15 +38,17 @@ class Node:
             clients=Clients(),
             processes=SimpleNamespace(by_id={}, fork=lambda worker_id, successor: self.forked.append(worker_id)),
             pool=WorkerPool(1, 0, 1_000),
-            exits=None,
-            peers=SimpleNamespace(alive=self.peers, broadcast=id, reply=lambda *sent: self.replies.append(sent)),
+            exits={},
+            peers=SimpleNamespace(
+                alive=self.peers, outdated=(), broadcast=id, reply=lambda *sent: self.replies.append(sent)
+            ),
             loads=SimpleNamespace(request_all=lambda done, timeout_ms: self.questions.append(done)),
             store=SimpleNamespace(owner_at=lambda *_: None),
             demand=SimpleNamespace(
                 view=SimpleNamespace(staying=lambda: self.responsive), has_staying_peer=lambda: True
             ),
             jobs=SimpleNamespace(with_job=lambda job_id, then: then()),
-            records=SimpleNamespace(own={}, forget=id, held_for=lambda worker_id: None),
+            records=SimpleNamespace(own={}, holder=b"", forget=id, held_for=lambda worker_id: None),
         )
 
     def tick(self):

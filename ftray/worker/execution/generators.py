@@ -281,7 +281,10 @@ class GeneratorRunner:
             data = b""
             value = Value(IN_STORE, size, runtime.node_id, refs)
         if refs and runtime.escapes is not None:
-            runtime.escapes.wait([ref.object_id for ref in refs])
+            with runtime.lock:
+                rest = runtime.escapes.carry(refs, link.peer)
+            if rest:
+                runtime.escapes.wait(rest)
         if refs:  # after every step that can fail or be interrupted, or they would leak
             token = (message.task_id, message.attempt, index)
             with runtime.lock:

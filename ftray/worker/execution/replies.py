@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from ftray import system
-from ftray.wire.messages import Message, TaskFailed, TasksReturned
+from ftray.wire.messages import Message, PeerHello, Ref, TaskFailed, TasksReturned
 from ftray.wire.reactor import Link, Reactor
 from ftray.worker.execution.owned_state import OwnedState
 from ftray.worker.execution.state import Push, WorkerState
@@ -44,11 +44,12 @@ class ReplySender:
         self._unrecorded: dict[Any, bool] = {}
         """Replies that wait for the records of their references -> whether that is all that they wait for."""
 
-    def record_first(self, message: Push, object_ids: list[bytes]) -> None:
+    def record_first(self, message: Push, refs: list[Ref], receiver: PeerHello) -> None:
         """Makes the next reply wait until these objects would survive this worker. Under the runtime's lock."""
         escapes, token = self._runtime.escapes, (message.task_id, message.attempt)
-        if escapes is not None and not escapes.escape(object_ids, partial(self._on_recorded, token)):
-            self._unrecorded[token] = False
+        if escapes is not None and (rest := escapes.carry(refs, receiver)):
+            if not escapes.escape(rest, partial(self._on_recorded, token)):
+                self._unrecorded[token] = False
 
     def _on_recorded(self, token: Any) -> None:
         if self._unrecorded.pop(token, False):

@@ -150,7 +150,7 @@ class ResultWriter:
                 if not link.closed and link.peer.worker_id not in self._liveness.dead:  # else the holds leak
                     for token, ids in kept:
                         runtime.table.hand_off(token, ids, link.peer.worker_id)
-                    self._replies.record_first(message, [x for _, ids in kept for x in ids])
+                    self._replies.record_first(message, [ref for value in values for ref in value.refs], link.peer)
             held = True
         results.clear()
         packed.clear()

@@ -6,6 +6,7 @@ borrower's state until the borrower dies, regardless of links.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
@@ -20,6 +21,7 @@ from ftray.wire.messages import (
     ObjectResolved,
     ObjectsLost,
     PinForever,
+    Ref,
     RemoveBorrowers,
     ResolveObjects,
     ReturnsHeld,
@@ -75,6 +77,13 @@ class Borrowing:
         if line is not None:
             line.send(ReturnsHeld(task_id, attempt, index))
 
+    def keep_carried(self, refs: Iterable[Ref]) -> None:
+        """Keeps the values that came with references just received. Only a successor of their owner reads them."""
+        escapes, entries = self._runtime.escapes, self._table.entries
+        for ref in refs:
+            if ref.value and escapes is not None and ref.object_id in entries:
+                escapes.received[ref.object_id] = ref.value
+
     # --- incoming messages -------------------------------------------------------------------------------------------
 
     def _on_resolved(self, link: Link, message: ObjectResolved, payload: bytes | bytearray) -> None:
@@ -98,11 +107,13 @@ class Borrowing:
 
     def _on_add_borrowers(self, link: Link, message: AddBorrowers, payload: bytes | bytearray) -> None:
         borrower = link.peer.worker_id
+        if self._runtime.generation and self._runtime.escapes is not None:
+            self._runtime.escapes.on_named(message.object_ids, False)
         missing = tuple(x for x in message.object_ids if not self._table.borrower_added(x, borrower))
         known = tuple(x for x in message.object_ids if x not in missing) if missing else message.object_ids
         answer = partial(link.send, BorrowersAdded(known, missing))
         escapes, outlives_job = self._runtime.escapes, message.detached or link.peer.job_id != self._runtime.job_id
-        if escapes is None or escapes.on_borrowed(known, outlives_job, answer):
+        if escapes is None or escapes.on_borrowed(known, borrower, outlives_job, answer):
             answer()
 
     def _on_remove_borrowers(self, link: Link, message: RemoveBorrowers, payload: bytes | bytearray) -> None:
@@ -122,7 +133,7 @@ class Borrowing:
 
     def _on_resolve(self, link: Link, message: ResolveObjects, payload: bytes | bytearray) -> None:
         if self._runtime.generation and self._runtime.escapes is not None:
-            self._runtime.escapes.on_requested()
+            self._runtime.escapes.on_named(message.object_ids, True)
         for object_id in message.object_ids:
             entry = self._table.entries.get(object_id)
             if entry is None and self._runtime.generation:

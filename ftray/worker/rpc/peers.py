@@ -99,8 +99,9 @@ class Peers:
     def hello(self) -> PeerHello:
         runtime = self._runtime
         return PeerHello(
-            runtime.worker_id, runtime.node_id, runtime.job_id, runtime.endpoint, system.getpid(), runtime.generation
-        )
+            runtime.worker_id, runtime.node_id, runtime.job_id, runtime.endpoint, system.getpid(), runtime.generation,
+            runtime.is_driver,
+        )  # fmt: skip
 
     def link_to(self, worker_id: bytes, endpoint: str) -> Line | None:
         """The line to a process, created on first use; None if the process is dead."""
@@ -144,21 +145,23 @@ class Peers:
                 link.close(why)
         return line.endpoint if line is not None else ""
 
-    def restart(self, worker_id: bytes, endpoint: str, needed: bool) -> Line | None:
-        """Replaces the links to a crashed process by a line to its successor, if there was one or one is `needed`. No
-        reference table effect may be pending."""
+    def restart(self, worker_id: bytes, endpoint: str, lent: Lent) -> None:
+        """Replaces the links to a crashed process by a line to its successor, if this process has business with it.
+        No reference table effect may be pending."""
         incoming = self.incoming.get(worker_id)
         if incoming is not None and self._is_superseded(incoming.peer):
             self.incoming.pop(worker_id).close("its process has died")
         line = self.outgoing.get(worker_id)
-        if line is None and needed and worker_id not in self.dead:
+        has_lent = bool(lent.object_ids or lent.replies or lent.values)
+        if line is None and (has_lent or self._runtime.table.registering(worker_id)) and worker_id not in self.dead:
             line = self.outgoing[worker_id] = Line(worker_id, endpoint)
         if line is not None:
             if line.link is not None:
                 line.link.close("its process has died")
             line.link, line.endpoint = None, endpoint
+            if has_lent:
+                line.outbox.add(lent)  # before the registrations, whose acknowledgement then covers it
             self.reconnect(line)
-        return line
 
     def has_crashed(self, worker_id: bytes) -> bool:
         return worker_id in self._liveness.generations

@@ -6,16 +6,22 @@ noted.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Protocol
+
+from ftray.wire.messages import PeerHello, Ref
 
 
 class EscapeRecorder(Protocol):
     rebuilding: bool
     """This process replaces a crashed one, and does not know all its borrowers yet."""
+    received: dict[bytes, bytes]
+    """The values that replies have carried to this process, while it borrows them."""
+    on_named: Callable[[Collection[bytes], bool], None]
+    """In a successor: a borrower registers for these objects or, with True, waits for their values."""
 
-    @property
-    def recorded(self) -> Container[bytes]: ...
+    def carry(self, refs: Iterable[Ref], receiver: PeerHello) -> list[bytes]:
+        """Adds small values to the references in a reply. Returns the owned objects that still have to `escape`."""
 
     def escape(self, object_ids: Iterable[bytes], on_held: Callable[[], None]) -> bool:
         """True if the owned ones among these objects would survive a crash now. Else `on_held` is called when they
@@ -24,14 +30,13 @@ class EscapeRecorder(Protocol):
     def wait(self, object_ids: Collection[bytes]) -> None:
         """Like `escape`, and blocks. Not under the lock."""
 
-    def on_borrowed(self, object_ids: Collection[bytes], outlives_job: bool, on_held: Callable[[], None]) -> bool:
+    def on_borrowed(
+        self, object_ids: Collection[bytes], borrower: bytes, outlives_job: bool, on_held: Callable[[], None]
+    ) -> bool:
         """Like `escape`, for objects whose new borrower awaits its acknowledgement."""
 
     def before_reading(self, object_id: bytes, on_held: Callable[[], None]) -> bool:
         """Like `escape`, for a recorded object whose value is about to be sent to a borrower."""
-
-    def on_requested(self) -> None:
-        """A borrower waits for a value."""
 
     def keep_arguments(self, actor_id: bytes, class_name: str, holds: Collection[bytes]) -> None:
         """Like `wait`, for the arguments of a detached actor."""

@@ -118,7 +118,7 @@ class Submission:
         self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors)
         escapes = Escapes(runtime, raylet, functions, copies, logic, resubmitter, actors.calls)
         self.escapes = runtime.escapes = escapes
-        self.roll_calls = RollCalls(runtime, raylet, liveness, peers, channels_to)
+        self.roll_calls = RollCalls(runtime, raylet, liveness, peers, channels_to, escapes.received)
         self.ownership_transfer: Callable[[], OwnershipTransfer] = ownership_transfer
 
         resubmitter.connect(streams, tasks, submitter, failures, actors, self.canceller)

@@ -6,6 +6,8 @@ Rules
 - The successor serves borrowers at once, but frees nothing until its node reports that every process has registered
   again (`roll_call.py`). Until then it also leaves the crashed process's own borrows in place: they may cover
   references that are still on their way.
+- A small put may have no record, because a reply carried its value (`escapes.py`). It is pending until its receiver
+  brings the value, or the roll call ends.
 - Tasks that were unfinished run again when a borrower first waits for a value, or after the roll call if their results
   are still held. So the children of a failed attempt that nobody else needs do not run again.
 - They run only once their new attempt numbers are recorded.
@@ -13,7 +15,7 @@ Rules
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 
 import msgspec
@@ -26,6 +28,7 @@ from ftray.ownership.generations import attempts_skipped
 from ftray.ownership.lineage_transfer import PackedLineage
 from ftray.ownership.objects import IN_STORE, PENDING
 from ftray.ownership.reconstruction import Reconstruction
+from ftray.ownership.recovery_errors import not_taken_over
 from ftray.ownership.references import REGISTERING
 from ftray.wire.messages import BecomeSuccessor, PeerHello, RemoveBorrowers, ReturnsHeld, SuccessorReady
 from ftray.wire.owner_messages import BorrowersKnown, Lent
@@ -56,6 +59,9 @@ class CrashRecovery:
         self._copies, self._escapes, self._restore_lineage = copies, escapes, restore_lineage
         self._held: list[bytes] = []
         self._unfinished: list[bytes] = []
+        self._killed = False
+        self._expected: list[bytes] = []
+        """Puts without a record, whose values a borrower may bring."""
         self._kept: dict[bytes, list[bytes]] = {}
         self._lent: list[tuple[PeerHello, Lent]] = []
         raylet.router.register(BorrowersKnown, lambda message: self._finish())
@@ -65,7 +71,7 @@ class CrashRecovery:
         runtime, escapes, actors = self._runtime, self._escapes, self._actors
         records = msgspec.msgpack.decode(payload, type=dict[bytes, bytes])
         recovered = read_records(records, message.killed, attempts_skipped(message.generation))
-        escapes.rebuilding, escapes.on_requested = True, self._on_requested
+        escapes.rebuilding, escapes.on_named, self._killed = True, self._on_named, message.killed
         self._recovery.enable()
         import_records(runtime.table, runtime.states, recovered, self._on_imported)
         self._held = list(recovered.objects)
@@ -85,7 +91,7 @@ class CrashRecovery:
 
     def _on_imported(self, object_id: bytes, record: ObjectRecord) -> None:
         if record.state == PENDING.value:
-            self._unfinished.append(object_id)
+            (self._expected if object_id[16:] == PUT_INDEX else self._unfinished).append(object_id)
         if record.state in (PENDING.value, IN_STORE.value):
             self._reconstruction.moved.add(object_id)  # its copies may be anywhere
         if record.state == IN_STORE.value and (record.copies or object_id[16:] == PUT_INDEX):
@@ -98,7 +104,17 @@ class CrashRecovery:
             self._actors.mark_dead(actor_id, ActorDiedError("its creator died first", actor_id=actor_id.hex()))
             self._runtime.flush()
 
-    def _on_requested(self) -> None:
+    def _on_named(self, object_ids: Collection[bytes], waits: bool) -> None:
+        if self._escapes.rebuilding and not self._killed:
+            for object_id in object_ids:
+                if object_id[16:] == PUT_INDEX and object_id not in self._runtime.entries:
+                    self._runtime.table.add_owned(object_id)
+                    self._held.append(object_id)
+                    self._expected.append(object_id)
+        if waits:
+            self._run_unfinished()
+
+    def _run_unfinished(self) -> None:
         unfinished, self._unfinished = self._unfinished, []
         if unfinished:
             self._escapes.when_held(partial(self._resubmit, unfinished))
@@ -118,7 +134,13 @@ class CrashRecovery:
         runtime.flush()
 
     def _on_lent(self, link: Link, message: Lent) -> None:
+        runtime = self._runtime
         self._lent.append((link.peer, message))
+        self._on_named(message.values, False)
+        if brought := [x for x in message.values if runtime.states.is_pending(x)]:
+            for object_id in brought:
+                runtime.states.resolve(object_id, runtime.entries[object_id], message.values[object_id])
+            self._escapes.escape(brought, lambda: None)
         if not self._escapes.rebuilding:
             self._finish()
 
@@ -128,14 +150,17 @@ class CrashRecovery:
         if any(entry.registration == REGISTERING for entry in runtime.entries.values()):
             runtime.reactor.call_later(POLL_MS, self._finish)  # its lender may rely on a reply that is released below
             return
-        self._escapes.rebuilding = False
+        self._escapes.on_rebuilt()
+        for object_id in filter(runtime.states.is_pending, self._expected):
+            runtime.states.fail(object_id, runtime.entries[object_id], not_taken_over(object_id, runtime.worker_id))
+        self._expected.clear()
         held, self._held = self._held, []
         for object_id in held:
             runtime.table.remove_local(object_id)
         runtime.run_effects()
         while self._lent:
             self._give_back(*self._lent.pop())
-        self._on_requested()
+        self._run_unfinished()
         runtime.flush()
 
     def _give_back(self, lender: PeerHello, lent: Lent) -> None:

@@ -13,7 +13,10 @@ Role: shell around `ownership/escape_log.py`. Methods run under the runtime's lo
 Rules
 - On a single node a record is held once it is in the socket, which the raylet reads to its end. Nothing waits there.
 - A stored put has no lineage, so its escape also waits for a second copy.
-- Deletions join the next batch, or leave after `REVIEW_MS`.
+- A reply *carries* the values of its small puts instead of waiting, if its receiver does not share this node's fate.
+  The receiver gives them to a successor. They are recorded only if they live for `REVIEW_MS` or are passed on. This
+  needs a held batch that calls for a successor, so the first reply after a pause waits.
+- Deletions join the next batch, or leave after `REVIEW_MS`. Escapes share a batch while the previous one is not held.
 """
 
 from __future__ import annotations
@@ -26,12 +29,13 @@ from typing import Any
 
 from ftray.ids import PUT_INDEX, RETURN_INDEX
 from ftray.ownership.escape_log import EscapeLog
-from ftray.ownership.objects import IN_STORE, PENDING
+from ftray.ownership.objects import IN_STORE, INLINE, PENDING
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.recovery_effects import TaskResubmitter
 from ftray.ownership.references import Entry
 from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.errors import error_payload
+from ftray.wire.messages import PeerHello, Ref
 from ftray.wire.owner_messages import RecordObjects, RecordsHeld
 from ftray.worker.objects.copies import ObjectCopies
 from ftray.worker.rpc.function_table import FunctionTable
@@ -45,6 +49,7 @@ INDEX0 = RETURN_INDEX[0]
 REVIEW_MS = 100.0
 RECORD_BYTES_MAX = 256 << 20
 """While a process's records exceed this, further objects share its fate."""
+CARRIED_BYTES_MAX = 4096
 CLOSED_CHECK_S = 0.5
 
 
@@ -61,7 +66,15 @@ class Escapes:
         self._log = EscapeLog(runtime.table, reconstruction.lineage, self)
         self.recorded = self._log.objects
         self.rebuilding = False
-        self.on_requested: Callable[[], None] = lambda: None
+        self.received: dict[bytes, bytes] = {}
+        self.on_named: Callable[[Collection[bytes], bool], None] = lambda object_ids, waits: None
+        self._carried: dict[bytes, bytes] = {}
+        """Objects that replies have carried since the last review -> the first receiver."""
+        self._in_use = False
+        """References have left since the last review, so a crash needs a successor even without records."""
+        self._needed_since: int | None = None
+        """The batch since which all have called for a successor."""
+        self._batch_due = False
         self.keepers: Container[bytes] = ()
         """The borrowers that are durable actors."""
         self.fostered: Container[bytes] = ()
@@ -74,8 +87,8 @@ class Escapes:
         self._copying: dict[bytes, int] = {}
         """Puts without their second copy yet -> the first batch that waits for it."""
         self._uncopied: list[bytes] = []
-        self._resolved: dict[bytes, int] = {}
-        """Objects whose values are not held yet -> their batch."""
+        self._unheld: dict[bytes, int] = {}
+        """Objects that others know of, and whose values are not held yet -> their batch."""
         raylet.router.register(RecordsHeld, self._on_held)
 
     @property
@@ -94,6 +107,28 @@ class Escapes:
         self._log.add(owned)
         return self._commit(on_held)
 
+    def carry(self, refs: Iterable[Ref], receiver: PeerHello) -> list[bytes]:
+        runtime, rest = self._runtime, []
+        if not self._active:
+            return []
+        independent = receiver.is_driver or receiver.node_id != runtime.node_id or not self._reconstruction.enabled
+        may_carry = independent and self._needed_since is not None and self._needed_since <= self._held
+        for ref in refs:
+            object_id = ref.object_id
+            entry = runtime.entries[object_id]
+            if entry.owner is not None or self.is_handle(object_id):
+                continue
+            small = entry.state is INLINE and not entry.contains and len(entry.value) <= CARRIED_BYTES_MAX
+            self._in_use = self._in_use or small
+            if small and may_carry and object_id[16:] == PUT_INDEX and object_id not in self.recorded:
+                ref.value = entry.value
+                self._carried.setdefault(object_id, receiver.worker_id)
+            else:
+                rest.append(object_id)
+        if not self._review_due:
+            self._review_later()
+        return rest
+
     def wait(self, object_ids: Collection[bytes]) -> None:
         self._block(partial(self.escape, object_ids))
 
@@ -109,14 +144,20 @@ class Escapes:
                 self.wait(object_ids)
                 return
 
-    def on_borrowed(self, object_ids: Collection[bytes], outlives_job: bool, on_held: Callable[[], None]) -> bool:
+    def on_borrowed(
+        self, object_ids: Collection[bytes], borrower: bytes, outlives_job: bool, on_held: Callable[[], None]
+    ) -> bool:
         if self._runtime.is_driver and not outlives_job:
             return True
-        new = [x for x in object_ids if x not in self.recorded and not self.is_handle(x)]
+        new = [
+            x for x in object_ids
+            if (x not in self.recorded or x in self._unheld or x in self._carried)
+            and self._carried.get(x) != borrower and not self.is_handle(x)
+        ]  # fmt: skip
         return not new or self.escape(new, on_held)
 
     def before_reading(self, object_id: bytes, on_held: Callable[[], None]) -> bool:
-        if object_id in self._resolved:
+        if object_id in self._unheld:
             self._waiting.append((self._sent, on_held))
             return False
         return True
@@ -146,6 +187,10 @@ class Escapes:
         """Calls back, perhaps at once, when all that is recorded would survive a crash."""
         if self._commit(on_held):
             on_held()
+
+    def on_rebuilt(self) -> None:
+        self.rebuilding, self._in_use = False, True
+        self._review_later()
 
     def discard(self) -> None:
         if not self._reset and not self._ended:
@@ -182,6 +227,12 @@ class Escapes:
         if not self._review_due:
             self._review_later()
 
+    def on_forgot(self, object_id: bytes) -> None:
+        if self.received and object_id not in self._runtime.entries:
+            self.received.pop(object_id, None)
+        if object_id in self.recorded:
+            self.on_freed(object_id)
+
     def on_keepers_changed(self, object_ids: Iterable[bytes]) -> None:
         for object_id in object_ids:
             self._log.update(object_id)
@@ -206,22 +257,38 @@ class Escapes:
         self._log.update(object_id)
         self._send(self._log.take(review=False))
         if self._held < self._sent:
-            self._resolved[object_id] = self._sent
+            self._unheld[object_id] = self._sent
         self._review_later()
 
     def _review_later(self, delay_ms: float = REVIEW_MS) -> None:
-        if (self._log.needs_review or self._log.changes) and not (self._review_due and delay_ms):
+        if (self._log.needs_review or self._log.changes or self._in_use) and not (self._review_due and delay_ms):
             self._review_due = True
             self._runtime.reactor.call_later(delay_ms, self._review)
 
     def _review(self) -> None:
         self._review_due = False
-        if changes := self._log.take():
+        carried = [x for x in self._carried if x in self._runtime.entries]
+        self._carried.clear()
+        if carried and self._has_room():
+            self._log.add(carried)
+        changes = self._log.take()
+        if changes or (self._needed_since is not None and not self._count()):
             self._send(changes)
+        if self._held < self._sent:
+            self._unheld.update(dict.fromkeys(carried, self._sent))
+        self._review_later()  # once more, to see whether the use has ended
+        self._in_use = False
+
+    def _count(self) -> int:
+        return self._log.count + len(self._carried) + self._in_use + self.rebuilding
 
     # --- batches -----------------------------------------------------------------------------------------------------
 
     def _commit(self, on_held: Callable[[], None]) -> bool:
+        if self._log.changes and self._held < self._sent:
+            self._batch_due = True
+            self._waiting.append((self._sent + 1, on_held))
+            return False
         if self._log.changes:
             self._send(self._log.take())
         if self._held == self._sent and not self._copying:
@@ -230,10 +297,10 @@ class Escapes:
         return False
 
     def _send(self, changes: dict[bytes, bytes]) -> None:
-        link, count, kept = self._raylet.link, self._log.count, self._log.keeps_for_actors
+        link, count, kept = self._raylet.link, self._count(), self._log.keeps_for_actors
         if link is None or self._ended:
             return
-        alone = not self._reconstruction.enabled
+        alone, self._batch_due = not (self._reconstruction.enabled or self._batch_due), False
         if alone:
             link.send(RecordObjects(0, changes, count, kept, self._reset))
             link.flush()
@@ -243,6 +310,10 @@ class Escapes:
             link.send(RecordObjects(self._sent, changes, count, kept, self._reset))
             link.flush()
             self._reset = False
+        if not count:
+            self._needed_since = None
+        elif self._needed_since is None:
+            self._needed_since = self._sent
         while self._uncopied:
             object_id = self._uncopied.pop()
             if object_id not in self._copying and object_id in self._runtime.entries:
@@ -251,8 +322,10 @@ class Escapes:
 
     def _on_held(self, message: RecordsHeld) -> None:
         self._held = message.number
-        if self._resolved:
-            self._resolved = {x: number for x, number in self._resolved.items() if number > message.number}
+        if self._unheld:
+            self._unheld = {x: number for x, number in self._unheld.items() if number > message.number}
+        if self._batch_due:
+            self._send(self._log.take())
         self._wake()
 
     def _on_copied(self, object_id: bytes) -> None:

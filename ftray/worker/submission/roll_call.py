@@ -11,7 +11,7 @@ concurrently does not know when that is, and waits for `CALLS_MS`.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 
 from ftray.ownership.references import COVERED, REGISTERING
@@ -37,14 +37,15 @@ class Callers(Protocol):
 
 
 class RollCalls:
-    """`channels_to(worker_id)` returns this process's task channels to a worker."""
+    """`channels_to(worker_id)` returns this process's task channels to a worker. `received` are the values that
+    replies have carried."""
 
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, liveness: Liveness, peers: Peers,
-        channels_to: Callable[[bytes], Iterable[Link]],
+        channels_to: Callable[[bytes], Iterable[Link]], received: Mapping[bytes, bytes],
     ) -> None:  # fmt: skip
         self._runtime, self._raylet, self._liveness, self._peers = runtime, raylet, liveness, peers
-        self._channels_to = channels_to
+        self._channels_to, self._received = channels_to, received
         self.callers: Callers | None = None
         self._unanswered: deque[RollCall] = deque()
         self._calling: dict[bytes, int] = {}
@@ -75,10 +76,8 @@ class RollCalls:
         runtime.run_effects()
         self._registering += table.register_again(owner)
         replies: Any = tuple(token for token, (receiver, _) in table.handoffs.items() if receiver == owner)
-        lent = Lent(tuple(sorted(table.borrowed_by.get(owner, ()))), replies)
-        line = self._peers.restart(owner, endpoint, bool(table.registering(owner) or lent.object_ids or replies))
-        if line is not None and (lent.object_ids or replies):
-            line.send(lent)
+        values = {x: value for x, value in self._received.items() if runtime.entries[x].owner == owner}
+        self._peers.restart(owner, endpoint, Lent(tuple(sorted(table.borrowed_by.get(owner, ()))), replies, values))
 
     def _poll(self) -> None:
         runtime = self._runtime

@@ -219,6 +219,7 @@ class TaskManager:
                 token = (worker_id, endpoint, task_id, task.attempt, index)
                 inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in value.refs]
                 self._runtime.table.receive_contained(object_id, inner, token, extend=True)
+                self._borrowing.keep_carried(value.refs)
             if value.kind == kinds.IN_STORE:
                 self._objects.take_value(object_id, value, b"")
             else:
