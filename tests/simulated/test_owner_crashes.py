@@ -320,6 +320,47 @@ def test_borrowers_get_an_error_when_a_node_dies_with_its_holder(cluster):
         get(ref)
 
 
+@simulated(nodes=2, heads=3)
+def test_one_successor_when_the_leader_is_lost_with_the_owners_node(cluster, tmp_path):
+    node, maker = maker_on_new_node(cluster)
+    refs = get(maker.every_kind.remote(tmp_path / "gate"))
+    cluster.world.inject(Fault("freeze_head", duration_ms=3_000))
+    cluster.kill_node(node)
+    (tmp_path / "gate").touch()
+    assert get(refs) == VALUES
+    successor_of(cluster, refs[0])
+
+
+@simulated(nodes=2, settings={"heartbeat_timeout_protected_ms": 10_000})
+def test_a_successor_on_a_node_that_is_cut_off_gives_way_to_the_holders(cluster):
+    node, maker = maker_on_new_node(cluster)
+    ref, unread = get(maker.put.remote("value")) + get(maker.put.remote("unread"))
+    process = cluster.process(*get(maker.where.remote()))
+    cluster.world.inject(Fault("outage", target=cluster.nodes.index(node), duration_ms=14_000))
+    process.send_signal(signal.SIGKILL)
+    assert successor_of(cluster, ref)[0] is node
+    assert get(ref) == "value"
+    read = ftray.remote(resources={"far": 1})(lambda refs: ftray.get(refs[0]))
+    assert get(read.remote([unread])) == "unread"
+    assert successor_of(cluster, ref)[0] is not node
+
+
+@simulated(nodes=2)
+def test_a_successor_moves_off_a_draining_node_before_its_roll_call_has_ended(cluster):
+    node, maker = maker_on_new_node(cluster)
+    (ref,) = get(maker.put.remote("value"))
+    other = Maker.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(cluster.nodes[0]), False)).remote()
+    silent = cluster.process(*get(other.where.remote()))
+    silent.freeze()
+    crash(cluster, maker)
+    assert successor_of(cluster, ref)[0] is node
+    cluster.drain(node)
+    assert get(ref) == "value"
+    silent.thaw()
+    del ref
+    wait_until_nothing_is_left(cluster)
+
+
 @simulated(nodes=2, settings={"heartbeat_timeout_protected_ms": 10_000})
 def test_a_frozen_node_that_comes_back_starts_no_second_successor(cluster):
     node, maker = maker_on_new_node(cluster)
