@@ -16,6 +16,8 @@ from ftray.sim.cluster.scenario import Fault
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ftray.worker.core import get_core
 
+pytestmark = pytest.mark.heavy
+
 LARGE = 300_000
 SEEDS = (0, 1)
 VALUES = [b"small", bytes(LARGE), b"r" * 10, b"r" * LARGE, b"p" * 10, b"p" * LARGE]

@@ -25,7 +25,8 @@ def freed_too_early(cluster: SimCluster, may_be_declared_dead: Callable[[Machine
     A task that only holds its arguments is not registered. Those may be freed once its submitter has given it up.
     """
     cores = [(each, core) for each, core in cluster.cores() if not (core.runtime.closed or core.peers.absent)]
-    owners = {core.runtime.worker_id: core for _, core in cores if _is_free(core.runtime.lock)}
+    # During its roll call a successor may yet get values from borrowers, or be superseded.
+    owners = {x.runtime.worker_id: x for _, x in cores if _is_free(x.runtime.lock) and not x.escapes.rebuilding}
     for process, core in cores:
         is_orphan = process.parent is None and not core.runtime.is_driver
         if (
