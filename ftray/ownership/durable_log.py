@@ -51,6 +51,8 @@ class LoggedCall(msgspec.Struct, array_like=True, gc=False):
     args: bytes
     digest: bytes
     """Of its outcome."""
+    reads: bool = False
+    """It has only read the attributes named in `args`, and `digest` is of their values."""
 
 
 class Address(msgspec.Struct, array_like=True, gc=False, frozen=True):

@@ -355,6 +355,12 @@ class Clock:
         self.now = time.time()
         return self.now
 
+    def tick_silently(self):
+        self.now = time.time()
+
+    def read(self):
+        return self.now
+
 
 class Unpicklable:
     def __init__(self):
@@ -366,9 +372,10 @@ def test_a_state_that_cannot_be_saved_or_restored_ends_the_actor(cluster):
     with pytest.raises(ActorDiedError, match="self.numbers"):
         get(ftray.remote(durable=True)(Unpicklable).remote().__ftray_ready__.remote())
     unloadable = ftray.remote(durable=True)(Unloadable).remote()
-    clock = ftray.remote(durable=True, checkpoint_every=10)(Clock).remote()
-    get([unloadable.__ftray_ready__.remote(), clock.tick.remote()])
-    for actor, text in ((unloadable, "cannot be loaded: OSError: no such file"), (clock, "replay of Clock.tick")):
+    clock, silent = (ftray.remote(durable=True, checkpoint_every=10)(Clock).remote() for _ in range(2))
+    get([unloadable.__ftray_ready__.remote(), clock.tick.remote(), silent.tick_silently.remote(), silent.read.remote()])
+    texts = "cannot be loaded: OSError: no such file", "replay of Clock.tick", "replay of Clock.read"
+    for actor, text in zip((unloadable, clock, silent), texts, strict=True):
         ftray.kill(actor, no_restart=False)
         with pytest.raises(ActorDiedError, match=text):
             get(actor.__ftray_ready__.remote())

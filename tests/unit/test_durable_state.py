@@ -125,7 +125,8 @@ class Methods:
 @pytest.mark.parametrize("name", [name for name in vars(Methods) if not name.startswith("_")])
 def test_only_provable_readers_are_not_replayed(name):
     instance = Methods()
-    assert Readers().only_reads(getattr(instance, name), instance) == name.startswith("reads")
+    expected = {"reads_nothing": (), "reads_scalars": ("count",)}.get(name)
+    assert Readers().only_reads(getattr(instance, name), instance) == expected
 
 
 @pytest.mark.parametrize("base", [object, list, Exception, collections.OrderedDict])

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dis
 import marshal
+from collections.abc import Iterable
 from hashlib import blake2b
 from itertools import pairwise
 from pickle import PickleBuffer
@@ -82,18 +83,23 @@ class Readers:
     def __init__(self) -> None:
         self._read: dict[Any, tuple[str, ...] | None] = {}
 
-    def only_reads(self, method: Any, instance: Any) -> bool:
+    def only_reads(self, method: Any, instance: Any) -> tuple[str, ...] | None:
+        """The attributes that the call reads; None if it may do more."""
         function = getattr(method, "__func__", None)
         if type(function) is not FunctionType or method.__self__ is not instance:
-            return False
+            return None
         code = function.__code__
         if code not in self._read:
             self._read[code] = _attributes_read(function)
         names = self._read[code]
         if names is None:
-            return False
+            return None
         attributes = getattr(instance, "__dict__", {})
-        return all(name in attributes and type(attributes[name]) in _SCALARS for name in names)
+        return names if all(name in attributes and type(attributes[name]) in _SCALARS for name in names) else None
+
+
+def digest_of_attributes(instance: Any, names: Iterable[str]) -> bytes:
+    return digest_of([vars(instance).get(name) for name in names])
 
 
 def _attributes_read(function: FunctionType) -> tuple[str, ...] | None:

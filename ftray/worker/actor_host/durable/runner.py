@@ -20,7 +20,7 @@ from ftray.serialization.codec import deserialize_args, serialize
 from ftray.wire.messages import ActorCreation, PushActorTask
 from ftray.worker.actor_host.durable.outcomes import Call, OutcomePacker
 from ftray.worker.actor_host.durable.parking import Expire, Park
-from ftray.worker.actor_host.durable.replay import Readers, digest_of
+from ftray.worker.actor_host.durable.replay import Readers, digest_of, digest_of_attributes
 from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
 from ftray.worker.actor_host.modes import ActorMethods
 from ftray.worker.objects.store_client import ArgumentsPendingError
@@ -50,6 +50,8 @@ class CallRunner:
         """What repeats the calls since `begin_batch`; None if the state has to be pickled."""
         self._readers = Readers()
         self._checks_replay = not getattr(host.state.actor_class, "__ftray_deterministic__", False)
+        self._checks_reads = self._checks_replay and not hasattr(host.state.actor_class, "__setstate__")
+        """`__setstate__` may give attributes new values on purpose."""
         self._reruns = 0
         self._await = _blocking_runner(spec.asynchronous) if spec.asynchronous else None
         self.begin_batch()
@@ -82,7 +84,7 @@ class CallRunner:
         try:
             args, kwargs, held = host.load_arguments(message, call.payload, again or host.deferred.closed)
             method = self.methods.method(message)
-            if self.logged is not None and not self._readers.only_reads(method, self.methods.instance):
+            if self.logged is not None and not self._log_read(message, method):
                 ran, data = True, _loggable_arguments(call, args, kwargs, held)
                 call.digests = [] if self._checks_replay else None
             request = self._invoke(call, method, args, kwargs)
@@ -137,6 +139,15 @@ class CallRunner:
     def _is_cancelled(self) -> bool:
         return self.context is not None and self.context.cancelled
 
+    def _log_read(self, message: PushActorTask, method: Any) -> bool:
+        """Whether the call only reads scalars. It is then not replayed, but a replay must reach the values it saw."""
+        instance = self.methods.instance
+        names = self._readers.only_reads(method, instance)
+        if names and self._checks_reads and self.logged is not None:
+            digest = digest_of_attributes(instance, names)
+            self.logged.append(LoggedCall(message.task_id, message.method, 1, " ".join(names).encode(), digest, True))
+        return names is not None
+
     def _log(self, call: Call, data: bytes | None, context: TaskContext) -> None:
         message, reply = call.message, call.reply
         has_children = context.counter() > 0
@@ -170,6 +181,8 @@ class CallRunner:
         self.begin_batch()
 
     def _replay(self, logged: LoggedCall) -> bytes:
+        if logged.reads:
+            return digest_of_attributes(self.methods.instance, logged.args.decode().split())
         message = PushActorTask(logged.task_id, self._spec.task_id, logged.method, logged.num_returns)
         call = Call(None, message, b"", b"")  # type: ignore[arg-type]
         call.digests = [] if self._checks_replay else None
