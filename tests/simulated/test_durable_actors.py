@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 import signal
 import time
@@ -165,7 +166,7 @@ def test_each_call_counts_once_and_in_order(cluster, kind, every):
 @LOGS
 @simulated(nodes=0, seeds=range(10))
 def test_kills_at_any_moment_and_during_recovery(cluster, every):
-    actor, chance = ledger(cluster, checkpoint_every=every), random.Random(system.getpid() + int(time.time() * 1e6))
+    actor, chance = ledger(cluster, checkpoint_every=every), random.Random(time.time())
     refs = []
     for _ in range(6):
         host, process = place_of(cluster, actor)
@@ -408,6 +409,54 @@ def test_a_queue_neither_loses_nor_repeats_an_item(cluster, kind):
     blocked = queue.actor.get.remote(None)
     queue.shutdown()
     assert get(blocked) is False
+
+
+class Box:
+    def __init__(self):
+        self.refs = []
+
+    def add(self, number, refs):
+        self.refs = [*self.refs[-3:], (number, refs[0]), (number, ftray.put(number))]
+        return self.refs
+
+
+@ftray.remote(num_cpus=0)
+def fill(box):
+    for number in range(25):
+        for expected, ref in get(box.add.remote(number, [ftray.put(number)])):
+            assert get(ref) == expected
+        time.sleep(0.01)
+
+
+@ftray.remote(num_cpus=0)
+def consume(queue, count):
+    items = []
+    while len(items) < count:
+        with contextlib.suppress(Empty):
+            items.append(queue.get(timeout=0.02))
+        time.sleep(0.01)
+    return items
+
+
+@pytest.mark.slow
+@simulated(nodes=0, driver_cpus=4, seeds=range(10))
+def test_queues_and_references_under_faults_of_all_kinds(cluster):
+    for _ in range(3):
+        add_spot(cluster)
+    chance, safe = random.Random(time.time()), {"scheduling_strategy": at_home(), "max_retries": 0}
+    queue = Queue(2, {**SPOT, "checkpoint_every": 5}, durable=True)
+    box = ftray.remote(durable=True, **SPOT)(Box).remote()
+    others = [fill.options(**safe).remote(box), *(produce.options(**safe).remote(queue, 30) for _ in range(2))]
+    consumers = [consume.options(**safe).remote(queue, 30) for _ in range(2)]
+    for _ in range(4):
+        host, process = place_of(cluster, chance.choice([queue.actor, box]))
+        time.sleep(chance.uniform(0, 0.05))
+        inject(cluster, kind := chance.choice(["worker", "worker", "node", "drain", "partition"]), host, process)
+        if kind != "worker":
+            add_spot(cluster)
+            time.sleep(0.3)
+    get(others)
+    assert sorted(item for items in get(consumers) for item in items) == sorted([*range(30)] * 2)
 
 
 def at_home():
