@@ -271,5 +271,4 @@ def test_a_forced_cancellation_interrupts_an_owner_first(obeys: bool, tmp_path: 
         assert ftray.get(taker.read.remote(), timeout=GET_S) == "kept" and is_running(pid)
     else:
         wait_for_none(lambda: is_running(pid), what="the worker")
-        with pytest.raises(exceptions.ObjectLostError):
-            ftray.get(taker.read.remote(), timeout=GET_S)
+        assert ftray.get(taker.read.remote(), timeout=GET_S) == "kept"  # from its successor

@@ -289,7 +289,9 @@ def test_the_owner_dies_before_its_borrowers() -> None:
     maker, actor = Maker.remote(), keeper()
     box = ftray.get(maker.make.remote())
     ftray.get(actor.keep.remote(box))
-    os.kill(ftray.get(maker.pid.remote()), signal.SIGKILL)
+    pid = ftray.get(maker.pid.remote())
+    ftray.kill(maker)
+    wait_for_none(lambda: is_running(pid), what="the owner")
     with pytest.raises(exceptions.ActorDiedError):
         ftray.get(maker.make.remote(), timeout=20)
     with pytest.raises(exceptions.ObjectLostError):

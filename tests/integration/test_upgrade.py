@@ -317,3 +317,36 @@ def test_a_node_of_the_previous_release_neither_runs_a_durable_actor_nor_holds_i
     driver = cluster.python(ROOT, "head", "-c", code, cluster.heads[0])
     assert [read_line(driver) for _ in range(3)] == ["1", "2", "3"]
     assert driver.wait(20) == 0
+
+
+@pytest.mark.slow
+def test_objects_share_their_owners_fate_while_a_node_of_the_previous_release_is_there(
+    previous: Path, cluster: MixedCluster
+) -> None:
+    wait_ready(cluster.start_only_head(ROOT))
+    wait_ready(cluster.start_node(previous, "old", "--address", cluster.heads[0], "--num-cpus", "1"))
+    code = """if True:
+        import os, sys, ftray
+        ftray.init(address=sys.argv[1])
+
+        @ftray.remote(num_cpus=0)
+        class Maker:
+            def put(self):
+                return [ftray.put("value") for _ in range(2)]
+            def crash(self):
+                os._exit(1)
+
+        read = ftray.remote(lambda refs: ftray.get(refs[0])).options(resources={"old": 1})
+        for node in ("head", "old"):
+            maker = Maker.options(resources={node: 1}).remote()
+            first, second = ftray.get(maker.put.remote(), timeout=30)
+            print(ftray.get(read.remote([first]), timeout=30), flush=True)
+            ftray.wait([maker.crash.remote()])
+            try:
+                print(ftray.get(second, timeout=30), flush=True)
+            except ftray.exceptions.OwnerDiedError:
+                print("lost", flush=True)
+    """
+    driver = cluster.python(ROOT, "head", "-c", code, cluster.heads[0])
+    assert [read_line(driver) for _ in range(4)] == ["value", "lost"] * 2
+    assert driver.wait(20) == 0
