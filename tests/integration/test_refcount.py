@@ -15,6 +15,7 @@ import pytest
 from integration.harness import (
     check_drained,
     held,
+    is_running,
     references_in_workers,
     wait_for_file,
     wait_for_none,
