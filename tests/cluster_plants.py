@@ -47,10 +47,11 @@ class Defect:
         return report if re.search(self.symptom, report.message) and run_scenario(scenario).ok else None
 
 
-def defect(symptom, seeds_max, faults="", **choices):
+def defect(symptom, seeds_max, faults="", durable=False, **choices):
     def register(plant):
         groups = tuple(faults.split())
-        DEFECTS[plant.__name__] = Defect(plant, Choices(heads=1, groups=groups, **choices), symptom, seeds_max)
+        chosen = Choices(heads=1, groups=groups, durable=durable, **choices)
+        DEFECTS[plant.__name__] = Defect(plant, chosen, symptom, seeds_max)
         return plant
 
     return register

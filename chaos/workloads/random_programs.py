@@ -49,6 +49,7 @@ def summarize(faults: Iterable[LoggedFault], now_ms: float, config: Config, susp
         drains=counts["drains"],
         silences=max(counts["silences"], suspicions),
         head_faults=counts["head_faults"],
+        stalls=1,
         drain_deadline_s=min(DRAIN_S, config.stop_drain_ms / 2000),
     )
 
@@ -62,7 +63,7 @@ class RandomPrograms:
         cpus = [int(count) for node in ftray.nodes() if node["Alive"] and (count := node["Resources"].get("CPU"))]
         self._shape = Shape(
             nodes=max(1, len(cpus) - 1), cpus=min(cpus), driver_cpus=min(cpus), remote="", scarce="",
-            inline_bytes=self._config.inline_bytes_max, calls=CALLS,
+            inline_bytes=self._config.inline_bytes_max, calls=CALLS, durable=True,
         )  # fmt: skip
 
     def round(self, number: int) -> None:

@@ -33,6 +33,10 @@ def _groups(ctx: click.Context, param: click.Parameter, value: str | None) -> tu
 @click.option("--nodes", type=click.IntRange(1, 20), help="How many nodes run tasks. [drawn: 2 to 4]")
 @click.option("--calls", type=click.IntRange(1, 2_000), help="About how many remote calls. [drawn: 6 to 100]")
 @click.option(
+    "--durability/--no-durability", default=None,
+    help="Whether programs use copies, timeouts, checkpoints, and durable actors and queues. [drawn: 3 in 4]",
+)  # fmt: skip
+@click.option(
     "--scenario", "scenario_file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
     help="Replay this cluster, program and faults. --seed or --seeds replaces its seed.",
 )  # fmt: skip
@@ -48,6 +52,7 @@ def programs(
     heads: int | None,
     nodes: int | None,
     calls: int | None,
+    durability: bool | None,
     scenario_file: Path | None,
     log_level: str,
     **batch: Any,
@@ -84,7 +89,8 @@ def programs(
 
     scenario, default_seeds = None, DEFAULT_SEEDS
     if scenario_file is not None:
-        for name, value in {"faults": faults, "heads": heads, "nodes": nodes, "calls": calls}.items():
+        drawn = {"faults": faults, "heads": heads, "nodes": nodes, "calls": calls, "durability": durability}
+        for name, value in drawn.items():
             if value is not None:
                 raise click.UsageError(f"--{name} and --scenario are mutually exclusive: edit the file instead")
         try:
@@ -92,7 +98,8 @@ def programs(
         except scenario_files.ScenarioError as error:
             raise click.UsageError(str(error)) from None
         default_seeds = range(scenario.seed, scenario.seed + 1)
-    choices = Choices(heads=heads, nodes=nodes, calls=calls, groups=tuple(GROUPS) if faults is None else faults)
+    groups = tuple(GROUPS) if faults is None else faults
+    choices = Choices(heads=heads, nodes=nodes, calls=calls, groups=groups, durable=durability)
     search = ProgramSearch(choices, scenario, str(scenario_file or ""), debug=log_level == "debug")
     show_log = seed is not None or (scenario is not None and seeds is None)
     run_search(search, chosen_seeds(seeds, seed, default_seeds), show_log=show_log, **batch)

@@ -109,6 +109,8 @@ class ProgramSearch:
                 words.append(f"--{name} {value}")
         if self.choices.groups != tuple(GROUPS):
             words.append(f"--faults {','.join(self.choices.groups) or 'none'}")
+        if self.choices.durable is not None:
+            words.append("--durability" if self.choices.durable else "--no-durability")
         if self.debug:
             words.append("--log-level debug")
         return " ".join(words)

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from ftray.chaos.programs import Program, expected_values, render
-from ftray.chaos.programs.steps import ALWAYS, ENDLESS, SIZE_MIN, Actor, Call, Group, Open, Put, Step, is_box
+from ftray.chaos.programs.steps import ALWAYS, ENDLESS, SIZE_MIN, Actor, Call, Enqueue, Group, Open, Put, Queue, Step, is_box
 from ftray.config import Config, config_from
 from ftray.gcs.state.tables import Strategy
 from ftray.sim.cluster.scenario import VERSION, Scenario
@@ -37,11 +37,14 @@ _SHAPE_RANGES = {
 _STEP_RANGES = {
     "count": (ENDLESS, COUNT_MAX), "padding": (0, VALUE_BYTES_MAX), "sleep_ms": (0, 60_000), "fails": (0, ALWAYS),
     "retries": (-1, ALWAYS), "restarts": (-1, ALWAYS), "backpressure": (0, COUNT_MAX),
-    "recut": (-COUNT_MAX, COUNT_MAX), "cpus": (0, 64), "bundles": (1, 64),
+    "recut": (-COUNT_MAX, COUNT_MAX), "cpus": (0, 64), "bundles": (1, 64), "copies": (1, 2),
+    "timeout_ms": (0, 60_000), "hangs": (0, COUNT_MAX), "checkpoint_every": (0, ALWAYS),
 }  # fmt: skip
-_TARGETS = {"take": "g", "open": "r", "cancel": "rg", "kill": "a", "exit": "a", "read": "rg", "wait": "rg"}
+_TARGETS = {
+    "take": "g", "open": "r", "cancel": "rg", "kill": "a", "exit": "a", "read": "rg", "wait": "rg", "dequeue": "q",
+}  # fmt: skip
 """The first letters of the variables that a step can act on."""
-_VARIABLES = {"r": "a reference", "g": "a generator", "a": "an actor", "p": "a placement group"}
+_VARIABLES = {"r": "a reference", "g": "a generator", "a": "an actor", "p": "a placement group", "q": "a queue"}
 
 Problems = Iterator[tuple[user_files.Path, str]]
 
@@ -151,9 +154,18 @@ def _value_problems(step: Step, program: Program) -> Problems:
             yield ("kind",), "a 'caller' needs the 'handle' of an actor"
         if step.kind == "pass_box" and not any(arg.ref for arg in step.args):
             yield ("kind",), "a 'pass_box' needs a reference in 'args'"
+        if step.hangs and not step.timeout_ms:
+            yield ("hangs",), "a call that hangs needs a 'timeout_ms'"
+        if step.kind == "recall" and not (step.actor and step.source):
+            yield ("kind",), "a 'recall' needs a durable 'actor', and one of its boxes as 'source'"
+        if step.checkpoint and not program.shape.checkpoints:
+            yield ("checkpoint",), "the shape has no 'checkpoints'"
+    if isinstance(step, Queue) and (step.where.group or step.where.place == "group"):
+        yield ("where",), "a queue cannot be in a placement group"
     if isinstance(step, Call | Actor):
         for index, arg in enumerate(step.args):
             yield from _outside(("args", index, "size"), arg.size, 0, VALUE_BYTES_MAX)
+    if isinstance(step, Call | Actor | Queue):
         place = step.where.place
         if place == "group" and not step.where.group:
             yield ("where", "place"), "the place 'group' needs a 'group'"
@@ -169,9 +181,11 @@ def _variable_problems(step: Step, live: dict[str, Step]) -> Problems:
         if isinstance(step, Call):
             uses += [(("actor",), step.actor, "a"), (("handle",), step.handle, "a")]
         uses = [each for each in uses if each[1]]
+    elif isinstance(step, Enqueue):
+        uses += [(("target",), step.target, "q"), (("ref",), step.ref, "r")]
     else:
         key = "refs" if "refs" in step.__struct_fields__ else "target"
-        uses += [((key,), name, _TARGETS.get(_action(step), "rgap")) for name in step.uses]
+        uses += [((key,), name, _TARGETS.get(_action(step), "rgapq")) for name in step.uses]
         if key == "refs" and not uses:
             yield (key,), "'refs' is empty"
     for path, name, letters in uses:

@@ -186,4 +186,4 @@ def test_the_workload_counts_the_faults_that_overlap_a_program(tmp_path):
     writer.append(LoggedFault(3, "freeze", "node", 1, 20_000))
     writer.append(LoggedFault(4, "restart", "nodes", 3, 20_000))
     summary = summarize(reader.since(1_000), 21_000, Config(), 0)
-    assert summary == FaultSummary(node_deaths=1, silences=1, drains=3, drain_deadline_s=2)
+    assert summary == FaultSummary(node_deaths=1, silences=1, drains=3, drain_deadline_s=2, stalls=1)

@@ -35,7 +35,7 @@ def main(count: int, seed: int, faults: int, nodes: int, calls: int, store_mb: i
     A program that fails is written to random-program-SEED.py, and the exit code is 1.
     """
     logging.getLogger("ftray").setLevel(logging.ERROR)  # lost nodes are no news here
-    shape = Shape(nodes=nodes, driver_cpus=1, store_bytes=store_mb << 20, calls=calls)
+    shape = Shape(nodes=nodes, driver_cpus=1, store_bytes=store_mb << 20, calls=calls, durable=True)
     trials, failed, made = None, [], 0
     try:
         for each in range(seed, seed + count):

@@ -4,7 +4,7 @@ Role: logic.
 
 The errors of an object are those of its own call and of its whole ancestry. A cancellation, a kill or a removal counts
 only for reads that come after it. The rules restate docs/recovery.md ("Retry budgets"), docs/clusters.md ("What
-survives what", "Taking a node away") and docs/actors.md ("Restarts", "Ending").
+survives what", "Taking a node away"), docs/actors.md ("Restarts", "Ending") and docs/durability.md.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from ftray.chaos.programs.steps import (
     Actor,
     Call,
     Cancel,
+    Dequeue,
     Drop,
     Exit,
     Group,
@@ -27,6 +28,7 @@ from ftray.chaos.programs.steps import (
     Open,
     Program,
     Put,
+    Queue,
     Read,
     Step,
     Take,
@@ -47,13 +49,17 @@ NODE_DIED = "NodeDiedError"
 ACTOR_DIED = "ActorDiedError"
 UNAVAILABLE = "ActorUnavailableError"
 OWNER_DIED = "OwnerDiedError"
-UNFINISHED = "OwnerDiedError for an unfinished task"
 LOST = "ObjectLostError"
 NOT_REBUILT = "ObjectReconstructionFailedError"
 EXHAUSTED = "ObjectReconstructionFailedMaxAttemptsExceededError"
 EVICTED = "ObjectReconstructionFailedLineageEvictedError"
 NO_ROOM = ("OutOfDiskError", "ObjectStoreFullError")
 NO_HEAD = "GcsUnavailableError"
+NO_COPIES = "CopiesUnavailableError"
+TIMED_OUT = "TaskTimeoutError"
+NOT_KEPT = "KeyError"
+CRASHES_FATAL = 5
+"""A call of a durable actor may fail once so many of the actor's processes have died."""
 
 
 class Expected(NamedTuple):
@@ -83,6 +89,7 @@ class Expectations:
         self._program, self._faults, self._runs = program, faults, runs
         self._makers = program.makers()
         self._ranges = item_ranges(program)
+        self._dequeued = program.dequeued()
         self._losses = faults.node_deaths + faults.corruptions
         self._events: list[Cancel | Kill | Exit | Drop] = []
         """Those before the read that is being looked at."""
@@ -106,8 +113,19 @@ class Expectations:
 
     def of_abort(self) -> frozenset[str]:
         """What a step that is no read may raise."""
-        faults = self._faults
-        return frozenset((*NO_ROOM * bool(faults.disk_full), *[NO_HEAD] * bool(faults.head_faults)))
+        faults, steps = self._faults, self._program.steps
+        errors = {*NO_ROOM * bool(faults.disk_full), *[NO_HEAD] * bool(faults.head_faults)}
+        if any(isinstance(step, Put | Call) and step.copies > 1 for step in steps):
+            errors |= self._of_copying().errors
+        if any(isinstance(step, Queue) for step in steps):
+            errors.update([ACTOR_DIED] * self._may_lose_state(0), [CRASHED] * (faults.total >= CRASHES_FATAL))
+        return frozenset(errors)
+
+    def must_take_effect(self, call: Call) -> bool:
+        """Whether nothing in the whole program can keep a method from running, if its actor lives."""
+        self.of_reads()
+        cancelled = any(isinstance(event, Cancel) and event.target in call.defines for event in self._events)
+        return not (cancelled or self._of_arguments(call).errors or self._faults.total >= CRASHES_FATAL)
 
     def is_stored(self, size: int) -> bool:
         return size + PICKLE_BYTES > self._program.shape.inline_bytes
@@ -115,7 +133,7 @@ class Expectations:
     def is_permanent(self, name: str) -> bool:
         """Whether a value that the driver has read once can be read again."""
         maker = self._makers[name]
-        if isinstance(maker, Open) or is_box(maker):
+        if isinstance(maker, Open | Dequeue) or is_box(maker):
             return False
         if isinstance(maker, Call) and not self.is_stored(maker.sizes[maker.defines.index(name)]):
             return True
@@ -128,11 +146,23 @@ class Expectations:
         return self.actor(call.actor).retries if call.actor else DEFAULT_RETRIES
 
     def planned_retries(self, call: Call) -> int:
-        """How often it is retried because of its own exceptions."""
-        if call.retry_exceptions == "no":
-            return 0
+        """How often it is retried because of its own exceptions and timeouts."""
+        wanted = max(call.hangs, 0 if call.retry_exceptions == "no" else call.fails)
         budget = self.retries_of(call)
-        return call.fails if budget < 0 else min(call.fails, budget)
+        return wanted if budget < 0 else min(wanted, budget)
+
+    def may_time_out(self, call: Call) -> bool:
+        """Whether attempts that do not hang may exceed the timeout."""
+        return bool(call.timeout_ms and (self._faults.stalls or self._faults.silences or self._faults.disk_full))
+
+    def own_kills(self) -> int:
+        """The most workers that the program itself kills, by timeouts, cancellations and removals of groups."""
+        steps = self._program.steps
+        timeouts = sum(ALWAYS if self.may_time_out(x) else x.hangs for x in steps if isinstance(x, Call))
+        return timeouts + sum(isinstance(x, Group) or (isinstance(x, Cancel) and x.force) for x in steps)
+
+    def is_durable(self, actor: str) -> bool:
+        return bool(actor) and self.actor(actor).durable
 
     def actor(self, name: str) -> Actor:
         actor = self._makers[name]
@@ -151,6 +181,8 @@ class Expectations:
             return self._of_put(maker.size)
         if isinstance(maker, Open):
             return self._of(maker.target)
+        if isinstance(maker, Dequeue):
+            return self._of(self._dequeued[maker.id])
         if isinstance(maker, Take):
             return self._of_items(maker.target, self._ranges[maker.id], to_end=maker.rest)
         if isinstance(maker, Actor):
@@ -159,8 +191,28 @@ class Expectations:
         assert isinstance(maker, Call)
         if maker.kind == "dynamic":
             return self._of_items(name, range(maker.count), to_end=True)
+        if maker.kind == "recall":
+            return self._of_recall(maker)
         size = maker.padding if maker.kind in BOXES else maker.sizes[maker.defines.index(name)]
         return _all_of([self._of_call(maker, self.is_stored(size)), self._planned(maker)])
+
+    def _of_recall(self, call: Call) -> Expected:
+        """What a durable actor's state refers to survives the actor's restarts, also those by `ftray.kill`."""
+        source = self._makers[call.source]
+        assert isinstance(source, Call)
+        events = self._events
+        self._events = [x for x in events if not (isinstance(x, Kill) and x.restart and x.id < call.id)]
+        kept = self._of_children(source)
+        self._events = events
+        made = _all_of([self._of_arguments(source), self._of_cancelling(source, False)])
+        parts = [self._of_call(call, False), kept, made, _may(*[NOT_KEPT] * bool(made.errors or kept.errors))]
+        return _all_of(parts)
+
+    def _of_copying(self) -> Expected:
+        """`copies=2` needs two nodes that take copies, at the time of the call."""
+        faults = self._faults
+        too_few = faults.node_deaths + faults.drains >= self._program.shape.nodes
+        return _may(*[NO_COPIES] * bool(too_few or faults.silences or faults.disk_full))
 
     def _of_put(self, size: int) -> Expected:
         """What the driver has put is on its node, which only the disk can fail."""
@@ -187,7 +239,12 @@ class Expectations:
         return _all_of(parts)
 
     def _planned(self, call: Call) -> Expected:
-        """The exception that the call raises on purpose."""
+        """The exception that the call raises on purpose, or its timeout."""
+        if call.timeout_ms:  # it raises nothing else
+            budget, faults = self.retries_of(call), self._faults
+            spent = call.hangs + faults.total + self.own_kills() * bool(faults.total) + ALWAYS * self.may_time_out(call)
+            ends = not _exceeds(call.hangs, budget) or bool(faults.total)
+            return Expected(ends, frozenset([TIMED_OUT] * (_exceeds(spent, budget) and bool(call.hangs or self.may_time_out(call)))))
         if call.fails <= self.planned_retries(call):
             return Expected()
         retried = self._faults.total or self._restarts(call.actor) or self._workers_killed()  # in a later attempt
@@ -197,7 +254,10 @@ class Expectations:
 
     def _of_call(self, call: Call, stored: bool) -> Expected:
         faults = self._faults
+        stored = stored and not self.is_durable(call.actor)  # its results are part of its replies
         lost = stored and self._losses > 0
+        if call.copies > 1 and call.kind != "put_box" and not (faults.may_lose_all_copies or faults.corruptions):
+            lost = False
         parts = [self._of_arguments(call), self._of_method(call, lost) if call.actor else self._of_task(call, lost)]
         if call.children or call.kind == "put_box":
             parts.append(self._of_children(call))
@@ -207,9 +267,12 @@ class Expectations:
             parts.append(_may(*NO_ROOM))
         if faults.head_faults:
             parts.append(_may(*[NO_HEAD] * bool(call.children or call.actor)))
+        return _all_of([*parts, self._of_cancelling(call, lost)])
+
+    def _of_cancelling(self, call: Call, lost: bool) -> Expected:
         if any(isinstance(event, Cancel) and event.target in call.defines for event in self._events):
-            parts.append(_may(CANCELLED, *[NOT_REBUILT] * lost))
-        return _all_of(parts)
+            return _may(CANCELLED, *[NOT_REBUILT] * lost)
+        return Expected()
 
     def _node_retries(self) -> int:
         """The most retries that the faults of nodes can cost one task."""
@@ -228,7 +291,7 @@ class Expectations:
         # With retries, an attempt that has not been reported may have been sent to a node that died.
         spared = call.where.place == "driver" or (call.retries == 0 and self._is_spared(call))
         crashes = faults.worker_kills + (0 if spared or call.retries is None else faults.node_deaths)
-        spent = self.planned_retries(call) + faults.worker_kills
+        spent = self.planned_retries(call) + faults.worker_kills + ALWAYS * self.may_time_out(call)
         if call.retries is not None:
             spent += self._node_retries()
         errors = []
@@ -267,19 +330,24 @@ class Expectations:
             parts.append(_may(LOST, NOT_REBUILT))
         if faults.disk_full:
             parts.append(_may(*NO_ROOM))
-        if call.kind in BOXES:
-            owner = self.actor(call.actor) if call.actor else call
-            killed = faults.worker_kills or (faults.node_deaths and not self._is_spared(owner))
-            if call.actor:
-                killed = killed or self._is_removed(owner.where.group) or any(self._ends(Kill, call.actor))
-            if killed or (not call.actor and self._workers_killed()):
-                parts.append(_may(OWNER_DIED))
-            if faults.drains and call.children and owner.where.place != "driver":
-                parts.append(_may(UNFINISHED))
-            passes_values = call.children and any(not arg.nested for arg in call.args)  # large arguments are put
-            if self._losses and (call.kind == "put_box" or passes_values) and (faults.drains or call.actor):
-                parts.append(_may(LOST))  # a drain has moved the object or its owner, so they may die apart
+        if call.copies > 1 and call.kind == "put_box":
+            parts.append(self._of_copying())
+        if call.kind in ("put_box", "task_box"):
+            parts.append(self._of_escaped(call))
         return _all_of(parts)
+
+    def _of_escaped(self, call: Call) -> Expected:
+        """An object outlives its owner, unless the program kills that actor or all copies are lost together."""
+        faults = self._faults
+        owner = self.actor(call.actor) if call.actor else call
+        errors = []
+        if call.actor and (self._ends(Kill, call.actor) or self._is_removed(owner.where.group)):
+            errors.append(OWNER_DIED)
+        if faults.may_lose_all_copies:
+            moves = faults.worker_kills or self.own_kills() or self.is_durable(call.actor)
+            if moves or not self._is_spared(owner):
+                errors += [OWNER_DIED, LOST, NOT_REBUILT]
+        return _may(*errors)
 
     # --- actors -------------------------------------------------------------------------------------------------------
 
@@ -292,6 +360,8 @@ class Expectations:
             deaths += faults.node_deaths
         if actor.where.group and faults.node_deaths and sum(isinstance(s, Group) for s in self._program.steps) > 1:
             deaths += 1  # its bundle may be given up to repair another group
+        if actor.durable:  # it is moved as soon as its node is suspect
+            deaths += faults.silences
         constructor = self._of(name)
         kills = [each for each in self._ends(Kill, name) if isinstance(each, Kill) and not each.restart]
         exits = self._ends(Exit, name)
@@ -302,6 +372,7 @@ class Expectations:
             bool(constructor.errors or kills or removed)
             or any(not in_order or each.id < call.id for each in exits)
             or _exceeds(deaths + drained, actor.restarts)
+            or (actor.durable and self._may_lose_state(self._restarts(name)))
         )
         errors = [*constructor.errors, *["ActorPlacementGroupRemoved"] * removed]
         interruptions = deaths + (faults.drains if drained and self._cut_by_drain(call) else 0)
@@ -310,6 +381,8 @@ class Expectations:
         spent += ALWAYS if faults.disk_full else 0
         if may_be_dead:
             errors.append(ACTOR_DIED)
+        if actor.durable and deaths + faults.drains >= CRASHES_FATAL:
+            errors.append(CRASHED)
         if (interruptions or may_be_dead) and _exceeds(spent + may_be_dead, budget):
             errors += [ACTOR_DIED, UNAVAILABLE] if interruptions or actor.restarts else [ACTOR_DIED]
         if lost:
@@ -319,6 +392,11 @@ class Expectations:
                 errors += [EXHAUSTED if budget else NOT_REBUILT] + [LOST] * bool(faults.corruptions)
         too_late = any(each.id < call.id for each in (*kills, *(exits if in_order else ())))
         return Expected(constructor.value and not too_late, frozenset(errors))
+
+    def _may_lose_state(self, restarts: int) -> bool:
+        """A durable actor's state is in its process and on one other node."""
+        faults = self._faults
+        return faults.may_lose_all_copies or bool(faults.node_deaths and faults.worker_kills + restarts)
 
     def _ends(self, how: type[Kill | Exit | Drop], name: str) -> list[Step]:
         return [event for event in self._events if isinstance(event, how) and event.target == name]

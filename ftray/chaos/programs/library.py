@@ -21,6 +21,7 @@ from ftray.chaos.programs import Probe, Reporter
 from ftray.util import get_placement_group  #? own_group
 from ftray.util import prefetch  #? prefetch
 from ftray.util import placement_group, remove_placement_group  #? group
+from ftray.util.queue import Queue  #? queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  #? affinity
 
 report = Reporter()  # records each run, and returns its attempt number
@@ -54,7 +55,9 @@ def take(generator):
     return next(generator, None) or generator.completed()
 """,
     "compute": """\
-def compute(step, attempt, size, args, sleep=0, fails=0):
+def compute(step, attempt, size, args, sleep=0, fails=0, hangs=0):
+    if attempt < hangs:  #? hangs
+        time.sleep(3600)  #? hangs
     args = [unbox(each) for each in args]  #? unbox
     if sleep:  #? sleep
         time.sleep(sleep)  #? sleep
@@ -65,7 +68,7 @@ def compute(step, attempt, size, args, sleep=0, fails=0):
     return mix(step, size, args)
 """,
     "items": """\
-def items(step, attempt, size, args, count=None, sleep=0, fails=0, recut=0):
+def items(step, attempt, size, args, count=None, sleep=0, fails=0, recut=0, hangs=0):
     args = [unbox(each) for each in args]  #? unbox
     parts = range(count or 0)
     if count is None:  #? endless
@@ -76,6 +79,8 @@ def items(step, attempt, size, args, count=None, sleep=0, fails=0, recut=0):
     for part in parts:
         if sleep:  #? sleep
             time.sleep(sleep)  #? sleep
+        if attempt < hangs and part == len(parts) // 2:  #? hangs
+            time.sleep(3600)  #? hangs
         if attempt < fails and part == len(parts) // 2:  #? fails
             raise ValueError(f"step {step} fails on purpose")  #? fails
         if recut:  #? recut
@@ -118,8 +123,8 @@ def caller(step, size, *args, actor, count, **how):
 """,
     "put_box": """\
 @ftray.remote
-def put_box(step, size, *args, padding=0, **how):
-    return [ftray.put(compute(step, report(step), size, args, **how)), bytes(padding)]
+def put_box(step, size, *args, padding=0, copies=1, **how):
+    return [ftray.put(compute(step, report(step), size, args, **how), copies=copies), bytes(padding)]
 """,
     "task_box": """\
 @ftray.remote
@@ -155,6 +160,7 @@ class {name}:
         self.incarnation = report(step)
         self.base = mix(step, 16, args)
         self.calls = []
+        self.boxes = {{}}  #? keeps
         if bundle:  #? bundle
             group = placement_group([bundle], name=f"a{{step}}")  #? bundle
             self.base = ftray.get(echo.options(placement_group=group, resources=bundle).remote(self.base))  #? bundle
@@ -163,6 +169,10 @@ class {name}:
         attempt = report(step, self.incarnation, len(self.calls))
         self.calls.append(step)
         return attempt
+
+    def box(self, step, ref, padding):  #? boxes
+        self.boxes[step] = ref  #? keeps
+        return [ref, bytes(padding)]  #? boxes
 """
 
 METHODS = {
@@ -172,8 +182,24 @@ METHODS = {
         return compute(step, self.begin(step), size, [self.base, *args], **how)
 """,
     "put_box": """\
-    def put_box(self, step, size, *args, padding=0, **how):
-        return [ftray.put(compute(step, self.begin(step), size, [self.base, *args], **how)), bytes(padding)]
+    def put_box(self, step, size, *args, padding=0, copies=1, **how):
+        value = compute(step, self.begin(step), size, [self.base, *args], **how)
+        return self.box(step, ftray.put(value, copies=copies), padding)
+""",
+    "task_box": """\
+    def task_box(self, step, size, *args, padding=0, **how):
+        self.begin(step)
+        return self.box(step, task.remote(step + 1, size, self.base, *args, **how), padding)
+""",
+    "pass_box": """\
+    def pass_box(self, step, box, padding=0):
+        self.begin(step)
+        return self.box(step, box[0], padding)
+""",
+    "recall": """\
+    def recall(self, step, source):
+        self.begin(step)
+        return [self.boxes.pop(source)]
 """,
     "stream": """\
     def stream(self, step, size, *args, **how):

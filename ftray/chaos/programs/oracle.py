@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Sequence
 
 from ftray.chaos.programs.records import digest
-from ftray.chaos.programs.steps import SIZE_MIN, Actor, Call, Open, Program, Put, Read, Take
+from ftray.chaos.programs.steps import SIZE_MIN, Actor, Call, Dequeue, Open, Program, Put, Read, Take
 
 
 def mix(step: int, size: int, inputs: Sequence[bytes] = (), part: int = 0) -> bytes:
@@ -38,7 +38,7 @@ def item_ranges(program: Program) -> dict[int, range]:
 
 def expected_values(program: Program) -> dict[int, str]:
     """The digest that each read gives if it gives a value. Reads of an actor's history have none."""
-    ranges = item_ranges(program)
+    ranges, dequeued = item_ranges(program), program.dequeued()
     values: dict[str, bytes] = {}  # of a box, what is inside; of an actor, what its constructor has computed
     streams: dict[str, tuple[Call, list[bytes]]] = {}
     digests: dict[int, str] = {}
@@ -57,7 +57,7 @@ def expected_values(program: Program) -> dict[int, str]:
             if isinstance(step, Actor):
                 values[step.defines[0]] = mix(step.id, SIZE_MIN, inputs)
                 continue
-            if actor := step.actor or step.handle:
+            if (actor := step.actor or step.handle) and step.kind != "pass_box":
                 inputs.insert(0, values[actor])
             if step.kind == "stream":
                 streams[step.defines[0]] = step, inputs
@@ -65,12 +65,16 @@ def expected_values(program: Program) -> dict[int, str]:
                 name = step.defines[0]
                 streams[name] = step, inputs
                 values[name] = items(name, range(step.count))
+            elif step.kind == "recall":
+                values[step.defines[0]] = values[step.source]
             elif step.kind != "history":
                 values.update(zip(step.defines, _results(step, inputs)))
         elif isinstance(step, Take):
             values[step.defines[0]] = items(step.target, ranges[step.id])
         elif isinstance(step, Open):
             values[step.defines[0]] = values[step.target]
+        elif isinstance(step, Dequeue):
+            values[step.defines[0]] = values[dequeued[step.id]]
         elif isinstance(step, Read):
             if step.id in ranges:
                 digests[step.id] = digest(items(step.refs[0], ranges[step.id]))

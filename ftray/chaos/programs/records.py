@@ -57,6 +57,19 @@ class FaultSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     dead_nodes: tuple[str, ...] | None = None
     """The ids (hex) of the nodes in `node_deaths`, if known. The verdict is stricter with them."""
 
+    stalls: int = 0
+    """Freezes and delays that can make a task exceed its timeout. Any real machine has some."""
+    outages: int | None = None
+    """How many faults have hit nodes, networks or disks, if known: a power loss is a death and a silence."""
+
+    @property
+    def may_lose_all_copies(self) -> bool:
+        """Whether a node died while another may not have held, or could not offer, the second copy of something."""
+        outages = self.outages
+        if outages is None:
+            outages = self.node_deaths + self.silences + self.head_faults + self.disk_full + self.corruptions
+        return self.node_deaths > 1 or (self.node_deaths == 1 and outages > 1)
+
     @property
     def total(self) -> int:
         lost = self.worker_kills + self.node_deaths + self.corruptions

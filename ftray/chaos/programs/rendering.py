@@ -13,11 +13,14 @@ from ftray.chaos.programs.expectations import Expectations
 from ftray.chaos.programs.oracle import expected_values, item_ranges
 from ftray.chaos.programs.records import FaultSummary
 from ftray.chaos.programs.steps import (
+    BOXES,
     ENDLESS,
     Actor,
     Call,
     Cancel,
+    Dequeue,
     Drop,
+    Enqueue,
     Exit,
     Group,
     Kill,
@@ -26,6 +29,7 @@ from ftray.chaos.programs.steps import (
     Prefetch,
     Program,
     Put,
+    Queue,
     Read,
     Step,
     Take,
@@ -35,6 +39,7 @@ from ftray.chaos.programs.steps import (
 
 THREADS = 3
 _CLASS_NAMES = {"plain": "Actor", "threaded": "Actor", "async": "AsyncActor", "trio": "TrioActor"}
+DURABLE_CLASS = "DurableActor"
 _LOOPS = {"AsyncActor": "asyncio", "TrioActor": "trio"}
 _HELPERS = {
     "task": ("compute",), "parts": ("compute",), "stream": ("items",), "nested": ("task", "compute"),
@@ -122,7 +127,10 @@ class _Renderer:
         loop = _LOOPS.get(name)
         methods = library.ASYNC_METHODS if loop else library.METHODS
         has_bundle = not loop and "own_group" in self._features
-        head = library.select(library.CLASS, {"bundle"} if has_bundle else set()) + "\n"
+        boxes = not loop and not self._methods[name].isdisjoint(BOXES)
+        parts = {"bundle": has_bundle, "boxes": boxes, "keeps": name == DURABLE_CLASS}
+        head = library.select(library.CLASS, {part for part, used in parts.items() if used and (boxes or part == "bundle")})
+        head = head.rstrip() + "\n"
         text = "\n".join([head, *(text for method, text in methods.items() if method in self._methods[name])])
         parameters = ", bundle=None" * has_bundle
         return text.format(name=name, def_="async def" if loop else "def", loop=loop, parameters=parameters)
@@ -131,7 +139,7 @@ class _Renderer:
         names = ", ".join(step.defines)
         match step:
             case Put():
-                yield f"{names} = ftray.put(mix({step.id}, {step.size}))"
+                yield f"{names} = ftray.put(mix({step.id}, {step.size}){f', copies={step.copies}' * (step.copies > 1)})"
             case Call():
                 yield f"{names} = {self._call(step)}"
             case Actor():
@@ -143,6 +151,14 @@ class _Renderer:
                 yield f'{names} = placement_group([{{"CPU": 1}}] * {step.bundles}, strategy="{step.strategy}")'
                 if step.wait:
                     yield f"ftray.get({names}.ready())"
+            case Queue():
+                self._features.add("queue")
+                options = ", ".join(f'"{key}": {value}' for key, value in self._placement(step).items())
+                yield f"{names} = Queue(durable=True, actor_options={{{options}}})"
+            case Enqueue():
+                yield f"{step.target}.put([{step.ref}])"
+            case Dequeue():
+                yield f"{names} = {step.target}.get_nowait()[0]"
             case Take(rest=True):
                 yield f"{names} = list({step.target}){self._or_end(step, f'[{step.target}.completed()]')}"
             case Take():
@@ -178,7 +194,7 @@ class _Renderer:
     def _may_be_box(self, name: str) -> bool:
         """Whether the value may be a box; if so, `unbox` is rendered. `inner` returns a box that it cannot read."""
         maker = self._makers[name]
-        if is_box(maker) or isinstance(maker, Open):
+        if is_box(maker) or isinstance(maker, Open | Dequeue):
             self._features.add("unbox")
             return True
         return False
@@ -201,7 +217,7 @@ class _Renderer:
     def _need_method(self, actor: str, method: str) -> None:
         maker = self._makers[actor]
         assert isinstance(maker, Actor)
-        self._methods[_CLASS_NAMES[maker.style]].add(method)
+        self._methods[_class_name(maker)].add(method)
 
     def _args(self, step: Call | Actor) -> Iterator[str]:
         for arg in step.args:
@@ -210,9 +226,10 @@ class _Renderer:
             yield f"[{arg.ref}]" if arg.nested else arg.ref or f"bytes({arg.size})"
 
     def _call(self, call: Call) -> str:
-        several, endless = len(call.sizes) > 1, call.count == ENDLESS
+        several, endless, puts = len(call.sizes) > 1, call.count == ENDLESS, call.kind == "put_box"
         flags = {
-            "returns": several, "endless": endless, "sleep": call.sleep_ms, "fails": call.fails, "recut": call.recut,
+            "returns": several, "endless": endless, "sleep": call.sleep_ms or call.hangs, "fails": call.fails,
+            "recut": call.recut, "hangs": call.hangs,
         }  # fmt: skip
         self._features.update((name for name, used in flags.items() if used), _HELPERS.get(call.kind, ()))
         function = "stream" if call.kind == "dynamic" else call.kind
@@ -228,35 +245,42 @@ class _Renderer:
             "max_task_retries" if call.actor else "max_retries": call.retries,
             "retry_exceptions": {"no": None, "all": True, "listed": "[ValueError]"}[call.retry_exceptions],
             "generator_backpressure_num_objects": call.backpressure or None,
+            "copies": call.copies if call.copies > 1 and not puts else None,
+            "timeout_s": call.timeout_ms / 1000 or None,
+            "checkpoint": call.checkpoint or None,
             **self._placement(call),
         }
         how = {
             "actor": call.handle, "count": 0 if endless else call.count, "padding": call.padding,
-            "sleep": call.sleep_ms / 1000, "fails": call.fails, "recut": call.recut,
+            "sleep": call.sleep_ms / 1000, "fails": call.fails, "recut": call.recut, "hangs": call.hangs,
+            "copies": puts and call.copies > 1 and call.copies, "source": call.source and self._makers[call.source].id,
         }  # fmt: skip
-        size = [] if call.kind in ("history", "pass_box") else [str(list(call.sizes) if several else call.sizes[0])]
+        size = [] if call.kind in ("history", "pass_box", "recall") else [str(list(call.sizes) if several else call.sizes[0])]
         args = [str(call.id), *size, *self._args(call), *(f"{key}={value}" for key, value in how.items() if value)]
         return _remote(f"{call.actor}.{function}" if call.actor else function, options, args)
 
     def _actor(self, actor: Actor) -> str:
-        name = _CLASS_NAMES[actor.style]
+        name = _class_name(actor)
         self._methods.setdefault(name, set())
         self._features.add(actor.style)
         args = [str(actor.id), *self._args(actor)]
         if actor.own_group:
             self._features.update(("group", "own_group"))
             args.append(f'bundle={{"{self._program.shape.scarce}": 1}}')
+        default = -1 if actor.durable else 0
         options = {
+            "durable": actor.durable or None,
+            "checkpoint_every": actor.checkpoint_every or None,
             "event_loop": '"trio"' if actor.style == "trio" else None,
-            "max_restarts": actor.restarts or None,
-            "max_task_retries": actor.retries or None,
+            "max_restarts": None if actor.restarts == default else actor.restarts,
+            "max_task_retries": None if actor.retries == default else actor.retries,
             "max_concurrency": THREADS if actor.style == "threaded" else None,
             "num_cpus": actor.cpus or None,
             **self._placement(actor),
         }
         return _remote(name, options, args)
 
-    def _placement(self, step: Call | Actor) -> dict[str, object]:
+    def _placement(self, step: Call | Actor | Queue) -> dict[str, object]:
         shape, where = self._program.shape, step.where
         # A task that is bound to one node must not wait for CPUs that actors and groups hold there.
         cpus = {"num_cpus": 0} if self._holds_cpus and isinstance(step, Call) else {}
@@ -278,6 +302,10 @@ class _Renderer:
                 return {"scheduling_strategy": "NodeAffinitySchedulingStrategy(here, soft=False)", "num_cpus": 0}
             case "group":
                 return {"placement_group": where.group, "placement_group_bundle_index": where.index}
+
+
+def _class_name(actor: Actor) -> str:
+    return DURABLE_CLASS if actor.durable else _CLASS_NAMES[actor.style]
 
 
 def _remote(callee: str, options: dict[str, object], args: list[str]) -> str:

@@ -40,7 +40,7 @@ def simpler_steps(program: Program, step: Step) -> list[Step]:
 def _defaults(program: Program, step: Step) -> list[dict[str, Any]]:
     if isinstance(step, Call):
         changes: list[dict[str, Any]] = [{"sleep_ms": 0}, {"fails": 0, "retry_exceptions": "no"}, {"padding": 0}]
-        changes.append({"max_calls": 0})
+        changes += [{"max_calls": 0}, {"copies": 1}, {"timeout_ms": 0, "hangs": 0}, {"checkpoint": False}]
         if not (step.actor and step.fails):  # the actor's own limit may be none
             changes.append({"retries": None})
         if step.count != ENDLESS:
@@ -51,8 +51,13 @@ def _defaults(program: Program, step: Step) -> list[dict[str, Any]]:
     if isinstance(step, Actor):
         calls = [each for each in program.steps if isinstance(each, Call) and each.actor == step.defines[0]]
         may_be_plain = not any(call.backpressure for call in calls)
+        if step.durable:
+            recalls = any(call.source for call in calls)
+            return [{"cpus": 0}, {"checkpoint_every": 0}, *[{"checkpoint_every": 0, "durable": False}] * (not recalls)]
         changes = [{"cpus": 0}, {"restarts": 0}, {"retries": 0}, {"own_group": False}]
         return [*changes, {"style": "plain"}] if may_be_plain else changes
+    if isinstance(step, Put):
+        return [{"copies": 1}]
     if isinstance(step, Group):
         return [{"wait": False}, {"strategy": "PACK"}]
     if isinstance(step, Prefetch):

@@ -3,12 +3,13 @@
 Role: logic.
 
 Steps name each other's results by the variables of the rendered source: `r3` (a reference, or `r3_0`, `r3_1` of several
-returns), `g4` (a generator), `a5` (an actor) and `pg6` (a placement group). The number is the id of the step. Ids grow
-along the program and do not change when other steps are removed.
+returns), `g4` (a generator), `a5` (an actor), `pg6` (a placement group) and `q7` (a queue). The number is the id of the
+step. Ids grow along the program and do not change when other steps are removed.
 """
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from typing import Literal
 
@@ -24,6 +25,7 @@ REMOTE_AMOUNT = 1_000.0
 
 Kind = Literal[
     "task", "parts", "stream", "dynamic", "straggler", "nested", "caller", "put_box", "task_box", "pass_box", "history",
+    "recall",
 ]  # fmt: skip
 """What a call does with its arguments. A *box* is a list whose first element is a reference.
 
@@ -37,7 +39,8 @@ caller    the same with `count` calls of the actor `handle`
 put_box   returns a box with a value that the worker has put
 task_box  returns a box with the result of a task that the worker has submitted
 pass_box  returns a box with the reference that it was given
-history   returns the ids of the calls that this incarnation of the actor has begun
+history   returns the ids of the calls that the actor's instance has begun
+recall    returns the box that a durable actor has made in the call `source`, and removes it from the actor's state
 """
 BOXES: tuple[Kind, ...] = ("put_box", "task_box", "pass_box")
 
@@ -68,6 +71,10 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     """The setting `lineage_bytes_max` if it is so small that lineage may be evicted, else 0."""
     calls: int = 20
     """The approximate number of remote calls in a program."""
+    durable: bool = False
+    """Programs use `copies`, `timeout_s`, durable actors and queues, and more references escape from their owners."""
+    checkpoints: bool = False
+    """The driver has a `checkpoint_dir`."""
 
     def resources_of(self, node: int) -> dict[str, float]:
         """The custom resources of a node, counted from 0 without the driver's."""
@@ -103,6 +110,7 @@ class _Step(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="do", tag
 
 class Put(_Step, frozen=True):
     size: int = SIZE_MIN
+    copies: int = 1
 
     @property
     def defines(self) -> tuple[str, ...]:
@@ -131,6 +139,14 @@ class Call(_Step, frozen=True):
     """A generator cuts the same data into this many more items with each attempt."""
     max_calls: int = 0
     where: Where = Where()
+    copies: int = 1
+    """Of its results; for `put_box`, of the value that it puts."""
+    timeout_ms: int = 0
+    hangs: int = 0
+    """So many first attempts never end."""
+    checkpoint: bool = False
+    source: str = ""
+    """For `recall`. That variable may have been dropped."""
 
     @property
     def defines(self) -> tuple[str, ...]:
@@ -160,6 +176,8 @@ class Actor(_Step, frozen=True):
     where: Where = Where()
     own_group: bool = False
     """Its constructor creates a named placement group with the scarce resource, and runs a task in it."""
+    durable: bool = False
+    checkpoint_every: int = 0
 
     @property
     def defines(self) -> tuple[str, ...]:
@@ -182,6 +200,16 @@ class Group(_Step, frozen=True):
         return (f"pg{self.id}",)
 
 
+class Queue(_Step, frozen=True):
+    """A durable queue."""
+
+    where: Where = Where()
+
+    @property
+    def defines(self) -> tuple[str, ...]:
+        return (f"q{self.id}",)
+
+
 class _OnTarget(_Step, frozen=True):
     target: str
 
@@ -202,6 +230,24 @@ class Take(_OnTarget, frozen=True):
 
 class Open(_OnTarget, frozen=True):
     """Takes the reference out of a box."""
+
+    @property
+    def defines(self) -> tuple[str, ...]:
+        return (f"r{self.id}",)
+
+
+class Enqueue(_OnTarget, frozen=True):
+    """Puts a box with `ref` into a queue."""
+
+    ref: str
+
+    @property
+    def uses(self) -> tuple[str, ...]:
+        return self.target, self.ref
+
+
+class Dequeue(_OnTarget, frozen=True):
+    """Takes the oldest reference from a queue."""
 
     @property
     def defines(self) -> tuple[str, ...]:
@@ -252,7 +298,10 @@ class Pause(_Step, frozen=True):
     """Calls `probe.pause(id)`, where the harness may inject faults."""
 
 
-Step = Put | Call | Actor | Group | Take | Open | Cancel | Kill | Exit | Drop | Read | Wait | Prefetch | Pause
+Step = (
+    Put | Call | Actor | Group | Take | Open | Cancel | Kill | Exit | Drop | Read | Wait | Prefetch | Pause
+    | Queue | Enqueue | Dequeue
+)  # fmt: skip
 
 
 class Program(msgspec.Struct, frozen=True):
@@ -267,11 +316,22 @@ class Program(msgspec.Struct, frozen=True):
     @property
     def calls(self) -> int:
         """The number of remote calls in a run without faults."""
-        return sum(1 + len(s.children) if isinstance(s, Call) else isinstance(s, Actor | Exit) for s in self.steps)
+        return sum(1 + len(s.children) if isinstance(s, Call) else isinstance(s, Actor | Exit | Enqueue) for s in self.steps)
 
     def makers(self) -> dict[str, Step]:
         """The step that defines each variable."""
         return {name: step for step in self.steps for name in step.defines}
+
+    def dequeued(self) -> dict[int, str]:
+        """The variable whose reference each `Dequeue` gets. One that finds its queue empty is left out."""
+        items: defaultdict[str, deque[str]] = defaultdict(deque)
+        found = {}
+        for step in self.steps:
+            if isinstance(step, Enqueue):
+                items[step.target].append(step.ref)
+            elif isinstance(step, Dequeue) and items[step.target]:
+                found[step.id] = items[step.target].popleft()
+        return found
 
     def to_json(self) -> bytes:
         return msgspec.json.encode(self)
@@ -290,10 +350,15 @@ class Program(msgspec.Struct, frozen=True):
         makers = self.makers()
         names: dict[str, str] = {}  # variables that exist -> themselves; removed ones -> their substitute
         kept: list[Step] = []
+        queued: Counter[str] = Counter()
         for step in self.steps:
             repaired = None if step.id in removed else _repaired(step, names)
+            if isinstance(repaired, Dequeue) and not queued[repaired.target]:
+                repaired = None
             if repaired is not None:
                 kept.append(repaired)
+                if isinstance(repaired, Enqueue | Dequeue):
+                    queued[repaired.target] += 1 if isinstance(repaired, Enqueue) else -1
                 names.update((name, name) for name in repaired.defines)
             elif isinstance(step, Call):
                 inputs = [names[arg.ref] for arg in step.args if arg.ref in names]
@@ -310,7 +375,7 @@ class Program(msgspec.Struct, frozen=True):
 
 def is_box(step: Step) -> bool:
     """Whether its value contains references, for which a reader has to wait."""
-    return isinstance(step, Call) and (step.kind in BOXES or step.kind == "dynamic")
+    return isinstance(step, Call) and step.kind in (*BOXES, "recall", "dynamic")
 
 
 def _repaired(step: Step, names: dict[str, str]) -> Step | None:
@@ -323,7 +388,7 @@ def _repaired(step: Step, names: dict[str, str]) -> Step | None:
         args = tuple(replace(arg, ref=names.get(arg.ref, "")) for arg in step.args if not arg.ref or arg.ref in names)
         where = step.where if exists(step.where.group) else Where()
         if isinstance(step, Call):
-            if not exists(step.actor) or not exists(step.handle) or (step.kind == "pass_box" and not args):
+            if not all(map(exists, (step.actor, step.handle, step.source))) or (step.kind == "pass_box" and not args):
                 return None
             return replace(step, args=args, where=where)
         return replace(step, args=args, where=where)

@@ -114,6 +114,7 @@ class Trials:
             node_deaths=self._injected["kill node"],
             drains=self._injected["drain node"],
             silences=max(self._injected["freeze node"], self._suspicions.take()),
+            stalls=1,
             drain_deadline_s=DRAIN_S,
             dead_nodes=tuple(self._dead),
         )

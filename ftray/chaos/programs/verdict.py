@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from ftray.chaos.programs.expectations import OWNER_DIED, UNFINISHED, Expectations, Expected
+from ftray.chaos.programs.durable_histories import DurableHistories
+from ftray.chaos.programs.expectations import Expectations, Expected
 from ftray.chaos.programs.oracle import expected_values
 from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
 from ftray.chaos.programs.steps import Actor, Call, Exit, Kill, Program, Read, Take
@@ -30,13 +31,14 @@ class _Case:
         self._steps = {step.id: step for step in program.steps}
         self._calls = [step for step in program.steps if isinstance(step, Call)]
         self._counts = Counter(run.step for run in runs)
+        self._durable = DurableHistories(program, self._expectations, outcomes, self._counts)
         self._lives: dict[tuple[str, int, str], list[Run]] = {}
         """The runs of methods, by actor, incarnation and worker."""
         actors = {step.id: step.target for step in program.steps if isinstance(step, Exit)}
         for call in self._calls:
             actors.update(dict.fromkeys(call.children, call.handle) if call.handle else {call.id: call.actor})
         for run in runs:
-            if actor := actors.get(run.step):
+            if (actor := actors.get(run.step)) and not self._expectations.is_durable(actor):
                 self._lives.setdefault((actor, run.incarnation, run.worker), []).append(run)
 
     # --- outcomes -----------------------------------------------------------------------------------------------------
@@ -58,8 +60,7 @@ class _Case:
             allowed = " or ".join(["the value"] * expected.value + sorted(expected.errors))
             what = f"reading {', '.join(read.refs)}"
             if outcome.error:
-                unfinished = outcome.error == OWNER_DIED and "ended before it was made" in outcome.text
-                if outcome.error not in expected.errors and not (unfinished and UNFINISHED in expected.errors):
+                if outcome.error not in expected.errors:
                     message = f"{what} raised {outcome.error}; allowed: {allowed}. {outcome.text}"
                     yield Violation("error", step, message, outcome.error)
             elif not expected.value:
@@ -109,6 +110,8 @@ class _Case:
             elif isinstance(step, Call):
                 limits.append((step.id, self._call_limit(step)))
                 each = self._call_limit(Call(step.id, actor=step.handle)) if step.children else None
+                if each is not None and step.kind == "task_box":  # a successor of its owner submits it again
+                    each += self._expectations.own_kills() + self._restarts(step.actor)
                 limits += [(child, None if each is None else each * self._counts[step.id]) for child in step.children]
             for step_id, limit in limits:
                 if limit is not None and self._counts[step_id] > limit:
@@ -135,6 +138,8 @@ class _Case:
         return min(self._faults.node_deaths, sum(dead is None or run.node in dead for run in unused))
 
     def _call_limit(self, call: Call) -> int | None:
+        if self._expectations.may_time_out(call):
+            return None
         explicit = call.actor or call.retries is not None
         budget = self._expectations.retries_of(call) if explicit else -1
         planned = self._expectations.planned_retries(call) + self._restarts(call.actor)
@@ -195,6 +200,9 @@ class _Case:
         call = self._makers[read.refs[0]]
         assert isinstance(call, Call)
         history = list(outcome.history or ())
+        if self._expectations.is_durable(call.actor):
+            yield from (Violation("state", read.id, problem) for problem in self._durable.problems(call, history))
+            return
         threaded = self._expectations.actor(call.actor).style == "threaded"
         for (name, _, _), runs in self._lives.items():
             steps = [run.step for run in runs]

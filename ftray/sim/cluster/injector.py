@@ -47,6 +47,11 @@ LATENCIES_MS = (5.0, 20.0, 75.0)
 SLOW_SYNCS_MS = (10.0, 100.0, 500.0)
 PARTIAL_SHARES = (0.05, 0.3, 0.8)
 POLL_MS = 20.0
+STALLS = ("freeze_worker", "overload", "latency", "slow_disk")
+OUTAGES = (
+    "kill_node", "power_loss", "kill_head", "freeze_node", "freeze_head", "overload", "outage", "partition", "disk_full",
+    "corrupt_spill",
+)  # fmt: skip
 
 
 class Injector:
@@ -116,6 +121,8 @@ class Injector:
     def apply_to(self, fault: Fault, node: Host | None, where: Process | None = None) -> None:
         action: Callable[[Fault, Host, Process | None], object] = getattr(self, f"_{fault.kind}")
         victim = None if node is None else action(fault, node, where)
+        self._counts["stall"] += bool(victim) and fault.kind in STALLS
+        self._counts["outage"] += bool(victim) and fault.kind in OUTAGES
         self._sim.note(f"FAULT {fault}: {victim or 'skipped, there is no victim'}")
 
     def _node(self, fault: Fault, where: Process | None) -> Host | None:
@@ -149,7 +156,8 @@ class Injector:
             worker_kills=counts["worker"], node_deaths=len(dead) + len(fenced), drains=counts["drain"],
             silences=counts["silence"], disk_full=counts["disk"], corruptions=counts["corruption"],
             head_faults=counts["head"], drain_deadline_s=min(self._drain_deadlines_s, default=0.0),
-            dead_nodes=(*dead, *fenced),
+            dead_nodes=(*dead, *fenced), stalls=counts["stall"],
+            outages=counts["outage"] + len(self._incomplete_drains()),
         )  # fmt: skip
 
     def _incomplete_drains(self) -> list[str]:

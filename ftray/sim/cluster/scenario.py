@@ -23,6 +23,9 @@ from ftray.chaos.programs.steps import Actor, Call, Pause, Read
 VERSION = 1
 LOSS_SHARE = 0.35
 """So many scenarios also lose a node when that costs most: few other faults lead to any reconstruction."""
+DURABLE_SHARE = 0.75
+AIMED_SHARE = 0.6
+"""So many durable programs get a crash that is aimed at an owner or a durable actor. Half of them get no other fault."""
 AFTER_DRAIN_MS = 1_000.0
 INVOLVED = -1
 """As a target: the node or worker that the event happened in, else the node that stores most. Of heads, the leader."""
@@ -115,6 +118,7 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int | None = None
     calls: int | None = None
     groups: tuple[str, ...] = tuple(GROUPS)
+    durable: bool | None = None
 
 
 def draw_scenario(seed: int, choices: Choices) -> Scenario:
@@ -136,8 +140,14 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
     if (links := random.Random(f"{seed}/links")).random() < 0.5:  # as in a large cluster, where most links come and go
         sparse = {"node_neighbours": links.choice((0, 0, 1)), "node_link_linger_ms": links.choice((0, 300))}
         layout = replace(layout, settings={**layout.settings, **sparse})
+    durability = random.Random(f"{seed}/durability")
+    durable = durability.random() < DURABLE_SHARE
+    if durable if choices.durable is None else choices.durable:
+        shape = replace(shape, durable=True)
     program = draw_program(random.Random(f"{seed}/program"), shape)
     faults = _draw_faults(random.Random(f"{seed}/faults"), program, choices.groups)
+    if shape.durable and "crash" in choices.groups and durability.random() < AIMED_SHARE:
+        faults = _add_aimed_crash(durability, program, faults)
     if any(fault.after == "pause" and fault.delay_ms == AFTER_DRAIN_MS for fault in faults):
         layout = replace(layout, pause_ms=AFTER_DRAIN_MS + 1.0)
     return Scenario(seed=seed, layout=layout, faults=faults, program=program)
@@ -165,6 +175,20 @@ def _draw_faults(rng: random.Random, program: Program, groups: Sequence[str]) ->
         position = rng.randrange(len(faults) + 1) if rng.random() < 0.3 else 0
         faults[position:position] = _draw_loss(rng, _most_exposed_pause(program), "drain" in weights)
     return tuple(faults)
+
+
+def _add_aimed_crash(rng: random.Random, program: Program, faults: tuple[Fault, ...]) -> tuple[Fault, ...]:
+    """The worker or the node dies in which a reference has just escaped, or a durable actor has just run a call."""
+    durable = {step.defines[0] for step in program.steps if isinstance(step, Actor) and step.durable}
+    calls = [step for step in program.steps if isinstance(step, Call)]
+    steps = [x.id for x in calls if x.actor in durable or x.kind in ("put_box", "task_box") or x.copies > 1]
+    if not steps:
+        return faults
+    kinds: tuple[Kind, ...] = ("kill_worker", "kill_worker", "kill_node", "kill_node", "power_loss")
+    kind, delay_ms = rng.choice(kinds), _log_uniform(rng, 0.05, 100.0)
+    duration_ms = 0.0 if kind == "kill_worker" else _draw_duration(rng, kind)
+    crash = Fault(kind, "run", rng.choice(steps), delay_ms, duration_ms=duration_ms, flag=rng.random() < 0.4)
+    return (crash,) if rng.random() < 0.5 else (crash, *faults[:3])
 
 
 def _draw_loss(rng: random.Random, pause: int, may_drain: bool) -> list[Fault]:
