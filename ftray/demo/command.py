@@ -28,8 +28,9 @@ from ftray.chaos.trace import History, TraceReader, clock_ms
 from ftray.cluster_utils import Cluster
 from ftray.demo import job
 from ftray.demo.counting import Counts, chunks, differences
+from ftray.demo.driver import Driver, Order
 from ftray.demo.heads import LeaderKiller
-from ftray.demo.killer import Killer, victims
+from ftray.demo.killer import DRIVER, Killer, victims
 from ftray.demo.nodes import Nodes
 from ftray.demo.report import Display, Outcome, killed_line, recovery_line, tables
 from ftray.session.machine import usable_cpus
@@ -150,7 +151,7 @@ def run(display: Display, kills: int | None, seed: int, cpus: int, file_count: i
 
 def kills_text(kills: int) -> str:
     """Returns the announcement of the planned kills."""
-    return f"while {kills} processes are killed" if kills else "undisturbed"
+    return f"while the driver and {kills} other processes are killed" if kills else "undisturbed"
 
 
 def run_job(
@@ -166,7 +167,17 @@ def run_job(
     reader = TraceReader(trace, history)
     rng = random.Random(outcome.seed)
     leaders = LeaderKiller(cluster, lambda kill: display.echo(recovery_line(kill)))
-    nodes = Nodes(cluster, ftray.get_runtime_context().get_node_id(), history, rng)
+    own = ftray.get_runtime_context().get_node_id()
+    nodes = Nodes(cluster, own, history, rng)
+    (home,) = [node.session_dir for node in cluster.nodes if node.node_id == own]
+    driver = Driver(
+        Order(home, os.path.join(cluster.session_root, "checkpoints"), groups, trace),
+        cluster.environ,
+        history,
+        kill_at=outcome.tasks // 2 if plan else None,
+        on_kill=lambda kill: display.echo(killed_line(kill, 0)),
+        on_recovery=lambda kill: display.echo(recovery_line(kill)),
+    )
     killer = Killer(
         plan=plan,
         tasks=outcome.tasks,
@@ -183,6 +194,7 @@ def run_job(
     def watch() -> None:
         reader.read()
         killer.step()
+        driver.step()
         display.update(min(outcome.tasks, len(history.ended - {job.GATHERER})))
 
     lengthened = threading.Event()
@@ -196,12 +208,12 @@ def run_job(
         elif killer.left and not lengthened.is_set():
             lengthened.set()
             display.echo(f"Counting the same files again: {killer.left} kills remain")
-        return killer.left > 0 and possible
+        return killer.left + driver.left > 0 and possible
 
     display.start("tasks", outcome.tasks)
     started_ms = clock_ms()
     with Watcher(watch) as watcher:
-        outcome.results = job.run(groups, trace, once_more)
+        outcome.results = driver.run(once_more)
     outcome.job_s = (clock_ms() - started_ms) / 1000
     reader.read()
     killer.look()
@@ -211,6 +223,8 @@ def run_job(
     nodes.wait()
     for why in leaders.failed + nodes.failed:
         display.echo(f"a killed process was not replaced: {why}")
+    outcome.driver_kill, outcome.finished_before, outcome.skipped = driver.kill, driver.finished_before, driver.skipped
+    history.begins.pop(DRIVER, None)
     outcome.attempts = history.attempts()
     outcome.run_again = history.repeated() - history.repeated(job.GATHER_PREFIX) - history.repeated(job.GATHERER)
     outcome.sent_again = history.repeated(job.GATHER_PREFIX)

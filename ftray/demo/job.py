@@ -1,7 +1,7 @@
 """The demo's job: map, shuffle, reduce, and an actor that gathers.
 
-Role: an ordinary ftray program, unaware of kills. Its options enable task retries and gatherer restarts. Files are
-counted in rounds, so that mapping, reducing and gathering overlap. The caller can extend the job: the files are then
+Role: an ordinary ftray program, unaware of kills. Its options enable task retries, checkpoints and gatherer restarts.
+Files are counted in rounds, so that mapping, reducing and gathering overlap. The caller can extend the job: the files are then
 counted again, and each pass has its own sum.
 
     count (map)  ──►  split (shuffle)  ──►  merge (reduce)  ──►  Gatherer.add, by round and partition
@@ -43,21 +43,21 @@ def count_files(paths: Sequence[str]) -> Counts:
     return counts
 
 
-@ftray.remote(max_retries=-1)
+@ftray.remote(max_retries=-1, checkpoint=True)
 def count(trace: str, task: str, paths: Sequence[str]) -> Counts:
     """Map: counts a chunk of files."""
     with traced(trace, task):
         return count_files(paths)
 
 
-@ftray.remote(max_retries=-1, num_returns=PARTITIONS)
+@ftray.remote(max_retries=-1, num_returns=PARTITIONS, checkpoint=True)
 def split(trace: str, task: str, counts: Counts) -> list[Counts]:
     """Shuffle: the counts of a chunk by partition."""
     with traced(trace, task):
         return counts.split(PARTITIONS)
 
 
-@ftray.remote(max_retries=-1)
+@ftray.remote(max_retries=-1, checkpoint=True)
 def merge(trace: str, task: str, *parts: Counts) -> Counts:
     """Reduce: one partition of all chunks of a round."""
     with traced(trace, task):

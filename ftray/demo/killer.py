@@ -2,7 +2,7 @@
 
 Role: shell around a pure schedule. Victims come only from the nodes' own worker lists, so no other process can be hit.
 A victim is running a task according to the trace, or hosts the gatherer. `heads.py` and `nodes.py` kill heads and whole
-nodes.
+nodes, and `driver.py` the driver.
 
 Rules: kills are scheduled by the number of finished tasks, not by time. So they are spread over the whole job, each
 kind happens equally often on slow and fast machines, and the job makes progress between any two and terminates. A
@@ -29,6 +29,7 @@ WORKER = "worker"
 GATHERER = "gatherer"
 LEADER = "leader"
 NODE = "node"
+DRIVER = "driver"
 
 
 @dataclass(slots=True)
@@ -36,7 +37,7 @@ class Kill:
     """One SIGKILL that was sent."""
 
     victim: str
-    """WORKER, GATHERER, LEADER (of the heads) or NODE."""
+    """WORKER, GATHERER, LEADER (of the heads), NODE or DRIVER."""
     pid: int
     at_ms: float
     """On the trace's clock."""

@@ -15,7 +15,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 
 from ftray.demo.counting import Counts, top
-from ftray.demo.killer import GATHERER, LEADER, NODE, WORKER, Kill
+from ftray.demo.killer import DRIVER, GATHERER, LEADER, NODE, WORKER, Kill
 
 PLAIN_STEP = 0.1
 """Without a terminal, a progress line is printed after each such fraction of the work."""
@@ -64,6 +64,8 @@ class Display:
 
 def killed_line(kill: Kill, number: int) -> str:
     """Returns the message for a kill."""
+    if kill.victim == DRIVER:
+        return f"[red]SIGKILL[/] to the driver (pid {kill.pid}), which is started again"
     who = {WORKER: "a worker", LEADER: "the leader", NODE: "a whole node"}.get(kill.victim, "the gatherer")
     doing = f" in the middle of {kill.task}" if kill.victim in (WORKER, NODE) and kill.task else ""
     return f"[red]SIGKILL[/] {number} to {who} (pid {kill.pid}){doing}"
@@ -76,6 +78,8 @@ def recovery_line(kill: Kill) -> str:
         what = f"{kill.task} began again{' elsewhere' if kill.victim == NODE else ''}"
     elif kill.victim == LEADER:
         what = "the new leader acknowledged a write"
+    elif kill.victim == DRIVER:
+        what = "the program resumed from its checkpoints"
     return f"[green]  recovered[/] from pid {kill.pid}: {what} after {kill.recovery_ms:.1f} ms"
 
 
@@ -95,6 +99,11 @@ class Outcome:
     run_again: int = 0
     sent_again: int = 0
     kills: list[Kill] = field(default_factory=list)
+    driver_kill: Kill | None = None
+    finished_before: int = 0
+    """The tasks that had finished when the driver was killed."""
+    skipped: int = 0
+    """Those of them that did not run again."""
     results: list[Counts] = field(default_factory=list)
     """One per pass: the files are counted again while kills remain."""
     differences: list[str] = field(default_factory=list)
@@ -123,6 +132,10 @@ class Outcome:
                 {"victim": kill.victim, "pid": kill.pid, "task": kill.task, "recovery_ms": _rounded(kill.recovery_ms)}
                 for kill in self.kills
             ],
+            "driver_kill": self.driver_kill and {
+                "pid": self.driver_kill.pid, "recovery_ms": _rounded(self.driver_kill.recovery_ms),
+                "finished_before": self.finished_before, "skipped": self.skipped,
+            },
             "recovery_ms_median": _rounded(statistics.median(recoveries) if recoveries else None),
             "recovery_ms_max": _rounded(recoveries[-1] if recoveries else None),
             "top_words": top(self.results[0].words, rows),
@@ -161,6 +174,8 @@ def run_rows(outcome: Outcome) -> list[tuple[str, str]]:
         ("parts resent to the gatherer", f"{outcome.sent_again:,}"),
         ("SIGKILLs", _by_victim(victims) if victims else "none"),
     ]
+    if outcome.driver_kill is not None:
+        rows.append(("skipped after the driver's SIGKILL", f"{outcome.skipped:,} of {outcome.finished_before:,} finished tasks"))
     if recoveries:
         rows += [
             ("interrupted and recovered", f"{len(recoveries)}"),

@@ -71,7 +71,7 @@ def demo() -> Iterator[Any]:
 
 
 @pytest.mark.slow
-def test_the_result_is_exact_while_workers_and_the_gatherer_are_killed(demo: Any) -> None:
+def test_the_result_is_exact_while_workers_the_gatherer_and_the_driver_are_killed(demo: Any) -> None:
     """The files are few, and counted long before a killed head is back: the job goes on until all kills are made."""
     run = demo("--json", "--files", "30", "--kills", "5", "--seed", "1", "--cpus", "2")
     assert run.finish() == 0, run.text()
@@ -85,6 +85,8 @@ def test_the_result_is_exact_while_workers_and_the_gatherer_are_killed(demo: Any
     recovered = [kill for kill in kills if kill["recovery_ms"] is not None]
     assert answer["run_again"] >= len([kill for kill in recovered if kill["victim"] == WORKER])
     assert all(kill["recovery_ms"] > 0 for kill in recovered)
+    driver = answer["driver_kill"]
+    assert driver["recovery_ms"] > 0 and 0 < driver["skipped"] <= driver["finished_before"]
 
 
 def test_undisturbed_nothing_is_repeated_and_plain_text_is_shown(demo: Any) -> None:
