@@ -1,6 +1,6 @@
-"""Tasks read objects that an actor owns. If it dies, they get the correct value or a prompt error.
+"""Tasks read objects that an actor owns. They get the correct values even if it dies.
 
-Role: an ordinary program on ftray. An OwnerDiedError for a live owner fails the round.
+Role: an ordinary program on ftray. A lost object fails the round, unless overlapping faults may have hit all copies.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ import zlib
 from typing import Any
 
 import ftray
-from ftray.chaos.trace import OWNER, mark_resumed, traced
+from ftray.chaos.fault_log import FaultLog
+from ftray.chaos.trace import OWNER, clock_ms, mark_resumed, traced
 from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
-from ftray.exceptions import OwnerDiedError
+from ftray.exceptions import ObjectLostError
 
 STEPS = 15
 KEPT = 4
@@ -56,20 +57,23 @@ class Owners:
 
     def __init__(self, context: WorkloadContext) -> None:
         self._context = context
+        self._faults = FaultLog(context.folder)
 
     def round(self, number: int) -> None:
         trace, name = self._context.trace, f"owners/{self._context.driver}/{number}"
         keeper = Keeper.remote(trace, name)  # type: ignore[attr-defined]
         for step in range(STEPS):
+            begun_ms = clock_ms()
             pid, refs = ftray.get(keeper.keep.remote(step))
             try:
                 found = ftray.get(read.remote(trace, f"{name}/{step}", refs))
                 found_here = [zlib.crc32(each) for each in ftray.get(refs)]
-            except OwnerDiedError as error:
+            except ObjectLostError:
+                if self._faults.may_have_hit_all_copies(begun_ms):
+                    continue
+                raise
+            if ftray.get(keeper.process.remote()) != pid:
                 mark_resumed(trace, f"{OWNER}/{pid}")
-                if ftray.get(keeper.process.remote()) == pid:
-                    raise WrongResultError(f"{name} was reported dead, but is alive", str(error)) from None
-                continue
             expected = [zlib.crc32(value(name, step, index)) for index in range(KEPT)]
             if not found == found_here == expected:
                 raise WrongResultError(f"the objects that {name} put in step {step} were read with wrong contents")

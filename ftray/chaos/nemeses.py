@@ -115,7 +115,7 @@ def _kill_owner(context: FaultContext) -> Injection | str:
 
     def look() -> tuple[float, str] | None:
         told_ms = history.retried_at(f"{OWNER}/{pid}", at_ms, pid)
-        return None if told_ms is None else (told_ms, "its readers were notified")
+        return None if told_ms is None else (told_ms, "its objects were read")
 
     made = Injection(name_of(pid, row, node), [pid], at_ms, recovered=look)
     made.is_moot = lambda: all(driver.rounds > before + 1 for driver, before in rounds)  # no task was reading

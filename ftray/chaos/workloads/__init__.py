@@ -54,6 +54,10 @@ WORKLOADS: dict[str, WorkloadInfo] = {
         "ftray.chaos.workloads.names", "clients that find an actor by its name, and use it as a table", actors=True,
         tasks=False,
     ),
+    "durable": WorkloadInfo(
+        "ftray.chaos.workloads.durable", "clients of a durable counter, register and queue; linearizable", actors=True,
+        tasks=False,
+    ),
     "stream": WorkloadInfo("ftray.chaos.workloads.stream", "streaming generators, read while they run"),
     "training": WorkloadInfo(
         "ftray.chaos.workloads.training", "a parameter server, and workers that compute gradients", actors=True

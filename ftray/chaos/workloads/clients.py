@@ -19,6 +19,10 @@ from ftray.chaos.trace import clock_ms
 from ftray.chaos.workloads.base import WorkloadContext, WrongResultError
 
 
+class UnknownOutcomeError(Exception):
+    """Raised by a client's call that may or may not have taken effect."""
+
+
 class Clients:
     """The clients of one round. `name` names the object."""
 
@@ -39,7 +43,12 @@ class Clients:
         """Calls `call(action, *arguments)` and records its start, end and result."""
         with self._lock:
             ticket = self._recorder.invoke(who, clock_ms(), action, *arguments)
-        result = call(action, *arguments)
+        try:
+            result = call(action, *arguments)
+        except UnknownOutcomeError:
+            with self._lock:
+                self._recorder.lose(ticket)
+            return
         with self._lock:
             self._recorder.complete(ticket, clock_ms(), result)
             self._operations += 1
