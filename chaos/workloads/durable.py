@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Any
@@ -20,7 +21,7 @@ from ftray.chaos.fault_log import FaultLog
 from ftray.chaos.trace import clock_ms, traced
 from ftray.chaos.workloads.base import Workload, WorkloadContext
 from ftray.chaos.workloads.clients import Clients, UnknownOutcomeError
-from ftray.exceptions import ActorDiedError, WorkerCrashedError
+from ftray.exceptions import ActorDiedError, NodeDiedError, WorkerCrashedError
 from ftray.util.queue import Empty, Queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -74,10 +75,12 @@ def call_cell(cell: Any, trace: str, name: str, action: str, arguments: tuple[An
 def call_queue(queue: Queue, trace: str, name: str, action: str, arguments: tuple[Any, ...]) -> Value:
     with traced(trace, name):
         time.sleep(CALL_S)
-        try:
-            result: Value = queue.put(*arguments) if action == "put" else queue.get_nowait()
-        except Empty:
-            return None
+        result: Value = None
+        if action == "put":
+            queue.put(*arguments)
+        else:
+            with suppress(Empty):
+                result = queue.get_nowait()
         return result
 
 
@@ -117,9 +120,10 @@ class Durable:
                 answered_ms = clock_ms()
                 return result
             try:
-                return ftray.get(relay.remote(caller, label, action, arguments))
-            except WorkerCrashedError as error:
+                result = ftray.get(relay.remote(caller, label, action, arguments))
+            except (WorkerCrashedError, NodeDiedError) as error:
                 raise UnknownOutcomeError from error
+            return result
 
         def client(who: str, rng: Random) -> None:
             for sequence in range(1, CALLS + 1):

@@ -1,7 +1,7 @@
 """The job's driver: a process of its own, which the demo kills once and starts again.
 
-Role: shell, for both sides. The driver knows nothing of earlier runs: it only passes `checkpoint_dir` to `init`. It asks
-the demo over a pipe whether to count once more, and sends its results there.
+Role: shell, for both sides. The driver knows nothing of earlier runs: it only passes `checkpoint_dir` to `init`. It
+asks the demo over a pipe whether to count once more, and sends its results there.
 """
 
 from __future__ import annotations

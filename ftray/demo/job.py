@@ -1,8 +1,8 @@
 """The demo's job: map, shuffle, reduce, and an actor that gathers.
 
 Role: an ordinary ftray program, unaware of kills. Its options enable task retries, checkpoints and gatherer restarts.
-Files are counted in rounds, so that mapping, reducing and gathering overlap. The caller can extend the job: the files are then
-counted again, and each pass has its own sum.
+Files are counted in rounds, so that mapping, reducing and gathering overlap. The caller can extend the job: the files
+are then counted again, and each pass has its own sum.
 
     count (map)  ──►  split (shuffle)  ──►  merge (reduce)  ──►  Gatherer.add, by round and partition
     one per chunk     one per chunk         one per partition

@@ -132,9 +132,12 @@ class Outcome:
                 {"victim": kill.victim, "pid": kill.pid, "task": kill.task, "recovery_ms": _rounded(kill.recovery_ms)}
                 for kill in self.kills
             ],
-            "driver_kill": self.driver_kill and {
-                "pid": self.driver_kill.pid, "recovery_ms": _rounded(self.driver_kill.recovery_ms),
-                "finished_before": self.finished_before, "skipped": self.skipped,
+            "driver_kill": self.driver_kill
+            and {
+                "pid": self.driver_kill.pid,
+                "recovery_ms": _rounded(self.driver_kill.recovery_ms),
+                "finished_before": self.finished_before,
+                "skipped": self.skipped,
             },
             "recovery_ms_median": _rounded(statistics.median(recoveries) if recoveries else None),
             "recovery_ms_max": _rounded(recoveries[-1] if recoveries else None),
@@ -175,7 +178,9 @@ def run_rows(outcome: Outcome) -> list[tuple[str, str]]:
         ("SIGKILLs", _by_victim(victims) if victims else "none"),
     ]
     if outcome.driver_kill is not None:
-        rows.append(("skipped after the driver's SIGKILL", f"{outcome.skipped:,} of {outcome.finished_before:,} finished tasks"))
+        rows.append(
+            ("skipped after the driver's SIGKILL", f"{outcome.skipped:,} of {outcome.finished_before:,} finished tasks")
+        )
     if recoveries:
         rows += [
             ("interrupted and recovered", f"{len(recoveries)}"),

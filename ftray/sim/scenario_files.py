@@ -16,7 +16,20 @@ from pathlib import Path
 import msgspec
 
 from ftray.chaos.programs import Program, expected_values, render
-from ftray.chaos.programs.steps import ALWAYS, ENDLESS, SIZE_MIN, Actor, Call, Enqueue, Group, Open, Put, Queue, Step, is_box
+from ftray.chaos.programs.steps import (
+    ALWAYS,
+    ENDLESS,
+    SIZE_MIN,
+    Actor,
+    Call,
+    Enqueue,
+    Group,
+    Open,
+    Put,
+    Queue,
+    Step,
+    is_box,
+)
 from ftray.config import Config, config_from
 from ftray.gcs.state.tables import Strategy
 from ftray.sim.cluster.scenario import VERSION, Scenario

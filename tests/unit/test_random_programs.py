@@ -106,6 +106,24 @@ def test_each_feature_is_in_some_programs_and_not_in_most(sample):
     assert {feature: count for feature, count in counts.items() if not 2 <= count <= 150} == {}
 
 
+def test_durable_programs_use_each_feature_and_stay_valid_when_they_shrink():
+    rng, sources = random.Random(0), []
+    for seed in range(100):
+        program = drawn(seed, Shape(durable=True, checkpoints=True))
+        assert Program.from_json(program.to_json()) == program == program.without(())
+        sources.append(render(program).partition("def main")[2])
+        smaller = program.without(step.id for step in program.steps if rng.random() < 0.3)
+        for each in (program, smaller):
+            assert_valid(each)
+            assert expected_values(each).keys() <= {step.id for step in each.steps}
+        assert seed % 3 or undefined_names(render(program)) == undefined_names(render(smaller)) == set()
+    features = [
+        "copies=2", "hangs=1", "checkpoint=True", "DurableActor", "checkpoint_every", ".recall.", ".task_box.",
+        ".pass_box.", "Queue(durable=True", "get_nowait",
+    ]  # fmt: skip
+    assert [feature for feature in features if sum(feature in source for source in sources) < 5] == []
+
+
 def test_a_seed_gives_one_source_under_any_hash_seed_without_optional_packages(sample):
     code = (
         "import random, sys, zlib; sys.modules.update(hypothesis=None, numpy=None); from ftray.chaos.programs import *;"

@@ -5,16 +5,18 @@ from __future__ import annotations
 import pytest
 
 from ftray.chaos.fault_log import FaultLog, LoggedFault
-from ftray.chaos.programs import FaultSummary, Outcome, Program, Run, Shape, expected_values, judge
+from ftray.chaos.programs import FaultSummary, Outcome, Program, Run, Shape, expected_values, judge, judge_resumed
 from ftray.chaos.programs.expectations import (
     ACTOR_DIED,
     CANCELLED,
     CRASHED,
     EXHAUSTED,
+    LOST,
     NODE_DIED,
     NOT_REBUILT,
     OWNER_DIED,
     PLANNED,
+    TIMED_OUT,
     UNAVAILABLE,
     Expectations,
 )
@@ -26,6 +28,9 @@ BIG = (200_000,)
 NONE, DEATH, KILL = FaultSummary(), FaultSummary(node_deaths=1), FaultSummary(worker_kills=1)
 DRAIN = FaultSummary(drains=1, drain_deadline_s=5)
 MANY = FaultSummary(worker_kills=9, node_deaths=9, drains=9, silences=9)
+TWO_DEATHS = FaultSummary(node_deaths=2)
+SINGLE = (DEATH, KILL, DRAIN, FaultSummary(node_deaths=1, silences=1, outages=1))
+DURABLE = Actor(1, restarts=-1, retries=-1, durable=True)
 USE = Call(5, args=(Arg("r1"),), sizes=BIG, retries=-1)
 
 
@@ -59,7 +64,16 @@ def right(*steps):
         ([Call(1, sizes=BIG, retries=0), USE], DRAIN, {"value"}),
         ([Call(1, retries=0, sleep_ms=9000), USE], DRAIN, {"value", CRASHED, NODE_DIED}),
         ([Call(1, "put_box", sizes=BIG), USE], DRAIN, {"value"}),
-        ([Call(1, "put_box", sizes=BIG), USE], KILL, {"value", OWNER_DIED}),
+        *(([Call(1, box, sizes=BIG), USE], fault, {"value"}) for box in ("put_box", "task_box") for fault in SINGLE),
+        ([Call(1, "put_box", sizes=BIG), USE], TWO_DEATHS, {"value", OWNER_DIED, LOST, NOT_REBUILT}),
+        ([Actor(1), Call(5, "put_box", actor="a1"), Kill(6, "a1")], NONE, {"value", OWNER_DIED, ACTOR_DIED}),
+        ([Call(1, sizes=BIG, retries=0, copies=2), USE], DEATH, {"value", CRASHED, NODE_DIED}),
+        ([Call(1, timeout_ms=9, hangs=1), USE], DEATH, {"value"}),
+        ([Call(1, timeout_ms=9, hangs=1, retries=0), USE], NONE, {TIMED_OUT}),
+        *(([DURABLE, Call(5, sizes=BIG, actor="a1")], fault, {"value"}) for fault in SINGLE),
+        ([DURABLE, Call(5, actor="a1")], TWO_DEATHS, {"value", ACTOR_DIED}),
+        ([DURABLE, Call(2, "put_box", actor="a1"), Kill(3, "a1", True), Call(5, "recall", actor="a1", source="r2")],
+         NONE, {"value"}),
         ([Call(1, "nested", sizes=BIG, count=2), USE], KILL, {"value"}),
         ([Call(1, fails=ALWAYS), USE], KILL, {PLANNED}),
         ([Call(1, fails=1), USE], NONE, {PLANNED}),
@@ -89,7 +103,6 @@ def test_allowed_outcomes(steps, faults, allowed):
     ("steps", "error"),
     [
         ([Call(1, sizes=BIG, retries=0), USE], NOT_REBUILT),
-        ([Call(1, "put_box"), USE], OWNER_DIED),
         ([Actor(1), Call(5, actor="a1")], ACTOR_DIED),
     ],
 )
@@ -174,6 +187,27 @@ def test_state_must_be_that_of_one_incarnation():
     assert kinds(steps, [Outcome(4, history=(3,))], life(0, 2) + life(1, 3), KILL) == []
     assert kinds(steps, [Outcome(4, history=(2, 3))], life(0, 2) + life(1, 3), KILL) == [("state", 4)]
     assert kinds(steps[:3], [], life(0, 2) + life(0, 3)) == [("state", 3)]
+
+
+@pytest.mark.parametrize(
+    ("history", "is_right"),
+    [((2, 3, 4), True), ((3, 4), False), ((2, 2, 3, 4), False), ((3, 2, 4), False), ((2, 3), False)],
+)
+def test_a_durable_actor_remembers_each_call_once_however_often_it_ran(history, is_right):
+    steps = (DURABLE, Call(2, actor="a1"), Call(3, actor="a1"), Call(4, "history", actor="a1"), Read(5, ("r4",)))
+    found = kinds(steps, [Outcome(5, history=history)], life(0, 2, 3) + life(0, 2, 3, 4), KILL)
+    assert found == ([] if is_right else [("state", 5)])
+
+
+def test_a_resumed_program_skips_what_was_read_and_gives_the_same_values():
+    steps = (Call(1, checkpoint=True), Call(2, args=(Arg("r1"),)), Read(3, ("r1", "r2")))
+
+    def resumed(earlier, outcomes, *runs):
+        return [(x.kind, x.step) for x in judge_resumed(program(*steps), earlier, outcomes, list(map(Run, runs)))]
+
+    assert resumed(right(*steps), right(*steps), 2) == resumed([], right(*steps), 1, 2) == []
+    assert resumed(right(*steps), right(*steps), 1, 2) == [("runs", 1)]
+    assert resumed(right(*steps), [Outcome(3, "32:00000000")], 2) == [("value", 3)]
 
 
 def test_the_workload_counts_the_faults_that_overlap_a_program(tmp_path):

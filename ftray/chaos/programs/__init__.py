@@ -18,10 +18,10 @@ from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
 from ftray.chaos.programs.rendering import render
 from ftray.chaos.programs.shrinking import shrink
 from ftray.chaos.programs.steps import Program, Shape
-from ftray.chaos.programs.verdict import judge
+from ftray.chaos.programs.verdict import judge, judge_resumed
 
 __all__ = [
     "Program", "Shape", "draw_program", "render", "expected_values",
     "Probe", "Reporter", "run_program",
-    "FaultSummary", "Outcome", "Run", "Violation", "judge", "shrink",
+    "FaultSummary", "Outcome", "Run", "Violation", "judge", "judge_resumed", "shrink",
 ]  # fmt: skip

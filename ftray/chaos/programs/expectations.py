@@ -244,7 +244,9 @@ class Expectations:
             budget, faults = self.retries_of(call), self._faults
             spent = call.hangs + faults.total + self.own_kills() * bool(faults.total) + ALWAYS * self.may_time_out(call)
             ends = not _exceeds(call.hangs, budget) or bool(faults.total)
-            return Expected(ends, frozenset([TIMED_OUT] * (_exceeds(spent, budget) and bool(call.hangs or self.may_time_out(call)))))
+            return Expected(
+                ends, frozenset([TIMED_OUT] * (_exceeds(spent, budget) and bool(call.hangs or self.may_time_out(call))))
+            )
         if call.fails <= self.planned_retries(call):
             return Expected()
         retried = self._faults.total or self._restarts(call.actor) or self._workers_killed()  # in a later attempt

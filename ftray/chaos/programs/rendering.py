@@ -129,7 +129,9 @@ class _Renderer:
         has_bundle = not loop and "own_group" in self._features
         boxes = not loop and not self._methods[name].isdisjoint(BOXES)
         parts = {"bundle": has_bundle, "boxes": boxes, "keeps": name == DURABLE_CLASS}
-        head = library.select(library.CLASS, {part for part, used in parts.items() if used and (boxes or part == "bundle")})
+        head = library.select(
+            library.CLASS, {part for part, used in parts.items() if used and (boxes or part == "bundle")}
+        )
         head = head.rstrip() + "\n"
         text = "\n".join([head, *(text for method, text in methods.items() if method in self._methods[name])])
         parameters = ", bundle=None" * has_bundle
@@ -255,7 +257,11 @@ class _Renderer:
             "sleep": call.sleep_ms / 1000, "fails": call.fails, "recut": call.recut, "hangs": call.hangs,
             "copies": puts and call.copies > 1 and call.copies, "source": call.source and self._makers[call.source].id,
         }  # fmt: skip
-        size = [] if call.kind in ("history", "pass_box", "recall") else [str(list(call.sizes) if several else call.sizes[0])]
+        size = (
+            []
+            if call.kind in ("history", "pass_box", "recall")
+            else [str(list(call.sizes) if several else call.sizes[0])]
+        )
         args = [str(call.id), *size, *self._args(call), *(f"{key}={value}" for key, value in how.items() if value)]
         return _remote(f"{call.actor}.{function}" if call.actor else function, options, args)
 

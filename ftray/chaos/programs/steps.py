@@ -316,7 +316,9 @@ class Program(msgspec.Struct, frozen=True):
     @property
     def calls(self) -> int:
         """The number of remote calls in a run without faults."""
-        return sum(1 + len(s.children) if isinstance(s, Call) else isinstance(s, Actor | Exit | Enqueue) for s in self.steps)
+        return sum(
+            1 + len(s.children) if isinstance(s, Call) else isinstance(s, Actor | Exit | Enqueue) for s in self.steps
+        )
 
     def makers(self) -> dict[str, Step]:
         """The step that defines each variable."""

@@ -12,7 +12,7 @@ from ftray.chaos.programs.durable_histories import DurableHistories
 from ftray.chaos.programs.expectations import Expectations, Expected
 from ftray.chaos.programs.oracle import expected_values
 from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
-from ftray.chaos.programs.steps import Actor, Call, Exit, Kill, Program, Read, Take
+from ftray.chaos.programs.steps import Actor, Call, Exit, Kill, Program, Put, Read, Step, Take
 
 
 def judge(program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary) -> list[Violation]:
@@ -21,10 +21,33 @@ def judge(program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], fa
     return [*case.check_outcomes(), *case.check_run_counts(), *case.check_retries(), *case.check_actors()]
 
 
+def judge_resumed(
+    program: Program, earlier: Sequence[Outcome], outcomes: Sequence[Outcome], runs: Sequence[Run]
+) -> list[Violation]:
+    """The same for a second run, without faults, that has the checkpoints of a run with the outcomes `earlier`.
+
+    A checkpoint may stand in for a task that would now fail. One that has been read must spare its task the run.
+    """
+    case = _Case(program, outcomes, runs, FaultSummary(), resumed=True)
+    makers, ran = program.makers(), {run.step for run in runs}
+    succeeded = {each.step for each in earlier if not each.error}
+    read = [makers[name] for step in program.steps if step.id in succeeded for name in step.uses]
+
+    def has_key(step: Step) -> bool:
+        if isinstance(step, Call):
+            return step.checkpoint and all(has_key(makers[arg.ref]) for arg in step.args if arg.ref)
+        return isinstance(step, Put)
+
+    again = sorted({step.id for step in read if step.id in ran and has_key(step)})
+    return [*case.check_outcomes(), *(Violation("runs", step, "ran again in spite of its checkpoint") for step in again)]
+
+
 class _Case:
     def __init__(
-        self, program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary
-    ) -> None:
+        self, program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary,
+        resumed: bool = False,
+    ) -> None:  # fmt: skip
+        self._resumed = resumed
         self._program, self._outcomes, self._runs, self._faults = program, outcomes, runs, faults
         self._expectations = Expectations(program, faults, runs)
         self._makers = program.makers()
@@ -63,7 +86,7 @@ class _Case:
                 if outcome.error not in expected.errors:
                     message = f"{what} raised {outcome.error}; allowed: {allowed}. {outcome.text}"
                     yield Violation("error", step, message, outcome.error)
-            elif not expected.value:
+            elif not expected.value and not self._resumed:
                 yield Violation("value", step, f"{what} returned a value; allowed: {allowed}")
             elif step not in values:
                 yield from self._check_history(read, outcome)
@@ -93,7 +116,7 @@ class _Case:
     def _check_ran(self, read: Read) -> Iterator[Violation]:
         for name in read.refs:
             call = self._makers[name]
-            if isinstance(call, Call) and not self._counts[call.id]:
+            if isinstance(call, Call) and not self._counts[call.id] and not (self._resumed and call.checkpoint):
                 yield Violation("runs", call.id, f"{name} has a value, but no run was reported")
 
     # --- run counts ---------------------------------------------------------------------------------------------------

@@ -49,8 +49,8 @@ PARTIAL_SHARES = (0.05, 0.3, 0.8)
 POLL_MS = 20.0
 STALLS = ("freeze_worker", "overload", "latency", "slow_disk")
 OUTAGES = (
-    "kill_node", "power_loss", "kill_head", "freeze_node", "freeze_head", "overload", "outage", "partition", "disk_full",
-    "corrupt_spill",
+    "kill_node", "power_loss", "kill_head", "freeze_node", "freeze_head", "overload", "outage", "partition",
+    "disk_full", "corrupt_spill",
 )  # fmt: skip
 
 

@@ -22,7 +22,7 @@ from typing import Any
 
 from ftray import system
 from ftray.api import joining
-from ftray.chaos.programs import Probe, Run, Shape, judge, run_program
+from ftray.chaos.programs import Probe, Run, Shape, Violation, judge, judge_resumed, run_program
 from ftray.sim.cluster import invariants
 from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated
@@ -42,6 +42,9 @@ HANG_MS = 90_000.0
 CHECK_MS = (4.0, 1_000.0)
 """Invariants are checked this often while things happen, and less often while the cluster waits."""
 AUDIT_EVERY = 8
+SETTLE_MS = 12_000.0
+"""After this time without faults, a node that will be declared dead has been."""
+CHECKPOINT_DIR = "/checkpoints"
 INTERNAL_ERROR_EXIT = 70
 EXPECTED_ERRORS = re.compile(r"cannot restore an object|the fork server \d+ was killed|cannot start a worker")
 """What the runtime rightly logs as an error when a fault destroys a spill file or a fork server."""
@@ -75,6 +78,7 @@ class World:
         self.report = Report()
         self.sim = sim = Simulation(seed)
         self.where: Callable[[], str] = str
+        self._checkpoint_dir = CHECKPOINT_DIR if shape.checkpoints else None
         self._began_s = time.process_time()
         self._progress_ms = 0.0
         self._checks = 0
@@ -120,6 +124,10 @@ class World:
                 host.on_unexpected_exit = partial(self.fail, CRASH)
                 host.start()
             self._run_until(partial(_have_joined, group), lambda: "the cluster does not form")
+        return self.run_driver(driver, after_driver)
+
+    def run_driver(self, driver: Callable[[], object], after_driver: Callable[[], None]) -> Report:
+        """The same on the cluster that `run` has started, in a new driver."""
         finished, may_leave = system.Event(), system.Event()
         process = self.cluster.home.machine.spawn("driver", partial(self._drive, driver, finished, may_leave))
         self._run_until(finished.is_set, lambda: f"the driver hangs {self.where()}\n{_stack(process)}", "hang")
@@ -140,7 +148,8 @@ class World:
     def _drive(self, driver: Callable[[], object], finished: Any, may_leave: Any) -> None:
         node = self.cluster.home.node
         assert node is not None
-        core, _ = joining.join({**node.ready(), "token": TOKEN}, "simulated", True, START_MS / 1000.0)
+        ready = {**node.ready(), "token": TOKEN}
+        core, _ = joining.join(ready, "simulated", True, START_MS / 1000.0, checkpoint_dir=self._checkpoint_dir)
         self.injector.on_event("start")
         self.report.value = driver()
         self.sim.note("the driver's program has ended")
@@ -289,15 +298,26 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
             started.add(run.step)
             world.injector.on_event("run", run.step, process)
 
-    def judge_outcomes() -> None:
-        summary = world.injector.summary()
-        violations = judge(program, probe.outcomes, probe.runs, summary)
+    def report(violations: list[Violation], context: str) -> None:
         if violations:
             world.report.kind = ""  # A wrong result explains more than a leak that follows from it.
-            lines = [*map(str, violations[:5]), f"The faults were: {summary}"]
-            world.fail(SAFETY, "\n".join(lines), " ".join(violations[0].signature))
+            world.fail(SAFETY, "\n".join([*map(str, violations[:5]), context]), " ".join(violations[0].signature))
+
+    def judge_first() -> None:
+        summary = world.injector.summary()
+        report(judge(program, probe.outcomes, probe.runs, summary), f"The faults were: {summary}")
+
+    def judge_second() -> None:
+        report(judge_resumed(program, probe.outcomes, second.outcomes, second.runs), "The program was resumed.")
 
     probe = Probe(on_pause)
     probe.on_run = on_run
     world.where = probe.where
-    return world.run(partial(run_program, program, probe), judge_outcomes)
+    if world.run(partial(run_program, program, probe), judge_first).ok and program.shape.checkpoints:
+        world.sim.note("a new driver resumes the program")
+        world.sim.run(world.sim.now_ms + SETTLE_MS)
+        second = Probe()
+        second.on_run = lambda run: world.note_progress()
+        world.where = second.where
+        world.run_driver(partial(run_program, program, second), judge_second)
+    return world.report

@@ -24,8 +24,10 @@ VERSION = 1
 LOSS_SHARE = 0.35
 """So many scenarios also lose a node when that costs most: few other faults lead to any reconstruction."""
 DURABLE_SHARE = 0.75
+CHECKPOINTS_SHARE = 0.2
 AIMED_SHARE = 0.6
-"""So many durable programs get a crash that is aimed at an owner or a durable actor. Half of them get no other fault."""
+"""So many durable programs get a crash that is aimed at an owner or a durable actor. Half of them get no other
+fault."""
 AFTER_DRAIN_MS = 1_000.0
 INVOLVED = -1
 """As a target: the node or worker that the event happened in, else the node that stores most. Of heads, the leader."""
@@ -143,7 +145,7 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
     durability = random.Random(f"{seed}/durability")
     durable = durability.random() < DURABLE_SHARE
     if durable if choices.durable is None else choices.durable:
-        shape = replace(shape, durable=True)
+        shape = replace(shape, durable=True, checkpoints=durability.random() < CHECKPOINTS_SHARE)
     program = draw_program(random.Random(f"{seed}/program"), shape)
     faults = _draw_faults(random.Random(f"{seed}/faults"), program, choices.groups)
     if shape.durable and "crash" in choices.groups and durability.random() < AIMED_SHARE:
