@@ -13,16 +13,21 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
+from ftray.ownership.durable_log import DurableLog
 from ftray.ownership.lineage import Lineage
 from ftray.ownership.lineage_references import LineageReferences
 from ftray.ownership.references import ReferenceTable, TaskMayReply
 from ftray.raylet.cluster.peer_server import PeerServer
+from ftray.raylet.drain.owner_records import OwnerRecords
+from ftray.raylet.drain.takeover import Takeovers
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.transfers import Fetched, Sent
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.runner import Report, run_scenario
 from ftray.sim.cluster.scenario import Choices, draw_scenario
+from ftray.worker.actor_host.durable.commits import Committer
+from ftray.worker.submission.escapes import Escapes
 
 MISS_CHANCE = 1e-4
 FREED = "owner has freed|raised (ObjectFreedError|ObjectLostError|OwnerDiedError)"
@@ -194,6 +199,45 @@ def fenced_node_keeps_its_workers_and_actors():
 @defect("never released", 290, "cut", calls=6, nodes=2)
 def fenced_node_keeps_what_other_nodes_had_there():
     skip(PeerServer, "on_fenced")
+
+
+# --- durability -------------------------------------------------------------------------------------------------------
+
+
+@defect("lost the effect|remembers the calls|raised KeyError|Empty ended", 150, "crash", durable=True, calls=10)
+def reply_leaves_before_its_commit():
+    @wrap(Committer, "_send")
+    def send(original, commits, record, on_held):
+        reactor = commits._runtime.reactor
+        reactor.call_later(0, on_held)
+        reactor.call_later(50, lambda: (original(commits, record, bool), reactor.flush_dirty()))
+
+
+@defect("has taken effect 2 times|raised KeyError", 400, "crash", durable=True, calls=10)
+def repeated_call_takes_effect_again():
+    skip(DurableLog, "reply")
+
+
+@defect("two successors", 150, "crash", durable=True, calls=10)
+def holder_starts_a_second_successor():
+    """The holder of an owner's records reacts to the crash of its process, as its own node does."""
+
+    @wrap(Takeovers, "__init__")
+    def init(original, takeovers, *args):
+        original(takeovers, *args)
+        takeovers._records.takeovers = takeovers
+
+    @wrap(OwnerRecords, "on_copy")
+    def on_copy(original, records, link, message):
+        original(records, link, message)
+        takeovers, owner = records.takeovers, message.worker_id
+        if message.generation and (held := records.held_for(owner)):
+            takeovers._successors.take_over(owner, takeovers._endpoint(owner), held)
+
+
+@defect("raised OwnerDiedError", 100, "crash", durable=True, calls=10)
+def escaped_references_are_not_recorded():
+    skip(Escapes, "escape", True)
 
 
 # --- measuring --------------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from ftray.gcs.state import holder_records
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, GroupState
 from ftray.ids import creator_of_group, creator_tag
+from ftray.ownership.escape_log import FUNCTION
 from ftray.ownership.reference_types import REGISTERED
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.nodes import SimCluster
@@ -44,6 +45,17 @@ def freed_too_early(cluster: SimCluster, may_be_declared_dead: Callable[[Machine
                 and entry.local > core.runtime.released.count(object_id)
             ):
                 yield f"{process} holds a reference to object {object_id.hex()}, which its owner has freed"
+
+
+def two_successors(cluster: SimCluster, may_be_declared_dead: Callable[[Machine], bool]) -> Iterator[str]:
+    """At any time: an owner has at most one successor, apart from those on nodes that are dead or cut off."""
+    found: dict[bytes, Process] = {}
+    for process, core in cluster.cores():
+        runtime = core.runtime
+        serves = not (runtime.closed or core.peers.absent or may_be_declared_dead(process.machine))
+        is_orphan = process.parent is None or process.parent.parent is None
+        if runtime.generation and serves and not is_orphan and found.setdefault(runtime.worker_id, process) != process:
+            yield f"an owner has two successors: {found[runtime.worker_id]} and {process}"
 
 
 def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:
@@ -84,6 +96,8 @@ def _is_free(lock: Any) -> bool:
 def leaks(cluster: SimCluster) -> Iterator[str]:
     """After a program has dropped all that it held: references, pins, lineage, leases, actors, objects and files."""
     for process, core in cluster.cores():
+        if core.runtime.generation:
+            yield f"a successor, {process}"
         for what in _held_by(core):
             yield f"{what} in {process}"
     leader = cluster.leader()
@@ -111,6 +125,8 @@ def _held_by(core: Core) -> Iterator[str]:
         yield f"references ({len(rows)}, among them {rows[0]})"
     if core.objects.pins:
         yield f"pins ({len(core.objects.pins)})"
+    if core.objects.copies.kept:
+        yield f"objects with copies ({len(core.objects.copies.kept)})"
     if core.submitter.unfinished:
         yield f"unfinished tasks ({len(core.submitter.unfinished)})"
     history = core.task_manager.history
@@ -141,5 +157,12 @@ def _kept_by(raylet: Raylet, left_groups: set[bytes]) -> Iterator[str]:
         yield f"allocated resources ({scheduler.available} are free of {scheduler.total})"
     if raylet.holder.copies or raylet.holder.size_bytes:
         yield f"copies of actor state ({len(raylet.holder.copies)}, {raylet.holder.size_bytes} bytes)"
+    if copy_sets := raylet.replicas.count:
+        yield f"sets of copies ({copy_sets})"
+    owners = [each for table in (raylet.records.own, *raylet.records.held.values()) for each in table.values()]
+    if records := sum(not key.startswith(FUNCTION) for each in owners for key in each.items):  # those are a cache
+        yield f"records of escaped objects ({records})"
+    if raylet.takeovers.undecided or raylet.successors.pending():
+        yield "owners that wait for a successor"
     if objects := list(raylet.store.table.rows()):
         yield f"objects ({len(objects)}, among them {objects[0]})"

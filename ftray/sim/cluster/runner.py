@@ -181,8 +181,9 @@ class World:
             self._check_ms = min(self._check_ms * 1.2, CHECK_MS[1])
             sim.run(sim.now_ms + self._check_ms)
             self._checks += 1
-            for message in invariants.freed_too_early(self.cluster, injector.may_be_declared_dead):
-                self.fail(SAFETY, message)
+            for invariant in (invariants.freed_too_early, invariants.two_successors):
+                for message in invariant(self.cluster, injector.may_be_declared_dead):
+                    self.fail(SAFETY, message)
             for message in invariants.inconsistent_tables(self.cluster) if self._checks % AUDIT_EVERY == 0 else ():
                 self.fail(SAFETY, message)
 
