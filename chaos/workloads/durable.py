@@ -92,8 +92,8 @@ def relay(caller: Caller, name: str, action: str, arguments: tuple[Any, ...]) ->
 
 def draw(rng: Random, kind: str, who: str, sequence: int) -> tuple[Any, ...]:
     """An action and its arguments."""
-    if kind == "queue":
-        return ("put", f"{who}-{sequence}") if rng.random() < 0.55 else ("get",)
+    if kind == "queue":  # it stays short, because each order of its items is a state that the checker tries
+        return ("put", f"{who}-{sequence}") if sequence % 2 else ("get",)
     if rng.random() < 0.3:
         return ("read",)
     if kind == "counter":

@@ -287,3 +287,17 @@ command(["run", "workers", "--report", "run.html"])
     os.close(writer)
     assert (done.returncode, done.stderr) == (0, b"")
     assert decode((tmp_path / "run.json").read_bytes()).notes == ["one", "two"]
+
+
+@pytest.mark.slow
+def test_histories_of_durable_actors_are_linearizable_under_kills_and_a_partition(
+    chaos: Callable[[str], Chaos],
+) -> None:
+    faults = [("kill", "actor", 0.2, ""), ("kill", "node", 2, ""), ("cut", "node", 6, "for_s = 2")]
+    suite = 'duration_s = 8\n[cluster]\nheads = 1\nnodes = 3\n[workload]\nname = "durable"\n'
+    for kind, target, at_s, lasting in faults:
+        suite += f'[[fault]]\nkind = "{kind}"\ntarget = "{target}"\nat_s = [{at_s}]\n{lasting}\n'
+    run = chaos(suite)
+    assert run.finish() == 0, run.out.read_text()
+    verdicts = {check.name: check.verdict for check in run.told().checks}
+    assert [verdicts[name] for name in ("faults", "linearizable", "exactly-once", "leaks")] == ["held"] * 4
