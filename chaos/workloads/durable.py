@@ -116,14 +116,14 @@ class Durable:
         def call(who: str, label: str, action: str, *arguments: Value) -> Value:
             nonlocal answered_ms
             if who != RELAYED:
-                result = caller(label, action, arguments)
+                result: Value = caller(label, action, arguments)
                 answered_ms = clock_ms()
                 return result
             try:
-                result = ftray.get(relay.remote(caller, label, action, arguments))
+                relayed: Value = ftray.get(relay.remote(caller, label, action, arguments))
             except (WorkerCrashedError, NodeDiedError) as error:
                 raise UnknownOutcomeError from error
-            return result
+            return relayed
 
         def client(who: str, rng: Random) -> None:
             for sequence in range(1, CALLS + 1):

@@ -39,7 +39,10 @@ def judge_resumed(
         return isinstance(step, Put)
 
     again = sorted({step.id for step in read if step.id in ran and has_key(step)})
-    return [*case.check_outcomes(), *(Violation("runs", step, "ran again in spite of its checkpoint") for step in again)]
+    return [
+        *case.check_outcomes(),
+        *(Violation("runs", step, "ran again in spite of its checkpoint") for step in again),
+    ]
 
 
 class _Case:

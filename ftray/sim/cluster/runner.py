@@ -78,7 +78,7 @@ class World:
         self.report = Report()
         self.sim = sim = Simulation(seed)
         self.where: Callable[[], str] = str
-        self._checkpoint_dir = CHECKPOINT_DIR if shape.checkpoints else None
+        self._checkpoint_dir = CHECKPOINT_DIR if shape.checkpoints else ""
         self._began_s = time.process_time()
         self._progress_ms = 0.0
         self._checks = 0
