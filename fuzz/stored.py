@@ -178,7 +178,7 @@ def checkpoints(data: bytes) -> None:
             assert log is data
             continue
         assert frames == _frames(log, 7)
-        assert log is data or formats.content_of(frames[0].data, key) == data
+        assert log is data or formats.content_of(frames[0][2], key) == data
         for offset, found, frame in frames:
             assert log[offset : offset + len(frame)] == frame
             content = formats.content_of(frame, found)

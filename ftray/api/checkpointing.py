@@ -22,7 +22,7 @@ from ftray.api.options import PLACING_OPTIONS, RESOURCE_OPTIONS, return_count
 from ftray.api.placement_groups import PlacementGroup
 from ftray.checkpoints import class_ids, results
 from ftray.checkpoints.calls import Call, Function
-from ftray.checkpoints.fingerprint import Fingerprinter, UnstableError, combine
+from ftray.checkpoints.fingerprint import SCALARS, Fingerprinter, UnstableError, combine, encode_plain
 from ftray.checkpoints.identities import Identity
 from ftray.checkpoints.keys import NO_SCOPE, Scope, name_in, sketch, ticket_of
 from ftray.checkpoints.requests import Address, Job
@@ -230,12 +230,15 @@ class Submitter:
             return NO_SCOPE, None
 
     def _call(self, function: Function, scope: Scope, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
+        placeholder = ticket_of(system.urandom(16), stores=False)
+        if not kwargs and SCALARS.issuperset(map(type, args)):
+            return Call(function, scope, encode_plain(args), (), (), placeholder)
         inputs: list[bytes] = []
         hasher = Fingerprinter(partial(_substitute, inputs))
         parts = [hasher.digest(value, f"argument {index}") for index, value in enumerate(args, 1)]
         parts += [hasher.digest((name, value), f"argument {name!r}") for name, value in kwargs.items()]
         arguments = combine(b"%d" % len(args), *parts)
-        return Call(function, scope, arguments, inputs, hasher.classes, ticket_of(system.urandom(16), stores=False))
+        return Call(function, scope, arguments, inputs, hasher.classes, placeholder)
 
     def _submit(self, call: Call, task: TaskRecord, payload: bytes) -> None:
         core = self._core

@@ -72,6 +72,12 @@ def combine(*parts: bytes) -> bytes:
     return blake2b(marshal.dumps(parts, MARSHAL_VERSION), digest_size=16).digest()
 
 
+def encode_plain(value: Any) -> bytes:
+    """A short stand-in for a scalar, or for a tuple or list of scalars."""
+    data = marshal.dumps(value, MARSHAL_VERSION)
+    return b"=" + data if len(data) < 64 else b"#" + xxh3_128_digest(data)
+
+
 def class_name(kind: type) -> str:
     return f"{kind.__module__}:{kind.__qualname__}"
 
@@ -116,8 +122,7 @@ class Fingerprinter:
     def _encode(self, value: Any) -> bytes:
         kind = type(value)
         if kind in SCALARS or ((kind is tuple or kind is list) and SCALARS.issuperset(map(type, value))):
-            data = marshal.dumps(value, MARSHAL_VERSION)
-            return b"=" + data if len(data) < 64 else b"#" + xxh3_128_digest(data)
+            return encode_plain(value)
         identity = id(value)
         if (done := self._done.get(identity)) is not None:
             return done[0]

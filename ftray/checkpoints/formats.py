@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from functools import lru_cache
 from hashlib import blake2b
 from struct import Struct
 from typing import NamedTuple
@@ -27,6 +28,7 @@ READ_BYTES = 1 << 20
 _FRAME_MAGIC = b"\xf7REC"
 _FRAME = Struct("<4sIIQ")
 """The magic, the body's length, the CRC-32 of that length, and the XXH3-64 of the body."""
+CONTENT_AT = _FRAME.size + KEY_BYTES
 _NAME = re.compile(r"ftray-([0-9a-f]{16})-[0-9a-f]{32}\.(log|value)(\.[0-9a-f]{16}\.tmp)?")
 
 
@@ -65,11 +67,8 @@ class Record(msgspec.Struct, array_like=True):
     """The ids of the classes that the values contain by value, and their names as `module:qualname`."""
 
 
-class Frame(NamedTuple):
-    offset: int
-    key: bytes
-    data: bytes
-    """The whole frame."""
+Frame = tuple[int, bytes, bytes]
+"""Its offset, its key, and the whole frame."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -123,6 +122,7 @@ def frame(key: bytes, content: bytes) -> bytes:
     return _FRAME.pack(_FRAME_MAGIC, len(body), _length_check(len(body)), xxh3_64_intdigest(body)) + body
 
 
+@lru_cache(maxsize=1024)
 def _length_check(length: int) -> int:
     return crc32(length.to_bytes(4, "little"))
 
@@ -153,7 +153,7 @@ def decode_title(content: bytes) -> Title:
 
 def content_of(data: bytes, key: bytes) -> bytes:
     """What `frame(key, content)` was given. Raises FormatError."""
-    content = data[_FRAME.size + KEY_BYTES :]
+    content = data[CONTENT_AT:]
     if frame(key, content) != data:
         raise FormatError("has a damaged record")
     return content
@@ -172,6 +172,9 @@ class LogReader:
         """What has been skipped, apart from a last frame that is cut short: its writer was killed, or is at work."""
 
     def _at(self, offset: int, count: int) -> bytes:
+        at = offset - self._start
+        if 0 <= at <= len(self._window) - count:
+            return self._window[at : at + count]
         end = min(offset + count, self._size)
         if end > self._start + len(self._window) or offset < self._start:
             self._start = offset
@@ -188,7 +191,7 @@ class LogReader:
                 if len(data) < _FRAME.size + length:
                     return
                 if xxh3_64_intdigest(data[_FRAME.size :]) == checksum:
-                    yield Frame(offset, data[_FRAME.size : _FRAME.size + KEY_BYTES], data)
+                    yield offset, data[_FRAME.size : CONTENT_AT], data
                 else:
                     self.damaged_bytes += len(data)
                 offset += len(data)

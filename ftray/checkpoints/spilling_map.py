@@ -7,6 +7,7 @@ is first needed and has no name on disk. If that fails, as on a full disk, the e
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from zlib import crc32
 
 if TYPE_CHECKING:
     import sqlite3
@@ -14,21 +15,29 @@ if TYPE_CHECKING:
 MEMORY_BYTES_MAX = 4 << 20
 ENTRY_BYTES = 150
 """What a dict and two bytes objects add to an entry."""
+FILTER_BITS = 1 << 24
+ROWS = 400
+"""Older versions of SQLite allow 999 parameters in a statement."""
 
 
 class SpillingMap:
-    __slots__ = ("_bytes_max", "_database", "_recent", "_size_bytes")
+    __slots__ = ("_bytes_max", "_database", "_filter", "_recent", "_size_bytes")
 
     def __init__(self, bytes_max: float = MEMORY_BYTES_MAX) -> None:
         self._recent: dict[bytes, bytes] = {}
         self._size_bytes = 0
         self._bytes_max = bytes_max
         self._database: sqlite3.Connection | None = None
+        self._filter = bytearray()
+        """A Bloom filter of the database's keys, with one hash. It saves the query for most absent keys."""
 
     def get(self, key: bytes) -> bytes | None:
         """Raises OSError if the database cannot be read."""
         value = self._recent.get(key)
         if value is None and self._database is not None:
+            bit = crc32(key) % FILTER_BITS
+            if not self._filter[bit >> 3] >> (bit & 7) & 1:
+                return None
             try:
                 row = self._database.execute("SELECT value FROM map WHERE key = ?", (key,)).fetchone()
             except self._database.Error as error:
@@ -52,12 +61,20 @@ class SpillingMap:
             if self._database is None:
                 database = sqlite3.connect("", check_same_thread=False)
                 database.execute("CREATE TABLE map (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID")
-                self._database = database
+                self._database, self._filter = database, bytearray(FILTER_BITS // 8)
+            # Many rows in each statement: every step releases the GIL, and may wait long to get it back.
+            keys = sorted(self._recent)
             with self._database:
-                self._database.executemany("INSERT OR REPLACE INTO map VALUES (?, ?)", sorted(self._recent.items()))
+                for start in range(0, len(keys), ROWS):
+                    fields = [x for key in keys[start : start + ROWS] for x in (key, self._recent[key])]
+                    rows = ",".join(["(?,?)"] * (len(fields) // 2))
+                    self._database.execute(f"INSERT OR REPLACE INTO map VALUES {rows}", fields)
         except sqlite3.Error:
             self._bytes_max = 2 * self._size_bytes
         else:
+            for key in self._recent:
+                bit = crc32(key) % FILTER_BITS
+                self._filter[bit >> 3] |= 1 << (bit & 7)
             self._recent, self._size_bytes = {}, 0
 
     def close(self) -> None:

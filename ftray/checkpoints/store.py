@@ -29,8 +29,12 @@ from ftray.exceptions import CheckpointError
 log = logging.getLogger("ftray.checkpoints")
 
 CHUNK_BYTES = 4 << 20
-_POINTER = Struct("<IQI")
-"""The number of a log, and the offset and size of a frame."""
+INDEXED_BYTES_MAX = 200
+"""A frame up to this size is kept in the index, which saves reading it again."""
+_POINTER = Struct("<cIQI")
+"""`_POINTS`, the number of a log, and the offset and size of a frame."""
+_POINTS = b"\xc1"
+"""No record starts with this byte."""
 
 
 def read_value(read: Callable[[int, int], bytes], large: Large) -> Iterator[bytes]:
@@ -54,7 +58,7 @@ class CheckpointStore:
         self.storage = storage
         self._lock = system.RLock()
         self._index = SpillingMap()
-        """Key -> a `_POINTER`; or the frame itself, where reading it again would be slow."""
+        """Key -> a `_POINTER`; or the record itself, if it is small or at a URL."""
         self._logs: list[str] = []
         self._unread: dict[str, list[str]] = {}
         """By group: the logs of earlier jobs that are not indexed yet."""
@@ -113,10 +117,10 @@ class CheckpointStore:
                 data = self._index.get(key)
             if data is None:
                 return None
-            if len(data) == _POINTER.size:
-                number, offset, size = _POINTER.unpack(data)
-                data = self.storage.read(name := self._logs[number], offset, size)
-            record = formats.decode_record(formats.content_of(data, key))
+            if data[:1] == _POINTS:
+                _, number, offset, size = _POINTER.unpack(data)
+                data = formats.content_of(self.storage.read(name := self._logs[number], offset, size), key)
+            record = formats.decode_record(data)
             for large in record.values:
                 if isinstance(large, Large):
                     self._check_value(
@@ -136,16 +140,22 @@ class CheckpointStore:
                 pass
 
     def _index_log(self, function: str, name: str) -> None:
-        number, appends = len(self._logs), self.storage.appends
+        number = len(self._logs)
         self._logs.append(name)
         try:
             reader = LogReader(partial(self.storage.read, name), self.storage.stat(name).size)
             for offset, key, data in reader:
-                self._index.set(key, _POINTER.pack(number, offset, len(data)) if appends else data)
+                self._add(key, number, offset, data)
             if reader.damaged_bytes:
                 raise FormatError(f"has {reader.damaged_bytes:,} damaged bytes")
         except (OSError, FormatError) as error:
             self._unusable(function, name, error)
+
+    def _add(self, key: bytes, number: int, offset: int, frame: bytes) -> None:
+        if len(frame) > INDEXED_BYTES_MAX and self.storage.appends:
+            self._index.set(key, _POINTER.pack(_POINTS, number, offset, len(frame)))
+        elif (content := frame[formats.CONTENT_AT :])[:1] != _POINTS:
+            self._index.set(key, content)
 
     def _unusable(self, function: str, name: str, error: Exception) -> None:
         problem = str(error) if isinstance(error, FormatError) else f"cannot be read ({error})"
@@ -193,7 +203,7 @@ class CheckpointStore:
             return
         with self._lock:
             for key, data in frames:
-                self._index.set(key, _POINTER.pack(number, offset, len(data)) if self.storage.appends else data)
+                self._add(key, number, offset, data)
                 offset += len(data)
 
     def _frame(self, function: str, key: bytes, record: Record) -> bytes:

@@ -51,11 +51,11 @@ def test_jobs_share_a_directory_and_the_newest_record_counts(tmp_path, scheme):
     location = f"{scheme}{tmp_path}/new/folder"
     one, two = opened(location), opened(location)
     one.append("f", [(A, Record([b"old"]))])
-    two.append("f", [(A, Record([b"new"])), (B, Record([]))])
+    two.append("f", [(A, Record([b"new" * 99])), (B, Record([]))])
     one.append("f", [(C, large := large_record(one, "f", b"x" * 99))])
     assert (one.lookup("f", C), one.lookup("f", B)) == (large, None)
     later = opened(location)
-    assert [later.lookup("f", key) for key in (A, B, C)] == [Record([b"new"]), Record([]), large]
+    assert [later.lookup("f", key) for key in (A, B, C)] == [Record([b"new" * 99]), Record([]), large]
     assert run("delete", location, "--json")["results"] == 3
     assert opened(location).lookup("f", A) is None
 
@@ -112,7 +112,7 @@ def test_a_full_disk_loses_only_the_records_that_did_not_fit(tmp_path, caplog, m
 
 def test_a_job_goes_on_after_its_directory_is_removed(tmp_path):
     store = opened(tmp_path / "d")
-    store.append("f", [(A, Record([b"1"]))])
+    store.append("f", [(A, Record([b"1" * 999]))])
     shutil.rmtree(tmp_path / "d")
     store.append("f", [(B, Record([b"2"]))])
     assert [store.lookup("f", A), opened(tmp_path / "d").lookup("f", B)] == [None, Record([b"2"])]
