@@ -7,6 +7,7 @@ ticket (`checkpoints/keys.py`), since any task may submit checkpointed ones. Oth
 from __future__ import annotations
 
 import logging
+import operator
 import sys
 from collections.abc import Callable, Mapping
 from functools import cache, partial
@@ -38,6 +39,7 @@ from ftray.serialization.codec import serialize
 from ftray.worker.core import Core, get_core
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import TaskContext, current_task
+from ftray.worker.runtime.interrupts import interruptible
 from ftray.worker.runtime.waiting import Answer
 
 log = logging.getLogger("ftray.checkpoints")
@@ -283,6 +285,10 @@ class Submitter:
 # --- running ----------------------------------------------------------------------------------------------------------
 
 
+_call = interruptible(operator.call)
+"""Calls user code in a frame that lets a cancellation interrupt it."""
+
+
 class Runner:
     """Calls a task's function in the scope that its ticket names, and writes its large results to their files."""
 
@@ -297,14 +303,14 @@ class Runner:
         checkpoints = _joined(core, self._job)
         if ticket != NO_SCOPE and context is not None:
             context.scope = ticket
-        result = self._function(*args[:-1], **kwargs)
+        result = _call(self._function, *args[:-1], **kwargs)
         if ticket <= 0 or not self._count:
             return result
         if self._count == 1:
             return self._stored(core, checkpoints, [result])[0]
         if isinstance(result, str | bytes) or not hasattr(result, "__iter__"):
             return result  # which fails as for any task
-        values = list(result if hasattr(result, "__len__") else islice(result, self._count + 1))
+        values = _call(list, result if hasattr(result, "__len__") else islice(result, self._count + 1))
         return self._stored(core, checkpoints, values) if len(values) == self._count else values
 
     def _stored(self, core: Core, checkpoints: Checkpoints, values: list[Any]) -> list[Any]:

@@ -90,6 +90,10 @@ def find_by_name(module: str, qualname: str) -> Any:
     return found
 
 
+def _is_generated(function: Any) -> bool:
+    return type(function) is FunctionType and function.__code__.co_filename.startswith("<attrs generated")
+
+
 class Fingerprinter:
     """Hashes values that do not change meanwhile. `substitute(value)` gives what to hash in place of one of ftray's own
     objects, or NotImplemented; it may raise UnstableError."""
@@ -223,6 +227,8 @@ class Fingerprinter:
         self.classes.append(kind)
         parts = self._tagged("class", (name, type(kind), kind.__bases__))
         for attribute, value in sorted(vars(kind).items()):
+            if attribute == "__hash__" and hasattr(kind, "__attrs_attrs__") and _is_generated(value):
+                continue  # attrs writes the hash of a string into its code
             if attribute not in _BOOKKEEPING and not (attribute == "__annotations__" and not value):  # made on demand
                 parts += [self._encode(attribute), self._at(f"{name}.{attribute}", value)]
         return parts

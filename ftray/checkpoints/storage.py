@@ -9,6 +9,7 @@ import os
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import datetime
 from typing import Any, NamedTuple, Protocol
 
 from ftray import system
@@ -183,10 +184,13 @@ class Url:
     def stat(self, name: str) -> Stat:
         with _as_os_error():
             try:
-                return Stat(self._fs.size(f"{self._root}/{name}") or 0, 0)
+                info = self._fs.info(f"{self._root}/{name}")
             except FileNotFoundError:  # the cached listing may be older than the file
                 self._fs.invalidate_cache()
-                return Stat(self._fs.size(f"{self._root}/{name}") or 0, 0)
+                info = self._fs.info(f"{self._root}/{name}")
+        modified = info.get("mtime") or info.get("LastModified") or info.get("last_modified")
+        modified_s = modified.timestamp() if isinstance(modified, datetime) else modified
+        return Stat(info.get("size") or 0, int(modified_s * 1e9) if isinstance(modified_s, int | float) else 0)
 
     def read(self, name: str, offset: int, count: int) -> bytes:
         with _as_os_error():

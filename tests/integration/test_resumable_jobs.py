@@ -5,13 +5,14 @@ from __future__ import annotations
 import shlex
 import signal
 import sys
+import threading
 
 import pytest
-from integration.harness import Driver, run_driver
+from integration.harness import Driver, run_driver, wait_for_file
 
 import ftray
 from ftray.cluster_utils import Cluster
-from ftray.exceptions import CheckpointError
+from ftray.exceptions import CheckpointError, TaskCancelledError
 from ftray.job_submission import JobStatus, JobSubmissionClient
 
 PROGRAM = """
@@ -60,6 +61,22 @@ def test_a_killed_driver_resumes_on_a_new_cluster_with_changed_code(tmp_path):
     with run_driver(program(tmp_path, 3), 50, {**env, "PYTHONHASHSEED": "2"}) as driver:
         assert driver.err == ""
     assert (tmp_path / "ran").read_text() == "0 1 2 3 "
+
+
+@pytest.mark.heavy
+def test_a_running_task_is_cancelled_and_not_stored(tmp_path):
+    @ftray.remote(checkpoint=True)
+    def waits(path):
+        path.touch()
+        threading.Event().wait()
+
+    with ftray.init(num_cpus=1, checkpoint_dir=tmp_path):
+        ref = waits.remote(tmp_path / "started")
+        wait_for_file(tmp_path / "started")
+        ftray.cancel(ref)
+        with pytest.raises(TaskCancelledError):
+            ftray.get(ref, timeout=30)
+    assert not list(tmp_path.glob("*.log"))
 
 
 @pytest.mark.slow
