@@ -252,3 +252,30 @@ def test_a_call_that_waits_for_its_key_can_be_cancelled(cluster, tmp_path):
         ftray.get(ref)
     assert ftray.get(head.remote(tmp_path, slow)) == b"late"
     assert ran(tmp_path) == ["head"]
+
+
+@simulated()
+def test_a_result_is_not_stored_under_the_hash_of_an_input_that_was_lost(cluster, tmp_path):
+    @ftray.remote(resources={"source": 1})
+    def source(path):
+        return (path / "content").read_bytes() * LARGE
+
+    def program(content):
+        restart(cluster)
+        (tmp_path / "content").write_bytes(content)
+        data = source.remote(tmp_path)
+        ftray.wait([data], fetch_local=False)
+        return data
+
+    node = cluster.add_node(1, resources={"source": 1})
+    data = program(b"1")
+    gate = ftray.remote(lambda: time.sleep(60)).remote()
+    waits = ftray.remote(checkpoint=True)(lambda data, gate: data[:1])
+    ref = waits.options(resources={"source": 1}).remote(data, gate)
+    time.sleep(5)  # in virtual time, so the input is hashed by now
+    (tmp_path / "content").write_bytes(b"2")
+    cluster.kill_node(node)
+    cluster.add_node(1, resources={"source": 1})
+    assert ftray.get(ref) == b"2"
+    del data, gate, ref
+    assert ftray.get(waits.remote(program(b"1"), ftray.put(None))) == b"1"
