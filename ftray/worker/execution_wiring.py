@@ -92,7 +92,7 @@ class Execution:
         arguments = ArgumentLoader(runtime, objects)
         deferred = DeferredCalls(runtime, state, receiver, objects)
         self.callers = CrashedCallers(state, receiver, deferred)
-        migration = Migration(runtime, receiver)
+        migration = Migration(runtime, state, receiver)
         self.shutdown = shutdown = Shutdown(
             runtime, state, receiver, replies, owned, migration, functions, events, output, raylet, submitter.leave,
             lambda: ownership_transfer().hand_over(), report_tasks,

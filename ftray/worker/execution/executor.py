@@ -147,7 +147,7 @@ class Executor:
             state.exit_reason, state.migrating = state.exit_reason or message.reason, message.moves
             with receiver.reactor.lock:
                 receiver.pending.clear()
-                started = {receiver.last_taken}
+                started = {receiver.last_taken, *(task_id for task_id, _ in self._replies.deferred)}
                 if state.actor is not None:
                     state.actor.drop_queued()
                     started.update(state.actor.running())

@@ -17,6 +17,7 @@ from ftray.wire.handshake import ROLE_TASK
 from ftray.wire.messages import CallsReturned
 from ftray.wire.reactor import Link
 from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.execution.state import WorkerState
 from ftray.worker.runtime.state import Runtime
 
 DISCONNECT_WAIT_S = 1.0
@@ -26,22 +27,24 @@ DISCONNECT_WAIT_S = 1.0
 class Migration:
     """Returns an actor's calls to their callers during a drain."""
 
-    def __init__(self, runtime: Runtime, receiver: TaskReceiver) -> None:
+    def __init__(self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver) -> None:
+        self._state = state
         self._runtime = runtime
         self._receiver = receiver
 
     def return_calls(self, started: set[bytes]) -> None:
         """Notifies all present and future callers, under the runtime's lock."""
         receiver = self._receiver
-        notice = receiver.notice = CallsReturned(started=tuple(sorted(started)))
+        with receiver.reactor.lock:
+            notice = receiver.notice = CallsReturned(started=tuple(sorted(started)))
+            self._state.calls_returned = True
+            for link in self._channels():
+                link.send(notice)
+            receiver.reactor.flush_dirty()
         for link in list(self._runtime.reactor.links.values()):
             if link.incoming and link.role == ROLE_TASK and link.handshake is None:
                 link.send(notice)
         self._runtime.reactor.flush_dirty()
-        with receiver.reactor.lock:
-            for link in self._channels():
-                link.send(notice)
-            receiver.reactor.flush_dirty()
 
     def finish(self) -> None:
         """Returns the remaining calls once all started ones are answered. In the main thread."""

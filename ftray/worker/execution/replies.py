@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from ftray import system
-from ftray.wire.messages import Message, PeerHello, Ref, TaskFailed, TasksReturned
+from ftray.wire.messages import Message, PeerHello, Ref, TaskFailed, TaskReturns, TasksReturned
 from ftray.wire.reactor import Link, Reactor
 from ftray.worker.execution.owned_state import OwnedState
 from ftray.worker.execution.state import Push, WorkerState
@@ -78,13 +78,24 @@ class ReplySender:
                 if token in self._unrecorded:
                     self._unrecorded[token], registered = registered, False
                 runtime.flush()
-                if not registered or self.deferred.pop(token, None) is None:
-                    return
-        elif owned.borrowed and not owned.reported:
+                if registered and self.deferred.pop(token, None) is not None:
+                    self._send_held(token, link, reply, payload)
+            return
+        if owned.borrowed and not owned.reported:
             with self._runtime.lock:
                 owned.report()
         with self._channels.lock:
             link.send(reply, payload)
+
+    def _send_held(self, token: Any, link: Link, reply: Message, payload: bytes) -> None:
+        """Queues a reply, and releases the references in it if nobody will read it. Under the runtime's lock."""
+        with self._channels.lock:
+            link.send(reply, payload)
+            unread = link.closed or self._state.calls_returned
+        if unread and isinstance(reply, TaskReturns):
+            for index in range(len(reply.returns)):
+                self._runtime.table.handed_off((*token, index))
+            self._runtime.tick_soon()
 
     def send_cancelled(self, link: Link, message: Push) -> None:
         """Replies to a task or call that was cancelled before it started."""
@@ -97,9 +108,8 @@ class ReplySender:
             return
         deferred = self.deferred.pop(token, None)
         if deferred is not None:
-            link, reply, payload = deferred
+            self._send_held(token, *deferred)
             with self._channels.lock:
-                link.send(reply, payload)
                 self._channels.flush_dirty()
         elif token in self.awaited:
             self.awaited.pop(token)()

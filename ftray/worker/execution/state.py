@@ -98,6 +98,8 @@ class WorkerState:
         """The exit is voluntary, so it waits until others no longer need what this worker owns."""
         self.migrating = False
         """The actor is restarting on another node."""
+        self.calls_returned = False
+        """Its callers have been told so, and read no later reply. Under the channels' lock."""
 
     def request_exit(self, reason: str) -> None:
         """Makes the worker exit after the running task. An earlier reason stands. From any thread."""
