@@ -204,7 +204,7 @@ def fenced_node_keeps_what_other_nodes_had_there():
 # --- durability -------------------------------------------------------------------------------------------------------
 
 
-@defect("lost the effect|remembers the calls|raised KeyError|Empty ended", 100, "crash", durable=True, calls=10)
+@defect("lost the effect|remembers the calls|raised KeyError|Empty ended", 200, "crash", durable=True, calls=10)
 def reply_leaves_before_its_commit():
     @wrap(Committer, "_send")
     def send(original, commits, record, on_held):
@@ -213,12 +213,12 @@ def reply_leaves_before_its_commit():
         reactor.call_later(50, lambda: (original(commits, record, bool), reactor.flush_dirty()))
 
 
-@defect("has taken effect 2 times|raised KeyError", 250, "crash", durable=True, calls=10)
+@defect("has taken effect 2 times|raised KeyError", 520, "crash", durable=True, calls=10)
 def repeated_call_takes_effect_again():
     skip(DurableLog, "reply")
 
 
-@defect("two successors", 100, "crash", durable=True, calls=10)
+@defect("two successors", 200, "crash", durable=True, calls=10)
 def holder_starts_a_second_successor():
     """The holder of an owner's records reacts to the crash of its process, as its own node does."""
 
