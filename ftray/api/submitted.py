@@ -59,7 +59,9 @@ class JobLink(msgspec.Struct, frozen=True):
         from ftray.worker.runtime.waiting import Answer
 
         job_id, stored = core.runtime.job_id, Answer()
-        driver = Driver(time.time_ns() // 1_000_000, job_id, os.getpid(), self.incarnation, core.checkpoints is not None)
+        driver = Driver(
+            time.time_ns() // 1_000_000, job_id, os.getpid(), self.incarnation, core.checkpoints is not None
+        )
         with core.runtime.lock:
             core.gcs.command(KvPut(RECORDS, self.driver_key + job_id, msgspec.msgpack.encode(driver)), stored.give)
             core.gcs.command(JobKvPut(job_id, SUPERVISED, job_id, self.supervisor), lambda result: None)

@@ -184,7 +184,9 @@ class _Supervision:
             self._exit_if_node_failed(name, killed)
         self._exit_if_replaced()
         if killed and not self._stop_requested and self._resumes():
-            writer.write(f"\n[ftray: the entrypoint was killed (exit code {exit_code}); its supervisor restarts]".encode())
+            writer.write(
+                f"\n[ftray: the entrypoint was killed (exit code {exit_code}); its supervisor restarts]".encode()
+            )
             os._exit(1)
         if writer.tail:
             tail = LogTail(self._incarnation, writer.size_bytes - len(writer.tail), writer.tail)

@@ -32,7 +32,10 @@ def echo(number: int) -> int:
 @contextmanager
 def _session(system: Any, folder: str | None = None) -> Iterator[Any]:
     """Yields the checkpointed function."""
-    with tempfile.TemporaryDirectory(prefix="ftray-perf-") as new, system.init(num_cpus=2, checkpoint_dir=folder or new):
+    with (
+        tempfile.TemporaryDirectory(prefix="ftray-perf-") as new,
+        system.init(num_cpus=2, checkpoint_dir=folder or new),
+    ):
         yield system.remote(checkpoint=True)(echo)
 
 

@@ -97,7 +97,8 @@ def code_digest(source, file="program.py"):
 @pytest.mark.parametrize(
     ("old", "new"),
     [
-        ("LIMIT = 10", "LIMIT = 10.0"), ('"b", "c"', '"b", "d"'), ("BLUE = 2", "BLUE = 3"), ("factor = 2", "factor = 3"),
+        ("LIMIT = 10", "LIMIT = 10.0"), ('"b", "c"', '"b", "d"'), ("BLUE = 2", "BLUE = 3"),
+        ("factor = 2", "factor = 3"),
         ("return 3", "return 0"), ("return 4", "return 0"), ("int = 5", "int = 0"), ("return 6", "return 0"),
         ("return 11", "return 0"), ("int = 12", "int = 0"), ("return 13", "return 0"), ("return 14", "return 0"),
         ("even, 15", "even, 0"), ("n != 0 and", "n != 1 and"), ("adder(7), adder(8)", "adder(8), adder(7)"),
