@@ -211,8 +211,11 @@ class CheckpointedCalls:
             return False
         call.task = task
         self._tasks.parked[task.task_id] = task, "has returned, and waits until its checkpoint is written"
-        # An input that was reconstructed meanwhile may have another value than the key says.
-        self._identities.request_all(call.inputs, call.function.hash_remotely, partial(self._commit, call, payloads))
+        if call.inputs:  # One that was reconstructed meanwhile may have another value than the key says.
+            commit = partial(self._commit, call, payloads)
+            self._identities.request_all(call.inputs, call.function.hash_remotely, commit)
+        else:
+            self._commit(call, payloads, [])
         return True
 
     def _split(self, call: Call, message: TaskReturns, payload: bytes) -> list[bytes] | None:

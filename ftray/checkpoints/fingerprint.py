@@ -23,7 +23,6 @@ import types
 import weakref
 from collections.abc import Callable, Iterable
 from enum import Enum
-from hashlib import blake2b
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -69,7 +68,7 @@ class UnstableError(Exception):
 
 def combine(*parts: bytes) -> bytes:
     """A 16-byte hash of a sequence of byte strings."""
-    return blake2b(marshal.dumps(parts, MARSHAL_VERSION), digest_size=16).digest()
+    return xxh3_128_digest(marshal.dumps(parts, MARSHAL_VERSION))
 
 
 def encode_plain(value: Any) -> bytes:

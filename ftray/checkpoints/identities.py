@@ -55,6 +55,8 @@ class Identities:
 
     def get_all(self, object_ids: Sequence[bytes]) -> list[Identity] | None:
         """The identities, if all are known."""
+        if not object_ids:
+            return []
         found = [identity for identity in map(self._get, object_ids) if identity is not None]
         return found if len(found) == len(object_ids) else None
 

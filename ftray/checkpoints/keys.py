@@ -76,5 +76,5 @@ def name_in(ticket: int) -> bytes:
 
 def replace_ticket(payload: bytes, old: int, new: int) -> bytes:
     """Replaces a ticket that occurs nowhere else in the pickled arguments."""
-    before, after = (each.to_bytes(_TICKET_BYTES, "little", signed=True) for each in (old, new))
-    return payload.replace(before, after)
+    before = old.to_bytes(_TICKET_BYTES, "little", signed=True)
+    return payload.replace(before, new.to_bytes(_TICKET_BYTES, "little", signed=True))

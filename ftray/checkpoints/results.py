@@ -52,5 +52,7 @@ def payloads_of(
 
 
 def identities_of(key: bytes, record: Record) -> list[bytes]:
-    digests = (value.digest if isinstance(value, Large) else xxh3_128_digest(value) for value in record.values)
-    return [combine(key, b"%d" % index, digest) for index, digest in enumerate(digests)]
+    return [
+        combine(key, b"%d" % index, value.digest if isinstance(value, Large) else xxh3_128_digest(value))
+        for index, value in enumerate(record.values)
+    ]

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 MEMORY_BYTES_MAX = 4 << 20
 ENTRY_BYTES = 150
 """What a dict and two bytes objects add to an entry."""
+CACHE_KIB = 6 << 10
+"""Enough for about 100,000 small entries."""
 FILTER_BITS = 1 << 24
 ROWS = 400
 """Older versions of SQLite allow 999 parameters in a statement."""
@@ -60,6 +62,7 @@ class SpillingMap:
         try:
             if self._database is None:
                 database = sqlite3.connect("", check_same_thread=False)
+                database.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
                 database.execute("CREATE TABLE map (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID")
                 self._database, self._filter = database, bytearray(FILTER_BITS // 8)
             # Many rows in each statement: every step releases the GIL, and may wait long to get it back.
