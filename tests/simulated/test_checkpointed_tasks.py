@@ -19,6 +19,8 @@ from ftray.exceptions import CheckpointError, TaskCancelledError
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.worker.core import get_core
 
+pytestmark = pytest.mark.heavy
+
 FOLDER = "/checkpoints"
 LARGE = 200_000
 

@@ -122,6 +122,7 @@ def test_other_changes_do_not(old, new):
     assert code_digest(PROGRAM.replace(old, new), "/elsewhere/other.py") == code_digest(PROGRAM)
 
 
+@pytest.mark.heavy
 def test_hashes_do_not_depend_on_the_process_or_its_hash_seed():
     script = PROGRAM + textwrap.dedent("""
         from ftray.checkpoints.fingerprint import Fingerprinter
