@@ -199,6 +199,12 @@ def test_a_durable_actor_remembers_each_call_once_however_often_it_ran(history, 
     assert found == ([] if is_right else [("state", 5)])
 
 
+def test_a_generator_that_is_dropped_need_not_take_effect():
+    stream, rest = Call(2, "stream", actor="a1", count=2), (Call(4, "history", actor="a1"), Read(5, ("r4",)))
+    assert kinds((DURABLE, stream, *rest), [Outcome(5, history=(4,))], life(0, 4)) == [("state", 5)]
+    assert kinds((DURABLE, stream, Drop(3, "g2"), *rest), [Outcome(5, history=(4,))], life(0, 4)) == []
+
+
 def test_a_resumed_program_skips_what_was_read_and_gives_the_same_values():
     steps = (Call(1, checkpoint=True), Call(2, args=(Arg("r1"),)), Read(3, ("r1", "r2")))
 

@@ -124,7 +124,8 @@ class Expectations:
     def must_take_effect(self, call: Call) -> bool:
         """Whether nothing in the whole program can keep a method from running, if its actor lives."""
         self.of_reads()
-        cancelled = any(isinstance(event, Cancel) and event.target in call.defines for event in self._events)
+        ends = (Cancel, Drop) if call.kind in ("stream", "dynamic") else (Cancel,)  # a dropped generator is cancelled
+        cancelled = any(isinstance(step, ends) and step.uses[0] in call.defines for step in self._program.steps)
         return not (cancelled or self._of_arguments(call).errors or self._faults.total >= CRASHES_FATAL)
 
     def is_stored(self, size: int) -> bool:
@@ -232,6 +233,8 @@ class Expectations:
         planned = self._planned(call)
         if to_end or items.stop > call.count // 2:
             parts.append(planned)
+        elif self.may_time_out(call):
+            parts.append(_may(*planned.errors))
         if planned.errors and stored and self._losses and call.retry_exceptions != "no":
             parts.append(_may(EXHAUSTED))  # its exceptions have spent the retries
         if call.recut and (self._faults.total or self.planned_retries(call) or self._restarts(call.actor)):
@@ -285,7 +288,7 @@ class Expectations:
         """Whether it may still have been running at the deadline of a drain."""
         faults = self._faults
         waits = call.children or call.backpressure or call.args or faults.total > faults.drains
-        seconds = SHORT_CALL_S + call.sleep_ms * max(1, call.count) / 1000
+        seconds = SHORT_CALL_S + (call.sleep_ms * max(1, call.count) + call.hangs * call.timeout_ms) / 1000
         return faults.drains > 0 and (bool(waits) or seconds > faults.drain_deadline_s)
 
     def _of_task(self, call: Call, lost: bool) -> Expected:
