@@ -1,3 +1,5 @@
+"""The deadlines of tasks with a timeout."""
+
 from __future__ import annotations
 
 from math import inf

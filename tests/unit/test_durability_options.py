@@ -1,3 +1,5 @@
+"""Validation of the options `copies` and `timeout_s`."""
+
 from __future__ import annotations
 
 from typing import Any
