@@ -13,7 +13,7 @@ Rules
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from functools import partial
 
@@ -32,6 +32,9 @@ from ftray.wire.reactor import Reactor
 CLAIMS = "ftray.claims.1"
 """The key-value namespace of the claims, by `life_key` of the dead node."""
 POLL_MS = 25.0
+POLLS_MAX = 600
+"""After so many reads without a claim, a live holder is not waited for. It writes none if the dead node's naming of it
+reached the GCS only after it had looked."""
 KEEP_MS = 600_000.0
 """After this time both keys of a dead node are deleted. The successors' own node announces them by then."""
 
@@ -50,6 +53,7 @@ class Takeovers:
         self._reactor, self._info, self._gcs, self._peers = reactor, info, gcs, peers
         self._records, self._successors = records, successors
         self.undecided: set[bytes] = set()
+        self._polls: Counter[bytes] = Counter()
         self._unasked: OrderedDict[bytes, int] = OrderedDict()
         """Nodes that died before this one joined, and their incarnations."""
         self._waiting: list[Callable[[], object]] = []
@@ -101,7 +105,7 @@ class Takeovers:
         own = self._info.node_id
         if holder is None:
             self._decide(key)
-        elif holder in self._peers.alive:
+        elif holder in self._peers.alive and self._polls[key] < POLLS_MAX:
             self._read(CLAIMS, key, self._on_claim)
         else:
             owners = self._records.held.get(key, {}) if holder == own else {}
@@ -116,6 +120,7 @@ class Takeovers:
 
     def _on_claim(self, key: bytes, value: bytes | None) -> None:
         if value is None:
+            self._polls[key] += 1
             self._retry(key)
             return
         claim, held = msgspec.msgpack.decode(value, type=Claim), self._records.held.get(key, {})
@@ -132,6 +137,7 @@ class Takeovers:
     def _decide(self, key: bytes) -> None:
         self._records.held.pop(key, None)
         self.undecided.discard(key)
+        self._polls.pop(key, None)
         while self._waiting and not self.undecided:
             waiting, self._waiting = self._waiting, []
             for then in waiting:
