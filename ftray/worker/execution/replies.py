@@ -87,11 +87,15 @@ class ReplySender:
         with self._channels.lock:
             link.send(reply, payload)
 
+    def is_read(self, link: Link) -> bool:
+        """Whether the caller would still read a reply on this channel."""
+        return not (link.closed or self._state.calls_returned)
+
     def _send_held(self, token: Any, link: Link, reply: Message, payload: bytes) -> None:
         """Queues a reply, and releases the references in it if nobody will read it. Under the runtime's lock."""
         with self._channels.lock:
             link.send(reply, payload)
-            unread = link.closed or self._state.calls_returned
+            unread = not self.is_read(link)
         if unread and isinstance(reply, TaskReturns):
             for index in range(len(reply.returns)):
                 self._runtime.table.handed_off((*token, index))

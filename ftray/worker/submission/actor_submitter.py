@@ -42,6 +42,7 @@ from ftray.wire.messages import (
     TaskYield,
     encode,
 )
+from ftray.wire.peer_messages import ReturnsHeld
 from ftray.wire.reactor import Link
 from ftray.wire.task_reports import site_of
 from ftray.worker.objects.access import ObjectAccess
@@ -387,10 +388,13 @@ class ActorSubmitter:
             self._tasks.history.on_actor_ended(record)
         reconnected = False
         cause: Any = record if state == DEAD else None
+        former = calls.worker_id, calls.endpoint
         if calls.update(state, record.incarnation, record.worker_id, record.node_id, record.endpoint, cause):
             reconnected = True
             if link is not None:
                 link.tag = None
+                if calls.durable is not None:
+                    self._decline_replies(calls, *former)
                 self._on_channel_lost(calls)
                 link.close("the actor was restarted")
             self._tasks.history.forget_actor(actor_id)
@@ -409,6 +413,15 @@ class ActorSubmitter:
             self.creation.release_arguments(actor_id)
         if calls.unowned and actor_id not in self.creation.holds:
             self.forget(actor_id)
+
+    def _decline_replies(self, calls: ActorCalls, worker_id: bytes, endpoint: str) -> None:
+        """A durable actor is replaced while its old process may still live. That process, or its successor, would hold
+        the references in its unread replies for ever."""
+        line = self._peers.link_to(worker_id, endpoint) if calls.inflight else None
+        if line is not None:
+            for task in calls.inflight.values():
+                for index in range(task.num_returns):
+                    line.send(ReturnsHeld(task.task_id, task.attempt, index))
 
     def _on_unknown(self, calls: ActorCalls) -> None:
         """The GCS has no record of the actor: it is not registered yet, never will be, or ended long ago. Its creator

@@ -161,7 +161,7 @@ class Committer:
 
     def _answer(self, call: Call) -> None:
         link, message, reply = call.link, call.message, call.reply
-        if call.refs and not link.closed and link.peer.worker_id not in self._liveness.dead:
+        if call.refs and self._replies.is_read(link) and link.peer.worker_id not in self._liveness.dead:
             assert isinstance(reply, Reply)
             table = self._runtime.table
             for index, refs in reply.refs.items():
