@@ -16,6 +16,8 @@ SLOW_TESTS ?=
 CHAOS_ARGS ?=
 FUZZ_ARGS ?= --seconds 60
 LOCK_ARGS ?= --upgrade
+LIBRARIES_VENV ?= .venv-libraries
+LIBRARIES_BENCH_ARGS ?=
 
 PIP_INSTALL := -m pip --disable-pip-version-check install --quiet
 RUNTIME := $(VENV)/.installed-runtime
@@ -27,9 +29,11 @@ LOWER := .venv-lower
 NEWEST := .venv-newest
 LOCK := .venv-lock
 FUZZ := .venv-fuzz
+LIBRARIES := $(LIBRARIES_VENV)/.installed-libraries
+TORCH := torch==2.13.0
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-heavy test-slow test-external install-providers test-providers lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo test test-heavy test-slow test-external install-providers test-providers install-libraries test-libraries bench-libraries lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -43,7 +47,7 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 
 # Tests start thousands of processes. Without cached bytecode, each compiles the tests and whatever was edited since the
 # installation.
-test test-heavy test-slow test-external test-providers: export PYTHONDONTWRITEBYTECODE :=
+test test-heavy test-slow test-external test-providers test-libraries bench-libraries: export PYTHONDONTWRITEBYTECODE :=
 
 test: $(DEV) ## all tests but the slow and heavy ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow and not heavy')
@@ -62,6 +66,14 @@ install-providers: $(DEV) $(KUBERNETES) ## only install the servers of test-prov
 
 test-providers: install-providers ## tests with real Kubernetes and Slurm servers, as root (PYTEST_ARGS selects)
 	$(VENV)/bin/python -m pytest tests/providers $(PYTEST_ARGS)
+
+install-libraries: $(LIBRARIES) ## only install what test-libraries needs, into LIBRARIES_VENV
+
+test-libraries: $(LIBRARIES) ## Modin, Daft, Ray Tune and other libraries that import ray, on ftray (PYTEST_ARGS selects)
+	$(LIBRARIES_VENV)/bin/python -m pytest tests/libraries $(PYTEST_ARGS)
+
+bench-libraries: $(LIBRARIES) ## time their workloads on ftray and on Ray (LIBRARIES_BENCH_ARGS='modin daft' selects)
+	PYTHONPATH=$(CURDIR):$(CURDIR)/tests $(LIBRARIES_VENV)/bin/python -m libraries.bench $(LIBRARIES_BENCH_ARGS)
 
 lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 	$(VENV)/bin/ruff check .
@@ -113,7 +125,7 @@ lock: ## lock the newest versions of all dependencies (LOCK_ARGS= keeps those th
 	.ci/renew-lock $(LOCK)/bin $(LOCK_ARGS)
 
 clean: ## remove the environments and caches that these targets made
-	rm -rf .venv .venv-3.11 .venv-3.12 .venv-3.13 $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
+	rm -rf .venv .venv-3.11 .venv-3.12 .venv-3.13 $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
 	find ftray chaos fuzz tests property_tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Makes the environment $(1), unless it is there and its interpreter still runs, with the Python that the command $(2) prints.
@@ -158,6 +170,17 @@ $(EXTERNAL): pyproject.toml .ci/lock/external.txt .ci/lock/build.txt
 $(KUBERNETES): pyproject.toml .ci/lock/kubernetes.txt .ci/lock/build.txt
 	$(call install_locked,kubernetes)
 	@touch $@ $(RUNTIME)
+
+# Without dependencies, since the lock lists them all and departs from what some packages declare (see .ci/libraries).
+$(LIBRARIES): pyproject.toml .ci/lock/libraries.txt .ci/lock/build.txt
+	$(call make_venv,$(LIBRARIES_VENV),PYTHON='$(PYTHON)' .ci/find-python)
+	@echo "$(LIBRARIES_VENV): installing $(TORCH) and what .ci/lock/libraries.txt lists"
+	@$(LIBRARIES_VENV)/bin/python $(PIP_INSTALL) $(TORCH)
+	@export PIP_BUILD_CONSTRAINT=.ci/lock/build.txt; \
+	$(LIBRARIES_VENV)/bin/python $(PIP_INSTALL) --use-pep517 --no-deps --require-hashes -r .ci/lock/libraries.txt && \
+	$(LIBRARIES_VENV)/bin/python $(PIP_INSTALL) --no-deps -e .
+	@$(LIBRARIES_VENV)/bin/python $(COMPILE)
+	@touch $@
 
 # On the oldest Python, whose wheels every oldest version has.
 $(LOWER)/.installed-lower: pyproject.toml .ci/lower_bounds.py

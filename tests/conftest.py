@@ -15,7 +15,7 @@ import hypothesis_profiles
 import pytest
 import side_by_side
 
-collect_ignore = ["external", "providers"]  # `make test-external` and `make test-providers` name them.
+collect_ignore = ["external", "libraries", "providers"]  # Each has a target of its own, such as `make test-external`.
 
 hypothesis_profiles.load()
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -54,7 +54,8 @@ def test_each_supported_python_has_what_the_project_asks_for() -> None:
     for python in PYTHONS:
         runtime, dev = locked("runtime.txt", python), locked("dev.txt", python)
         image = locked("kubernetes.txt", python), wanted(None) + wanted("kubernetes")
-        for found, requirements in ((runtime, wanted(None)), (dev, wanted(None) + wanted("dev")), image):
+        libraries = locked("libraries.txt", python), wanted(None)
+        for found, requirements in ((runtime, wanted(None)), (dev, wanted(None) + wanted("dev")), image, libraries):
             for requirement in requirements:
                 version = found.get(canonicalize_name(requirement.name))
                 assert version is not None and version in requirement.specifier, (
@@ -64,7 +65,16 @@ def test_each_supported_python_has_what_the_project_asks_for() -> None:
         assert not runtime.keys() & {"pytest", "hypothesis", "numpy", "mypy"}
 
 
-@pytest.mark.parametrize("name", ["runtime.txt", "dev.txt", "fuzz.txt", "kubernetes.txt", "build.txt"])
+def test_the_libraries_are_locked_in_the_versions_that_are_asked_for_and_without_cuda() -> None:
+    lines = (ROOT / ".ci" / "libraries" / "requirements.in").read_text().splitlines()
+    for python in PYTHONS:
+        found = locked("libraries.txt", python)
+        for requirement in [Requirement(line) for line in lines if line and not line.startswith("#")]:
+            assert found[canonicalize_name(requirement.name)] in requirement.specifier
+        assert not [name for name in found if name.startswith(("nvidia", "cuda"))]
+
+
+@pytest.mark.parametrize("name", sorted(path.name for path in LOCK.iterdir()))
 def test_the_lock_names_no_host_and_no_path_of_a_machine(name: str) -> None:
     text = (LOCK / name).read_text()
     assert not re.search(r"://|(^|\s)/|--(extra-)?index|--find-links|--trusted", text)
