@@ -25,7 +25,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-__version__ = "0.1.0"
+VERSION = "0.1.0"
+__version__ = VERSION
+"""Under the alias of `ftray.compat` this is Ray's version, so ftray itself reads `VERSION`."""
 
 _WHERE = {
     "init": "ftray.api.lifecycle",
@@ -58,6 +60,7 @@ _MODULES = (
     "actor",
     "autoscaler",
     "cloudpickle",
+    "compat",
     "remote_function",
     "runtime_context",
     "runtime_env",

@@ -37,6 +37,10 @@ THREAD_VARIABLES = (
 )  # fmt: skip
 """Numerical libraries read these once, on import."""
 
+HOOKS_VARIABLE = "FTRAY_SETUP_HOOKS"
+"""Functions, as "module.function" with commas between, that a worker calls before `worker_process_setup_hook`. A job
+inherits this variable from its driver; a node does not."""
+
 SETUP = "the set-up of its runtime environment"
 """The `DeathCauseRecord.what` of an actor whose environment setup failed. Other releases compare its spelling."""
 

@@ -18,7 +18,7 @@ from ftray.api.trace_files import TraceFiles
 from ftray.config import Config
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError, LocalRayletDiedError, TlsError
 from ftray.ids import driver_prefix
-from ftray.runtime_env import THREAD_VARIABLES, decode
+from ftray.runtime_env import HOOKS_VARIABLE, THREAD_VARIABLES, decode
 from ftray.serialization.codec import set_default_ref_loader
 from ftray.store.arena import Arena
 from ftray.wire.descriptors import fetch_store_fd
@@ -144,8 +144,7 @@ def join(
             begin(core, checkpoint_dir)
         if submitted is not None:
             runtime_env = submitted.attach(core, runtime_env)
-        if not own_node:
-            runtime_env = _with_thread_counts(runtime_env)
+        runtime_env = _with_variables(runtime_env, (HOOKS_VARIABLE, *(() if own_node else THREAD_VARIABLES)))
         if runtime_env:
             from ftray.api.packaging import environment_of
 
@@ -202,12 +201,12 @@ def _import_paths_and_cwd() -> tuple[tuple[str, ...], str]:
     return import_paths.first(), cwd
 
 
-def _with_thread_counts(runtime_env: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """Adds this process's thread-count variables to the job's environment, since a running node cannot inherit them."""
-    counts = {name: os.environ[name] for name in THREAD_VARIABLES if name in os.environ}
-    if not counts:
+def _with_variables(runtime_env: Mapping[str, Any] | None, names: tuple[str, ...]) -> Mapping[str, Any] | None:
+    """Adds those of this process's variables to the job's environment that its node has not inherited."""
+    own = {name: os.environ[name] for name in names if name in os.environ}
+    if not own:
         return runtime_env
-    return {**(runtime_env or {}), "env_vars": {**counts, **((runtime_env or {}).get("env_vars") or {})}}
+    return {**(runtime_env or {}), "env_vars": {**own, **((runtime_env or {}).get("env_vars") or {})}}
 
 
 def leave(core: Core, node_ends: bool = True, failure: BaseException | None = None) -> None:

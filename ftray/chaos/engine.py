@@ -23,7 +23,7 @@ import traceback
 from collections.abc import Sequence
 from typing import Any
 
-from ftray import __version__
+from ftray import VERSION
 from ftray.chaos import final_checks, judging, machines, node_leaks, task_marks
 from ftray.chaos.against import ExistingCluster
 from ftray.chaos.campaign import Campaign
@@ -387,7 +387,7 @@ class Engine:
 def describe_machine() -> dict[str, str]:
     """The environment that the run's figures depend on."""
     return {
-        "ftray": __version__,
+        "ftray": VERSION,
         "python": platform.python_version(),
         "kernel": platform.release(),
         "processors": f"{usable_cpus():g}",

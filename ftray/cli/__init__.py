@@ -17,7 +17,7 @@ from typing import Any
 
 import click
 
-from ftray import __version__
+from ftray import VERSION
 
 EXIT_CODES = """\b
 Exit codes:
@@ -28,6 +28,7 @@ Exit codes:
 """
 
 COMMANDS: dict[str, tuple[str, str]] = {
+    "run": ("ftray.cli.run", "Run a Python program in which `import ray` gives ftray."),
     "start": ("ftray.cli.start", "Start a node on this machine: the head of a new cluster, or one that joins."),
     "stop": ("ftray.cli.stop", "Stop the nodes that were started on this machine."),
     "up": ("ftray.cli.up", "Start a cluster that grows and shrinks with its work, from a cluster file."),
@@ -77,7 +78,7 @@ class _Commands(click.Group):
         """Like click's `main`, but with `--json` a usage error is a JSON object too."""
         words = sys.argv[1:] if args is None else list(args)
         options = words[: words.index("--")] if "--" in words else words  # The rest is a job's entrypoint.
-        if "--json" not in options or not extra.get("standalone_mode", True):
+        if "--json" not in options or words[0] == "run" or not extra.get("standalone_mode", True):
             return super().main(words, *rest, **extra)
         extra["standalone_mode"] = False
         try:
@@ -103,7 +104,7 @@ class _Commands(click.Group):
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=EXIT_CODES,
 )
-@click.version_option(__version__, message="ftray %(version)s")
+@click.version_option(VERSION, message="ftray %(version)s")
 def main() -> None:
     """ftray runs Python functions and classes on many processes and machines, and keeps them running when some die.
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import click
 
-from ftray import __version__
+from ftray import VERSION
 from ftray.admin.backup import back_up, restore
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.heads import heads_report, members_of
@@ -140,7 +140,7 @@ def backup_command(file: str, address: str | None, session_root: str | None, as_
 
     def body() -> dict[str, Any]:
         with _connect(address, session_root) as connection:
-            return back_up(connection, file, __version__)
+            return back_up(connection, file, VERSION)
 
     finish(as_json, body, _show_backup)
 

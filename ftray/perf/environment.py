@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from importlib import metadata
 from pathlib import Path
 
-from ftray import __version__
+from ftray import VERSION
 from ftray.perf.isolation import private_home
 from ftray.perf.runner import SOURCE, BenchmarkError
 from ftray.session import scratch
@@ -114,7 +114,7 @@ def facts(other: dict[str, str]) -> dict[str, str]:
         "memory": f"{_memory_gib():.1f} GiB",
         "kernel": f"{platform.system()} {platform.release()}",
         "python": f"{platform.python_implementation()} {platform.python_version()}",
-        "ftray": f"{__version__} {_commit()}".strip(),
+        "ftray": f"{VERSION} {_commit()}".strip(),
         **{system: version_of(python, system) for system, python in other.items()},
         **{name: metadata.version(name) for name in ("msgspec", "trio", "cloudpickle")},
     }

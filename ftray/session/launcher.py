@@ -26,6 +26,8 @@ STOP_TIMEOUT_S = 5.0
 STDERR_TAIL_BYTES = 8192
 FOLDERS = ("session_root", "gcs_dir")
 """Spec fields that are paths, and need not be valid UTF-8."""
+JOB_VARIABLES = ("FTRAY_SETUP_HOOKS",)
+"""These belong to the launcher's job. A node may serve other jobs too, so it does not inherit them."""
 _ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 _started: list[NodeProcess] = []
@@ -69,6 +71,7 @@ class NodeProcess:
         try:
             self.process = subprocess.Popen(
                 python_command("ftray.raylet.main"),
+                env={name: value for name, value in os.environ.items() if name not in JOB_VARIABLES},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=self._errors,

@@ -72,7 +72,7 @@ def test_each_option_has_a_help_text_and_each_command_has_json(name: str) -> Non
     assert command is not None
     for each in command.commands.values() if isinstance(command, click.Group) else [command]:
         options = [option for option in each.params if isinstance(option, click.Option)]
-        assert any(option.name == "as_json" for option in options)
+        assert any(option.name == "as_json" for option in options) or name == "run"  # the output is the program's
         for option in options:
             assert option.help, option.name
     assert COMMANDS[name][1].endswith(".")

@@ -116,6 +116,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.util": ("ftray", "ftray.api", *BELOW_API),
     "ftray.jobs": ("ftray.api", *BELOW_API),
     "ftray.job_submission": ("ftray.jobs",),
+    "ftray.compat": ("ftray", "ftray.api", "ftray.util", "ftray.experimental", *BELOW_API),
     "ftray.dashboard": ("ftray", *CORE, "ftray.session", "ftray.admin", "ftray.jobs"),
     "ftray.cli": EVERYTHING,
     "ftray.demo": EVERYTHING,

@@ -21,7 +21,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import BaseRoute, Route, WebSocketRoute
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from ftray import __version__
+from ftray import VERSION
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.dashboards import find_dashboards
 from ftray.admin.job_logs import JobLogChunk, JobLogs
@@ -69,7 +69,7 @@ class JobRoutes:
         """`dashboards` lets ftray's client fail over to heads that its user did not name."""
         reply: dict[str, Any] = {
             "version": API_VERSION, "ray_version": RAY_VERSION, "ray_commit": "", "session_name": "ftray",
-            "ftray_version": __version__,
+            "ftray_version": VERSION,
         }  # fmt: skip
         if "dashboards" in request.query_params:
             found = await _call(find_dashboards, self._connection, True)

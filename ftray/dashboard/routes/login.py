@@ -13,7 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
-from ftray import __version__
+from ftray import VERSION
 from ftray.admin.connection import ClusterConnection
 from ftray.dashboard.credentials import SESSION_LIFETIME_S, Credentials
 from ftray.dashboard.guard import cookie_name
@@ -43,7 +43,7 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
         return reply
 
     async def describe(request: Request) -> Response:
-        return json_reply({"version": __version__, "node_id": (connection.address.session or {}).get("node_id")})
+        return json_reply({"version": VERSION, "node_id": (connection.address.session or {}).get("node_id")})
 
     async def log_out(request: Request) -> Response:
         reply = json_reply({})

@@ -24,7 +24,7 @@ from typing import Any
 
 from ftray import system
 from ftray.ids import driver_prefix
-from ftray.runtime_env import HOOK_URI, THREAD_VARIABLES, decode, expand
+from ftray.runtime_env import HOOK_URI, HOOKS_VARIABLE, THREAD_VARIABLES, decode, expand
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import EnvironmentReady, WorkerAssigned
 from ftray.wire.paths import received
@@ -99,6 +99,9 @@ class JobSetup:
                 _activate_interpreter()
             step = "py_modules and working_dir"
             _set_paths(packed["paths"], packed["working_dir"])
+            step = HOOKS_VARIABLE
+            for name in filter(None, env.env_vars().get(HOOKS_VARIABLE, "").split(",")):
+                self._run_hook(name)
             step = "worker_process_setup_hook"
             hook = env.get("worker_process_setup_hook")
             if hook:

@@ -1,0 +1,22 @@
+"""Passes a driver's FTRAY_SETUP_HOOKS to its job's workers, through the job's runtime environment.
+
+Role: shell. The variable names functions that each worker calls before the user's own setup hook.
+"""
+
+from __future__ import annotations
+
+import os
+
+from ftray.runtime_env import HOOKS_VARIABLE, decode, encode, merge
+from ftray.worker.core import core_or_none
+
+
+def extend_running_job() -> None:
+    """Applies the variable's present value to what this process submits from now on. Needs no session."""
+    core = core_or_none()
+    hooks = os.environ.get(HOOKS_VARIABLE)
+    if core is None or not hooks:
+        return
+    environment = decode(core.runtime.environment)
+    if environment.env_vars().get(HOOKS_VARIABLE) != hooks:
+        core.runtime.environment = encode(merge(environment, {"env_vars": {HOOKS_VARIABLE: hooks}}))

@@ -1,0 +1,69 @@
+"""`ftray run`: Python, with `ray` meaning ftray.
+
+Role: shell. The process becomes the interpreter, so arguments, signals, streams and the exit code are Python's own.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+
+import click
+
+from ftray.compat import child_variables
+
+ISOLATING = "IES"
+"""Python's options that skip PYTHONPATH or `sitecustomize`, and so the alias."""
+
+
+def check_python_options(words: Sequence[str]) -> None:
+    """Raises UsageError if the words before the program would make Python run without the alias."""
+    rest = iter(words)
+    for word in rest:
+        if not word.startswith("-") or word in ("-", "--"):
+            return
+        if word.startswith("--"):
+            if word == "--check-hash-based-pycs":
+                next(rest, None)
+            continue
+        for index, letter in enumerate(word[1:], 2):
+            if letter in ISOLATING:
+                raise click.UsageError(f"Python's option -{letter} would turn the alias off: leave it out")
+            if letter in "cm":
+                return
+            if letter in "WX":
+                if index == len(word):
+                    next(rest, None)
+                break
+
+
+class _Verbatim(click.Command):
+    """Leaves all words to Python, unless the first asks for help."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if args[:1] in (["-h"], ["--help"]):
+            return super().parse_args(ctx, args[:1])
+        return super().parse_args(ctx, ["--", *args])
+
+
+@click.command(
+    cls=_Verbatim, options_metavar="[PYTHON OPTIONS]", epilog="Exit codes: the program's, or 2 for a usage error."
+)
+@click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="(SCRIPT | -m MODULE | -c CODE) [ARGS]...")
+def command(words: tuple[str, ...]) -> None:
+    """Run a Python program in which `import ray` gives ftray.
+
+    It takes the same arguments as `python`. The alias also holds in the program's tasks and actors on all nodes, and in
+    its child processes. It works with or without Ray installed, and changes no installation.
+
+    \b
+    Examples:
+      ftray run train.py --epochs 3
+      ftray run -m pytest tests/
+      FTRAY_ADDRESS=HOST:6380 ftray run train.py    # on a running cluster
+    """
+    if not words:
+        raise click.UsageError("name a script, or a module with -m")
+    check_python_options(words)
+    os.execve(sys.executable, [sys.executable, *words], {**os.environ, **child_variables(os.environ)})

@@ -1,0 +1,19 @@
+"""What `importlib.metadata` reports for "ray" under the alias."""
+
+from __future__ import annotations
+
+from importlib.metadata import Distribution
+from pathlib import Path
+from typing import Any
+
+from ftray.compat.finder import RAY_VERSION
+
+
+class AliasDistribution(Distribution):
+    def read_text(self, filename: str) -> str | None:
+        if filename != "METADATA":
+            return None
+        return f"Metadata-Version: 2.1\nName: ray\nVersion: {RAY_VERSION}\nSummary: An alias of ftray\n"
+
+    def locate_file(self, path: Any) -> Any:
+        return Path(__file__).parents[2] / path
