@@ -102,7 +102,7 @@ class Submission:
         )
         self.leases = leases = LeaseRequests(runtime, raylet, objects, dispatcher, tasks, logic, groups, dispatch)
         attempts = AttemptCanceller(runtime, raylet, peers, dispatcher)
-        copied = CopiedResults(runtime, copies, dispatcher)
+        copied = CopiedResults(runtime, objects, dispatcher)
         timeouts = TaskTimeouts(runtime, raylet, dispatcher, retries, tasks, logic, copied)
         self.submitter: TaskSubmitter = submitter_type(
             runtime, raylet, liveness, objects, peers, dispatcher, retries, streams, tasks, logic, recovery,

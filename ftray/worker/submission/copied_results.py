@@ -3,7 +3,7 @@
 Role: shell, in the owner, under the core's lock. While a result waits, a `_Gate` is the handler of its task channel and
 queues all that follows, the channel's end too. To the rest of the owner this is a slow network: the task is still in
 flight, so cancellation, backups and the loss of its node need no new cases. A channel that the owner gives up loses
-what is queued, and the task's next attempt or failure frees its values.
+what is queued. Its stream items are freed at once, and its other values by the task's next attempt or failure.
 
 Rejected: a state between pending and stored (every reader of an object's state would have to know it).
 """
@@ -25,7 +25,8 @@ from ftray.wire import values as kinds
 from ftray.wire.messages import Message, TaskDone, TaskFailed, TaskReturns, TaskYield
 from ftray.wire.reactor import Handler, Link
 from ftray.wire.task_messages import TaskClock
-from ftray.worker.objects.copies import Join, ObjectCopies
+from ftray.worker.objects.copies import Join
+from ftray.worker.objects.store_client import StoreClient
 from ftray.worker.runtime.state import Runtime
 
 log = logging.getLogger("ftray.worker")
@@ -72,8 +73,8 @@ class _Gate:
 class CopiedResults:
     """The gates of one owner's task channels."""
 
-    def __init__(self, runtime: Runtime, copies: ObjectCopies, dispatcher: TaskDispatcher) -> None:
-        self._runtime, self._copies, self.dispatcher = runtime, copies, dispatcher
+    def __init__(self, runtime: Runtime, store: StoreClient, dispatcher: TaskDispatcher) -> None:
+        self._runtime, self._store, self._copies, self.dispatcher = runtime, store, store.copies, dispatcher
         self.gates: dict[Lease, _Gate] = {}
         self._delivering: Message | None = None
         self._warned: set[str] = set()
@@ -96,8 +97,12 @@ class CopiedResults:
     def give_up(self, lease: Lease) -> None:
         """Drops what is held of a lease that is about to be declared lost."""
         if (gate := self.gates.get(lease)) is not None:
-            gate.queue.clear()
+            dropped, gate.queue = gate.queue, deque()
             self._remove(gate)
+            for held in dropped:
+                if (task := _copied_task(lease, held.message)) is not None:
+                    for object_id, location in _stored(task, held.message):
+                        self._free_if_unused(object_id, location, task.attempt)
 
     def enqueue(self, gate: _Gate, message: Message, payload: bytes | bytearray) -> None:
         join = Join(partial(self._release, gate))
@@ -134,6 +139,13 @@ class CopiedResults:
             for object_id, location in _stored(task, held.message):
                 self._copies.on_delivered(object_id, task.function.copies, location, attempt)
                 self._warn_if_short(task.function, object_id)
+                self._free_if_unused(object_id, location, attempt)
+
+    def _free_if_unused(self, object_id: bytes, value: Location, attempt: int) -> None:
+        """Frees the copies of a stream's item that has no entry, since no release of a reference will."""
+        kept = self._copies.kept.get(object_id)
+        if kept is not None and kept.origin == (value.node_id, attempt) and object_id not in self._runtime.entries:
+            self._store.free_in_store(object_id, value.node_id)
 
     def _warn_if_short(self, function: FunctionInfo, object_id: bytes) -> None:
         kept = self._copies.kept.get(object_id)
