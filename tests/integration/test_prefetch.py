@@ -75,6 +75,10 @@ def test_results_are_brought_when_they_are_there(cluster: Cluster, tmp_path: Pat
         bad.result(LIMIT_S)
 
 
+def test_to_no_node(cluster: Cluster) -> None:
+    assert prefetch(ftray.put(bytes(1 << 20)), nodes=[]).result(30) is None
+
+
 def test_what_is_wrong_is_refused(cluster: Cluster) -> None:
     ref = ftray.put(1)
     with pytest.raises(TypeError, match="item 1 is int"):

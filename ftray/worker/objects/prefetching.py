@@ -66,13 +66,13 @@ class Prefetch:
             return
         if entry is not None and entry.state is PENDING:
             self._objects.add_waiter(object_id, entry, self)
-        elif entry is not None and entry.state is IN_STORE:
+        elif entry is not None and entry.state is IN_STORE and self._missing[object_id]:
             if not self._ready:
                 self._runtime.reactor.call_later(0, self._send_requests)
             self._ready.append(object_id)
         elif entry is not None and entry.state is FAILED:
             self._end(self._refs[object_id])
-        else:  # an inline value needs no transfer
+        else:  # no transfer is needed: the value is inline, or there is no node to send it to
             self._mark_fetched(object_id, set(self._missing[object_id]))
 
     def ready(self, object_id: bytes, entry: Any) -> None:
