@@ -483,7 +483,7 @@ class Reconstruction:
             old = missing.location
             copy = Location(nodes[position], sizes.get(position, old.size)) if position in nodes else None
             if copy is None or not self._accept_copy(object_id, old, copy):
-                self._on_no_copy(object_id, old.node_id, missing.why, unanswered)
+                self._on_no_copy(object_id, old.node_id, missing.why, unanswered, rejected=copy is not None)
                 continue
             self._resolve(object_id, copy)
             if copy.node_id == old.node_id:  # the reader cannot reach that node, but may reach the owner's
@@ -504,12 +504,15 @@ class Reconstruction:
                 return False
         return True
 
-    def _on_no_copy(self, object_id: bytes, node_id: bytes, why: str, unanswered: Collection[bytes]) -> None:
+    def _on_no_copy(
+        self, object_id: bytes, node_id: bytes, why: str, unanswered: Collection[bytes], rejected: bool
+    ) -> None:
+        """A search reports one copy of an object, so a `rejected` one may hide the right one from it."""
         if node_id in unanswered:
             if not self._reconstruct_provisionally(object_id, node_id, why):
                 self._restore(object_id)
         elif (error := self._reconstruct(object_id, node_id, why)) is not None:
-            if unanswered:
+            if unanswered or rejected:
                 self._restore(object_id)
             else:
                 self._fail(object_id, error)

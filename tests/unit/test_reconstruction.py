@@ -158,3 +158,16 @@ def test_a_copy_of_another_size_is_taken_unless_it_is_a_generators_item(returns,
     assert world.get(result) is None
     assert (world.runs[result[:16]], world.states.location(result) == (B, 2)) == (runs, runs == 1)
     world.check_nothing_is_left()
+
+
+def test_an_item_of_another_attempt_does_not_hide_the_right_copy():
+    world = World()
+    (item,) = world.call(A, returns=-1, retries=0)
+    world.copies[B].add(item)
+    world.logic.on_unreadable(item, A, "the link broke")
+    world.flush()
+    world.logic.on_searched(world.searches.pop(), {0: B}, {0: 2}, ())
+    world.flush()
+    assert world.get(item) is None
+    assert world.states.location(item) == (A, 1) and item not in world.copies[B]
+    world.check_nothing_is_left()
