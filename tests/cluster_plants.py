@@ -186,7 +186,7 @@ def copies_are_not_freed_with_their_object():
 # --- fencing ----------------------------------------------------------------------------------------------------------
 
 
-@defect("never released", None, "cut", calls=6, nodes=2)
+@defect("was fenced, and still serves", 180, "cut", calls=6, nodes=2)
 def fenced_node_keeps_its_workers_and_actors():
     @wrap(Raylet, "on_fenced")
     def on_fenced(original, raylet, *args):

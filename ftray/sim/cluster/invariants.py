@@ -14,6 +14,7 @@ from ftray.gcs.state.tables import ActorState, GroupState
 from ftray.ids import creator_of_group, creator_tag
 from ftray.ownership.escape_log import FUNCTION
 from ftray.ownership.reference_types import REGISTERED
+from ftray.raylet.base.clients import Client
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.kernel.processes import Machine, Process
@@ -56,6 +57,25 @@ def two_successors(cluster: SimCluster, may_be_declared_dead: Callable[[Machine]
         is_orphan = process.parent is None or process.parent.parent is None
         if runtime.generation and serves and not is_orphan and found.setdefault(runtime.worker_id, process) != process:
             yield f"an owner has two successors: {found[runtime.worker_id]} and {process}"
+
+
+class Fencing:
+    """At any time: a node that was declared dead and has rejoined serves no process of its earlier incarnation."""
+
+    def __init__(self) -> None:
+        self._joined: dict[Client, int] = {}
+        """The incarnation of its node in which each client was first seen."""
+
+    def __call__(self, cluster: SimCluster) -> Iterator[str]:
+        before, self._joined = self._joined, {}
+        for host in cluster.hosts:
+            if (node := host.running) is None:
+                continue
+            incarnation, is_settled = node.membership.incarnation, _is_free(node.reactor.lock)
+            for client in node.raylet.clients.by_id.values():
+                self._joined[client] = joined = before.get(client, incarnation)
+                if joined < incarnation and is_settled and not client.link.closed:
+                    yield f"{host.name} was fenced, and still serves process {client.pid}"
 
 
 def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:

@@ -82,6 +82,7 @@ class World:
         self._began_s = time.process_time()
         self._progress_ms = 0.0
         self._checks = 0
+        self._fencing = invariants.Fencing()
         self._check_ms = CHECK_MS[0]
         self._scheduler = scheduler = Scheduler(sim, layout.preemption)
         network = Network(sim, (layout.latency_ms / 4, layout.latency_ms), layout.socket_bytes)
@@ -184,6 +185,8 @@ class World:
             for invariant in (invariants.freed_too_early, invariants.two_successors):
                 for message in invariant(self.cluster, injector.may_be_declared_dead):
                     self.fail(SAFETY, message)
+            for message in self._fencing(self.cluster):
+                self.fail(SAFETY, message)
             for message in invariants.inconsistent_tables(self.cluster) if self._checks % AUDIT_EVERY == 0 else ():
                 self.fail(SAFETY, message)
 
