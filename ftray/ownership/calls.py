@@ -45,7 +45,7 @@ class ActorCalls:
     __slots__ = (
         "actor_id", "cause", "connecting", "durable", "endpoint", "grouped", "handle_id", "incarnation", "inflight",
         "inflight_max", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
-        "pending_max", "queue", "ran", "site", "state", "taken_out", "unowned", "waiting", "worker_id",
+        "pending_max", "queue", "ran", "site", "state", "taken_out", "unowned", "unread", "waiting", "worker_id",
     )  # fmt: skip
 
     def __init__(self, actor_id: bytes, name: str, handle_id: bytes, inflight_max: int = 4096) -> None:
@@ -66,6 +66,8 @@ class ActorCalls:
         self.live = False
         """The link leads to a live incarnation: calls may be pushed."""
         self.connecting = False
+        self.unread: list[tuple[bytes, int, int]] = []
+        """`awaited_results` of the links to this incarnation that broke."""
         self.queue: deque[TaskRecord] = deque()
         self.inflight: dict[bytes, TaskRecord] = {}
         """The pushed calls of all lanes, oldest first."""
@@ -212,6 +214,10 @@ class ActorCalls:
         if not reconnected:
             self.ran = ""
 
+    def awaited_results(self) -> list[tuple[bytes, int, int]]:
+        """Task, attempt and index of each result of the calls in flight, except for the items of streams."""
+        return [(x.task_id, x.attempt, index) for x in self.inflight.values() for index in range(x.num_returns)]
+
     def lost(self) -> list[TaskRecord]:
         """The link closed. Calls that have a retry left are requeued in order; the others are returned to fail."""
         self.link = None
@@ -221,6 +227,8 @@ class ActorCalls:
         retried: list[TaskRecord] = []
         if self.inflight:
             self.ran = next(iter(self.inflight.values())).method
+        if self.durable is None:  # a durable actor sends the same replies again
+            self.unread += self.awaited_results()
         for task in self.inflight.values():
             (retried if task.spend_retry() else failed).append(task)
         self._nothing_in_flight()

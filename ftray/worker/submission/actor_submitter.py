@@ -393,10 +393,11 @@ class ActorSubmitter:
             reconnected = True
             if link is not None:
                 link.tag = None
-                if calls.durable is not None:
-                    self._decline_replies(calls, *former)
+                if calls.durable is not None:  # it is replaced while its old process may still live
+                    self._decline(calls.awaited_results(), *former)
                 self._on_channel_lost(calls)
                 link.close("the actor was restarted")
+            calls.unread = []
             self._tasks.history.forget_actor(actor_id)
             calls.site = site_of(record.resources, actor_id, record.node_id, record.worker_id, record.pid)
             self._connect(calls)
@@ -414,14 +415,13 @@ class ActorSubmitter:
         if calls.unowned and actor_id not in self.creation.holds:
             self.forget(actor_id)
 
-    def _decline_replies(self, calls: ActorCalls, worker_id: bytes, endpoint: str) -> None:
-        """A durable actor is replaced while its old process may still live. That process, or its successor, would hold
-        the references in its unread replies for ever."""
-        line = self._peers.link_to(worker_id, endpoint) if calls.inflight else None
+    def _decline(self, results: list[tuple[bytes, int, int]], worker_id: bytes, endpoint: str) -> None:
+        """These replies will not be read. Their sender, or its successor, would hold the references in them for
+        ever."""
+        line = self._peers.link_to(worker_id, endpoint) if results else None
         if line is not None:
-            for task in calls.inflight.values():
-                for index in range(task.num_returns):
-                    line.send(ReturnsHeld(task.task_id, task.attempt, index))
+            for result in results:
+                line.send(ReturnsHeld(*result))
 
     def _on_unknown(self, calls: ActorCalls) -> None:
         """The GCS has no record of the actor: it is not registered yet, never will be, or ended long ago. Its creator
@@ -465,10 +465,13 @@ class ActorSubmitter:
 
     def _on_opened(self, link: Link) -> None:
         """The actor is alive. If it was when the previous channel broke, the calls sent there get no reply."""
-        if isinstance(link.tag, ActorCalls):
-            link.tag.ran = ""
-            self._tasks.history.on_calls_survived(link.tag.actor_id)
-            self._fail_unanswered(link.tag, survived=True)
+        calls = link.tag
+        if isinstance(calls, ActorCalls):
+            calls.ran = ""
+            unread, calls.unread = calls.unread, []
+            self._decline(unread, calls.worker_id, calls.endpoint)
+            self._tasks.history.on_calls_survived(calls.actor_id)
+            self._fail_unanswered(calls, survived=True)
 
     def on_closed(self, link: Link, reason: str) -> None:
         calls = link.tag

@@ -1,0 +1,44 @@
+"""A channel breaks while the processes at both ends live."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from integration.harness import wait_until
+from simulated.harness import simulated
+
+import ftray
+from ftray.worker.core import get_core
+
+
+@ftray.remote(num_cpus=1, max_task_retries=1)
+class Maker:
+    def make(self):
+        return [ftray.put("value")]
+
+    def owned(self):
+        runtime = get_core().runtime
+        with runtime.lock:
+            runtime.process_releases()
+            return len(runtime.table.handoffs)
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+@simulated(nodes=1)
+def test_an_actor_releases_the_references_in_a_reply_that_was_never_read(cluster, retries):
+    maker = Maker.remote()
+    assert ftray.get(maker.owned.remote()) == 0
+    core = get_core()
+    (calls,) = core.actors.calls.values()
+    result = maker.make.options(max_task_retries=retries).remote()
+    with core.runtime.lock:
+        calls.link.flush()
+        time.sleep(1.0)  # virtual time, in which the reply arrives
+        core.runtime.reactor.drop(calls.link, "a test broke it")
+    if retries:
+        assert ftray.get(ftray.get(result)) == ["value"]
+    else:
+        with pytest.raises(ftray.exceptions.ActorUnavailableError):
+            ftray.get(result)
+    wait_until(lambda: ftray.get(maker.owned.remote()) == 0, 30.0, "the actor releases the reference")
