@@ -24,9 +24,12 @@ Verdict = Literal["held", "failed", "undecided"]
 Outcome = Literal["held", "failed", "broken", "interrupted"]
 """No check failed; a check failed; the harness failed, or the workload did before any fault; Ctrl-C."""
 EXIT_CODES: dict[Outcome, int] = {"held": 0, "failed": 1, "broken": 2, "interrupted": 3}
+ENDS = {"held": "All checks held", "failed": "Checks failed", "broken": "Broken", "interrupted": "Interrupted"}
 
 OVER = "the workload had already failed"
 """The reason given for pending faults when the workload fails."""
+NOT_CHECKED = "not checked: "
+"""Starts the text of an undecided check that the headline repeats, and each detail about a part that was left out."""
 
 AFTERMATH_MS = 15_000.0
 """A fault explains its victim's death for this long after it ends, because the heads may have been down."""
@@ -109,6 +112,32 @@ class Death(msgspec.Struct):
     """For a worker, the pid of its node."""
 
 
+class Diagnosis(msgspec.Struct):
+    """Why a run failed, and what to do about it."""
+
+    check: str
+    what: str
+    """What went wrong, in one line."""
+    fault: str = ""
+    """The fault before it."""
+    culprit: str = ""
+    """The function or actor that the fault hit."""
+    remedy: str = ""
+    story: list[str] = []
+    """The events that led to it, if they are known."""
+
+    @property
+    def parts(self) -> list[tuple[str, str]]:
+        """What is known besides `what`, with labels."""
+        parts = [("Fault", self.fault), ("Culprit", self.culprit), ("Remedy", self.remedy)]
+        return [(label, text) for label, text in parts if text]
+
+    @property
+    def line(self) -> str:
+        parts = [(f"Check {self.check} failed", self.what), *self.parts]
+        return ". ".join(f"{label}: {text.rstrip('.')}" for label, text in parts)
+
+
 class Run(msgspec.Struct, kw_only=True):
     """The complete report of a run."""
 
@@ -142,6 +171,17 @@ class Run(msgspec.Struct, kw_only=True):
     """Workers that exited abnormally."""
     notes: list[str] = []
     """Parts of the suite that were skipped or emulated on this machine."""
+    tool: str = "Chaos"
+    """Or "Simulation"."""
+    diagnosis: Diagnosis | None = None
+    """Of a failed run."""
+
+    @property
+    def headline(self) -> str:
+        """The verdict in one line."""
+        if self.outcome == "failed" and self.diagnosis is not None:
+            return f"Checks failed. {self.diagnosis.line}"
+        return self.undecided or ENDS[self.outcome or "broken"]
 
     @property
     def exit_code(self) -> int:
@@ -150,8 +190,11 @@ class Run(msgspec.Struct, kw_only=True):
     @property
     def undecided(self) -> str:
         """The headline to show instead of "All checks held" if some are undecided; otherwise empty."""
-        names = [check.name for check in self.checks if check.verdict == "undecided"]
-        return f"No check failed (undecided: {', '.join(names)})" if names and self.outcome == "held" else ""
+        checks = [check for check in self.checks if check.verdict == "undecided"]
+        if not checks or self.outcome != "held":
+            return ""
+        gaps = [f". {check.name.capitalize()} {check.text}" for check in checks if check.text.startswith(NOT_CHECKED)]
+        return f"No check failed (undecided: {', '.join(check.name for check in checks)}){''.join(gaps)}"
 
     def explains(self, death: Death) -> bool:
         """Whether a current or recent fault hit that process or its node."""

@@ -21,7 +21,6 @@ PHASES = {
     "converge": "faults have ended; the workload finishes",
     "check": "final checks",
 }
-ENDS = {"held": "All checks held", "failed": "Checks failed", "broken": "Broken", "interrupted": "Interrupted"}
 SPARKS = "▁▂▃▄▅▆▇█"
 SPARK_MS = 20_000.0
 """The time span of the sparklines."""
@@ -44,7 +43,7 @@ class Lines:
         """Prints the final summary."""
         if run.error:
             self._echo(f"The run is invalid: {_lines(run.error)}")
-        self._echo(f"{run.undecided or ENDS[run.outcome or 'broken']}. To repeat: {visible(run.command)}")
+        self._echo(f"{visible(run.headline)}. To repeat: {visible(run.command)}")
 
 
 def line_of(run: Run, event: Event) -> str:

@@ -76,6 +76,9 @@ def layered(parent: str, layers: tuple[str, ...], below: tuple[str, ...]) -> dic
     return {parent: below, **{name: (*below, *names[:index]) for index, name in enumerate(names)}}
 
 
+SHARED_WITH_SIM = tuple(
+    f"ftray.chaos.{name}" for name in ("checkers", "programs", "verdicts", "record", "report", "compared_files")
+)
 EVERYTHING = ("ftray", "ftray.*")
 
 # Who may import whom. A name stands for itself and all below it, but "ftray" is only the package's own module of public
@@ -121,7 +124,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.cli": EVERYTHING,
     "ftray.demo": EVERYTHING,
     "ftray.perf": EVERYTHING,
-    "ftray.sim": (*BELOW_API, "ftray", "ftray.api", "ftray.util", "ftray.chaos.checkers", "ftray.chaos.programs"),
+    "ftray.sim": (*BELOW_API, "ftray", "ftray.api", "ftray.util", *SHARED_WITH_SIM),
     "ftray.chaos": EVERYTHING,
     "ftray.chaos.checkers": (),
     "chaos": ("ftray.chaos",),

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
 
-from ftray.chaos.record import Check, Death, Fault, Outcome, Run
+from ftray.chaos.record import NOT_CHECKED, RESULTS, Check, Death, Fault, Outcome, Run
 from ftray.chaos.report.figures import buckets, length_ms, rate_in, rates, step_for
 from ftray.chaos.report.markup import Markup, join, tag
 from ftray.chaos.report.style import SHEET
@@ -86,14 +86,26 @@ def render(run: Run, data_name: str) -> str:
 def _header(run: Run) -> Iterable[Markup]:
     kind, words, more = OUTCOMES[run.outcome or "broken"]
     words = f"✓ {run.undecided}" if run.undecided else words
-    yield tag("h1", f"Chaos: {run.suite}")
+    if run.undecided and any(check.name == RESULTS and check.verdict == "undecided" for check in run.checks):
+        kind, words = "open", f"? {run.undecided}"
+    yield tag("h1", f"{run.tool}: {run.suite}")
     if run.about:
         yield tag("p", run.about, class_="quiet")
     reason = [tag("pre", _lines(run.error.splitlines()))] if run.error else []
     about = [tag("p", each) for each in (more, _summary(run)) if each]
-    yield tag("div", tag("strong", words), *about, *reason, class_=f"outcome {kind}")
+    yield tag("div", tag("strong", words), *_diagnosis(run), *about, *reason, class_=f"outcome {kind}")
     yield tag("p", "To repeat this run:")
     yield tag("pre", tag("code", run.command), class_="command")
+
+
+def _diagnosis(run: Run) -> Iterable[Markup]:
+    found = run.diagnosis
+    if found is None or run.outcome != "failed":
+        return
+    parts = [(f"Check {found.check}", found.what), *found.parts]
+    yield tag("dl", *(join(tag("dt", label), tag("dd", text)) for label, text in parts))
+    if found.story:
+        yield tag("ol", *(tag("li", line) for line in found.story[:ROWS_MAX]))
 
 
 def _summary(run: Run) -> str:
@@ -119,7 +131,7 @@ def _checks(checks: Sequence[Check]) -> Iterable[Markup]:
     for check in sorted(checks, key=lambda check: ("failed", "undecided", "held").index(check.verdict)):
         kind, words = VERDICTS[check.verdict]
         lines = [tag("pre", _lines(check.details))] if check.details else []
-        if lines and check.verdict == "held":
+        if lines and check.verdict == "held" and not check.details[0].startswith(NOT_CHECKED):
             lines = [tag("details", tag("summary", "more"), *lines)]
         rows.append(
             tag(

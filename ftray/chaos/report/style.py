@@ -44,6 +44,9 @@ code, pre { font: .875em/1.5 ui-monospace, monospace }
   background: var(--panel); margin: 1rem 0 }
 .outcome strong { font-size: 1.15rem }
 .outcome p { color: var(--text); margin: .25rem 0 0 }
+.outcome dl { display: grid; grid-template-columns: max-content 1fr; gap: .25rem 1rem; margin: .5rem 0 }
+.outcome dt { color: var(--quiet) }
+.outcome dd, .outcome li { margin: 0; color: var(--text); overflow-wrap: anywhere }
 pre { margin: .5rem 0; padding: .6rem .8rem; background: var(--panel); border: 1px solid var(--edge);
   border-radius: .4rem; white-space: pre-wrap; overflow-wrap: anywhere }
 .command { user-select: all }
@@ -91,7 +94,7 @@ figcaption { font-size: .875rem; color: var(--quiet); margin-bottom: .6rem }
 .bars td { padding-right: 0; white-space: nowrap }
 .bars i { display: inline-block; height: .8rem; margin-right: .5rem; background: var(--felt) }
 @media (max-width: 34rem) {
-  .checks li { grid-template-columns: 1fr }
+  .checks li, .outcome dl { grid-template-columns: 1fr }
   table { font-size: .8125rem }
   th, td { padding-right: .7rem }
   .track .fault { width: 2px }

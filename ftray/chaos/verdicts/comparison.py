@@ -1,0 +1,159 @@
+"""Compares one output or file with its versions in the undisturbed runs, and says what could not be compared.
+
+Role: pure. Equal digests settle the matter at no cost. Otherwise text goes to `template.py`, and binary data and the
+middle of a long text are compared by checksum, if that is the same in all undisturbed runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+
+import msgspec
+
+from ftray.chaos.verdicts.lines import row_of
+from ftray.chaos.verdicts.observation import Content
+from ftray.chaos.verdicts.template import Mismatch, Template
+
+SHOWN_LINES, SHOWN_CHARS, QUOTED_CHARS = 6, 160, 60
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """How an output or a file differs."""
+
+    text: str
+    """Continues its name: "has '12' instead of '30'"."""
+    details: list[str] = []
+
+
+class Expectation:
+    """What is expected of an output or a file, given its `versions` in the undisturbed runs."""
+
+    def __init__(self, versions: Sequence[Content], duration_s: float) -> None:
+        self._versions = versions
+        self._first = versions[0]
+        self._duration_s = duration_s
+        self._binary = any(version.binary for version in versions)
+        self._known: dict[str, tuple[Difference | None, bool]] = {each.digest: (None, False) for each in versions}
+
+    def _same(self, field: str) -> bool:
+        return len({getattr(version, field) for version in self._versions}) == 1
+
+    @cached_property
+    def _template(self) -> Template:
+        return Template(list({version.digest: version.lines for version in self._versions}.values()), self._duration_s)
+
+    @property
+    def _by_checksum(self) -> bool:
+        """Whether it is too long to keep, and always has the same lines."""
+        return bool(self._first.omitted) and self._same("checksum")
+
+    @property
+    def compared(self) -> str:
+        """How much of it is compared; empty if nothing is."""
+        if self._binary:
+            return f"{self._first.size_bytes:,} bytes" if self._same("digest") else ""
+        count = len(self._first.lines) if self._by_checksum else self._template.compared
+        count += self._first.omitted if self._by_checksum or self._same("omitted_checksum") else 0
+        return f"{count:,} line{'s' * (count > 1)}" if count else ""
+
+    @property
+    def unchecked(self) -> list[str]:
+        """The parts that are not compared, each to follow "not checked:"."""
+        if self._binary:
+            return [] if self._same("digest") else ["binary data that differs between undisturbed runs"]
+        order = ["the order, which varies without faults"]
+        if self._by_checksum:
+            return [] if self._same("digest") else order
+        template = self._template
+        parts = [f"what varies without faults, as in {_quoted(line)}" for line in template.varying[:3]]
+        parts += [f"timings, as in {_quoted(line)}" for line in template.timings[:1]]
+        if not self._same("omitted_checksum"):
+            parts.append(f"{self._first.omitted:,} lines in the middle, some of which vary without faults")
+        return parts + (order if template.order_varies else [])
+
+    def compare(self, content: Content) -> tuple[Difference | None, bool]:
+        """The difference if there is one, and whether the order is unusual."""
+        if content.digest not in self._known:
+            self._known[content.digest] = self._compare(content)
+        return self._known[content.digest]
+
+    def _compare(self, content: Content) -> tuple[Difference | None, bool]:
+        first = self._first
+        if self._binary or content.binary:
+            if self._binary and not self._same("digest"):
+                return None, False
+            sizes = [f"- {first.size_bytes:,} bytes, SHA-256 {first.digest[:16]}"]
+            sizes.append(f"+ {content.size_bytes:,} bytes, SHA-256 {content.digest[:16]}")
+            return Difference("has other bytes", sizes), False
+        if self._same("checksum") and content.checksum == first.checksum:
+            return None, self._same("digest")
+        count, usual = (len(each.lines) + each.omitted for each in (content, first))
+        if first.omitted and count != usual and self._same("omitted"):
+            return Difference(f"has {count:,} lines instead of {usual:,}"), False
+        if self._by_checksum and not self._same("digest"):
+            return Difference(f"has other lines among its {count:,}"), False
+        found = self._template.compare(content.lines)
+        if found:
+            return _shown(found, first), False
+        if self._same("omitted_checksum") and content.omitted_checksum != first.omitted_checksum:
+            return Difference(f"differs somewhere in the middle of its {count:,} lines"), False
+        return None, found.reordered
+
+    @cached_property
+    def printed(self) -> set[str]:
+        """The lines of tasks and actors, of those shapes that always have the same lines and no timings."""
+        runs = [set(version.printed) for version in self._versions]
+        always = set.intersection(*runs)
+        varying = {row_of(line).shape for line in set.union(*runs) - always}
+        by_shape: dict[str, list[str]] = {}
+        for line in sorted(always):
+            by_shape.setdefault(row_of(line).shape, []).append(line)
+        return {
+            line
+            for shape, lines in by_shape.items()
+            if shape not in varying and not Template([lines[:1]], self._duration_s).timings
+            for line in lines
+        }
+
+    def compare_printed(self, content: Content) -> Difference | None:
+        """Finds lines of tasks and actors whose values were replaced. Repeated, added and lost lines are normal."""
+        missing, new = sorted(self.printed - set(content.printed)), sorted(set(content.printed) - self.printed)
+        shapes = {row_of(line).shape for line in missing} & {row_of(line).shape for line in new}
+        missing, new = ([line for line in lines if row_of(line).shape in shapes] for lines in (missing, new))
+        return _shown(Mismatch(missing, new), self._first) if shapes else None
+
+
+def _shown(found: Mismatch, usual: Content) -> Difference:
+    missing, unexpected = found.missing, found.unexpected
+    pairs = [_around_change(one, other, SHOWN_CHARS) for one, other in zip(missing[:SHOWN_LINES], unexpected)]
+    details = ["- without faults, + with them"]
+    for side, (sign, lines) in enumerate((("-", missing), ("+", unexpected))):
+        shown = [pair[side] for pair in pairs] + [
+            _cut(line, 0, SHOWN_CHARS) for line in lines[len(pairs) : SHOWN_LINES]
+        ]
+        details += [f"{sign} {line}" for line in shown]
+        details += [f"{sign} and {len(lines) - SHOWN_LINES:,} more"] * (len(lines) > SHOWN_LINES)
+    if missing and unexpected:
+        wanted, got = _around_change(missing[0], unexpected[0], QUOTED_CHARS)
+        text = f"has {_quoted(got)} instead of {_quoted(wanted)}"
+    elif missing:
+        text = f"lacks {_quoted(missing[0])}"
+    else:
+        text = f"{'repeats' if unexpected[0] in usual.lines else 'has the extra line'} {_quoted(unexpected[0])}"
+    more = max(len(missing), len(unexpected)) - 1
+    return Difference(text + f", and {more:,} more line{'s differ' if more > 1 else ' differs'}" * (more > 0), details)
+
+
+def _around_change(one: str, other: str, chars: int) -> tuple[str, str]:
+    at = next((index for index, (a, b) in enumerate(zip(one, other)) if a != b), min(len(one), len(other)))
+    begin = 0 if max(len(one), len(other)) <= chars else max(0, at - chars // 2)
+    return _cut(one, begin, chars), _cut(other, begin, chars)
+
+
+def _cut(line: str, begin: int, chars: int) -> str:
+    return "…" * (begin > 0) + line[begin : begin + chars] + "…" * (len(line) > begin + chars)
+
+
+def _quoted(line: str) -> str:
+    return f'"{_cut(line.strip(), 0, QUOTED_CHARS + 2)}"'

@@ -1,0 +1,165 @@
+"""What one run of a program did: its exit code, its output and its files.
+
+Role: pure. `content_of` reduces a stream of any size to a `Content` of bounded size.
+
+Rule: lines that tasks and actors print are kept apart from the driver's, because retries repeat them and faults lose
+them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from zlib import crc32
+
+import msgspec
+
+KEPT_LINES, KEPT_BYTES = 5_000, 256 << 10
+"""So much of the start of a text is kept, and as much of its end. The middle is reduced to a checksum."""
+SNIFFED_BYTES = 8192
+"""Data with a NUL this near its start is binary."""
+
+_COLOUR = rb"(?:\x1b\[[\d;]*m)*"
+_PRINTED = re.compile(_COLOUR + rb"\((.{1,200}?) pid=\d+(?:, ip=[^)]*)?\)" + _COLOUR + rb" ?(.*)", re.DOTALL)
+"""A line of a task or actor, as the driver forwards it."""
+_FOLDED = re.compile(rb" \[the same from \d+ workers\]$")
+
+
+class Content(msgspec.Struct, frozen=True):
+    """An output or a file."""
+
+    size_bytes: int = 0
+    digest: str = ""
+    binary: bool = False
+    lines: tuple[str, ...] = ()
+    """All of them, or the first and the last."""
+    omitted: int = 0
+    """The number of lines in the middle that are not in `lines`."""
+    checksum: int = 0
+    """Of all lines, whatever their order."""
+    omitted_checksum: int = 0
+    printed: tuple[str, ...] = ()
+    """The distinct lines of tasks and actors, sorted. They are in none of the other fields."""
+
+
+EMPTY = Content()
+
+
+class Observation(msgspec.Struct, frozen=True):
+    """One run of a program."""
+
+    exit_code: int = 0
+    """Negative for a signal."""
+    output: Content = EMPTY
+    errors: str = ""
+    """The end of its stderr. It is shown, and never compared."""
+    files: dict[str, Content] = {}
+    duration_s: float = 0.0
+    hang: tuple[str, ...] = ()
+    """If it did not end: what it waits for, then the stacks."""
+    slowed: bool = False
+    """No process died, but some were delayed."""
+    objection: tuple[str, ...] = ()
+    """If the user's check has rejected the output: that, then what the check printed."""
+
+
+def content_of(
+    data: bytes | str | Iterable[bytes], *, ignore: Sequence[str] = (), aliases: Sequence[str] = ()
+) -> Content:
+    """Reads data or its chunks. Lines that match a regular expression of `ignore` are dropped. `aliases` are strings
+    particular to the run, such as its directory, and all count as the same."""
+    if isinstance(data, str):
+        data = data.encode("utf-8", "backslashreplace")
+    chunks = iter([data] if isinstance(data, bytes) else data)
+    start = b""
+    for chunk in chunks:
+        start += chunk
+        if len(start) >= SNIFFED_BYTES:
+            break
+    if b"\0" not in start[:SNIFFED_BYTES]:
+        return _text(chain([start], chunks), [re.compile(each) for each in ignore], aliases)
+    digest, size_bytes = hashlib.sha256(), 0
+    for chunk in chain([start], chunks):
+        digest.update(chunk)
+        size_bytes += len(chunk)
+    return Content(size_bytes, digest.hexdigest(), binary=True)
+
+
+def _blocks(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Whole lines, without the last newline. A line that is too long to keep counts as several."""
+    rest = b""
+    for chunk in chunks:
+        for at in range(0, len(chunk), KEPT_BYTES):
+            rest += chunk[at : at + KEPT_BYTES]
+            while len(rest) > KEPT_BYTES and rest.find(b"\n", 0, KEPT_BYTES + 1) < 0:
+                yield rest[:KEPT_BYTES]
+                rest = rest[KEPT_BYTES:]
+            block, newline, rest = rest.rpartition(b"\n")
+            if newline:
+                yield block
+    if rest:
+        yield rest
+
+
+def _text(chunks: Iterable[bytes], ignore: Sequence[re.Pattern[str]], aliases: Sequence[str]) -> Content:
+    digest, size_bytes, count, checksum = hashlib.sha256(), 0, 0, 0
+    head: list[bytes] = []
+    tail: deque[list[bytes]] = deque(maxlen=2)
+    tail_bytes: deque[int] = deque(maxlen=2)
+    printed: set[bytes] = set()
+    names = [alias.encode("utf-8", "surrogateescape") for alias in sorted(aliases, key=len, reverse=True) if alias]
+    for block in _blocks(chunks):
+        for name in names:
+            block = block.replace(name, b"<this run's>")
+        lines = block.split(b"\n")
+        if ignore:
+            lines = [line for line in lines if not any(each.search(_decoded(line)) for each in ignore)]
+        if b" pid=" in block:
+            lines = _without_printed(lines, printed)
+        if not lines:
+            continue
+        joined = b"\n".join(lines) + b"\n"
+        digest.update(joined)
+        if size_bytes <= KEPT_BYTES and count < KEPT_LINES:
+            head += lines[: KEPT_LINES - count]
+        size_bytes, count, checksum = size_bytes + len(joined), count + len(lines), checksum + sum(map(crc32, lines))
+        if tail and tail_bytes[-1] < KEPT_BYTES:
+            tail[-1] += lines
+            tail_bytes[-1] += len(joined)
+        else:
+            tail.append(lines)
+            tail_bytes.append(len(joined))
+    head = _within_limits(head)
+    last = [line for lines in tail for line in lines[-KEPT_LINES:]][::-1]
+    kept = head + _within_limits(last[: count - len(head)])[::-1]
+    return Content(
+        size_bytes, digest.hexdigest() if count else "", False, tuple(map(_decoded, kept)), count - len(kept), checksum,
+        checksum - sum(map(crc32, kept)), tuple(sorted(map(_decoded, printed))),
+    )  # fmt: skip
+
+
+def _within_limits(lines: list[bytes]) -> list[bytes]:
+    size_bytes = 0
+    for index, line in enumerate(lines):
+        size_bytes += len(line)
+        if size_bytes > KEPT_BYTES or index == KEPT_LINES:
+            return lines[:index]
+    return lines
+
+
+def _without_printed(lines: list[bytes], printed: set[bytes]) -> list[bytes]:
+    own = []
+    for line in lines:
+        found = _PRINTED.match(line)
+        if found is None:
+            own.append(line)
+        elif len(printed) < KEPT_LINES:
+            printed.add(b"(%s) %s" % (found[1], _FOLDED.sub(b"", found[2])[:500]))
+    return own
+
+
+def _decoded(line: bytes) -> str:
+    return line.decode("utf-8", "backslashreplace")

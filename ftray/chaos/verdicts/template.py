@@ -1,0 +1,291 @@
+"""Learns from several undisturbed runs which parts of a text are always the same, and compares another run with those.
+
+Role: pure. Lines are grouped by shape (`lines.py`) into tables, and each column of a table is judged on its own, so a
+wrong total is found beside a timing. Lines whose shape varies get a second chance with each word as a value.
+
+Rules
+- A column is compared if it has the same values in all undisturbed runs, and is not labelled as a timing.
+- Floats may differ in their last digits, because sums depend on the order of their terms.
+- Another order alone is never a difference, since any retry changes the order of completion. It is reported apart.
+
+Rejected: masking all that looks like an id or a number (checksums and totals are results); a line diff (one timing
+would hide its whole line).
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from ftray.chaos.verdicts.lines import HOLE, Row, is_timing, number_of, row_of
+
+ROUNDING = 1e-9
+"""The relative error that is always allowed in a float with many decimals."""
+SPREAD_MAX, SPREAD_MARGIN = 1e-5, 30
+"""Floats that differ by less than this fraction vary in their last digits. They may then vary by so many times more."""
+JOINED_MAX = 32
+"""Up to this many columns, all combinations that stay together are found."""
+MIXED_ROWS_MAX = 8
+"""A table this short may hold unrelated values, such as a bare total and a bare timing."""
+
+_LONG_FLOAT = re.compile(r"-?\d+\.\d{6,}(?:e[-+]?\d+)?|-?\d(?:\.\d+)?e-\d+")
+_SEPARATORS = re.compile(r"[\s,]+")
+
+Table = list[Row]
+
+
+@dataclass(slots=True)
+class Mismatch:
+    """How a text differs from the undisturbed runs."""
+
+    missing: list[str] = field(default_factory=list)
+    unexpected: list[str] = field(default_factory=list)
+    reordered: bool = False
+    """Its order differs, although that of the undisturbed runs did not."""
+
+    def __bool__(self) -> bool:
+        return bool(self.missing or self.unexpected)
+
+
+class _Rules:
+    """What must hold for the lines of one shape. `tables` has them for each undisturbed run, equally many."""
+
+    def __init__(self, tables: Sequence[Table], duration_s: float) -> None:
+        self.rows = tables[0]
+        self.exact: list[int] = []
+        self.near: dict[int, tuple[float, float]] = {}
+        """Columns of floats, with their relative and absolute tolerance."""
+        self.timings: list[int] = []
+        self.varying: list[int] = []
+        around = self.rows[0].shape.split(HOLE)
+        for column in range(len(around) - 1):
+            runs = [[row.values[column] for row in table] for table in tables]
+            same = all(sorted(run) == sorted(runs[0]) for run in runs[1:])
+            if all(is_timing(around[column], value, around[column + 1], duration_s) for value in set(runs[0])):
+                self.timings.append(column)
+            elif tolerance := _tolerance(runs, same):
+                self.near[column] = tolerance
+            else:
+                (self.exact if same else self.varying).append(column)
+        self.joined = self._joined(tables)
+        """Sets of columns whose values stay together in their rows."""
+        self.pooled = [column for column in self.varying if not any("." in row.values[column] for row in self.rows)]
+        """Columns between which the same values move."""
+        if any(self._pool(table) != self._pool(self.rows) for table in tables[1:]):
+            self.pooled = []
+        self.varying = sorted(set(self.varying) - set(self.pooled))
+        self.cells = [
+            (column, row)
+            for column in self.varying if 1 < len(self.rows) <= MIXED_ROWS_MAX
+            for index, row in enumerate(self.rows)
+            if "." not in row.values[column] and any("." in other.values[column] for other in self.rows)
+            and all(table[index].values[column] == row.values[column] for table in tables)
+        ]  # fmt: skip
+        """Integers that are always there, in a column of varying floats."""
+
+    @property
+    def compares_values(self) -> bool:
+        return bool(self.joined or self.pooled or self.cells)
+
+    def _joined(self, tables: Sequence[Table]) -> list[list[int]]:
+        def stay(columns: list[int]) -> bool:
+            return not any(self._differing(columns, table) for table in tables[1:])
+
+        stable = [*self.exact, *self.near]
+        if not stable or stay(stable):
+            return [stable] if stable else []
+        groups: list[list[int]] = []
+        for column in stable:
+            homes = [group for group in groups if len(stable) <= JOINED_MAX and stay([*group, column])]
+            for group in homes:
+                group.append(column)
+            if not homes:
+                groups.append([column])
+        return groups
+
+    def _pool(self, table: Table) -> Counter[str]:
+        return Counter(row.values[column] for row in table for column in self.pooled)
+
+    def _differing(self, columns: Sequence[int], table: Table) -> Mismatch:
+        """Pairs the rows with the expected ones by these columns, and returns those that are left over."""
+        exact = [column for column in columns if column not in self.near]
+        near = [column for column in columns if column in self.near]
+        sides: dict[tuple[str, ...], tuple[Table, Table]] = {}
+        for side, rows in enumerate((self.rows, table)):
+            for row in rows:
+                sides.setdefault(tuple(row.values[column] for column in exact), ([], []))[side].append(row)
+
+        def floats(row: Row) -> list[float]:
+            return [math.inf if (n := number_of(row.values[column])) is None else n for column in near]
+
+        found = Mismatch()
+        for wanted, got in sides.values():
+            if near:
+                wanted.sort(key=floats)
+                got.sort(key=floats)
+            left = right = 0
+            while left < len(wanted) and right < len(got):
+                one, other = floats(wanted[left]), floats(got[right])
+                if all(
+                    math.isclose(a, b, rel_tol=self.near[column][0], abs_tol=self.near[column][1])
+                    for column, a, b in zip(near, one, other, strict=True)
+                ):
+                    left, right = left + 1, right + 1
+                elif one < other:
+                    found.missing.append(wanted[left].line)
+                    left += 1
+                else:
+                    found.unexpected.append(got[right].line)
+                    right += 1
+            found.missing += [row.line for row in wanted[left:]]
+            found.unexpected += [row.line for row in got[right:]]
+        return found
+
+    def compare(self, table: Table) -> Mismatch:
+        for columns in self.joined or [[]]:
+            if found := self._differing(columns, table):
+                counters = [column for column in columns if _counts(self.rows, column) and _counts(table, column)]
+                if counters and not self._differing([each for each in columns if each != counters[0]], table):
+                    return Mismatch(reordered=True)  # such as "3 of 8 done: b.csv"
+                return found
+        wanted, got = self._pool(self.rows), self._pool(table)
+        if wanted != got:
+            return Mismatch(self._having(self.rows, wanted - got), self._having(table, got - wanted))
+        for column, row in self.cells:
+            if all(other.values[column] != row.values[column] for other in table):
+                return Mismatch([row.line], [table[self.rows.index(row)].line])
+        return Mismatch()
+
+    def _having(self, table: Table, values: Counter[str]) -> list[str]:
+        return [row.line for row in table if any(row.values[column] in values for column in self.pooled)]
+
+
+def _counts(table: Table, column: int) -> bool:
+    """Whether a column numbers the lines."""
+    values = [row.values[column] for row in table]
+    return len(values) > 1 and any(values == [str(n + first) for n in range(len(values))] for first in (0, 1))
+
+
+def _tolerance(runs: Sequence[Sequence[str]], same: bool) -> tuple[float, float] | None:
+    """For a column of floats that vary at most in their last digits: by how much they may, relatively and
+    absolutely."""
+    if same and not any(_LONG_FLOAT.fullmatch(value) for value in runs[0]):
+        return None
+    numbers = [[number for value in run if (number := number_of(value)) is not None] for run in runs]
+    if any(len(each) != len(runs[0]) for each in numbers) or not any("." in value for run in runs for value in run):
+        return None
+    spread = 0.0
+    for alike in zip(*map(sorted, numbers), strict=True):
+        low, high = min(alike), max(alike)
+        if not high - low < 0.005:  # a cent, or the reading of a clock
+            return None
+        if high - low > ROUNDING**1.5:
+            spread = max(spread, (high - low) / max(abs(low), abs(high)))
+    return (max(ROUNDING, spread * SPREAD_MARGIN), ROUNDING**1.5 * SPREAD_MARGIN) if spread < SPREAD_MAX else None
+
+
+def _tables(rows: Iterable[Row]) -> dict[str, Table]:
+    tables: dict[str, Table] = {}
+    for row in rows:
+        tables.setdefault(row.shape, []).append(row)
+    return tables
+
+
+class Template:
+    """What the texts of undisturbed runs have in common. `duration_s` is that of the longest run."""
+
+    def __init__(self, texts: Sequence[Sequence[str]], duration_s: float) -> None:
+        self._levels: list[dict[str, _Rules]] = []
+        """The rules by shape: first with words as part of the shape, then with words as values."""
+        rest = [[line for line in text if line.strip()] for text in texts]
+        self._repeated: set[str] = set()
+        """Shapes that are in all runs, but not equally often."""
+        for words in (False, True):
+            runs = [_tables(row_of(line, words) for line in text) for text in rest]
+            rules = {
+                shape: _Rules([run[shape] for run in runs], duration_s)
+                for shape, table in runs[0].items()
+                if all(len(run.get(shape, ())) == len(table) for run in runs)
+            }
+            self._levels.append(rules)
+            self._repeated |= {shape for shape in runs[0] if shape not in rules and all(shape in run for run in runs)}
+            rest = [[row.line for shape in run if shape not in rules for row in run[shape]] for run in runs]
+        self._open = any(self._is_strange(line) for text in rest for line in text)
+        """Whether lines come and go, so that a new one means nothing."""
+        every = [rules for level in self._levels for rules in level.values()]
+        self.varying = [line for text in rest for line in text[:1]][:1]
+        """An example of each kind of line with something that varies anyway, other than timings."""
+        self.varying += [_masked(rules.rows[0], rules.varying) for rules in every if rules.varying]
+        self.timings = [_masked(rules.rows[0], rules.timings) for rules in every if rules.timings]
+        constant = sum(len(rules.rows) for rules in every if not rules.rows[0].values)
+        valued = sum(len(rules.rows) for rules in every if rules.compares_values)
+        self.compared = valued + constant if valued or not self.varying else 0
+        """How many lines are compared. Headings alone do not count while values beside them vary."""
+        orders = [self._order(self._assigned(text)[0]) for text in texts]
+        self._usual_order = orders[0] if all(order == orders[0] for order in orders) else None
+
+    @property
+    def order_varies(self) -> bool:
+        return self._usual_order is None
+
+    def _is_strange(self, line: str) -> bool:
+        return all(row_of(line, words).shape not in self._repeated for words in (False, True))
+
+    def _assigned(self, text: Iterable[str]) -> tuple[list[tuple[_Rules, Row]], list[str]]:
+        """The lines that have rules, and the others."""
+        known, others = [], []
+        for line in text:
+            for words, level in enumerate(self._levels):
+                if level and (row := row_of(line, bool(words))).shape in level:
+                    known.append((level[row.shape], row))
+                    break
+            else:
+                others += [line] if line.strip() else []
+        return known, others
+
+    @staticmethod
+    def _order(known: Sequence[tuple[_Rules, Row]]) -> list[object]:
+        return [
+            (row.shape, row.order, [row.values[column] for column in (*rules.exact, *rules.pooled)])
+            for rules, row in known
+        ]
+
+    def compare(self, text: Sequence[str]) -> Mismatch:
+        known, others = self._assigned(text)
+        tables: dict[_Rules, Table] = {rules: [] for level in self._levels for rules in level.values()}
+        for rules, row in known:
+            tables[rules].append(row)
+        found = Mismatch(reordered=self._usual_order not in (None, self._order(known)))
+        for rules, table in tables.items():
+            part = rules.compare(table)
+            found.missing += part.missing
+            found.unexpected += part.unexpected
+            found.reordered |= part.reordered and not self.order_varies
+        if not self._open:
+            found.unexpected += [line for line in others if self._is_strange(line)]
+        if (
+            found
+            and len(found.missing) == len(found.unexpected)
+            and all(map(_permuted, found.missing, found.unexpected))
+        ):
+            return Mismatch(reordered=True)
+        return found
+
+
+def _permuted(one: str, other: str) -> bool:
+    """Whether two lines differ only in the order of a series of numbers, or of words."""
+    first, second = _SEPARATORS.split(one), _SEPARATORS.split(other)
+    if sorted(first) != sorted(second):
+        return False
+    moved = [index for index, word in enumerate(first) if word != second[index]]
+    return bool(moved) and len({row_of(word).shape.isalpha() for word in first[moved[0] : moved[-1] + 1]}) == 1
+
+
+def _masked(row: Row, columns: Sequence[int]) -> str:
+    """A line with a star for each value of these columns."""
+    hidden, around = set(columns), row.shape.split(HOLE)
+    values = ["*" if column in hidden else value for column, value in enumerate(row.values)]
+    return "".join(text + value for text, value in zip(around, [*values, ""], strict=True))

@@ -1,0 +1,185 @@
+"""The verdicts on a user's program, in both directions: wrong results are found, and harmless changes are not."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from ftray.chaos import compared_files
+from ftray.chaos.record import Run
+from ftray.chaos.report import files
+from ftray.chaos.verdicts.diagnosis import Callee, Finding, Strike, diagnose
+from ftray.chaos.verdicts.judge import Judge, Trial
+from ftray.chaos.verdicts.observation import KEPT_LINES, Observation, content_of
+
+STRIKE = Strike("a worker was killed", (Callee("add"),))
+
+
+def ran(output: str | bytes, slowed: bool = False) -> Observation:
+    return Observation(output=content_of(output), duration_s=3, slowed=slowed)
+
+
+def judged(usual: list[str] | list[bytes], got: str | bytes) -> Judge:
+    judge = Judge()
+    for output in usual:
+        judge.learn(ran(output))
+    judge.add(Trial(ran(got), (STRIKE,), "run 4"))
+    return judge
+
+
+WRONG = [
+    (["30"], "12"),
+    (["total 30 in 1.21 s", "total 30 in 1.34 s"], "total 31 in 1.25 s"),
+    (["30 1.21", "30 1.34"], "31 1.21"),
+    (["30\n1.21", "30\n1.34"], "31\n1.21"),
+    (["run kqw total 30", "run zpx total 30"], "run mmm total 12"),
+    (["a 1\nb 2", "b 2\na 1"], "a 2\nb 1"),
+    (["shop 4: 1\nshop 7: 2"], "shop 4: 2\nshop 7: 1"),
+    (["accepted 3 rejected 5"], "accepted 5 rejected 3"),
+    (["{'a': 1, 'b': 2}", "{'b': 2, 'a': 1}"], "{'b': 1, 'a': 2}"),
+    (["[('a', 1), ('b', 2)]"], "[('a', 2), ('b', 1)]"),
+    (["[1, 2, 3]", "[3, 1, 2]"], "[1, 2, 2, 3]"),
+    (["got 1 2 3", "got 3 1 2"], "got 1 2 2"),
+    (['{"took": 1.2, "total": 30}', '{"took": 1.3, "total": 30}'], '{"took": 1.2, "total": 29}'),
+    (["paid 1\npaid 2"], "paid 1\npaid 2\npaid 2"),
+    (["paid 1\npaid 2"], "paid 1"),
+    (["ok"], "ok\nMISMATCH"),
+    (["ok"], ""),
+    ([""], "lost an order"),
+    (["sha 9f86d081884c7d65"], "sha 60303ae22b998861"),
+    (["talked for 340 s"], "talked for 120 s"),
+    (["sum 1234567.89"], "sum 1234567.88"),
+    (["mean 0.30000000000000004", "mean 0.3"], "mean 0.3001"),
+    (["wait\ntotal 3", "wait\nwait\ntotal 3"], "wait\ntotal 4"),
+    (["(Sum pid=1) total 30", "(Sum pid=2) total 30"], "(Sum pid=3) total 12"),
+    ([b"\0\1\2"], b"\0\1\3"),
+]
+HARMLESS = [
+    (["total 30 in 2.0 s"], "total 30 in 2.7 s"),
+    (["total 30, took 900 ms"], "total 30, took 1.2 s"),
+    (["total 30 elapsed=2"], "total 30 elapsed=14"),
+    (["total 30 at 1,200 rows/s"], "total 30 at 987 rows/s"),
+    (["total 30 after 0:00:02"], "total 30 after 0:00:03"),
+    (["30 1.21", "30 1.34"], "30 17.5"),
+    (["a 1\nb 2\nc 3", "b 2\na 1\nc 3"], "c 3\nb 2\na 1"),
+    (["{'a': 1, 'b': 2, 'c': 3}", "{'b': 2, 'a': 1, 'c': 3}"], "{'c': 3, 'b': 2, 'a': 1}"),
+    (["1/2: job 7\n2/2: job 9", "1/2: job 9\n2/2: job 7"], "1/2: job 7\n2/2: job 9"),
+    (["30 in /tmp/tmpab/x id 3fa9c1", "30 in /tmp/tmpzz/x id 123456"], "30 in /tmp/q_/x id abcdef"),
+    (["04:10:59 total 30", "04:11:02 total 30"], "05:00:00 total 30"),
+    (["1766722222.25 total 30", "1766722224.5 total 30"], "1766729999.0 total 30"),
+    (["sum 0.6000000000000001"], "sum 0.6"),
+    (["loss 0.1234567", "loss 0.1234568"], "loss 0.1234565"),
+    (["(f pid=1) working on 1\n30"], "(f pid=2) working on 1\n(f pid=3, ip=10.0.0.1) working on 1\n30"),
+    (["(f pid=1) from step 0"], "(f pid=2) from step 0\n(f pid=3) from step 5"),
+    (["wait\ntotal 3", "wait\nwait\ntotal 3"], "wait\nwait\nwait\ntotal 3"),
+]
+UNCHECKED = [
+    ([""], ""),
+    (["0.12", "0.57"], "0.99"),
+    (["Result:\n17", "Result:\n4"], "Result:\n8"),
+    (["took 2.0 s"], "took 2.0 s"),
+    (["kqw", "zpx"], "mmm"),
+    ([b"\0a", b"\0b"], b"\0c"),
+    (["a\nb"], "b\na"),
+    (["[1, 2, 3]"], "[2, 3, 1]"),
+    (["order: a b c"], "order: b c a"),
+    (["1/2: job 7\n2/2: job 9"], "1/2: job 9\n2/2: job 7"),
+]
+
+
+@pytest.mark.parametrize(
+    ("usual", "got", "verdict"),
+    [
+        (*case, verdict)
+        for verdict, cases in (("failed", WRONG), ("held", HARMLESS), ("undecided", UNCHECKED))
+        for case in cases
+    ],
+)
+def test_output_is_judged_by_what_the_undisturbed_runs_share(usual: list[str], got: str, verdict: str) -> None:
+    check = judged(usual, got).check()
+    assert check.verdict == verdict, check
+    assert check.text.startswith("not checked: ") == (verdict == "undecided")
+
+
+def test_the_difference_and_the_unchecked_parts_are_shown() -> None:
+    usual = ["total 30 in 1.2 s", "total 30 in 1.3 s"]
+    assert judged(usual, "total 12 in 2 s").check().details[-2:] == ["- total 30 in 1.2 s", "+ total 12 in 2 s"]
+    assert judged(usual, usual[0]).check().details == ['not checked: in the output, timings, as in "total 30 in *"']
+
+
+def test_a_slowed_run_acquits_a_bare_timing_but_not_a_lost_result() -> None:
+    judge = judged(["30 2.0"], "30 2.4")
+    assert judge.check().verdict == "failed"
+    judge.learn(ran("30 3.1", slowed=True))
+    assert judge.check().verdict == "held"
+    judge = judged(["30"], "27")
+    judge.learn(ran("28", slowed=True))
+    assert judge.check().verdict == "failed"
+
+
+def test_runs_that_no_fault_struck_prove_nothing() -> None:
+    judge = Judge()
+    judge.learn(ran("30"))
+    judge.add(Trial(ran("30")))
+    assert (judge.check().verdict, judge.diagnosis()) == ("undecided", None)
+
+
+def test_a_long_text_is_kept_in_part_and_compared_in_full() -> None:
+    lines = [f"row {number}" for number in range(3 * KEPT_LINES)]
+    text = "\n".join(lines)
+    content = content_of(text)
+    assert (len(content.lines), content.omitted, content.lines[-1]) == (2 * KEPT_LINES, KEPT_LINES, lines[-1])
+    assert content_of(text[at : at + 777].encode() for at in range(0, len(text), 777)) == content
+    assert judged([text], text.replace("row 7000\n", "row 7001\n")).check().verdict == "failed"
+    assert judged([text, "\n".join(lines[::-1])], "\n".join(sorted(lines))).check().verdict == "held"
+
+
+@pytest.mark.parametrize(
+    ("finding", "callees", "culprit", "remedy"),
+    [
+        (Finding("output", ""), [Callee("f"), Callee("A", True, -1, -1)], "actor A", "durable=True"),
+        (Finding("file", ""), [Callee("f"), Callee("A", True, -1, -1)], "task f", "idempotent"),
+        (Finding("output", ""), [Callee("f"), Callee("A", True, durable=True)], "task f", "idempotent"),
+        (Finding("error", "ActorDiedError: B"), [Callee("A", True), Callee("B", True)], "actor B", "cannot restart"),
+        (Finding("error", "ObjectLostError"), [Callee("f")], "task f", "copies=2"),
+        (Finding("hang", ""), [Callee("f")], "task f", "timeout"),
+    ],
+)
+def test_the_diagnosis_names_culprit_and_remedy(
+    finding: Finding, callees: list[Callee], culprit: str, remedy: str
+) -> None:
+    found = diagnose(finding, [Strike("node 2 died", tuple(callees))])
+    assert (found.fault, found.culprit) == ("node 2 died", culprit)
+    assert remedy in found.remedy
+
+
+def test_a_report_replaces_only_reports(tmp_path: Path) -> None:
+    run = Run(suite="sales.py", seed=1, command="ftray", began="", outcome="held")
+    (tmp_path / "sales.json").write_text('{"version": 1, "suite": "mine"}')
+    (tmp_path / "index.html").write_text("<!DOCTYPE html>")
+    for seed in (1, 2):
+        run.seed = seed
+        assert "sales.report.json" in files.write(tmp_path / "sales.html", run).read_text()
+        assert json.loads((tmp_path / "sales.report.json").read_text())["seed"] == seed
+    for name in ("sales.json", "index.html", "index"):
+        with pytest.raises(files.ReportError, match="is not a report"):
+            files.write(tmp_path / name, run)
+    assert json.loads((tmp_path / "sales.json").read_text())["suite"] == "mine"
+    assert len(list(tmp_path.iterdir())) == 4
+
+
+def test_compared_files_are_put_back(tmp_path: Path) -> None:
+    work, store = tmp_path / "work", tmp_path / "store"
+    work.mkdir()
+    store.mkdir()
+    (work / "ledger.txt").write_text("old\n")
+    patterns = ["*.txt", "out"]
+    snapshot = compared_files.Snapshot(patterns, str(work), str(store))
+    (work / "out").mkdir()
+    for name in ("ledger.txt", "out/part", "other"):
+        (work / name).write_text("newer\n")
+    assert sorted(compared_files.read(patterns, str(work))) == ["ledger.txt", "out/part"]
+    snapshot.restore()
+    assert {path.name: path.read_text() for path in work.iterdir()} == {"ledger.txt": "old\n", "other": "newer\n"}
