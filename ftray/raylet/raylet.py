@@ -22,6 +22,7 @@ from ftray.raylet.admin.process_queries import ProcessQueries
 from ftray.raylet.admin.queries import StateQueries, on_stop
 from ftray.raylet.admin.query_relay import on_relay
 from ftray.raylet.admin.reclaim import Reclaimer
+from ftray.raylet.admin.store_sizes import StoreSizes
 from ftray.raylet.admin.task_queries import TaskQueries
 from ftray.raylet.admin.task_store import TaskStore
 from ftray.raylet.admin.worker_queries import WorkerQueries
@@ -310,11 +311,14 @@ class Raylet:
         state = StateQueries(gcs, clients, self.loads, leases, actors, demand, queries, reclaimer, local, self.far)
         processes = ProcessQueries(reactor, services, node_id, clients, store, actors, supervisor, self.memory, queries)
         logs = LogQueries(services, self.logs.directory)
+        stores = StoreSizes(node_id, store, self.loads, self.peers.alive)
+        self.loads.on_received.subscribe(stores.on_load)
         return QueryServer(
             {
                 "status": state.on_status,
                 "node": lambda query: query.reply(local.snapshot({})),
                 "resources": state.on_resources,
+                "stores": stores.on_query,
                 "list": state.on_list,
                 "logs": logs.on_list,
                 "log_read": logs.on_read,

@@ -40,6 +40,8 @@ class NodeLoad(Message, tag=101):
     """For status: names of its clients' tasks that wait for the replacement of a lost node, with the reasons."""
     needs_link: bool = True
     """The sender needs its links with the receiver."""
+    store_bytes: tuple[int, int] | None = None
+    """If `asked`: its object store's capacity and free space."""
 
 
 class GetNodeLoad(Message, tag=114):

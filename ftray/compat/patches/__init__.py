@@ -2,5 +2,12 @@
 
 from __future__ import annotations
 
-PATCHES: dict[str, tuple[str, ...]] = {}
+PATCHES: dict[str, tuple[str, ...]] = {
+    "ftray": ("ftray.compat.patches.values:report_resources_as_ray",),
+    "ftray.api.context": ("ftray.compat.patches.private_attributes:add_to_context",),
+    "ftray.api.lifecycle": ("ftray.compat.patches.variables:honour_in_init",),
+    "ftray.jobs.client": ("ftray.compat.patches.variables:honour_in_job_client",),
+    "ftray.worker.actor_host.modes": ("ftray.compat.patches.values:make_ready_true",),
+    "ftray.worker.objects.refs": ("ftray.compat.patches.private_attributes:add_to_references",),
+}
 """A module of ftray -> functions, as "module:function". Each is called once with that module, after it has run."""

@@ -296,7 +296,8 @@ class ClusterDemand:
 
     def own_load(self, asked: bool, avoided: str) -> NodeLoad:
         scheduler, used = self._leases.scheduler, round(self._store.used_share, 2)
-        return NodeLoad(scheduler.total, scheduler.available, used, asked, avoided, self._awaiting_here())
+        sizes = self._store.capacity_and_free() if asked else None
+        return NodeLoad(scheduler.total, scheduler.available, used, asked, avoided, self._awaiting_here(), True, sizes)
 
     def report_own(self) -> None:
         self._own_changed = False

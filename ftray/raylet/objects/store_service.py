@@ -374,6 +374,11 @@ class StoreService:
             "waiting_creations": store.waiting_creations,
         }
 
+    def capacity_and_free(self) -> tuple[int, int]:
+        """In bytes. Copies that can be evicted count as free."""
+        stats = self._store.table.stats()
+        return stats.capacity_bytes, stats.capacity_bytes - stats.pinned_bytes
+
     def rows(self) -> list[dict[str, Any]]:
         """Every object here, with its owner and pins."""
         return [

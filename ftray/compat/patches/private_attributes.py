@@ -1,0 +1,34 @@
+"""Private attributes of Ray's classes that libraries use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+
+def add_to_references(module: Any) -> None:
+    module.ObjectRef._on_completed = _on_completed
+
+
+def _on_completed(ref: Any, callback: Callable[[Any], object]) -> Any:
+    """Calls back with the object's value, or with the error that `get` would raise. Returns the reference."""
+
+    def deliver(future: Future[Any]) -> None:
+        error = future.exception()
+        callback(future.result() if error is None else error)
+
+    ref.future().add_done_callback(deliver)
+    return ref
+
+
+def add_to_context(module: Any) -> None:
+    module.RuntimeContext.worker = property(_worker)
+
+
+def _worker(context: Any) -> Any:
+    from ftray.compat.ray_only._private.worker import global_worker
+
+    return global_worker

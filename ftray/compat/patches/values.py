@@ -1,0 +1,25 @@
+"""Ray's values, where ftray documents others.
+
+Every aliased process imports this module as it starts, so it imports nothing.
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+
+def report_resources_as_ray(ftray: Any) -> None:
+    """Replaces only the public names: ftray's own modules rely on its documented values."""
+    for name in ("nodes", "cluster_resources", "available_resources"):
+        ftray._WHERE[name] = "ftray.compat.resources"
+        vars(ftray).pop(name, None)
+
+
+def make_ready_true(modes: Any) -> None:
+    modes._ready = _ready
+
+
+def _ready() -> bool:
+    return True

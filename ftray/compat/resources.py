@@ -1,0 +1,76 @@
+"""Nodes and resources as Ray reports them.
+
+These have `object_store_memory` and the `node:...` resources, no exhausted resources, and none on dead nodes.
+
+Rule: a store's size is left out if its node does not report it. It never changes, so each node is asked once.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+from ftray import system
+from ftray.api import context
+from ftray.exceptions import FtrayError
+
+STORE = "object_store_memory"
+ASK_AGAIN_S = 5.0
+"""The pause before a node that did not answer is asked again."""
+
+_capacities: dict[str, float] = {}
+_asked_s: dict[str, float] = {}
+
+
+def nodes() -> list[dict[str, Any]]:
+    """The nodes of the cluster, dead ones included, with ids, addresses, resources and labels."""
+    rows = context.nodes()
+    _learn_capacities([row["NodeID"] for row in rows if row["Alive"]])
+    for row in rows:
+        row["alive"] = row["Alive"]
+        if not row["Alive"]:
+            row["Resources"] = {}
+        elif row["NodeID"] in _capacities:
+            row["Resources"][STORE] = _capacities[row["NodeID"]]
+        row["Resources"] = {name: amount for name, amount in row["Resources"].items() if amount}
+    return rows
+
+
+def cluster_resources() -> dict[str, float]:
+    """The total resources of all live nodes."""
+    return _totals(nodes())
+
+
+def available_resources() -> dict[str, float]:
+    """The cluster's currently free resources, without those that are exhausted."""
+    free = context.available_resources()  # This also makes all nodes report their stores.
+    free[STORE] = float(sum(free_bytes for _, free_bytes in _stores(()).values()))
+    for name, amount in _totals([row for row in context.nodes() if row["Alive"]]).items():
+        if name.startswith("node:"):
+            free.setdefault(name, amount)
+    return {name: amount for name, amount in free.items() if amount}
+
+
+def _totals(rows: list[dict[str, Any]]) -> dict[str, float]:
+    total: Counter[str] = Counter()
+    for row in rows:
+        total.update(row["Resources"])
+    return dict(total)
+
+
+def _learn_capacities(node_ids: list[str]) -> None:
+    now_s = system.monotonic()
+    due = [x for x in node_ids if x not in _capacities and (x not in _asked_s or now_s > _asked_s[x] + ASK_AGAIN_S)]
+    if due:
+        _capacities.update((node_id, float(capacity)) for node_id, (capacity, _) in _stores(due).items())
+        _asked_s.update((node_id, system.monotonic()) for node_id in due if node_id not in _capacities)
+
+
+def _stores(ask: Sequence[str]) -> dict[str, list[int]]:
+    """The capacity and free bytes of each store, as last reported once the nodes in `ask` have been asked."""
+    try:
+        stores: dict[str, list[int]] = context.ask_raylet("stores", ask=list(ask))["stores"]
+    except FtrayError:  # local mode, or a node of an earlier release
+        return {}
+    return stores

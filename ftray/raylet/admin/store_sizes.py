@@ -1,0 +1,36 @@
+"""Answers the query for the capacity and free space of the cluster's object stores.
+
+Role: shell, under the reactor's lock. Nodes include these figures only in load reports that were asked for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from ftray.raylet.base.query_server import Query
+from ftray.raylet.cluster.load_reports import LoadReports
+from ftray.raylet.objects.store_service import StoreService
+from ftray.wire.node_messages import NodeLoad
+
+
+class StoreSizes:
+    def __init__(self, node_id: bytes, store: StoreService, loads: LoadReports, alive: Container[bytes]) -> None:
+        self._node_id, self._store, self._loads, self._alive = node_id, store, loads, alive
+        self._reported: dict[bytes, tuple[int, int]] = {}
+
+    def on_load(self, node_id: bytes, message: NodeLoad) -> None:
+        if message.store_bytes is not None:
+            self._reported[node_id] = message.store_bytes
+
+    def on_query(self, query: Query) -> None:
+        """Replies with the last figures of each live node, after requesting new ones from the nodes in `ask`."""
+        ask = query.arguments.get("ask", [])
+        if not isinstance(ask, list) or not all(isinstance(each, str) for each in ask):
+            raise ValueError(f"ask must be a list of node ids, not {ask!r}")
+
+        def reply() -> None:
+            self._reported = {node_id: sizes for node_id, sizes in self._reported.items() if node_id in self._alive}
+            stores = {**self._reported, self._node_id: self._store.capacity_and_free()}
+            query.reply({"stores": {node_id.hex(): sizes for node_id, sizes in stores.items()}})
+
+        self._loads.request([node_id for node_id in map(bytes.fromhex, ask) if node_id in self._alive], reply)
