@@ -43,6 +43,7 @@ from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.tasks import FunctionInfo
 from ftray.serialization.codec import serialize_function
 from ftray.wire.messages import ActorCreation
+from ftray.wire.placement import Where
 from ftray.worker.core import Core, core_or_none
 from ftray.worker.objects.refs import ObjectRef, check_current
 from ftray.worker.rpc.gcs_access import HANDLES
@@ -271,8 +272,9 @@ class ActorClass(Makes[T, P]):
             resources=placing.needs,
             get_if_exists=bool(options.get("get_if_exists")),
         )
-        if placing.where is not None:
-            return creation, RegisterActorWhere(where=placing.where, **registration)
+        where = Where(soft=True, hard=placing.where.hard if placing.where else ()) if placing.spread else placing.where
+        if where is not None:
+            return creation, RegisterActorWhere(where=where, **registration)
         return creation, RegisterActor(**registration)
 
     # --- standing for the plain class ---------------------------------------------------------------------------------

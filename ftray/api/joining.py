@@ -144,7 +144,9 @@ def join(
             begin(core, checkpoint_dir)
         if submitted is not None:
             runtime_env = submitted.attach(core, runtime_env)
-        runtime_env = _with_variables(runtime_env, (HOOKS_VARIABLE, *(() if own_node else THREAD_VARIABLES)))
+        if not own_node:
+            runtime_env = _with_thread_counts(runtime_env)
+        runtime_env = _with_variables(runtime_env, (HOOKS_VARIABLE,))
         if runtime_env:
             from ftray.api.packaging import environment_of
 
@@ -201,8 +203,13 @@ def _import_paths_and_cwd() -> tuple[tuple[str, ...], str]:
     return import_paths.first(), cwd
 
 
+def _with_thread_counts(runtime_env: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
+    """A node that runs already cannot inherit these."""
+    return _with_variables(runtime_env, THREAD_VARIABLES)
+
+
 def _with_variables(runtime_env: Mapping[str, Any] | None, names: tuple[str, ...]) -> Mapping[str, Any] | None:
-    """Adds those of this process's variables to the job's environment that its node has not inherited."""
+    """Adds these variables of this process to the job's environment, unless that sets them."""
     own = {name: os.environ[name] for name in names if name in os.environ}
     if not own:
         return runtime_env

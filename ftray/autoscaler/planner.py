@@ -37,7 +37,7 @@ class Need(NamedTuple):
 
     def __str__(self) -> str:
         text = ", ".join(f"{units / UNITS:.12g} {name}" for name, units in self.units) or "no resources"
-        return f"{text} where {self.where}" if self.where is not None else text
+        return f"{text} where {self.where}" if self.where is not None and str(self.where) else text
 
 
 class Demand(NamedTuple):

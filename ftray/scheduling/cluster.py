@@ -7,7 +7,9 @@ resources. The cost of a division depends on their number, not on the size of th
 Rules:
 - Work goes to the node with its arguments if it fits there. Other nodes are packed until half full, the local one
   first, then the fullest; after that the least full is next. A node whose object store is nearly full comes last.
-- `SPREAD` is round-robin, one task at a time, and covers all feasible nodes once none has capacity.
+- Work without GPUs goes to a node with GPUs only while the others are full.
+- `SPREAD` is round-robin, one task at a time, and covers all feasible nodes once none has capacity. The round goes on
+  where this node's last one stopped, so tasks that are submitted one by one spread too.
 - An unwatched node is guessed to be idle. Others may be after it too, so a demand counts on at most as many new
   nodes as have granted it a lease. Guessing pauses after a miss.
 - Demand that fits nowhere now is queued on `QUEUE_NODES` feasible nodes, on each no more than it could run. The first
@@ -32,7 +34,8 @@ from heapq import heapify, heappop, heappush, heapreplace
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
-from ftray.scheduling.resources import CPU, UNITS_PER_ONE, ResourceSet
+from ftray.ids import plain_resource
+from ftray.scheduling.resources import CPU, GPU, UNITS_PER_ONE, ResourceSet
 from ftray.wire.placement import Where, is_driver_node, labels_of
 
 HALF = 2
@@ -49,7 +52,7 @@ _NOTHING: dict[str, Any] = {}
 
 
 class _Node:
-    __slots__ = ("free", "guessed", "labels", "promised", "recorded", "silent", "store_used", "total")
+    __slots__ = ("free", "guessed", "labels", "last_turn", "promised", "recorded", "silent", "store_used", "total")
 
     def __init__(self) -> None:
         self.recorded: Mapping[str, int] = _NOTHING
@@ -63,6 +66,8 @@ class _Node:
         self.silent = False
         self.guessed = False
         """It was chosen before it had reported."""
+        self.last_turn = 0
+        """When its last `SPREAD` lease ended, as a count of such leases."""
 
     def has_room(self, request: ResourceSet) -> bool:
         free, promised = self.free, self.promised
@@ -92,13 +97,16 @@ class _Feasible(NamedTuple):
     nodes: dict[bytes, _Node]
     ring: list[bytes]
     """Their ids in a circle that starts at the local node, so that different nodes try different ones first."""
+    reserved: frozenset[bytes]
+    """Those with GPUs, if the request needs none and other nodes could run it."""
 
 
 class ClusterView:
     """The resources of all nodes, as seen by the local node `own`."""
 
     __slots__ = (
-        "_driver_nodes", "_feasible", "_leaving", "_misses", "_nodes", "_promises", "_watched", "own", "queue_start",
+        "_driver_nodes", "_feasible", "_leaving", "_misses", "_nodes", "_promises", "_turns", "_watched", "own",
+        "queue_start",
     )  # fmt: skip
 
     def __init__(self, own: bytes) -> None:
@@ -114,6 +122,7 @@ class ClusterView:
         self._feasible: dict[Hashable, _Feasible] = {}
         """A cache. Free resources do not affect it."""
         self._misses = 0.0
+        self._turns = 0
 
     def __contains__(self, node_id: object) -> bool:
         return node_id in self._nodes
@@ -175,6 +184,11 @@ class ClusterView:
         changed = changed or free != node.free or store_used != node.store_used
         node.total, node.free, node.store_used, node.silent, node.guessed = has, free, store_used, False, False
         return changed
+
+    def had_turn(self, node_id: bytes) -> None:
+        """A `SPREAD` lease on the node has ended."""
+        if (node := self._nodes.get(node_id)) is not None:
+            node.last_turn = self._turns = self._turns + 1
 
     def age(self, elapsed_ms: float) -> None:
         self._misses = max(0.0, self._misses - elapsed_ms / MISS_MS)
@@ -299,18 +313,22 @@ class ClusterView:
         if left <= 0 and not excluded:
             return asked
         left = max(left, 0)
-        able, ring = self._find_feasible(request, where, excluded, failed_on)
+        able, ring, reserved = self._find_feasible(request, where, excluded, failed_on)
         for node_id in excluded:
             if node_id not in able:
                 asked.pop(node_id, None)  # else the node would replace each lease that ends
         known = [node_id for node_id in self._watched if node_id in able]
         if len(known) < len(able):
             known += [prefer] if prefer in able else []
-            count = left
-            if turns is None:
-                with_room = sum(not able[x].silent and able[x].has_room(request) for x in known if x not in asked)
+            count, order = left, ring
+            if turns is not None:
+                order = sorted(ring, key=lambda x: able[x].last_turn) if left else ring
+            else:
+                order = sorted(ring, key=reserved.__contains__) if reserved else ring
+                unused = (x for x in known if x not in asked and x not in reserved)
+                with_room = sum(not able[x].silent and able[x].has_room(request) for x in unused)
                 count = min(left, (0 if self._misses else max(GUESSES_MIN, len(asked))) - with_room)
-            known += self._guesses(ring, max(count, 0), turns or failed_on)
+            known += self._guesses(order, max(count, 0), turns or failed_on)
         open_ = {x: able[x] for x in known if not able[x].silent and x not in self._leaving}
         promised: dict[bytes, int] = {}
         if turns is not None:
@@ -319,7 +337,8 @@ class ClusterView:
         else:
             open_ = {node_id: node for node_id, node in open_.items() if node.has_room(request)}
             last = {node_id: open_.pop(node_id) for node_id in failed_on if node_id in open_}
-            for nodes in (open_, last) if last else (open_,):
+            with_gpus = {x: open_.pop(x) for x in list(open_) if x in reserved} if reserved else None
+            for nodes in filter(None, (open_, with_gpus, last)):
                 left = self._pack(request, left, nodes, prefer, promised)
                 left = self._spread(request, left, nodes, prefer, promised)
         if promised:
@@ -362,7 +381,7 @@ class ClusterView:
             if len(self._feasible) >= CACHED_MAX:
                 self._feasible.clear()
             nodes = self._scan(request, where, excluded, failed_on)
-            found = self._feasible[key] = _Feasible(nodes, _ring(nodes, self.own))
+            found = self._feasible[key] = _Feasible(nodes, _ring(nodes, self.own), _reserved(request, nodes))
         return found
 
     def _scan(
@@ -444,18 +463,25 @@ class ClusterView:
         """
         room = {x for x, node in nodes.items() if node.has_room(request)}
         heap = [
-            (node.store_used > STORE_FULL, turns.get(node_id, 0) + held.get(node_id, 0), node_id != self.own, node_id)
-            for node_id, node in nodes.items()
-            if not room or node_id in room or held.get(node_id)
+            (node.store_used > STORE_FULL, turns.get(x, 0) + held.get(x, 0), node.last_turn, x != self.own, x)
+            for x, node in nodes.items()
+            if not room or x in room or held.get(x)
         ]
         heapify(heap)
         while left and heap:
             if left == 1 and room and room.isdisjoint(promised):
                 heap = [min(each for each in heap if each[-1] in room)]
-            full, count, other, node_id = heap[0]
+            full, count, last_turn, other, node_id = heap[0]
             promised[node_id] = promised.get(node_id, 0) + 1
             left -= 1
-            heapreplace(heap, (full, count + 1, other, node_id))
+            heapreplace(heap, (full, count + 1, last_turn, other, node_id))
+
+
+def _reserved(request: ResourceSet, nodes: Mapping[bytes, _Node]) -> frozenset[bytes]:
+    if any(plain_resource(name) == GPU for name in request.units):
+        return frozenset()
+    with_gpus = frozenset(node_id for node_id, node in nodes.items() if node.total.get(GPU))
+    return with_gpus if len(with_gpus) < len(nodes) else frozenset()
 
 
 def _ring(node_ids: Collection[bytes], first: bytes) -> list[bytes]:

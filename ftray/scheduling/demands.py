@@ -209,8 +209,10 @@ class Demands:
     def _had_turn(self, key: Key, node_id: bytes) -> None:
         demand = self._demands[key]
         turns = demand.turns
-        if turns is not None and demand.want:  # otherwise the turns are reset
-            turns[node_id] = turns.get(node_id, 0) + 1
+        if turns is not None:
+            self.view.had_turn(node_id)
+            if demand.want:  # otherwise the turns are reset
+                turns[node_id] = turns.get(node_id, 0) + 1
 
     def granted(self, key: Key, node_id: bytes, lease_id: int) -> bool:
         """Records a lease from another node. False if the demand is gone: return the lease."""

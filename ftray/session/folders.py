@@ -65,8 +65,25 @@ def create_session(root: str) -> str:
     return path
 
 
+def has_room_for_sockets(root: str) -> bool:
+    """Whether the root is short enough for the session of any process."""
+    return _fits(os.path.join(root, f"{_PREFIX}YYYYmmdd-HHMMSS_{_pid_max()}"))
+
+
+def _pid_max() -> str:
+    try:
+        with open("/proc/sys/kernel/pid_max") as file:
+            return file.read().strip()
+    except OSError:
+        return "4194304"
+
+
+def _fits(session_dir: str) -> bool:
+    return len(os.fsencode(session_dir)) + len(_LONGEST_SOCKET) <= SOCKET_PATH_BYTES_MAX
+
+
 def _check_length(session_dir: str) -> None:
-    if len(os.fsencode(session_dir)) + len(_LONGEST_SOCKET) > SOCKET_PATH_BYTES_MAX:
+    if not _fits(session_dir):
         raise SessionError(
             f"the session root {os.path.dirname(session_dir)!r} is too long: the path of a socket in it would exceed "
             f"{SOCKET_PATH_BYTES_MAX} bytes; choose a shorter one"

@@ -1,7 +1,7 @@
 """Scratch folders that end with their program, such as for a test cluster's sessions and GCS state.
 
-Role: shell. They are in this user's session root. Like sessions, those of dead programs are removed by the next node or
-program that starts.
+Role: shell. They are in FTRAY_SESSION_ROOT, or else this user's default root. Like sessions, those of dead programs are
+removed by the next node or program that starts.
 
 Rejected: the standard library's temporary folders (a killed process leaves them for ever).
 """
@@ -9,6 +9,7 @@ Rejected: the standard library's temporary folders (a killed process leaves them
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from collections.abc import Iterator
 
@@ -20,12 +21,26 @@ _PREFIX = "program_"
 
 def make() -> str:
     """Creates a folder for this program, usable as a session root; returns its path. Raises SessionError."""
-    root = folders.checked_root(folders.default_root())
+    name, root = f"{_PREFIX}{os.getpid()}", _named_root()
+    if not folders.has_room_for_sockets(os.path.join(root, f"{name}.99")):
+        logging.getLogger("ftray").warning(
+            "FTRAY_SESSION_ROOT is ignored, and %s is used instead: %r is too long for the sockets of a cluster that a "
+            "program starts. Choose a shorter one", folders.default_root(), root,
+        )  # fmt: skip
+        root = folders.default_root()
+    root = folders.checked_root(root)
     sweep()
     try:
-        return dir_lock.make(root, f"{_PREFIX}{os.getpid()}")
+        return dir_lock.make(root, name)
     except OSError as error:
         raise folders.SessionError(f"cannot create a folder in {root}: {error.strerror}") from error
+
+
+def _named_root() -> str:
+    """Scratch folders do not nest: a program that was pointed at one makes its own beside it."""
+    root = os.path.abspath(os.environ.get("FTRAY_SESSION_ROOT") or folders.default_root())
+    parent, name = os.path.split(root)
+    return parent if name.startswith(_PREFIX) and dir_lock.state_of(root) is not None else root
 
 
 def remove(made: str) -> None:
@@ -46,7 +61,11 @@ def folder() -> Iterator[str]:
 
 def sweep() -> None:
     """Removes the folders of dead programs. Never raises."""
-    for path in folders.folders(folders.default_root(), _PREFIX):
+    named = _named_root()
+    paths = folders.folders(folders.default_root(), _PREFIX)
+    if named != folders.default_root():  # It may have the user's own folders too.
+        paths += [path for path in folders.folders(named, _PREFIX) if dir_lock.state_of(path) is not None]
+    for path in paths:
         over = dir_lock.state_of(path) in (State.OVER, None)  # no holder: its removal has begun
         sessions = folders.folders(path)
         if over and all(folders.state_of(each) is State.OVER for each in sessions):

@@ -231,7 +231,7 @@ class WorkerAssigned(Message, tag=48):
     environment: str = ""
     """The runtime environment as resolved on this node, in JSON. Answered by `EnvironmentReady`."""
     num_cpus: float = 0.0
-    """The CPUs of the first lease, which limit the threads of numerical libraries."""
+    """The CPUs of the first lease, which set the threads of numerical libraries. Later leases have as many."""
     gpu_variables: dict[str, str] = {}
     """Variables that expose only this worker's GPUs; empty on a node without GPUs."""
     gpu_ids: tuple[int | str, ...] = ()

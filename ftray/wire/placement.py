@@ -52,9 +52,14 @@ class Where(msgspec.Struct, array_like=True, frozen=True):
 
     node: bytes = b""
     soft: bool = False
-    """The node is only preferred."""
+    """The node is only preferred. Without a node, it marks an actor that spreads."""
     hard: tuple[LabelRule, ...] = ()
     preferred: tuple[LabelRule, ...] = ()
+
+    @property
+    def spreads(self) -> bool:
+        """Whether nodes with GPUs are as good as any, also for an actor that needs none."""
+        return self.soft and not self.node
 
     def allows(self, node_id: bytes, labels: Mapping[str, str]) -> bool:
         """Whether the node meets the requirements."""

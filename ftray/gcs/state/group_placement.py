@@ -11,6 +11,8 @@ bundles do not hold.
 - STRICT_SPREAD: the same with one bundle per node. At a dead end (a flexible bundle took the node that another needs),
   bipartite matching finds a solution if there is one.
 
+A group without GPUs leaves out the nodes that have them, if that changes nothing about its number of nodes.
+
 A label rule is modelled as a resource of which a node has plenty or none. Its name is `CONDITION` plus the rule's text;
 no real resource has a NUL in its name.
 
@@ -33,7 +35,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from heapq import heapify, heappop, heappush
 from math import inf
 
-from ftray.gcs.state.placement import Placement, show_units, to_units
+from ftray.gcs.state.placement import GPU, Placement, show_units, to_units
 from ftray.gcs.state.tables import BundleState, GroupRecord, Strategy
 from ftray.wire.placement import LabelRule
 
@@ -100,8 +102,23 @@ def choose_nodes(placement: Placement, group: GroupRecord) -> dict[int, bytes] |
     for reported in (True, False):
         chosen = _choose(placement, group, reported=reported)
         if chosen is not None:
-            return chosen
+            return _without_gpu_nodes(placement, group, reported, chosen) or chosen
     return None
+
+
+def _without_gpu_nodes(
+    placement: Placement, group: GroupRecord, reported: bool, chosen: dict[int, bytes]
+) -> dict[int, bytes] | None:
+    """An alternative to `chosen` that is as packed or spread, if the group takes CPUs from GPUs that it does not
+    use."""
+    if any(bundle.resources.get(GPU) for bundle in group.bundles):
+        return None
+    if not any(GPU in placement.total(node_id) for node_id in chosen.values()):
+        return None
+    kinds, rooms = _problem(placement, group, reported, empty=False)
+    other = _solve(group, kinds, [room for room in rooms if room.bundles or GPU not in room.total], reported)
+    kept = _kept(group)
+    return other if other and len({*other.values(), *kept}) == len({*chosen.values(), *kept}) else None
 
 
 def choose_some(placement: Placement, group: GroupRecord) -> dict[int, bytes]:
@@ -186,7 +203,10 @@ def _problem(
 def _choose(
     placement: Placement, group: GroupRecord, reported: bool = False, empty: bool = False
 ) -> dict[int, bytes] | None:
-    kinds, rooms = _problem(placement, group, reported, empty)
+    return _solve(group, *_problem(placement, group, reported, empty), reported)
+
+
+def _solve(group: GroupRecord, kinds: list[_Kind], rooms: list[_Capacity], reported: bool) -> dict[int, bytes] | None:
     match group.strategy:
         case Strategy.STRICT_PACK:
             return _strict_pack(kinds, rooms)

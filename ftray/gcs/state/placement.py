@@ -10,8 +10,8 @@ and a driver's private node only actors that name it.
 
 Order of preference, among nodes that fit beside their holds: for an actor that needs no CPU, nodes that have CPUs (a
 head without any is not meant to run work); nodes that are not avoided; nodes that fit by their last report; any node
-but that of the actor's last crash; the lowest utilization of the scarcest requested resource; the fewest actors; the
-owner's node; the lowest id.
+but that of the actor's last crash; nodes without GPUs, unless the actor needs one or spreads; the lowest utilization of
+the scarcest requested resource; the fewest actors; the owner's node; the lowest id.
 
 Amounts are counted in ten-thousandths, because sums of floats drift: 0.1 + 0.2 - 0.1 - 0.2 is not 0.
 
@@ -28,11 +28,11 @@ from heapq import heapify, heappop, heappush
 from ftray.wire.placement import LabelRule, Where, is_driver_node, labels_of
 
 UNITS = 10_000
-CPU = "CPU"
+CPU, GPU = "CPU", "GPU"
 RANKINGS_MAX = 16
 """Kinds of requests whose ranking is kept. Each change of a node is noted in all of them."""
 
-Rank = tuple[bool, bool, bool, bool, float, int, bool, bytes]
+Rank = tuple[bool, bool, bool, bool, bool, float, int, bool, bytes]
 """The order of preference, with the node's id last. The lowest is best."""
 
 
@@ -83,23 +83,42 @@ class _Node:
             worst = max(worst, (used + amount) / total)
         return round(worst, 4)
 
-    def rank(self, node_id: bytes, asked: dict[str, int], preferred: bool = False, crashed: bool = False) -> Rank:
+    def rank(
+        self,
+        node_id: bytes,
+        asked: dict[str, int],
+        preferred: bool = False,
+        crashed: bool = False,
+        spreads: bool = False,
+    ) -> Rank:
         lacks_cpus = CPU not in asked and CPU not in self.own
         busy = not self.reports_capacity(asked)
-        return lacks_cpus, self.avoided, busy, crashed, self.pressure(asked), self.actors, not preferred, node_id
+        reserved = GPU in self.own and GPU not in asked and not spreads
+        return (
+            lacks_cpus,
+            self.avoided,
+            busy,
+            crashed,
+            reserved,
+            self.pressure(asked),
+            self.actors,
+            not preferred,
+            node_id,
+        )
 
 
 class _Ranking:
     """The nodes that have room for one kind of request, in order of preference. `allowed` are those that may hold
     it."""
 
-    __slots__ = ("_asked", "_heap", "_ranks", "allowed", "stale")
+    __slots__ = ("_asked", "_heap", "_ranks", "_spreads", "allowed", "stale")
 
-    def __init__(self, asked: dict[str, int], allowed: dict[bytes, _Node]) -> None:
+    def __init__(self, asked: dict[str, int], allowed: dict[bytes, _Node], spreads: bool) -> None:
         self.allowed = allowed
         self.stale = dict.fromkeys(allowed)
         """Nodes whose rank may have changed."""
         self._asked = asked
+        self._spreads = spreads
         self._ranks: dict[bytes, Rank] = {}
         self._heap: list[Rank] = []
         """It also has outdated ranks, which are dropped when they reach the top."""
@@ -115,14 +134,15 @@ class _Ranking:
             candidates += filter(None, [self._best()])
             self._ranks[best] = rank
             heappush(self._heap, rank)
-        return min(self.allowed[x].rank(x, self._asked, x == prefer, x.hex() == crashed_on) for x in candidates)[-1]
+        asked, spreads = self._asked, self._spreads
+        return min(self.allowed[x].rank(x, asked, x == prefer, x.hex() == crashed_on, spreads) for x in candidates)[-1]
 
     def _refresh(self) -> None:
         for node_id in self.stale:
             node = self.allowed.get(node_id)
             if node is None or not node.has_room(self._asked):
                 self._ranks.pop(node_id, None)
-            elif (rank := node.rank(node_id, self._asked)) != self._ranks.get(node_id):
+            elif (rank := node.rank(node_id, self._asked, False, False, self._spreads)) != self._ranks.get(node_id):
                 self._ranks[node_id] = rank
                 heappush(self._heap, rank)
         self.stale.clear()
@@ -298,8 +318,10 @@ class Placement:
 
     def _ranking(self, asked: dict[str, int], where: Where | None) -> _Ranking:
         key = frozenset(asked.items()), where
-        known = self._rankings.pop(key, None)
-        ranking = self._rankings[key] = known if known is not None else _Ranking(asked, self._allowed(asked, where))
+        ranking = self._rankings.pop(key, None)
+        if ranking is None:
+            ranking = _Ranking(asked, self._allowed(asked, where), where is not None and where.spreads)
+        self._rankings[key] = ranking
         if len(self._rankings) > RANKINGS_MAX:
             del self._rankings[next(iter(self._rankings))]
         return ranking

@@ -31,7 +31,7 @@ from ftray.ids import group_among, short
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.leasing.leases import Leases
-from ftray.raylet.leasing.task_lease import pool_key
+from ftray.raylet.leasing.task_lease import cpus_of, pool_key
 from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.runtime_envs.environments import Environment, Environments
 from ftray.raylet.workers.exit_records import ExitRecords
@@ -74,7 +74,7 @@ class HostedActor:
         self.stage = Stage.QUEUED
         self.lease_id = 0
         self.worker_id = b""
-        self.num_cpus = message.resources.get("CPU", 0.0)
+        self.num_cpus = cpus_of(message.resources)
         self.gpus: tuple[int, ...] = ()
         self.environment: Environment | None = None
         self.stopping = ""
@@ -213,7 +213,7 @@ class Actors:
         actor.lease_id = lease_id
         actor.stage = Stage.WAITING
         actor.gpus = gpus
-        key = pool_key(actor.environment, gpus)
+        key = pool_key(actor.environment, gpus, actor.num_cpus)
         python = actor.environment.python if actor.environment is not None else ""
         self._leases.pool.request(token, actor.job_id, dedicated=True, environment=key, python=python)
 

@@ -17,7 +17,7 @@ from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.peers import Peer
 from ftray.raylet.leasing.suspended_owners import SuspendedOwners
-from ftray.raylet.leasing.task_lease import TaskLease, pool_key
+from ftray.raylet.leasing.task_lease import TaskLease, cpus_of, pool_key
 from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.runtime_envs.environments import Environment
@@ -341,9 +341,9 @@ class Leases:
         retriable = owner is None or grant.class_id not in owner.not_retriable
         lease = TaskLease(grant.lease_id, grant.client, grant.class_id, grant.job_id, retriable)
         self.by_id[grant.lease_id] = lease
-        lease.num_cpus, lease.gpus = grant.resources.get("CPU", 0.0), grant.gpus
+        lease.num_cpus, lease.gpus = cpus_of(grant.resources), grant.gpus
         lease.environment = self._setups.of_class(owner, grant.class_id)
-        key = pool_key(lease.environment, grant.gpus)
+        key = pool_key(lease.environment, grant.gpus, lease.num_cpus)
         python = lease.environment.python if lease.environment is not None else ""
         self.pool.request(grant.lease_id, grant.job_id, False, key, self._excluded(grant.client), python)
 

@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from ftray.raylet.runtime_envs.environments import Environment
 
 
-def pool_key(environment: Environment | None, gpus: tuple[int, ...]) -> str:
-    """The pool key for a lease: its environment and GPUs. Libraries read these only once per process."""
+def cpus_of(resources: Mapping[str, float]) -> float:
+    """The CPUs of a request, also of one in a placement group."""
+    if "CPU" in resources:
+        return resources["CPU"]
+    return next((amount for name, amount in resources.items() if name.startswith("CPU_group_")), 0.0)
+
+
+def pool_key(environment: Environment | None, gpus: tuple[int, ...], num_cpus: float) -> str:
+    """The pool key for a lease: its environment, GPUs and thread count. Libraries read these only once per process."""
     key = environment.key + environment.python if environment is not None else ""
+    if num_cpus >= 2:
+        key = f"{key} with {int(num_cpus)} threads"
     return f"{key} with GPUs {gpus}" if gpus else key
 
 
