@@ -29,6 +29,9 @@ VERSION = "0.1.0"
 __version__ = VERSION
 """Under the alias of `ftray.compat` this is Ray's version, so ftray itself reads `VERSION`."""
 
+SCRIPT_MODE, WORKER_MODE, LOCAL_MODE = 0, 1, 2
+"""Ray's numbers for a driver, a worker and a driver in local mode."""
+
 _WHERE = {
     "init": "ftray.api.lifecycle",
     "shutdown": "ftray.api.lifecycle",
@@ -54,6 +57,16 @@ _WHERE = {
     "cluster_resources": "ftray.api.context",
     "available_resources": "ftray.api.context",
     "timeline": "ftray.api.timeline",
+    "ObjectID": "ftray.api.objects",
+    "JobID": "ftray.ids",
+    "NodeID": "ftray.ids",
+    "WorkerID": "ftray.ids",
+    "TaskID": "ftray.ids",
+    "ActorID": "ftray.ids",
+    "PlacementGroupID": "ftray.ids",
+    "FunctionID": "ftray.ids",
+    "ActorClassID": "ftray.ids",
+    "UniqueID": "ftray.ids",
 }
 _MODULES = (
     "exceptions",
@@ -61,9 +74,12 @@ _MODULES = (
     "autoscaler",
     "cloudpickle",
     "compat",
+    "experimental",
+    "job_config",
     "remote_function",
     "runtime_context",
     "runtime_env",
+    "types",
     "util",
 )
 
@@ -143,9 +159,19 @@ if TYPE_CHECKING:
     from ftray.api.lifecycle import init as init
     from ftray.api.lifecycle import is_initialized as is_initialized
     from ftray.api.lifecycle import shutdown as shutdown
+    from ftray.api.objects import ObjectID as ObjectID
     from ftray.api.objects import ObjectRef as ObjectRef
     from ftray.api.objects import get as get
     from ftray.api.objects import put as put
     from ftray.api.objects import wait as wait
     from ftray.api.remote_function import remote as remote
     from ftray.api.timeline import timeline as timeline
+    from ftray.ids import ActorClassID as ActorClassID
+    from ftray.ids import ActorID as ActorID
+    from ftray.ids import FunctionID as FunctionID
+    from ftray.ids import JobID as JobID
+    from ftray.ids import NodeID as NodeID
+    from ftray.ids import PlacementGroupID as PlacementGroupID
+    from ftray.ids import TaskID as TaskID
+    from ftray.ids import UniqueID as UniqueID
+    from ftray.ids import WorkerID as WorkerID

@@ -15,14 +15,24 @@ from typing import IO, Any
 import cloudpickle as _cloudpickle
 from cloudpickle import register_pickle_by_value, unregister_pickle_by_value
 
-from ftray.serialization.pickler import Pickler
-
-CloudPickler = Pickler
+from ftray.serialization import pickler as _pickler
 
 __all__ = [
     "CloudPickler", "Pickler", "dump", "dumps", "load", "loads", "register_pickle_by_value",
     "unregister_pickle_by_value",
 ]  # fmt: skip
+
+
+class Pickler(_pickler.Pickler):
+    """ftray's pickler with the arguments of `pickle.Pickler`. The protocol is always 5, as in `dump`."""
+
+    def __init__(
+        self, file: Any, protocol: int | None = None, buffer_callback: Callable[[PickleBuffer], Any] | None = None
+    ) -> None:
+        super().__init__(file, protocol if callable(protocol) else buffer_callback)  # once the second argument
+
+
+CloudPickler = Pickler
 
 
 def dump(
@@ -32,7 +42,7 @@ def dump(
     buffer_callback: Callable[[PickleBuffer], Any] | None = None,
 ) -> None:
     """Writes the pickle of `obj` to a file. The protocol is always 5, which every supported Python reads."""
-    Pickler(file, buffer_callback).dump(obj)
+    Pickler(file, protocol, buffer_callback).dump(obj)
 
 
 def dumps(obj: Any, protocol: int | None = None, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> bytes:

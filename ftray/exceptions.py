@@ -568,6 +568,10 @@ class CopiesUnavailableError(FtrayError, ValueError):
     """The cluster cannot keep that many copies on different nodes now. Add nodes, or lower `copies`."""
 
 
+class KeyValueStoreFullError(FtrayError, ValueError):
+    """The cluster's key-value store has no space for the entry. Delete keys, or keep large values elsewhere."""
+
+
 class CheckpointError(FtrayError):
     """The checkpoint directory or a stored result cannot be used. Check the folder or URL that is named."""
 
@@ -590,6 +594,13 @@ class SerializationError(FtrayError, TypeError):
     def __init__(self, message: str = "", path: str = "") -> None:
         super().__init__(message)
         self.path = path
+
+
+class UsageError(FtrayError, TypeError, ValueError):
+    """A call or an option is invalid. Correct what the message names.
+
+    It is both a TypeError and a ValueError: Ray and ftray often differ in which of them a mistake is.
+    """
 
 
 # --- life cycle and connections -------------------------------------------------------------------------------------

@@ -11,8 +11,10 @@ reproducible); a hash per task (1 us where a concatenation is 0.1 us).
 
 from __future__ import annotations
 
+import builtins
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
+from typing import ClassVar, Self
 
 JOB_ID_BYTES = 4
 NODE_ID_BYTES = 16
@@ -23,6 +25,9 @@ OBJECT_ID_BYTES = 20
 
 GROUP_ID_BYTES = 16
 """Placement group ids."""
+
+NODE_RESOURCE = "node:"
+HEAD_RESOURCE = "node:__internal_head__"
 
 BUNDLE = "bundle"
 BUNDLE_PLACES = 1000.0
@@ -35,9 +40,42 @@ RETURN_INDEX = tuple(i.to_bytes(4, "little") for i in range(64))
 
 
 class Id(str):
-    """An id in hexadecimal, with the methods of Ray's ids."""
+    """An id in hexadecimal, with the methods of Ray's ids. The nil id is empty.
+
+    Takes the id's bytes or its hexadecimal text. Raises ValueError for other text, TypeError for other types.
+    """
 
     __slots__ = ()
+    _BYTES: ClassVar[int] = 16
+
+    def __new__(cls, identifier: str | bytes = "") -> Self:
+        if not isinstance(identifier, str | bytes):
+            raise TypeError(f"{cls.__name__} takes bytes or hexadecimal text, not {identifier!r:.80}")
+        return super().__new__(cls, (identifier if isinstance(identifier, bytes) else from_hex(identifier)).hex())
+
+    @classmethod
+    def nil(cls) -> Self:
+        return cls()
+
+    @classmethod
+    def from_hex(cls, hex_id: str | bytes) -> Self:
+        return cls(from_hex(hex_id))
+
+    @classmethod
+    def from_binary(cls, id_bytes: bytes) -> Self:
+        return cls(id_bytes)
+
+    @classmethod
+    def from_random(cls) -> Self:
+        """An id that nothing has."""
+        from secrets import token_bytes
+
+        return cls(token_bytes(cls._BYTES))
+
+    @classmethod
+    def size(cls) -> int:
+        """The length of such ids in bytes."""
+        return cls._BYTES
 
     def hex(self) -> str:
         return str(self)
@@ -46,7 +84,83 @@ class Id(str):
         return bytes.fromhex(self)
 
     def is_nil(self) -> bool:
-        return not self
+        """True also for Ray's spelling of nil, in which all bits are set."""
+        return not self.strip("f")
+
+
+class JobID(Id):
+    __slots__ = ()
+    _BYTES = JOB_ID_BYTES
+
+    @classmethod
+    def from_int(cls, value: builtins.int) -> Self:
+        return cls(value.to_bytes(JOB_ID_BYTES, "little"))
+
+    def int(self) -> builtins.int:
+        return int.from_bytes(self.binary(), "little")
+
+
+class NodeID(Id):
+    __slots__ = ()
+
+
+class WorkerID(Id):
+    __slots__ = ()
+
+
+class TaskID(Id):
+    __slots__ = ()
+
+
+class ActorID(Id):
+    __slots__ = ()
+
+
+class PlacementGroupID(Id):
+    __slots__ = ()
+
+
+class FunctionID(Id):
+    __slots__ = ()
+
+
+class ActorClassID(Id):
+    __slots__ = ()
+
+
+UniqueID = Id
+
+
+def from_hex(text: str | bytes) -> bytes:
+    """The bytes of an id that a user gives in hexadecimal. Raises TypeError or ValueError."""
+    if not isinstance(text, str | bytes):
+        raise TypeError(f"an id in hexadecimal is a string, not {text!r:.80}")
+    try:
+        return bytes.fromhex(text if isinstance(text, str) else text.decode())
+    except ValueError:
+        raise ValueError(f"{text!r:.80} is not an id in hexadecimal") from None
+
+
+def host_of(endpoint: str) -> str:
+    """The host at which others reach the node with this endpoint. Loopback for a node that no other can join."""
+    return endpoint[4:].rpartition(":")[0].strip("[]") if endpoint.startswith("tcp:") else "127.0.0.1"
+
+
+def address_resources(endpoint: str, head: bool) -> dict[str, float]:
+    """The resources that every node offers so that work can name it: `node:<host>`, and one that marks heads."""
+    return {NODE_RESOURCE + host_of(endpoint): 1.0, **({HEAD_RESOURCE: 1.0} if head else {})}
+
+
+def is_address_resource(name: str) -> bool:
+    """Whether a name has the form of those of `address_resources`, rather than a user's such as `node:big`."""
+    if not name.startswith(NODE_RESOURCE):
+        return False
+    return name in (HEAD_RESOURCE, "node:localhost") or "." in name or name.count(":") > 2
+
+
+def without_addresses(amounts: Mapping[str, float]) -> dict[str, float]:
+    """The amounts to list for a node or a cluster. With a name for each node, the others would be hard to find."""
+    return {name: amount for name, amount in amounts.items() if not is_address_resource(name)}
 
 
 def children_prefix(task_id: bytes, attempt: int) -> bytes:

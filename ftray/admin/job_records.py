@@ -232,8 +232,3 @@ def details_of(job: Job, supervisor: ActorRecord | None) -> dict[str, Any]:
 
 def driver_info(job_id: bytes, host: str, pid: int) -> dict[str, str]:
     return {"id": job_id.hex(), "node_ip_address": host, "pid": str(pid)}
-
-
-def host_of(endpoint: str) -> str:
-    """The host in a node's endpoint."""
-    return endpoint[4:].rpartition(":")[0].strip("[]") if endpoint.startswith("tcp:") else "127.0.0.1"

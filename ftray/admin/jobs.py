@@ -20,6 +20,7 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KillActor
 from ftray.gcs.state.submissions import NAMESPACE
 from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, JobState, NodeRecord, NodeState, Table
+from ftray.ids import host_of
 from ftray.wire.text import is_text, visible
 
 FINISHED_MAX = 1_000
@@ -201,7 +202,7 @@ def _driver_details(job: JobRecord, node: NodeRecord | None, outcome: dict[str, 
         **dict.fromkeys(absent),
         "type": "DRIVER",
         "job_id": job.job_id.hex(),
-        "driver_info": records.driver_info(job.job_id, records.host_of(node.endpoint) if node else "", job.driver_pid),
+        "driver_info": records.driver_info(job.job_id, host_of(node.endpoint) if node else "", job.driver_pid),
         "status": records.RUNNING if job.state is JobState.RUNNING else ended,
         "entrypoint": job.entrypoint,
         "message": outcome.get("reason") or (job.cause and job.cause.reason),

@@ -22,6 +22,7 @@ from ftray.gcs.state.tables import (
     NodeRecord,
     WorkerFailureRecord,
 )
+from ftray.ids import host_of
 from ftray.runtime_env import redacted
 from ftray.wire.task_reports import site_of
 
@@ -31,13 +32,6 @@ _ACTOR_STATES = {"PENDING": "PENDING_CREATION", "PLACING": "PENDING_CREATION"}
 _GROUP_STATES = {"PREPARING": "PENDING", "COMMITTING": "PREPARED"}
 _TASK_STATES = {"pending": "PENDING_NODE_ASSIGNMENT", "error": "FAILED"}
 _JOB_STATES = {"PENDING": "PENDING", "RUNNING": "RUNNING"}
-
-
-def host_of(node: NodeRecord) -> str:
-    """The address that other machines use for the node."""
-    if not node.endpoint.startswith("tcp:"):
-        return "127.0.0.1"
-    return node.endpoint.removeprefix("tcp:").rpartition(":")[0].strip("[]")
 
 
 def actor(record: ActorRecord, nodes: NodeTable) -> Row:
@@ -82,11 +76,11 @@ def node(record: NodeRecord, heads: Collection[bytes], peers: Mapping[str, Any])
     return row | {
         "state": record.state.name,
         "gcs_state": row["state"],
-        "node_ip": host_of(record),
+        "node_ip": host_of(record.endpoint),
         "node_name": record.hostname,
         "is_head_node": record.node_id in heads,
         "state_message": row["reason"] or None,
-        "resources_total": record.resources,
+        "resources_total": row["resources"],
     }
 
 
@@ -118,7 +112,7 @@ def jobs(
         error, start_s, end_s = outcome.get("error"), outcome.get("start_s"), outcome.get("end_s")
         failed = outcome.get("failed") or record.cause is not None
         row["reason"] = row["reason"] or (outcome.get("reason", "") if failed else "")
-        host = host_of(nodes[record.node_id]) if record.node_id in nodes else ""
+        host = host_of(nodes[record.node_id].endpoint) if record.node_id in nodes else ""
         rows[job_id] = row | {
             "type": "DRIVER",
             "submission_id": submitted.get(job_id),
@@ -148,7 +142,7 @@ def workers(statuses: Iterable[tuple[NodeRecord, Row]], failures: Iterable[Worke
     """Live drivers and workers from the nodes' statuses, then the dead ones that the GCS remembers."""
     rows: dict[str, Row] = {}
     for record, status in statuses:
-        shared = {"is_alive": True, "node_id": record.node_id.hex(), "ip": host_of(record), "exit_type": None}
+        shared = {"is_alive": True, "node_id": record.node_id.hex(), "ip": host_of(record.endpoint), "exit_type": None}
         for row in status["workers"]:
             rows[row["worker_id"]] = row | shared | {"worker_type": "WORKER"}
         for row in status["drivers"]:
@@ -178,7 +172,7 @@ def references(answers: Iterable[tuple[NodeRecord, Row]]) -> list[Row]:
             "call_site": row["site"] or "disabled",
             "type": "DRIVER" if process["kind"] == "driver" else "WORKER",
             "pid": process["pid"],
-            "ip": host_of(record),
+            "ip": host_of(record.endpoint),
             "node_id": record.node_id.hex(),
             "job_id": process["job_id"],
             "owned": row["owned"],

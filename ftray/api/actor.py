@@ -32,6 +32,7 @@ from ftray.api.actor_handles import _load_handle as _load_handle  # pickled hand
 from ftray.api.arguments import pack
 from ftray.api.entry import get_core, running_core
 from ftray.api.fostering import foster
+from ftray.api.job_config import default_lifetime
 from ftray.api.options import ACTOR_OPTIONS, METHOD_OPTIONS, check_options, check_text, missing, resource_needs
 from ftray.api.placing import captured, is_placed, placing_of
 from ftray.api.typed import Makes, P, T, remote_attribute
@@ -229,7 +230,7 @@ class ActorClass(Makes[T, P]):
     ) -> tuple[ActorCreation, RegisterActor]:
         options = self._ftray_options
         concurrency = options.get("max_concurrency")
-        detached = options.get("lifetime") == "detached"
+        detached = (options.get("lifetime") or default_lifetime(core.runtime.environment)) == "detached"
         max_restarts = restart_limit(options, "max_restarts")
         name = options.get("name") or ""
         environment = core.runtime.environment

@@ -25,7 +25,7 @@ from ftray.api.options import (
 )
 from ftray.api.signatures import arity_from, text_of
 from ftray.api.typed import Method, Of, P, R, T_co, remote_attribute
-from ftray.ids import Id, return_ids
+from ftray.ids import ActorID, return_ids
 from ftray.ownership.calls import DEAD, ActorCalls
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.worker.core import Core, core_or_none
@@ -125,8 +125,8 @@ class ActorHandle(Of[T_co]):
             core.runtime.flush()
 
     @property
-    def _actor_id(self) -> str:
-        return Id(self._ftray_ref._id[:16].hex())
+    def _actor_id(self) -> ActorID:
+        return ActorID(self._ftray_ref._id[:16])
 
     def __getattr__(self, name: str) -> ActorMethod[..., Any]:
         found = self._ftray_methods.get(name)

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from ftray.api.init_arguments import check_new_node
+from ftray.api.init_types import folder_of, warn_ignored
 from ftray.config import Config
 from ftray.session.spec import NodeSpec
 
@@ -21,8 +22,10 @@ INIT_ARGUMENTS = ("num_cpus", "num_gpus", "memory", "resources", "labels", "obje
 """These have the same meaning as in `init`."""
 _RAY_ONLY_ARGUMENTS = (
     "dashboard", "include_", "metrics_", "min_worker_port", "max_worker_port", "node_ip_address", "node_manager_port",
-    "node_name", "object_manager_port", "plasma_", "ray_client_server_port", "raylet_ip_address", "redis_",
-    "runtime_env_agent_port", "temp_dir", "worker_port_list",
+    "node_name", "object_manager_port", "plasma_", "ray_client_server_port", "raylet_", "redis_",
+    "runtime_env_", "temp_dir", "worker_port_list", "gcs_server_port", "huge_pages", "no_monitor", "num_redis_shards",
+    "enable_object_reconstruction", "driver_object_store_memory", "tracing_startup_hook", "ray_debugger_external",
+    "redirect_output", "log_to_stderr", "resource_isolation_config", "proxy_server_url", "skip_env_hook",
 )  # fmt: skip
 """Prefixes of ignored arguments: ports, directories and processes that ftray nodes lack or choose themselves."""
 
@@ -32,6 +35,8 @@ def node_fields(given: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str
 
     Raises TypeError for an unknown name, TypeError or ValueError for invalid resources or labels.
     """
+    # Ray's `init` has the same options with an underscore, and tests pass either.
+    given = {name if name == "_system_config" else name.removeprefix("_"): value for name, value in given.items()}
     check_new_node({name: given.get(name) for name in INIT_ARGUMENTS})
     known = {field.name for field in msgspec.structs.fields(NodeSpec)}
     fields: dict[str, Any] = {}
@@ -39,13 +44,18 @@ def node_fields(given: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str
         if name == "object_store_memory":
             if value is not None:
                 fields["object_store_bytes"] = int(value)
+        elif name == "object_spilling_directory":
+            fields["spill_directory"] = None if value is None else folder_of(name, value)
         elif name == "_system_config":
             fields["config"] = {**config, **_settings(value)}
         elif value is None and name in ("include_dashboard", "dashboard_host"):  # Ray's defaults
             continue
         elif name in known:
             fields[name] = dict(value) if isinstance(value, Mapping) else value
-        elif not name.startswith(_RAY_ONLY_ARGUMENTS):
+        elif name.startswith(_RAY_ONLY_ARGUMENTS):
+            if value and not name.startswith(("redis_", "enable_object")):
+                warn_ignored(f"add_node({name}=...)", "the nodes of a test cluster choose their ports and folders")
+        else:
             from difflib import get_close_matches
 
             near = get_close_matches(name, [*INIT_ARGUMENTS, *known], 1)

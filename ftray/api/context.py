@@ -14,14 +14,27 @@ from ftray.api.actor import current_actor as current_actor_of
 from ftray.api.entry import get_core, running_core
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KvDelete
-from ftray.ids import BUNDLE, GROUP_ID_BYTES, Id, group_resource, plain_resource
+from ftray.ids import (
+    BUNDLE,
+    GROUP_ID_BYTES,
+    ActorID,
+    JobID,
+    NodeID,
+    PlacementGroupID,
+    TaskID,
+    WorkerID,
+    group_resource,
+    host_of,
+    plain_resource,
+    without_addresses,
+)
 from ftray.runtime_env import RuntimeEnv, decode
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.placement import is_driver_node
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Link
-from ftray.worker.core import Core
+from ftray.worker.core import Core, core_or_none
 from ftray.worker.execution.gpus import get_gpu_ids as get_gpu_ids
 from ftray.worker.rpc.gcs_access import HANDLES
 from ftray.worker.runtime.waiting import Answer, block
@@ -100,9 +113,9 @@ class RuntimeContext:
         return self._place[:GROUP_ID_BYTES].hex() or None
 
     @property
-    def current_placement_group_id(self) -> Id:
+    def current_placement_group_id(self) -> PlacementGroupID:
         """The placement group id; nil outside a group."""
-        return Id(self.get_placement_group_id() or "")
+        return PlacementGroupID(self.get_placement_group_id() or "")
 
     @property
     def should_capture_child_tasks_in_placement_group(self) -> bool:
@@ -121,6 +134,10 @@ class RuntimeContext:
                 held, places = lease["resources"].items(), group_resource(BUNDLE, b"")
                 return {plain_resource(name): float(amount) for name, amount in held if not name.startswith(places)}
         return {}
+
+    def get_resource_ids(self) -> dict[str, list[str]]:
+        """Ray's former name for `get_accelerator_ids`."""
+        return self.get_accelerator_ids()
 
     def get_accelerator_ids(self) -> dict[str, list[str]]:
         """The device ids of the current task or actor, by resource."""
@@ -142,28 +159,28 @@ class RuntimeContext:
         return worker is not None and bool(worker.actor_id) and worker.incarnation > 0
 
     @property
-    def job_id(self) -> Id:
-        return Id(self.get_job_id())
+    def job_id(self) -> JobID:
+        return JobID(self.get_job_id())
 
     @property
-    def node_id(self) -> Id:
-        return Id(self.get_node_id())
+    def node_id(self) -> NodeID:
+        return NodeID(self.get_node_id())
 
     @property
-    def worker_id(self) -> Id:
-        return Id(self.get_worker_id())
+    def worker_id(self) -> WorkerID:
+        return WorkerID(self.get_worker_id())
 
     @property
-    def task_id(self) -> Id | None:
+    def task_id(self) -> TaskID | None:
         """None in a driver."""
         task_id = self.get_task_id()
-        return None if task_id is None else Id(task_id)
+        return None if task_id is None else TaskID(task_id)
 
     @property
-    def actor_id(self) -> Id | None:
+    def actor_id(self) -> ActorID | None:
         """None outside an actor."""
         actor_id = self.get_actor_id()
-        return None if actor_id is None else Id(actor_id)
+        return None if actor_id is None else ActorID(actor_id)
 
     def get(self) -> dict[str, Any]:
         """Returns `job_id`, `node_id`, `namespace` and, if set, `task_id` and `actor_id`."""
@@ -190,6 +207,11 @@ class RuntimeContext:
             os.path.dirname(os.path.dirname(parse_process_endpoint(self._core.runtime.endpoint).socket))
         )
 
+    def get_temp_dir(self) -> str:
+        """The folder that holds the session directories of this machine."""
+        socket = parse_process_endpoint(self._core.runtime.endpoint).socket.removeprefix("unix:")
+        return os.path.dirname(os.path.dirname(os.path.dirname(socket)))
+
     @property
     def gcs_address(self) -> str:
         """The address of the head nodes, in a form that `init` accepts."""
@@ -214,7 +236,7 @@ class _ToolLink:
         self.answer.fail(FtrayError(f"the raylet did not answer: {reason}"))
 
 
-def ask_raylet(what: str, **arguments: Any) -> Any:
+def ask_raylet(what: str, /, **arguments: Any) -> Any:
     """Sends a CLI query to the local raylet and returns the decoded reply. Raises FtrayError."""
     core = running_core()
     if not core.runtime.raylet_endpoint:  # local mode
@@ -248,7 +270,12 @@ def nodes() -> list[dict[str, Any]]:
             "NodeID": record.node_id.hex(),
             "Alive": record.state == 1,
             "NodeManagerHostname": record.hostname,
-            "NodeManagerAddress": record.endpoint,
+            "NodeManagerAddress": host_of(record.endpoint),
+            "NodeManagerPort": int(record.endpoint.rpartition(":")[2]) if record.endpoint.startswith("tcp:") else 0,
+            "NodeName": host_of(record.endpoint),
+            "Endpoint": record.endpoint,
+            "DeathReasonMessage": record.cause.reason if record.cause is not None else "",
+            "alive": record.state == 1,
             "Resources": dict(record.resources),
             "Labels": dict(record.labels),
             "Pid": record.pid,
@@ -259,11 +286,11 @@ def nodes() -> list[dict[str, Any]]:
 
 
 def cluster_resources() -> dict[str, float]:
-    """The total resources of all live nodes."""
+    """The total resources of all live nodes, without their `node:<ip>` resources, which `nodes` lists."""
     total: dict[str, float] = {}
     for node in nodes():
         if node["Alive"]:
-            for name, amount in node["Resources"].items():
+            for name, amount in without_addresses(node["Resources"]).items():
                 total[name] = total.get(name, 0.0) + amount
     return total
 
@@ -271,10 +298,30 @@ def cluster_resources() -> dict[str, float]:
 def available_resources() -> dict[str, float]:
     """The cluster's currently free resources. A task's resources are free once `get` has returned its result; an
     actor's once it is killed or its last handle is released."""
+    return free_resources(addresses=False)
+
+
+def free_resources(*, addresses: bool) -> dict[str, float]:
+    """`available_resources`, with or without the `node:<ip>` resources."""
     core = running_core()
     _flush_releases(core)
     answer = ask_raylet("resources", asker=core.runtime.worker_id.hex())
-    return {name: max(0.0, amount) for name, amount in answer["available"].items()}
+    free = answer["available"] | (answer.get("available_addresses", {}) if addresses else {})
+    return {name: max(0.0, amount) for name, amount in free.items()}
+
+
+def get_node_ip_address(address: str | None = None) -> str:
+    """The address at which the other machines of the cluster reach this one, as `nodes` lists it.
+
+    It is a host name if the node advertises one, and 127.0.0.1 in a session that no other machine can join. Without a
+    session, it is this machine's address on the route to `address` (`host:port`), or on the default route.
+    """
+    core = core_or_none()
+    if core is not None:
+        return host_of(parse_process_endpoint(core.runtime.endpoint).address)
+    from ftray.session.own_address import default_route_address, source_for
+
+    return (address and source_for(host_of(f"tcp:{address}"))) or default_route_address()
 
 
 def _flush_releases(core: Core) -> None:

@@ -5,6 +5,7 @@ Role: checks. It imports almost nothing, because node startup waits for it. `ini
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 
 from ftray.wire.text import is_text
@@ -13,13 +14,80 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-WITHOUT_EFFECT = frozenset(("configure_logging", "logging_format", "logging_config"))
-"""Options of Ray's `init` that are accepted and ignored."""
+WITHOUT_EFFECT = frozenset(
+    (
+        "configure_logging", "logging_format", "logging_config", "_redis_username", "_redis_password",
+        "_redis_max_memory", "_enable_object_reconstruction", "_skip_env_hook",
+    )
+)  # fmt: skip
+"""Options of Ray's `init` that configure what ftray does not have, or always does. They are accepted silently."""
+IGNORED = {
+    "_plasma_directory": "the object store is in memory, and spills to `object_spilling_directory`",
+    "_driver_object_store_memory": "drivers share their node's store, whose size is `object_store_memory`",
+    "_node_ip_address": "the address of a node is set by `ftray start --host`, or by FTRAY_NODE_HOST",
+    "_node_name": "nodes are told apart by their `labels`",
+    "_metrics_export_port": "the dashboard serves the metrics, with `include_dashboard=True`",
+    "_tracing_startup_hook": "`trace=True` records a trace",
+    "proxy_server_url": "the dashboard needs no proxy to reach the nodes",
+    **dict.fromkeys(
+        ("enable_resource_isolation", "cgroup_path", "system_reserved_cpu", "system_reserved_memory"),
+        "ftray creates no control groups; run it in a container or a systemd unit",
+    ),
+}
+"""Options of Ray's `init` that are ignored with a warning -> what to do instead."""
+RENAMED = frozenset(("_memory", "_temp_dir", "object_spilling_directory", "_object_spilling_directory"))
+"""Options of Ray's `init` that `node_options` translates."""
+RAY_SETTINGS = (
+    "object_spilling_", "automatic_object_spilling", "max_io_workers", "min_spilling_size", "local_fs_capacity",
+    "health_check_", "num_heartbeats", "raylet_", "gcs_rpc_", "gcs_server_", "task_retry_delay", "object_timeout",
+    "object_manager_", "object_store_full", "max_direct_call", "lineage_pinning", "memory_monitor_refresh",
+    "memory_usage_threshold", "scheduler_", "enable_", "worker_register_timeout", "metrics_report_interval",
+    "idle_worker_killing", "kill_idle_workers", "task_events_", "fetch_",
+)  # fmt: skip
+"""Prefixes of the entries of `_system_config` that tune Ray's own processes."""
+
+
+def warn_ignored(what: str, advice: str) -> None:
+    import logging
+
+    logging.getLogger("ftray").warning("%s has no effect: %s", what, advice)
+
+
+def node_options(others: Mapping[str, Any]) -> dict[str, Any]:
+    """The `session_root` and `spill_directory` of a new node, from Ray's options. Warns of those that are ignored.
+
+    Raises TypeError or ValueError for an invalid folder."""
+    for name, advice in IGNORED.items():
+        if others.get(name):
+            warn_ignored(f"ftray.init({name}=...)", advice)
+    spill = "object_spilling_directory" if "object_spilling_directory" in others else "_object_spilling_directory"
+    names = {"session_root": "_temp_dir", "spill_directory": spill}
+    return {field: folder_of(name, others[name]) for field, name in names.items() if others.get(name) is not None}
+
+
+def folder_of(name: str, given: object) -> str:
+    """The absolute path of a folder that an option names. Raises TypeError or ValueError."""
+    path = os.fspath(given) if isinstance(given, os.PathLike) else given
+    if not isinstance(path, str):
+        raise TypeError(f"{name} must be the path of a folder, not {given!r:.80}")
+    if not path or "\0" in path:
+        raise ValueError(f"{name} must be the path of a folder, not {given!r:.80}")
+    return os.path.abspath(path)
+
+
+def own_settings(system_config: Mapping[str, Any]) -> dict[str, Any]:
+    """`_system_config` without Ray's settings, of which it warns. Other unknown names stay, and are refused later."""
+    from ftray.config import Config
+
+    rays = [x for x in system_config if x not in Config.__struct_fields__ and str(x).startswith(RAY_SETTINGS)]
+    for name in rays:
+        warn_ignored(f"_system_config[{name!r}]", "it is a setting of Ray's processes")
+    return {name: value for name, value in system_config.items() if name not in rays}
 
 
 def check_names(others: Mapping[str, Any], init: Callable[..., Any]) -> None:
     """Raises TypeError for options that `init` does not have."""
-    unknown = sorted(set(others) - WITHOUT_EFFECT)
+    unknown = sorted(set(others) - WITHOUT_EFFECT - RENAMED - IGNORED.keys())
     if unknown:
         import inspect
         from difflib import get_close_matches

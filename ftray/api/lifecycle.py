@@ -15,7 +15,16 @@ import sys
 import threading
 
 from ftray.api.importing import load
-from ftray.api.init_types import check_names, check_trace, check_types, checkpoint_location, dashboard_fields, set_level
+from ftray.api.init_types import (
+    check_names,
+    check_trace,
+    check_types,
+    checkpoint_location,
+    dashboard_fields,
+    node_options,
+    own_settings,
+    set_level,
+)
 from ftray.session.launcher import STOP_TIMEOUT_S, NodeProcess, NotStartedError
 
 TYPE_CHECKING = False
@@ -24,6 +33,7 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Any
 
+    from ftray.api.job_config import JobConfig
     from ftray.worker.core import Core
 
 START_TIMEOUT_S = 30.0
@@ -105,7 +115,7 @@ def init(
     labels: Mapping[str, str] | None = None,
     object_store_memory: int | None = None,
     namespace: str | None = None,
-    log_to_driver: bool = True,
+    log_to_driver: bool | None = True,
     ignore_reinit_error: bool = False,
     logging_level: int | str | None = None,
     runtime_env: Mapping[str, Any] | None = None,
@@ -116,6 +126,7 @@ def init(
     dashboard_host: str | None = None,
     dashboard_port: int | None = None,
     checkpoint_dir: str | os.PathLike[str] | None = None,
+    job_config: JobConfig | None = None,
     _system_config: Mapping[str, Any] | None = None,
     **others: Any,
 ) -> Session:
@@ -153,6 +164,9 @@ def init(
     `checkpoint_dir` (default: FTRAY_CHECKPOINT_DIR) is a folder or an fsspec URL for the results of tasks with
     `checkpoint=True`. A later run of the program with the same directory skips those calls. An empty string means none.
 
+    `job_config` is Ray's `JobConfig`. Of Ray's other options, `_memory` is `memory`, `_temp_dir` is the new node's
+    FTRAY_SESSION_ROOT and `object_spilling_directory` its FTRAY_SPILL_DIRECTORY. Those without effect log a warning.
+
     Returns a `Session`, usable as a context manager. Raises AlreadyInitializedError (unless `ignore_reinit_error`),
     ClusterNotFoundError if there is nothing to join, GcsUnavailableError if too few heads are running,
     AuthenticationError for a wrong token, ValueError or TypeError for invalid arguments, RuntimeEnvSetupError for a
@@ -176,6 +190,17 @@ def init(
     check_types(address, namespace, logging_level, _system_config, flags)
     if logging_level is not None:
         set_level(logging_level)
+    folders = node_options(others)
+    if memory is None:
+        memory = others.get("_memory")
+    if _system_config:
+        _system_config = own_settings(_system_config)
+    if job_config is not None:
+        from ftray.api.job_config import apply
+
+        namespace, runtime_env = apply(job_config, namespace, runtime_env)
+    if log_to_driver is None:  # Ray's default
+        log_to_driver = True
     new_node = {
         "num_cpus": num_cpus, "num_gpus": num_gpus, "memory": memory, "resources": resources, "labels": labels,
         "object_store_memory": object_store_memory,
@@ -198,8 +223,8 @@ def init(
             if local_mode:
                 return _start_session(address, new_node, namespace or "", runtime_env, _system_config, checkpoints)
             session = _begin(
-                address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace, dashboard,
-                checkpoints,
+                address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace,
+                {**dashboard, **folders}, checkpoints,
             )  # fmt: skip
             _show_progress(bool(progress))
             return session
@@ -252,7 +277,7 @@ def _begin(
     runtime_env: Mapping[str, Any] | None,
     system_config: Mapping[str, Any] | None,
     trace: bool | str,
-    dashboard: Mapping[str, Any],
+    fields: Mapping[str, Any],
     checkpoint_dir: str,
 ) -> Session:
     global _session, _node, _registered_at_fork
@@ -279,7 +304,7 @@ def _begin(
             runtime_env = check_environment(runtime_env)
         if _node is not None:
             check_new_node(new_node)
-            _node.begin({**node_spec(new_node, system_config), **dashboard})
+            _node.begin({**node_spec(new_node, system_config), **fields})
         found = None if own_cluster else _find(str(address))
         if not own_cluster and found is None:
             from ftray.api.driver_node import driver_node_spec
@@ -306,7 +331,7 @@ def _begin(
         raise
     _session = Session(core, info, printer, traced)
     atexit.register(shutdown)
-    if dashboard and "dashboard_url" in info:
+    if "include_dashboard" in fields and "dashboard_url" in info:
         print(f"The dashboard is at {info['dashboard_url']}; `ftray dashboard` prints a login link.", file=sys.stderr)
     return _session
 
@@ -408,8 +433,10 @@ def _find(address: str) -> dict[str, Any] | None:
     return info
 
 
-def shutdown() -> None:
-    """Ends the session. Everything that it started has stopped on return. Does nothing without a session."""
+def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = True) -> None:
+    """Ends the session. Everything that it started has stopped on return. Does nothing without a session.
+
+    The arguments are Ray's, and change nothing."""
     global _session, _node
     with _session_lock:
         session, _session = _session, None

@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
+ObjectID = ObjectRef
+"""Ray's former name for it."""
+
 
 class Defaults:
     """What `init` has set for this program's calls."""

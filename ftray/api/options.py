@@ -23,7 +23,9 @@ RESOURCE_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources")
 GROUP_OPTIONS = ("placement_group", "placement_group_bundle_index", "placement_group_capture_child_tasks")
 PLACING_OPTIONS = frozenset(("scheduling_strategy", "label_selector", "accelerator_type", *GROUP_OPTIONS))
 """Validated together by `placing.py`."""
-COMMON = (*RESOURCE_OPTIONS, *PLACING_OPTIONS, "name", "runtime_env")
+HINTS = ("enable_task_events", "_labels", "_metadata")
+"""Ray's options for its own bookkeeping. They are accepted, and change nothing."""
+COMMON = (*RESOURCE_OPTIONS, *PLACING_OPTIONS, *HINTS, "name", "runtime_env")
 AHEAD_OPTIONS = ("generator_backpressure_num_objects", "_generator_backpressure_num_objects")
 """Two names for one option: the maximum number of unread items of a streaming task."""
 TASK_OPTIONS = frozenset(
@@ -47,7 +49,7 @@ ACTOR_OPTIONS = frozenset(
     )
 )
 METHOD_OPTIONS = frozenset(
-    ("num_returns", "name", "max_task_retries", "retry_exceptions", "concurrency_group", *AHEAD_OPTIONS)
+    ("num_returns", "name", "max_task_retries", "retry_exceptions", "concurrency_group", *AHEAD_OPTIONS, *HINTS)
 )
 
 
@@ -60,9 +62,26 @@ TASK_ONLY_OPTIONS = {
 """Task-only option -> the reason why actors lack it."""
 
 
+_TENSORS = "tensors travel through the object store; use torch.distributed to send them between GPUs"
+UNSUPPORTED: dict[str, tuple[tuple[Any, ...], str]] = {
+    "fallback_strategy": (([],), "use a NodeLabelSchedulingStrategy with `soft` conditions"),
+    "object_store_memory": ((0,), "the store is not reserved, and spills to disk when it is full; request `memory`"),
+    "tensor_transport": (("object_store", "OBJECT_STORE"), _TENSORS),
+    "enable_tensor_transport": ((False,), _TENSORS),
+    "_num_objects_per_yield": ((1,), "yield each value by itself"),
+    "_actor_generator_backpressure_num_objects": ((-1,), "set generator_backpressure_num_objects for each method"),
+}
+"""Ray's options that ftray refuses -> the values that ask for nothing, and what to do instead."""
+
+
 def check_options(options: Mapping[str, Any], known: frozenset[str], what: str) -> None:
     """Raises TypeError for an unknown option, ValueError or TypeError for a wrong value."""
     for name, value in options.items():
+        if name in UNSUPPORTED and name not in known:
+            unset, advice = UNSUPPORTED[name]
+            if value is None or value in unset:
+                continue
+            raise TypeError(f"ftray does not have the option {name} (of {what}): {advice}")
         if name not in known and name in TASK_ONLY_OPTIONS:
             raise TypeError(f"{name} is an option of tasks, not of {what}: {TASK_ONLY_OPTIONS[name]}")
         if name not in known:
@@ -125,9 +144,19 @@ def _check_value(name: str, value: Any, what: str) -> None:
     elif name == "lifetime":
         if value not in ("detached", "non_detached"):
             raise ValueError(f"lifetime of {what} must be 'detached' or None, not {value!r}")
-    elif name in ("get_if_exists", "allow_out_of_order_execution", "speculative", "checkpoint", "durable"):
+    elif name in (
+        "get_if_exists",
+        "allow_out_of_order_execution",
+        "speculative",
+        "checkpoint",
+        "durable",
+        "enable_task_events",
+    ):
         if not isinstance(value, bool):
             raise TypeError(f"{name} of {what} must be a bool, not {value!r}")
+    elif name in ("_labels", "_metadata"):
+        if not isinstance(value, Mapping):
+            raise TypeError(f"{name} of {what} must be a dict, not {value!r}")
     elif name == "event_loop" and value not in ("asyncio", "trio"):
         raise ValueError(f"event_loop of {what} must be 'asyncio' or 'trio', not {value!r}")
 

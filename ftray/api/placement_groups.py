@@ -18,7 +18,7 @@ from ftray.exceptions import FtrayError, GetTimeoutError, TaskPlacementGroupRemo
 from ftray.gcs.state.commands import CreateGroup, CreateGroupWhere, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState, Result
-from ftray.ids import GROUP_ID_BYTES, PUT_INDEX, Id, actor_group_id
+from ftray.ids import GROUP_ID_BYTES, PUT_INDEX, PlacementGroupID, actor_group_id
 from ftray.ownership.objects import PENDING
 from ftray.scheduling.resources import ResourceSet
 from ftray.serialization.codec import serialize
@@ -34,9 +34,9 @@ class PlacementGroup:
     """A handle to a placement group, which can be passed to others. The group lives until its program ends or it is
     removed, regardless of handles."""
 
-    def __init__(self, id: bytes, bundles: Sequence[Mapping[str, float]] | None = None) -> None:
-        self._id = id
-        self._bundles = None if bundles is None else [dict(each) for each in bundles]
+    def __init__(self, id: bytes | PlacementGroupID, bundle_cache: Sequence[Mapping[str, float]] | None = None) -> None:
+        self._id = PlacementGroupID(id).binary()
+        self._bundles = None if bundle_cache is None else [dict(each) for each in bundle_cache]
 
     @staticmethod
     def empty() -> PlacementGroup:
@@ -44,9 +44,9 @@ class PlacementGroup:
         return PlacementGroup(b"", ())
 
     @property
-    def id(self) -> Any:
+    def id(self) -> PlacementGroupID:
         """The group's id, with `hex()` and `binary()`."""
-        return Id(self._id.hex())
+        return PlacementGroupID(self._id)
 
     def binary(self) -> bytes:
         return self._id

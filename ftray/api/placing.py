@@ -42,6 +42,8 @@ def strategy_of(options: Mapping[str, Any], what: str) -> Any:
     if strategy is not None and not isinstance(strategy, STRATEGIES) and strategy not in ("DEFAULT", "SPREAD"):
         names = ", ".join(('"DEFAULT"', '"SPREAD"', *(f"a {each.__name__}" for each in STRATEGIES)))
         raise ValueError(f"scheduling_strategy of {what} must be one of {names}, not {strategy!r}")
+    if _is_unset(strategy):
+        strategy = None
     group = options.get("placement_group")
     if group in (None, "default"):
         index = options.get("placement_group_bundle_index")
@@ -103,7 +105,12 @@ def _in_group(strategy: PlacementGroupSchedulingStrategy, needs: Mapping[str, fl
 
 def is_placed(options: Mapping[str, Any]) -> bool:
     """Whether the options set a placement, even the default one. If so, no placement group captures the call."""
-    return options.get("scheduling_strategy") is not None or options.get("placement_group", "default") != "default"
+    return not _is_unset(options.get("scheduling_strategy")) or options.get("placement_group", "default") != "default"
+
+
+def _is_unset(strategy: Any) -> bool:
+    in_group = isinstance(strategy, PlacementGroupSchedulingStrategy)
+    return strategy is None or (in_group and strategy.placement_group == "default")
 
 
 def captured(place: bytes) -> dict[str, Any]:

@@ -6,7 +6,7 @@ Role: validated user input. `placing.py` converts it to the wire form.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from ftray.wire.placement import ABSENT, EXISTS, IN, NOT_IN, LabelRule
 
@@ -116,25 +116,25 @@ def _conditions(given: Any, what: str) -> dict[str, _Match]:
 class PlacementGroupSchedulingStrategy:
     """Runs in a placement group: in any bundle, or in the one with the given index. With
     `placement_group_capture_child_tasks`, children without their own strategy run in the group too. A group of None
-    opts out of any placement group, even a capturing one."""
+    opts out of any placement group, even a capturing one. "default" is the same as no strategy."""
 
     def __init__(
         self,
-        placement_group: PlacementGroup | None,
+        placement_group: PlacementGroup | Literal["default"] | None,
         placement_group_bundle_index: int = -1,
         placement_group_capture_child_tasks: bool | None = None,
     ) -> None:
         from ftray.api.placement_groups import PlacementGroup
 
-        if placement_group is not None and not isinstance(placement_group, PlacementGroup):
+        if placement_group not in (None, "default") and not isinstance(placement_group, PlacementGroup):
             raise ValueError(f"placement_group must be a PlacementGroup or None, not {placement_group!r}")
         index = placement_group_bundle_index
         if isinstance(index, bool) or not isinstance(index, int) or index < -1:
             raise ValueError(f"placement_group_bundle_index must be an index, or -1 for any bundle, not {index!r}")
-        bundles = 0 if placement_group is None else placement_group.bundle_count
+        bundles = placement_group.bundle_count if isinstance(placement_group, PlacementGroup) else 0
         if index >= bundles:
             raise ValueError(f"the placement group has {bundles} bundles, and none {index}")
-        self.placement_group = placement_group
+        self.placement_group: Any = placement_group
         self.placement_group_bundle_index = index
         self.placement_group_capture_child_tasks = placement_group_capture_child_tasks
 

@@ -31,6 +31,7 @@ from ftray.admin.jobs import JobTable, now_ms
 from ftray.api.submitted import JOB_VARIABLE, JobLink
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.state.tables import ActorRecord, ActorState, Change, NodeRecord, Table, kv_key
+from ftray.ids import host_of
 from ftray.jobs.entrypoint import Entrypoint, node_variables, variables_for
 from ftray.jobs.output import COPIES, OutputWriter, choose_copies
 from ftray.runtime_env import decode
@@ -223,7 +224,7 @@ class _Supervision:
         own, recent, kept = nodes[self._runtime.node_id], time.monotonic() - COPY_RETRY_S, list(copies)
         able = [node for node in nodes.values() if self._lost_copies.get(node.node_id, recent) <= recent]
         added = choose_copies(able, own, self._gcs.endpoints, kept, self._submission.supervisor)[len(kept) :]
-        attempt = known or Attempt(self._incarnation, now_ms(), own.node_id, records.host_of(own.endpoint), ())
+        attempt = known or Attempt(self._incarnation, now_ms(), own.node_id, host_of(own.endpoint), ())
         listed = dict.fromkeys((*attempt.log_copies, *(node.node_id for node in added)))
         attempt = msgspec.structs.replace(attempt, log_copies=tuple(listed)[-COPIES_LISTED_MAX:])
         if attempt != known:

@@ -25,11 +25,12 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import RegisterNode
 from ftray.gcs.state.tables import Code, Result
-from ftray.ids import NODE_ID_BYTES
+from ftray.ids import NODE_ID_BYTES, address_resources
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
 from ftray.raylet.workers.fork_client import ForkServerSpec, start_by_fork
+from ftray.scheduling.resources import ResourceSet
 from ftray.session import dir_lock
 from ftray.session.gpus import Gpus
 from ftray.session.node_storage import LocalStorage, NodeStorage
@@ -77,6 +78,8 @@ class Node:
         self.autoscaler: AutoscalerHost | None = None
         self._cleanups: list[Callable[[], None]] = []
         """Run in reverse order."""
+        self._offered: dict[str, float] | None = None
+        """The registered resources, with those that name this node."""
         token = token_of(spec, environ)
         self._tls_dir = checked_tls_dir(spec, environ)
         try:
@@ -85,6 +88,8 @@ class Node:
             raise SpecError(str(error)) from None
         gpus = gpus_of(spec, environ)
         resources, store_bytes = resources_of(spec, gpus), store_bytes_of(spec)
+        if spec.spill_directory:
+            environ = {**environ, "FTRAY_SPILL_DIRECTORY": spec.spill_directory}
         self._storage = storage or LocalStorage(environ, config)
         self.session_dir = self._storage.open_session(spec.session_root, token)
         self._cleanups.append(self._storage.close_session)
@@ -279,7 +284,12 @@ class Node:
     def _registration(self, incarnation: int) -> RegisterNode:
         info = self.info
         endpoint, host = info.address or info.raylet_endpoint, shown(system.hostname())
-        return RegisterNode(info.node_id, endpoint, info.resources, info.labels, incarnation, host, system.getpid())
+        if self._offered is None:  # A joining node knows its address only now.
+            named = {} if self.spec.of_driver else address_resources(endpoint, info.head)
+            new = {name: amount for name, amount in named.items() if name not in info.resources}
+            self.raylet.leases.scheduler.change_total(ResourceSet.of(new).units, 1)
+            self._offered = {**info.resources, **new}
+        return RegisterNode(info.node_id, endpoint, self._offered, info.labels, incarnation, host, system.getpid())
 
     def _heartbeat_share(self) -> float:
         if not self.info.head:

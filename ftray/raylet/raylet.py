@@ -18,6 +18,7 @@ from ftray.raylet.admin.job_logs import JobLogQueries
 from ftray.raylet.admin.local_status import LocalStatus
 from ftray.raylet.admin.log_queries import LogQueries
 from ftray.raylet.admin.metrics import NodeMetrics
+from ftray.raylet.admin.object_copies import on_object_copies
 from ftray.raylet.admin.process_queries import ProcessQueries
 from ftray.raylet.admin.queries import StateQueries, on_stop
 from ftray.raylet.admin.query_relay import on_relay
@@ -330,6 +331,7 @@ class Raylet:
                 "metrics": self.metrics.on_query,
                 "utilization": self.metrics.utilization.on_query,
                 "memory": processes.on_memory,
+                "object_copies": partial(on_object_copies, store.table, self.pulls),
                 "pending": processes.on_pending,
                 "tasks": self.task_queries.on_tasks,
                 "cancel": processes.on_cancel,

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 STOP_TIMEOUT_S = 5.0
 STDERR_TAIL_BYTES = 8192
-FOLDERS = ("session_root", "gcs_dir")
+FOLDERS = ("session_root", "spill_directory", "gcs_dir")
 """Spec fields that are paths, and need not be valid UTF-8."""
 JOB_VARIABLES = ("FTRAY_SETUP_HOOKS",)
 """These belong to the launcher's job. A node may serve other jobs too, so it does not inherit them."""

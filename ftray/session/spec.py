@@ -49,6 +49,8 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     labels: dict[str, str] | None = None
     object_store_bytes: int | None = None
     session_root: str | None = None
+    spill_directory: str | None = None
+    """None: FTRAY_SPILL_DIRECTORY, or else the session's folder."""
     host: str | None = "127.0.0.1"
     """The listen address. None, for a joining node: the address at which the other members reach this machine."""
     advertise: str | None = None
@@ -132,6 +134,7 @@ def parse_spec(line: bytes) -> NodeSpec:
         except UserFileError as error:
             raise SpecError(f"invalid node specification: {error}") from None
     spec.session_root = received(spec.session_root) if spec.session_root else None
+    spec.spill_directory = received(spec.spill_directory) if spec.spill_directory else None
     spec.gcs_dir = received(spec.gcs_dir) if spec.gcs_dir else None
     if not spec.head and not spec.address:
         raise SpecError("a non-head node needs a head's address: host:port")

@@ -382,6 +382,10 @@ class ObjectTable:
         entry = self._objects.get(object_id) if isinstance(object_id, bytes) else None
         return entry is not None and entry.sealed and not entry.lost
 
+    def is_spilled(self, object_id: bytes) -> bool:
+        """Whether the object is here and has a file."""
+        return object_id in self and self._objects[object_id].row().on_disk
+
     def primaries(self) -> Iterator[tuple[bytes, int, bytes]]:
         """Id, size and owner of each complete primary copy."""
         for entry in self._objects.values():

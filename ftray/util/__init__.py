@@ -14,6 +14,7 @@ _WHERE = {
     "map_unordered": "ftray.util.completion",
     "prefetch": "ftray.util.prefetching",
     "list_named_actors": "ftray.api.actor",
+    "get_node_ip_address": "ftray.api.context",
     "placement_group": "ftray.api.placement_groups",
     "remove_placement_group": "ftray.api.placement_groups",
     "get_placement_group": "ftray.api.placement_groups",
@@ -51,6 +52,7 @@ def __dir__() -> list[str]:
 
 if TYPE_CHECKING:
     from ftray.api.actor import list_named_actors as list_named_actors
+    from ftray.api.context import get_node_ip_address as get_node_ip_address
     from ftray.api.placement_groups import get_current_placement_group as get_current_placement_group
     from ftray.api.placement_groups import get_placement_group as get_placement_group
     from ftray.api.placement_groups import placement_group as placement_group

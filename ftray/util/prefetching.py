@@ -12,6 +12,7 @@ from typing import Any
 from ftray.api.context import nodes as all_nodes
 from ftray.api.entry import get_core
 from ftray.api.objects import check_refs
+from ftray.ids import without_addresses
 from ftray.worker.objects.prefetching import Prefetch
 from ftray.worker.objects.refs import ObjectRef
 
@@ -41,7 +42,7 @@ def prefetch(refs: ObjectRef[Any] | Sequence[ObjectRef[Any]], nodes: Iterable[st
 
 def _node_ids(given: Any) -> list[bytes]:
     """Resolves the `nodes` argument to node ids. Raises TypeError or ValueError."""
-    living = {node["NodeID"]: node["Resources"] for node in all_nodes() if node["Alive"]}
+    living = {node["NodeID"]: without_addresses(node["Resources"]) for node in all_nodes() if node["Alive"]}
     if given is None:
         return [bytes.fromhex(node_id) for node_id, offers in living.items() if offers.keys() - {"memory"}]
     if isinstance(given, str | bytes) or not isinstance(given, Iterable):

@@ -254,6 +254,7 @@ def test_dynamic_returns() -> None:
 
 def test_fixed_numbers_of_returns() -> None:
     assert ftray.get(count.options(num_returns=3).remote(3)) == [0, 1, 2]
+    assert ftray.get(count.options(num_returns=1).remote(1)) == 0
     with pytest.raises(TypeError, match="num_returns is 1, but the task returned the generator count"):
         ftray.get(count.options(num_returns=1).remote(3))
 

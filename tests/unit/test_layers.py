@@ -84,7 +84,7 @@ EVERYTHING = ("ftray", "ftray.*")
 # Who may import whom. A name stands for itself and all below it, but "ftray" is only the package's own module of public
 # names, and "ftray.*" is all of ours. A package may always import itself.
 MAY_IMPORT: dict[str, tuple[str, ...]] = {
-    "ftray": ("ftray.api", "ftray.exceptions"),
+    "ftray": ("ftray.api", "ftray.exceptions", "ftray.ids"),
     "ftray.ids": (),
     "ftray.config": (),
     "ftray.exceptions": (),
@@ -117,6 +117,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.autoscaler.sdk": ("ftray.api",),
     "ftray.api": BELOW_API,
     "ftray.util": ("ftray", "ftray.api", *BELOW_API),
+    "ftray.experimental": ("ftray.api", *BELOW_API),
     "ftray.jobs": ("ftray.api", *BELOW_API),
     "ftray.job_submission": ("ftray.jobs",),
     "ftray.compat": ("ftray", "ftray.api", "ftray.util", "ftray.experimental", *BELOW_API),

@@ -54,6 +54,8 @@ NOT_SIMULATED = {
 ALLOWED = {
     "checkpoints/storage.py": {"os.path.expanduser"},  # of the user's argument
     "checkpoints/fingerprint.py": {"threading.Lock", "threading.RLock", "threading.local"},  # types in users' values
+    "api/init_types.py": {"os.path.abspath"},  # for a real node process
+    "api/job_config.py": {"os.path.abspath"},  # for the real import path
     "api/output.py": {"os.get_terminal_size"},  # only for a real terminal
     "session/addresses.py": {"os.path.abspath"},  # of a path on the command line
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server

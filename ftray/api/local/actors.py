@@ -12,13 +12,16 @@ from __future__ import annotations
 
 import os
 import threading
+from contextlib import nullcontext
 from functools import partial
+from types import AsyncGeneratorType
 from typing import TYPE_CHECKING, Any
 
 from ftray.api.local.calls import Call, IdRef
 from ftray.api.local.core import Place
 from ftray.api.local.items import LoopProducer, Producer
 from ftray.api.local.loops import AsyncioLoop, Loop, TrioLoop, run_to_completion
+from ftray.api.local.variables import Variables
 from ftray.exceptions import ActorExit, SerializationError
 from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorPlacing, DeathCauseRecord, RegisterActor
 from ftray.gcs.state.lifecycle import WAITING
@@ -31,9 +34,9 @@ from ftray.serialization.actor_state import StateCodec
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import ActorCreation
 from ftray.worker.actor_host.modes import ActorMethods
-from ftray.worker.execution.generators import iterate
+from ftray.worker.execution.generators import iterate, only_async_value
 from ftray.worker.rpc.held_state import STATE_BYTES_MAX
-from ftray.worker.runtime.coroutines import must_await
+from ftray.worker.runtime.coroutines import construct, must_await
 from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import death_error
 from ftray.worker.submission.actor_submitter import ActorSubmitter
@@ -129,6 +132,8 @@ class MethodCall(Call):
             result = self.call()
             if must_await(result):
                 result = await result
+            elif type(result) is AsyncGeneratorType and self.task.num_returns == 1:
+                result = await only_async_value(result)
             elif hasattr(result, "__aiter__") and self.task.num_returns > 1:
                 result = [item async for item in result]
             if self.deliver(result):
@@ -311,7 +316,10 @@ class ConstructorCall(Call):
 
     async def coroutine(self) -> None:
         """Like `run`, in the actor's loop."""
-        self._on_constructed(self.call())
+        cls = self.core.function(self.local_actor.creation.class_id)
+        self.find = lambda: lambda *args, **kwargs: construct(cls, args, kwargs)
+        with Variables(self.environment) if self.environment else nullcontext():
+            self._on_constructed(await self.call())
 
     def _on_constructed(self, instance: Any) -> None:
         self.local_actor.mode = ActorMethods(self.local_actor.creation, instance)

@@ -14,19 +14,19 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from types import GeneratorType
 from typing import TYPE_CHECKING, Any
 
 from ftray.api.local.core import Place, place
 from ftray.api.local.items import Producer
 from ftray.api.local.variables import Variables
-from ftray.exceptions import ActorExit, FtrayError, SerializationError
+from ftray.exceptions import ActorExit, FtrayError
 from ftray.ids import return_id
 from ftray.ownership.objects import PENDING
 from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.codec import Serialized, deserialize_args, loading_refs, serialize
 from ftray.serialization.errors import task_error_payload
-from ftray.worker.execution.generators import iterate
-from ftray.worker.execution.results import explain_unserializable
+from ftray.worker.execution.generators import iterate, only_value
 from ftray.worker.runtime.context import TaskContext, current_task, task_context
 from ftray.worker.submission.streams import HANDLE_INDEX
 from ftray.worker.submission.task_submitter import TaskSubmitter
@@ -195,10 +195,8 @@ class Call:
             self.core.streams.producers[self.task.task_id] = self.producer(result)
             return False
         if count == 1:
-            try:
-                self.store(0, serialize(result, "return value"))
-            except SerializationError as error:
-                raise explain_unserializable(result, error) from None
+            value = self.scope.run(only_value, result) if type(result) is GeneratorType else result
+            self.store(0, serialize(value, "return value"))
         elif count > 1:
             self._split_returns(result)
         return True

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ftray.gcs.state.commands import AnyCommand, BundlesCommitted, BundlesPrepared, CreateGroup, GroupPlacing
-from ftray.gcs.state.state import GcsState
-from ftray.gcs.state.tables import ActorRecord, ActorState, GroupRecord, Table
+from ftray.gcs.state.state import GcsState, admit_to
+from ftray.gcs.state.tables import ActorRecord, ActorState, Code, GroupRecord, Result, Table
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.runtime.state import Runtime
 
@@ -39,6 +39,9 @@ class LocalControl(GcsAccess):
         self._followed: dict[bytes, Callable[[GroupRecord | None, bytes], None]] = {}
 
     def command(self, command: AnyCommand, callback: Callable[[Any], None]) -> None:
+        if refusal := admit_to(self.state.store, command):
+            callback(Result(Code.TOO_LARGE, refusal, self.state.revision))
+            return
         result = self.state.apply(b"", 0, command)
         for change in self.state.take_changes():
             if change.table is Table.PLACEMENT_GROUPS and change.key in self._followed:
@@ -73,6 +76,10 @@ class LocalControl(GcsAccess):
         self, namespace: str, key: bytes, callback: Callable[[Any], None], wait: bool = False, immutable: bool = False
     ) -> None:
         callback(self.state.kv_get(namespace, key))
+
+    def kv_keys(self, namespace: str, prefix: bytes, callback: Callable[[list[bytes]], None]) -> None:
+        records = self.state.store.kv.values()
+        callback([each.key for each in records if each.namespace == namespace and each.key.startswith(prefix)])
 
     def actor(self, actor_id: bytes, callback: Callable[[Any], None]) -> None:
         callback(self.state.actor(actor_id))

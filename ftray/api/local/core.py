@@ -16,7 +16,15 @@ from ftray.config import config_from
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import AddJob, RegisterNode
 from ftray.gcs.state.tables import ActorRecord, ActorState
-from ftray.ids import JOB_ID_BYTES, NODE_ID_BYTES, WORKER_ID_BYTES, driver_prefix
+from ftray.ids import (
+    JOB_ID_BYTES,
+    NODE_ID_BYTES,
+    WORKER_ID_BYTES,
+    address_resources,
+    driver_prefix,
+    is_address_resource,
+    without_addresses,
+)
 from ftray.ownership.objects import PENDING
 from ftray.ownership.references import Entry
 from ftray.serialization.codec import set_default_ref_loader
@@ -114,7 +122,12 @@ class LocalCore(Core):
         """Answers a CLI query as a node would. Raises FtrayError."""
         node = self.gcs.state.store.nodes[self.runtime.node_id]
         if what == "resources":
-            return {"total": node.resources, "available": self._available(node.resources)}
+            free = self._available(node.resources)
+            return {
+                "total": without_addresses(node.resources),
+                "available": without_addresses(free),
+                "available_addresses": {name: amount for name, amount in free.items() if is_address_resource(name)},
+            }
         if what == "node":
             here = place.get()
             row = {
@@ -204,7 +217,7 @@ def begin(
             RegisterNode(
                 core.runtime.node_id,
                 "",
-                resources_of(spec),
+                {**address_resources("", head=True), **resources_of(spec)},
                 spec.labels or {},
                 1,
                 shown(os.uname().nodename),

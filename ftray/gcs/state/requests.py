@@ -14,7 +14,7 @@ from ftray.gcs.state.errors import (
     CommandError,
 )
 from ftray.gcs.state.sessions import checksum_of
-from ftray.gcs.state.state import GcsState, admit
+from ftray.gcs.state.state import GcsState, admit, admit_to
 from ftray.gcs.state.tables import Code, Result
 
 
@@ -45,5 +45,5 @@ def check_request(
         return Result(Code.INVALID, str(error), state.revision)
     if veto is not None and (vetoed := veto(command)) is not None:
         return vetoed
-    refused = admit(command, value_bytes_max, len(request.command))
+    refused = admit(command, value_bytes_max, len(request.command)) or admit_to(state.store, command)
     return command if refused is None else Result(Code.TOO_LARGE, refused, state.revision)

@@ -14,6 +14,7 @@ from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.lifecycle import WAITING
 from ftray.gcs.state.lost_resources import NodeTable
 from ftray.gcs.state.tables import ActorRecord, GroupRecord, JobRecord, NodeRecord, NodeState, Record, Table
+from ftray.ids import without_addresses
 from ftray.wire.placement import is_driver_node
 
 
@@ -33,7 +34,7 @@ def node_row(node: NodeRecord, suspect: bool, avoided: str) -> dict[str, Any]:
         "hostname": node.hostname,
         "pid": node.pid,
         "endpoint": node.endpoint,
-        "resources": node.resources,
+        "resources": without_addresses(node.resources),
         "labels": node.labels,
         "reason": node.cause.reason if node.cause is not None else node.draining or note,
         "suspect": suspect,

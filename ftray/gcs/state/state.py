@@ -20,7 +20,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ftray.gcs.state import invariants, job_keys
+from ftray.gcs.state import invariants, job_keys, user_keys
 from ftray.gcs.state.checks import Refusal, Value
 from ftray.gcs.state.commands import AnyCommand, FinishJob, ForgetClients, JobKvPut, KvPut, RegisterActor, WorkerDied
 from ftray.gcs.state.failures import settle, shortened
@@ -83,6 +83,16 @@ def admit(command: AnyCommand, value_bytes_max: int = VALUE_BYTES_MAX, command_b
         f"{what} takes {size} bytes, more than the limit of {value_bytes_max} (value_bytes_max): "
         "pass large data by ftray.put and a reference"
     )
+
+
+def admit_to(store: Store, command: AnyCommand) -> str | None:
+    """Why there is no space for a put into the users' key-value store, or None. It is checked like `admit`."""
+    if not isinstance(command, KvPut) or command.namespace != user_keys.NAMESPACE:
+        return None
+    old = store.kv.get(kv_key(command.namespace, command.key))
+    if old is not None and not command.overwrite:
+        return None
+    return user_keys.refusal(store.user_bytes, old, KvRecord(command.namespace, command.key, command.value))
 
 
 class GcsState:

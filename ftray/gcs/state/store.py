@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TypeVar
 
+from ftray.gcs.state import user_keys
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.groups import nodes_of
 from ftray.gcs.state.lifecycle import ON_NODE
@@ -58,7 +59,7 @@ class Store:
 
     __slots__ = (
         "nodes", "jobs", "actors", "kv", "worker_failures", "placement_groups", "ended", "lost_workers", "_index",
-        "_undo",
+        "_undo", "user_bytes",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -72,6 +73,8 @@ class Store:
         """Ended records of each table, oldest first."""
         self.lost_workers: list[tuple[bytes, DeathCauseRecord]] = []
         """Workers lost in the current command, whose actors are not handled yet."""
+        self.user_bytes = 0
+        """The size of the users' key-value store."""
         self._index: dict[IndexKey, set[bytes]] = {}
         self._undo: list[tuple[Table, bytes, Record | None, Record | None]] = []
 
@@ -98,6 +101,8 @@ class Store:
             del rows[key]
         else:
             rows[key] = record
+        if table is Table.KV:
+            self.user_bytes += user_keys.bytes_of(record) - user_keys.bytes_of(old)
         if before != after:
             had, has = set(before), set(after)  # A placement group has a key for each of its nodes.
             for index_key in before:

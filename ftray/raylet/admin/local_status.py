@@ -6,6 +6,7 @@ from typing import Any
 
 from ftray import system
 from ftray.gcs.client import GcsClient
+from ftray.ids import without_addresses
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.leasing.actors import Actors
@@ -165,8 +166,8 @@ class LocalStatus:
 
 
 def node_resources(amounts: dict[str, float]) -> dict[str, float]:
-    """The amounts without the resources that placement group bundles add."""
-    return {name: amount for name, amount in amounts.items() if "_group_" not in name}
+    """The amounts without the resources that placement group bundles add, and those of addresses."""
+    return {name: amount for name, amount in without_addresses(amounts).items() if "_group_" not in name}
 
 
 def _actor_id(token: Any) -> str:

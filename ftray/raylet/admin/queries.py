@@ -14,6 +14,7 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state.lost_resources import NodeTable
 from ftray.gcs.state.rows import actor_row, group_row, is_listed, job_row, node_row, waiting_actors
 from ftray.gcs.state.tables import ActorRecord, GroupRecord, JobRecord, NodeRecord, Table
+from ftray.ids import is_address_resource
 from ftray.raylet.admin.gcs_tables import Tables, read_tables
 from ftray.raylet.admin.local_status import LocalStatus, node_resources
 from ftray.raylet.admin.reclaim import Reclaimer
@@ -51,11 +52,13 @@ class StateQueries:
         def reply() -> None:
             scheduler = self._leases.scheduler
             total, available = node_resources(scheduler.total), node_resources(scheduler.available)
+            addresses = _addresses(scheduler.available)
             for node_id, (has, free) in self._demand.view.amounts().items():
                 if node_id != self._gcs.node_id:
                     _add(total, node_resources(has))
                     _add(available, node_resources(free))
-            query.reply({"total": total, "available": available})
+                    _add(addresses, _addresses(free))
+            query.reply({"total": total, "available": available, "available_addresses": addresses})
 
         requester = query.arguments.get("asker", "")
         if not isinstance(requester, str):
@@ -120,6 +123,10 @@ def on_stop(stop: Callable[[str], None], query: Query) -> None:
     query.reply({"stopping": True, "pid": system.getpid()})
     query.link.flush()
     stop("a CLI client asked this node to stop")
+
+
+def _addresses(amounts: dict[str, float]) -> dict[str, float]:
+    return {name: amount for name, amount in amounts.items() if is_address_resource(name) and "_group_" not in name}
 
 
 def _add(amounts: dict[str, float], more: dict[str, float]) -> None:

@@ -584,6 +584,11 @@ class PullManager:
         if sent.damaged:
             self._store.damaged(object_id, "its spilled copy was damaged")
 
+    def sent_to(self, object_id: bytes) -> list[bytes]:
+        """The nodes that may have a copy of an object through this node."""
+        requesters = self._requesters.get(object_id)
+        return [] if requesters is None else sorted(requesters.everybody())
+
     def _requesters_of(self, object_id: bytes) -> Requesters:
         requesters = self._requesters.get(object_id)
         if requesters is None:

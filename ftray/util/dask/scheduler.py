@@ -122,7 +122,7 @@ def _check_disk_shuffles(stores: list[Key]) -> None:
     if not stores:
         return
     live = [node for node in nodes() if node["Alive"]]
-    endpoints = [node["NodeManagerAddress"] for node in live]
+    endpoints = [node["Endpoint"] for node in live]
     hosts = {endpoint.rpartition(":")[0] for endpoint in endpoints if endpoint.startswith("tcp:")}
     if len(hosts) > 1 or len({node["NodeManagerHostname"] for node in live}) > 1:
         raise RuntimeError(

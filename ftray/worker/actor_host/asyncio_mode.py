@@ -17,6 +17,7 @@ from ftray.wire.messages import ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
 from ftray.worker.actor_host.event_loops import CANCEL_WAIT_S, Lane, LoopMode
 from ftray.worker.actor_host.host import ActorHost
+from ftray.worker.runtime.coroutines import construct
 
 FLUSH_AFTER_S = 0.001
 FLUSH_INTERVAL_MS = 25
@@ -125,11 +126,7 @@ class AsyncioMode(LoopMode):
         host.set_flush_interval(FLUSH_INTERVAL_MS)
         self._loop = self.main.loop
         asyncio.set_event_loop(self._loop)
-
-        async def construct() -> Any:
-            return cls(*args, **kwargs)
-
-        self.instance = self._loop.run_until_complete(construct())
+        self.instance = self._loop.run_until_complete(construct(cls, args, kwargs))
 
     def make_lane(self, name: str, limit: int) -> Lane:
         return AsyncioLane(self, name, limit)

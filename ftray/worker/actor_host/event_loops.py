@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from types import AsyncGeneratorType
 from typing import Any
 
 from ftray import system
@@ -25,7 +26,7 @@ from ftray.wire.reactor import Link
 from ftray.wire.threads import start_thread
 from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
 from ftray.worker.actor_host.modes import BaseMode
-from ftray.worker.execution.generators import yields_returns
+from ftray.worker.execution.generators import only_async_value, yields_returns
 from ftray.worker.objects.store_client import ArgumentsPendingError
 from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.coroutines import must_await
@@ -138,6 +139,8 @@ class Lane:
             result = mode.method(message)(*args, **kwargs)
             if must_await(result):
                 result = await result
+            elif type(result) is AsyncGeneratorType and message.num_returns == 1:
+                result = await only_async_value(result)
             if host.state.forked:
                 end_child()
             args = kwargs = None  # type: ignore[assignment]

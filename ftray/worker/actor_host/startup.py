@@ -6,7 +6,8 @@ calls (`TrioMode`). Other constructors run before serving starts.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -59,9 +60,10 @@ class ActorStartup:
 
             state.actor = TrioMode(self._host, spec, partial(self._construct, spec))
         else:
-            self._construct(spec, partial(self._make_mode, spec))
+            with suppress(StopIteration):  # It needs no event loop: only trio's `make` suspends.
+                self._construct(spec, partial(self._make_mode, spec)).send(None)
 
-    def _make_mode(self, spec: ActorCreation, cls: type, args: list[Any], kwargs: dict[str, Any]) -> ActorMode:
+    async def _make_mode(self, spec: ActorCreation, cls: type, args: list[Any], kwargs: dict[str, Any]) -> ActorMode:
         """Constructs the instance and its execution mode. Propagates constructor errors."""
         if spec.asynchronous == "asyncio":
             from ftray.worker.actor_host.asyncio_mode import AsyncioMode  # asyncio is slow to import
@@ -71,7 +73,7 @@ class ActorStartup:
             return ThreadMode(self._host, spec, cls(*args, **kwargs))
         return SerialMode(self._host, spec, cls(*args, **kwargs))
 
-    def _construct(self, spec: ActorCreation, make: Callable[[type, list[Any], dict[str, Any]], ActorMode]) -> None:
+    async def _construct(self, spec: ActorCreation, make: Callable[..., Awaitable[ActorMode]]) -> None:
         """Loads the arguments, constructs with `make`, and reports."""
         runtime, state = self._runtime, self._host.state
         token = actor_id, incarnation = state.actor_id, state.incarnation
@@ -82,7 +84,7 @@ class ActorStartup:
             state.actor_class = self._functions.load(spec.class_id)
             push = PushActorTask(actor_id, actor_id, "__init__", 0, incarnation, len(spec.args), spec.deps)
             load = partial(self._arguments.load_with_refs, push, spec.args + b"".join(spec.inline), wait=False)
-            mode = self._start_durable(spec, load) if spec.durable else make(state.actor_class, *load())
+            mode = self._start_durable(spec, load) if spec.durable else await make(state.actor_class, *load())
             self._output.set_actor(actor_display_name(mode.instance, spec.class_name))
         except ArgumentsPendingError as pending:
             # Reconstructing the arguments may need the actor's own GPU. The raylet starts over when this worker ends.

@@ -7,7 +7,7 @@ create objects that need one.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 import trio
@@ -18,8 +18,9 @@ from ftray.wire.reactor import Link
 from ftray.worker.actor_host.event_loops import CANCEL_WAIT_S, Lane, LoopMode
 from ftray.worker.actor_host.host import ActorHost
 from ftray.worker.execution.state import ActorMode
+from ftray.worker.runtime.coroutines import construct
 
-Construct = Callable[[type, list[Any], dict[str, Any]], ActorMode]
+Construct = Callable[[type, list[Any], dict[str, Any]], Awaitable[ActorMode]]
 POLL_S = 0.01
 
 
@@ -109,9 +110,9 @@ class TrioMode(LoopMode):
     main: TrioLane
     others: list[TrioLane]  # type: ignore[assignment]
 
-    def __init__(self, host: ActorHost, spec: ActorCreation, create: Callable[[Construct], None]) -> None:
+    def __init__(self, host: ActorHost, spec: ActorCreation, create: Callable[[Construct], Awaitable[None]]) -> None:
         super().__init__(host, spec, None)
-        self._create: Callable[[Construct], None] | None = create
+        self._create: Callable[[Construct], Awaitable[None]] | None = create
 
     def make_lane(self, name: str, limit: int) -> Lane:
         return TrioLane(self, name, limit)
@@ -124,8 +125,8 @@ class TrioMode(LoopMode):
                 if lane.thread is not None:
                     lane.thread.join(max(0.0, deadline - system.monotonic()))
 
-    def _construct(self, cls: type, args: list[Any], kwargs: dict[str, Any]) -> ActorMode:
-        self.instance = cls(*args, **kwargs)
+    async def _construct(self, cls: type, args: list[Any], kwargs: dict[str, Any]) -> ActorMode:
+        self.instance = await construct(cls, args, kwargs)
         return self
 
     async def _main(self) -> None:
@@ -133,7 +134,7 @@ class TrioMode(LoopMode):
         host = self.host
         if self._create is not None:
             create, self._create = self._create, None
-            create(self._construct)
+            await create(self._construct)
         self.in_loop = True
         async with trio.open_nursery() as nursery:
             self.main.stopping = trio.Event()

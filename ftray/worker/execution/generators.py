@@ -22,12 +22,14 @@ from __future__ import annotations
 
 import functools
 import inspect
+import itertools
 import logging
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from ftray import system
+from ftray.exceptions import UsageError
 from ftray.ownership.streams import Window, item_id
 from ftray.serialization.codec import serialize
 from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
@@ -339,6 +341,37 @@ def yields_returns(message: Push, result: Any) -> bool:
     return message.num_returns > 1 and (
         hasattr(result, "__aiter__") or (hasattr(result, "__iter__") and not hasattr(result, "__len__"))
     )
+
+
+def only_value(generator: Any) -> Any:
+    """The value of a generator task with `num_returns=1`. Raises its error, or one for another number of values."""
+    try:
+        return _only(list(itertools.islice(generator, 2)), generator)
+    finally:
+        close_quietly(generator)
+
+
+async def only_async_value(generator: Any) -> Any:
+    """`only_value` of an async generator."""
+    values = []
+    try:
+        async for value in generator:
+            values.append(value)
+            if len(values) > 1:
+                break
+    finally:
+        await generator.aclose()
+    return _only(values, generator)
+
+
+def _only(values: list[Any], generator: Any) -> Any:
+    if len(values) != 1:
+        raise UsageError(
+            f"num_returns is 1, but the task returned the generator {generator.__name__}, which yields "
+            f'{"more values" if values else "none"}: use num_returns="streaming" to get its items one by one, '
+            "or return a list"
+        )
+    return values[0]
 
 
 def iterate(result: Any, message: Push) -> Any:

@@ -7,7 +7,7 @@ Rule: all returns are serialised before any is written or handed off.
 
 from __future__ import annotations
 
-from types import AsyncGeneratorType, GeneratorType
+from types import GeneratorType
 from typing import Any
 
 from ftray import system
@@ -17,7 +17,7 @@ from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.errors import task_error_payload
 from ftray.wire.messages import IN_STORE, INLINE, Ref, TaskDone, TaskFailed, TaskReturns, Value
 from ftray.wire.reactor import Link
-from ftray.worker.execution.generators import GeneratorRunner, yields_returns
+from ftray.worker.execution.generators import GeneratorRunner, only_value, yields_returns
 from ftray.worker.execution.replies import MAX_CALLS, ReplySender
 from ftray.worker.execution.state import Push, WorkerState
 from ftray.worker.objects.access import ObjectAccess
@@ -40,16 +40,6 @@ def _serialize_all(results: list[Any]) -> list[Serialized]:
         for index, item in enumerate(results):
             serialize(item, f"return value {index}")
         raise
-
-
-def explain_unserializable(result: Any, error: SerializationError) -> Exception:
-    """The error for a single result that cannot be pickled: a generator needs another `num_returns`."""
-    if not isinstance(result, GeneratorType | AsyncGeneratorType):
-        return error
-    return TypeError(
-        f"num_returns is 1, but the task returned the generator {result.__name__}, which cannot be sent: use "
-        'num_returns="streaming" to get its items one by one, or return a list'
-    )
 
 
 def split_returns(result: Any, count: int) -> list[Any]:
@@ -92,10 +82,9 @@ class ResultWriter:
         if state.last_task:
             state.retire(MAX_CALLS)
         if count == 1:
-            try:
-                serialized = serialize(result, "return value")
-            except SerializationError as error:
-                raise explain_unserializable(result, error) from None
+            if type(result) is GeneratorType:
+                result = only_value(result)
+            serialized = serialize(result, "return value")
             size = serialized.size
             small = size <= SMALL_BYTES or (
                 size <= runtime.config.inline_bytes_max and len(link.out) < BACKLOG_BYTES_MAX

@@ -10,12 +10,15 @@ anyway).
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Generator
 from functools import partial
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
+from ftray import system
 from ftray.exceptions import ForeignRefError
-from ftray.ids import Id
+from ftray.ids import OBJECT_ID_BYTES, TaskID, from_hex
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.serialization.codec import load_ref, note_ref
 from ftray.serialization.pickled_names import stable_name
@@ -25,8 +28,8 @@ from ftray.worker.runtime.coroutines import asyncio_loop, in_thread, waker
 from ftray.worker.runtime.state import Runtime, current, not_initialized
 
 if TYPE_CHECKING:
+    import asyncio
     import concurrent.futures
-    from collections import deque
     from collections.abc import Callable, Sequence
 
     from ftray.worker.runtime.callbacks import Callbacks
@@ -47,6 +50,11 @@ class RefSession(Protocol):
     def get_one(self, ref: Any, timeout_s: float | None) -> Any: ...
 
     def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> None: ...
+
+
+NIL = b"\xff" * OBJECT_ID_BYTES
+_NO_SESSION: Any = SimpleNamespace(runtime=object(), released=deque(maxlen=0))
+"""The session of references that refer to no object."""
 
 
 @stable_name
@@ -79,12 +87,47 @@ class ObjectRef(Generic[R_co]):
         """The object's id in hexadecimal."""
         return self._id.hex()
 
-    def task_id(self) -> Id:
+    def task_id(self) -> TaskID:
         """The id of the task that produces the object, in hexadecimal."""
-        return Id(self._id[:16].hex())
+        return TaskID(self._id[:16])
 
     def is_nil(self) -> bool:
-        return False
+        return self._id == NIL
+
+    @staticmethod
+    def size() -> int:
+        """The length of an id in bytes."""
+        return OBJECT_ID_BYTES
+
+    @staticmethod
+    def nil() -> ObjectRef[Any]:
+        """A placeholder that refers to no object."""
+        return ObjectRef(NIL, _NO_SESSION)
+
+    @staticmethod
+    def from_random() -> ObjectRef[Any]:
+        """A reference to no object, unequal to all others."""
+        return ObjectRef(system.urandom(OBJECT_ID_BYTES), _NO_SESSION)
+
+    @staticmethod
+    def from_hex(hex_id: str) -> ObjectRef[Any]:
+        """As `from_binary`, from what `hex` returned."""
+        return ObjectRef.from_binary(from_hex(hex_id))
+
+    @staticmethod
+    def from_binary(id_bytes: bytes) -> ObjectRef[Any]:
+        """The reference with this id. An id does not name its owner, so the result is usable only if this process holds
+        the object; otherwise it can only be compared. Raises ValueError for anything but the bytes of an id."""
+        if not isinstance(id_bytes, bytes) or len(id_bytes) != OBJECT_ID_BYTES:
+            raise ValueError(f"the id of an object has {OBJECT_ID_BYTES} bytes, unlike {id_bytes!r:.80}")
+        runtime: Any = current.runtime
+        if runtime is not None:
+            runtime.check_entry()
+            with runtime.lock:
+                if (entry := runtime.entries.get(id_bytes)) is not None and entry.local:
+                    entry.local += 1
+                    return ObjectRef(id_bytes, runtime.hooks.objects)
+        return ObjectRef(id_bytes, _NO_SESSION)
 
     def __hash__(self) -> int:
         return hash(self._id)
@@ -105,6 +148,8 @@ class ObjectRef(Generic[R_co]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         objects = self._objects
+        if objects is _NO_SESSION:
+            return _unbound, (self._id,)
         check_current(self)
         contained = note_ref(self)
         wire = self.wire()
@@ -136,6 +181,12 @@ class ObjectRef(Generic[R_co]):
             objects.when_ready(self._id, future.arrived)
         return future
 
+    def as_future(self) -> asyncio.Future[R_co]:
+        """An asyncio future of the value, in the current event loop. Cancelling it does not cancel the task."""
+        import asyncio
+
+        return asyncio.wrap_future(self.future())
+
     def __await__(self) -> Generator[Any, Any, R_co]:
         return self._wait().__await__()
 
@@ -161,9 +212,19 @@ class ObjectRef(Generic[R_co]):
         return value
 
 
+@stable_name
+def _unbound(object_id: bytes) -> ObjectRef[Any]:
+    return ObjectRef(object_id, _NO_SESSION)
+
+
 def check_current(ref: ObjectRef[Any]) -> None:
     """Raises ForeignRefError for a reference of an earlier session or another cluster."""
     if ref._objects.runtime is not current.runtime:
+        if ref._objects is _NO_SESSION:
+            raise ForeignRefError(
+                f"{ref!r} refers to no object: it is nil, or was made from an id that this process does not hold. "
+                "Pass references themselves between processes, not their ids"
+            )
         if current.runtime is None:
             raise not_initialized()
         raise ForeignRefError(

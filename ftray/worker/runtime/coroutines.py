@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import copy_context
 from types import GeneratorType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -42,6 +42,15 @@ def must_await(result: Any) -> bool:
     if not inspect.isawaitable(result):
         return False
     return isinstance(result, Coroutine | GeneratorType) or hasattr(type(result), "_asyncio_future_blocking")
+
+
+async def construct(cls: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """An async actor's instance, made in the running loop. Its `__init__` may be a coroutine function."""
+    if not inspect.iscoroutinefunction(cls.__init__):
+        return cls(*args, **kwargs)
+    instance = cls.__new__(cls) if cls.__new__ is object.__new__ else cls.__new__(cls, *args, **kwargs)
+    await instance.__init__(*args, **kwargs)
+    return instance
 
 
 def waker() -> tuple[Callable[[], None], Callable[[], Awaitable[object]]]:

@@ -11,6 +11,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from types import GeneratorType
 from typing import Any
 
 from ftray import system
@@ -21,8 +22,8 @@ from ftray.serialization.errors import task_error_payload
 from ftray.wire.messages import INLINE, Message, PushActorTask, TaskDone, TaskFailed, TaskReturns, TaskYield, Value
 from ftray.wire.reactor import Link
 from ftray.worker.actor_host.durable.replay import digest_of
-from ftray.worker.execution.generators import close_quietly, iterate, yields_returns
-from ftray.worker.execution.results import explain_unserializable, split_returns
+from ftray.worker.execution.generators import close_quietly, iterate, only_value, yields_returns
+from ftray.worker.execution.results import split_returns
 
 ITEMS_MAX = 1_000_000
 
@@ -58,10 +59,9 @@ class OutcomePacker:
         message = call.message
         count = message.num_returns
         if count == 1:
-            try:
-                serialized = serialize(result, "return value")
-            except SerializationError as error:
-                raise explain_unserializable(result, error) from None
+            if type(result) is GeneratorType:
+                result = only_value(result)
+            serialized = serialize(result, "return value")
             if serialized.refs or serialized.size > self._bytes_max:
                 self._add(call, Reply(), result, serialized, 0)
                 return

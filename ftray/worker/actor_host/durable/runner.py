@@ -9,6 +9,7 @@ submits tasks, calls `put` or is cancelled is followed by a snapshot instead, so
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
+from types import AsyncGeneratorType
 from typing import Any
 
 from ftray import system
@@ -23,9 +24,10 @@ from ftray.worker.actor_host.durable.parking import Expire, Park
 from ftray.worker.actor_host.durable.replay import Readers, digest_of, digest_of_attributes
 from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
 from ftray.worker.actor_host.modes import ActorMethods
+from ftray.worker.execution.generators import only_async_value
 from ftray.worker.objects.store_client import ArgumentsPendingError
 from ftray.worker.runtime.context import TaskContext, current_task
-from ftray.worker.runtime.coroutines import must_await
+from ftray.worker.runtime.coroutines import construct, must_await
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.state import Runtime
 
@@ -60,10 +62,8 @@ class CallRunner:
         self.logged = [] if self._spec.checkpoint_every > 1 else None
 
     def construct(self, cls: type, args: list[Any], kwargs: dict[str, Any]) -> None:
-        async def construct() -> Any:
-            return cls(*args, **kwargs)
-
-        self.methods = ActorMethods(self._spec, self._await(construct()) if self._await else cls(*args, **kwargs))
+        instance = self._await(construct(cls, args, kwargs)) if self._await else cls(*args, **kwargs)
+        self.methods = ActorMethods(self._spec, instance)
 
     # --- calls -------------------------------------------------------------------------------------------------------
 
@@ -127,6 +127,8 @@ class CallRunner:
         if self._await is not None:
             if must_await(result):
                 result = self._await(result)
+            elif type(result) is AsyncGeneratorType and call.message.num_returns == 1:
+                result = self._await(only_async_value(result))
             if hasattr(result, "__aiter__") and call.message.num_returns not in (0, 1):
                 result = _blocking_iterator(aiter(result), self._await)
         if self._host.state.forked:
