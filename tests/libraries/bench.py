@@ -1,0 +1,64 @@
+"""`make bench-libraries`: times the libraries' workloads on three local nodes of ftray, then of Ray.
+
+The first round of a workload starts workers and imports the library there, and is left out. The table has the medians
+of the other rounds. CPU time is that of the driver and all processes of the cluster.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import statistics
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from libraries.harness import FTRAY_RUN, WORKLOADS, environment_of, running, three_nodes
+from libraries.telemetry import private_home
+
+DEFAULT = [name for name in WORKLOADS if "-" not in name]
+
+
+def measure(cluster_class: Any, launcher: Sequence[str], names: list[str], rounds: int) -> dict[str, list[float]]:
+    medians = {}
+    with three_nodes(cluster_class) as cluster:
+        for name in names:
+            with tempfile.TemporaryDirectory() as folder:
+                with running(name, Path(folder), environment_of(cluster), launcher=launcher, rounds=1 + rounds) as run:
+                    run.finish()
+                medians[name] = [statistics.median(column) for column in zip(*run.rounds[1:])]
+                seconds = " ".join(f"{wall:.2f}" for wall, _ in run.rounds)
+                print(f"{cluster_class.__module__.partition('.')[0]} {name}: rounds of {seconds} s", file=sys.stderr)
+    return medians
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="make bench-libraries", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="WORKLOAD", help=", ".join(WORKLOADS))
+    parser.add_argument("--rounds", type=int, default=3, help="timed rounds of each workload (default: 3)")
+    arguments = parser.parse_args()
+    names = arguments.names or DEFAULT
+    if unknown := [name for name in names if name not in WORKLOADS]:
+        parser.error(f"no workload is named {unknown[0]}: choose from {', '.join(WORKLOADS)}")
+    if arguments.rounds < 1:
+        parser.error("--rounds must be at least 1")
+
+    with tempfile.TemporaryDirectory() as home:
+        os.environ.update(private_home(Path(home)), RAY_TMPDIR=home)
+        import ray.cluster_utils  # only now, with its telemetry off
+
+        import ftray.cluster_utils
+
+        ours = measure(ftray.cluster_utils.Cluster, FTRAY_RUN, names, arguments.rounds)
+        rays = measure(ray.cluster_utils.Cluster, [sys.executable], names, arguments.rounds)
+    print("| workload | ftray, s | Ray, s | Ray / ftray | ftray, CPU s | Ray, CPU s |")
+    print("| --- | ---: | ---: | ---: | ---: | ---: |")
+    for name in names:
+        (our_s, our_cpu_s), (ray_s, ray_cpu_s) = ours[name], rays[name]
+        print(f"| {name} | {our_s:.2f} | {ray_s:.2f} | {ray_s / our_s:.2f} | {our_cpu_s:.2f} | {ray_cpu_s:.2f} |")
+
+
+if __name__ == "__main__":
+    main()
