@@ -32,7 +32,7 @@ WORKLOADS = {
     "evotorch": ["evotorch_workload.py"],
     "torch": ["torch_workload.py"],
 }
-FTRAY_RUN = [sys.executable, "-m", "ftray", "run"]
+FTRAY_RUN = [sys.executable, "-m", "ftray.cli", "run"]
 NODES = 3
 NODE = {"num_cpus": 1, "object_store_memory": 400 << 20}
 """With one CPU on each node, parallel work has to use several."""

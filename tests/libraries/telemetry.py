@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from ftray.perf import isolation
+
 TELEMETRY_OFF = {
     "AWS_EC2_METADATA_DISABLED": "true",
     "DAFT_ANALYTICS_ENABLED": "0",
@@ -21,8 +23,7 @@ TELEMETRY_OFF = {
 
 def private_home(folder: Path) -> dict[str, str]:
     """Makes `folder` a home for one run, and returns the environment for it. Libraries keep profiles and databases in
-    the home folder, and a user's profile may name a server."""
+    the home folder, and a user's profile may name a server. This home also keeps Ray from asking the clouds' metadata
+    addresses."""
     folder.mkdir(parents=True, exist_ok=True)
-    # Without this file Ray asks the clouds' metadata addresses, even with its usage statistics off.
-    (folder / "ray_bootstrap_config.yaml").write_text("{}\n")
-    return {**TELEMETRY_OFF, "HOME": str(folder)}
+    return {**TELEMETRY_OFF, **isolation.private_home(str(folder))}

@@ -39,7 +39,7 @@ def report(pd, visit):
     orders = pd.read_csv(probe.folder / "orders.csv")
     joined = orders.merge(pd.read_parquet(probe.folder / "customers.parquet"), on="customer")
     joined["gross"] = joined["cents"].apply(with_tax)
-    by_region = joined.groupby(["region", "items"]).agg({"gross": "sum", "cents": "max"})
+    by_region = joined.groupby(["region", "items"]).agg({"cents": "max", "gross": "sum"})
     spread = joined.groupby("region")["gross"].apply(lambda gross: gross.max() - gross.min())
     largest = joined[joined["items"] > 6].sort_values(["gross", "order"], ascending=False).head(5_000)
     largest.to_csv(probe.folder / "largest.csv", index=False)
