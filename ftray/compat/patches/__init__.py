@@ -7,6 +7,7 @@ PATCHES: dict[str, tuple[str, ...]] = {
     "ftray.api.context": ("ftray.compat.patches.private_attributes:add_to_context",),
     "ftray.api.lifecycle": ("ftray.compat.patches.variables:honour_in_init",),
     "ftray.jobs.client": ("ftray.compat.patches.variables:honour_in_job_client",),
+    "ftray.util.actor_pool": ("ftray.compat.patches.actor_pool:open_to_subclasses",),
     "ftray.worker.actor_host.modes": ("ftray.compat.patches.values:make_ready_true",),
     "ftray.worker.objects.refs": ("ftray.compat.patches.private_attributes:add_to_references",),
 }
