@@ -28,13 +28,12 @@ def problem_of(fitness, **arguments):
         initial_bounds=(2, 5),
         vectorized=True,
         dtype=torch.float64,
-        seed=1,
         **arguments,
     )
 
 
 def search(problem):
-    problem.manual_seed(1)
+    torch.manual_seed(1)
     searcher = SNES(problem, popsize=300, stdev_init=1.0)
     searcher.run(GENERATIONS)
     return searcher.status["center"].clone()
