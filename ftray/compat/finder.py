@@ -117,6 +117,9 @@ def _add_lookup(module: ModuleType, suffix: str, additions: str | None) -> None:
             raise AttributeError(f"module 'ray{suffix}' has no attribute {name!r}")
         except AttributeError as error:
             missing = error
+        if _file_of(_FTRAY_FOLDER, f"{suffix}.{name}") is not None and name.isidentifier():
+            # `from ftray.worker import core` looks here first. The additions may import the module that runs it.
+            return import_module(f"ftray{suffix}.{name}")
         if additions is not None and name != "__all__":
             added = import_module(additions)
             if name in getattr(added, "__all__", ()):
