@@ -21,6 +21,7 @@ from ftray.ids import driver_prefix
 from ftray.runtime_env import HOOKS_VARIABLE, THREAD_VARIABLES, decode
 from ftray.serialization.codec import set_default_ref_loader
 from ftray.store.arena import Arena
+from ftray.store.private_maps import detach_all
 from ftray.wire.descriptors import fetch_store_fd
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, python_mismatch
@@ -220,6 +221,7 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
     """Unregisters and closes everything; pending references then fail. If the node keeps running, the driver's objects
     that others hold stay available. `failure` is what has ended the program."""
     core_module.set_core(None)
+    detach_all()  # the node may reuse their memory as soon as this process has left
     if core.checkpoints is not None:
         core.checkpoints.close()
     outcome = job_failed(core.runtime, failure) if failure is not None else None

@@ -30,6 +30,7 @@ from xxhash import xxh3_128_digest
 
 from ftray.checkpoints.bytecode import summarize
 from ftray.checkpoints.modules import Sources, imported_by, version_of
+from ftray.serialization.libraries import reduce_by_content
 from ftray.serialization.pickler import PROTOCOL, registered
 
 SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
@@ -298,7 +299,7 @@ class Fingerprinter:
     def _pickled(self, value: Any, kind: type) -> list[bytes]:
         reduce = copyreg.dispatch_table.get(kind)
         # Protocol 4 gives buffers as bytes.
-        return self._reduced(value, reduce(value) if reduce is not None else value.__reduce_ex__(PROTOCOL - 1))
+        return self._reduced(value, reduce(value) if reduce is not None else reduce_by_content(value, PROTOCOL - 1))
 
     def _reduced(self, value: Any, reduced: Any) -> list[bytes]:
         kind = type(value)

@@ -19,7 +19,7 @@ from typing import Any
 from ftray.exceptions import FtrayError, SerializationError
 from ftray.serialization.codec import attempt, dump_inband
 from ftray.serialization.diagnostics import explain
-from ftray.serialization.pickler import PROTOCOL, Pickler, context, loading_refs, registered
+from ftray.serialization.pickler import PROTOCOL, ValuePickler, context, loading_refs, registered
 
 _FORMER_REMEDY = " Leave it out"
 _ATTRIBUTES = b"\x02"
@@ -63,7 +63,7 @@ class _Sink:
         self.parts.append(data if type(data) is not bytearray else bytes(data))
 
 
-class _StatePickler(Pickler):
+class _StatePickler(ValuePickler):
     def __init__(self, sink: _Sink, cls: type) -> None:
         super().__init__(sink)
         self._known: dict[int, tuple[Any, Any]] = {

@@ -12,7 +12,7 @@ A call's arguments are one value: a tuple (positional only), a list `[args, kwar
 
 Rules:
 - Plain scalars, small containers of them, and numeric numpy arrays use the C pickler: they hold no references and
-  nothing to pickle by value. Everything else uses `Pickler`, which extends cloudpickle with out-of-band buffers,
+  nothing to pickle by value. Everything else uses `ValuePickler`, which extends cloudpickle with out-of-band buffers,
   exceptions rebuilt without their `__init__`, and reference capture.
 - References report themselves: `ObjectRef.__reduce__` calls `note_ref`, which says whether ftray is serialising (the
   reference is *contained*, and the protocol notifies its owner) or other code is (*out of band*, pinned).
@@ -43,7 +43,7 @@ from ftray.serialization.diagnostics import explain, text_of
 from ftray.serialization.package_versions import describe_differences, trailer_for
 from ftray.serialization.pickler import (
     PROTOCOL,
-    Pickler,
+    ValuePickler,
     context,
     is_ndarray,
     load_ref,
@@ -151,7 +151,7 @@ def _with_buffers(inband: bytes, pickle_buffers: list[PickleBuffer], refs: Seque
 # --- pickling -------------------------------------------------------------------------------------------------------
 
 
-def _finish(file: BytesIO, pickler: Pickler) -> bytes:
+def _finish(file: BytesIO, pickler: ValuePickler) -> bytes:
     """The pickle that has been written, with its trailer."""
     if pickler.modules:
         file.write(trailer_for(*pickler.modules))
@@ -163,7 +163,7 @@ def dump_inband(value: Any) -> bytes:
     outer, context.refs = context.refs, None
     try:
         file = BytesIO()
-        pickler = Pickler(file)
+        pickler = ValuePickler(file)
         pickler.dump(value)
         return _finish(file, pickler)
     finally:
@@ -188,7 +188,7 @@ def attempt(value: Any) -> tuple[Exception | None, int]:
     outer, context.refs = context.refs, {}
     file = _CountingSink()
     try:
-        Pickler(file, buffer_callback=lambda buffer: None).dump(value)
+        ValuePickler(file, buffer_callback=lambda buffer: None).dump(value)
         return None, file.written
     except Exception as error:
         return error, file.written
@@ -272,7 +272,7 @@ def _serialize_general(value: Any) -> Serialized:
     refs: dict[Any, None] = {}
     outer, context.refs = context.refs, refs
     try:
-        pickler = Pickler(file, buffers.append)
+        pickler = ValuePickler(file, buffers.append)
         pickler.dump(value)
     finally:
         context.refs = outer
@@ -461,7 +461,7 @@ def _serialize_separately(
     buffers: list[PickleBuffer] = []
     refs: dict[Any, None] = {}
     file = BytesIO()
-    pickler = Pickler(file, buffers.append)
+    pickler = ValuePickler(file, buffers.append)
     before: Any = None
     begin = 0
     left = len(unknown)

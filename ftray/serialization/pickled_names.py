@@ -17,6 +17,7 @@ PICKLED_AS = {
     "ftray.serialization.pickler": "ftray.worker.pickler",
     "ftray.serialization.by_value": "ftray.worker.by_value",
     "ftray.serialization.deferred_names": "ftray.worker.late_names",
+    "ftray.serialization.polars_frames": "ftray.serialization.polars_frames",
     "ftray.worker.rpc.function_table": "ftray.worker.exports",
     "ftray.worker.objects.refs": "ftray.worker.refs",
     "ftray.worker.submission.streams": "ftray.worker.streams",
@@ -51,4 +52,5 @@ class _Alias(ModuleType):
 def install_aliases() -> None:
     """Makes every pickled name importable."""
     for target, name in PICKLED_AS.items():
-        sys.modules.setdefault(name, _Alias(name, target))
+        if name != target:
+            sys.modules.setdefault(name, _Alias(name, target))

@@ -24,6 +24,7 @@ import cloudpickle
 from ftray import system
 from ftray.exceptions import NotInitializedError, fields_of, solid_args, solid_base
 from ftray.serialization import by_value, deferred_names
+from ftray.serialization.libraries import data_classes, reduce_data
 from ftray.serialization.package_versions import module_name_of
 from ftray.serialization.pickled_names import stable_name
 from ftray.serialization.sources import file_of
@@ -103,6 +104,9 @@ def set_default_ref_loader(loader: Callable[..., Any] | None) -> None:
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     """cloudpickle's pickler at protocol 5, with exceptions and memoryviews that round-trip."""
 
+    _data_classes: tuple[type, ...] = ()
+    _out_of_band = False
+
     def __init__(self, file: Any, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> None:
         # A plain dict: the C pickler consults it for each object, and a ChainMap lookup is ten times slower.
         self.dispatch_table = {**copyreg.dispatch_table, **_CLOUDPICKLE_TABLE, **registered}
@@ -126,6 +130,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 self.modules[module_name_of(obj)] = None
                 return parts
             return by_value.reduced(parts, obj)
+        if self._data_classes and issubclass(kind, self._data_classes) and kind not in self.dispatch_table:
+            return reduce_data(obj, self._out_of_band)
         if kind is ModuleType or callable(obj):  # Compiled functions are pickled by name too.
             self.modules[module_name_of(obj)] = None
         if kind is memoryview:
@@ -136,6 +142,23 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             # numpy would put a copy into the pickle itself, which would load as writable.
             return obj.copy().__reduce_ex__(PROTOCOL)
         return NotImplemented
+
+
+class ValuePickler(Pickler):
+    """For what only ftray reads: tensors, Arrow arrays and Polars frames take the forms of `libraries.py`."""
+
+    def __init__(self, file: Any, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> None:
+        self._data_classes = data_classes()
+        self._out_of_band = buffer_callback is not None
+        Pickler.__init__(self, file, buffer_callback=buffer_callback)
+
+
+@stable_name
+def load_storage(buffer: Any) -> Any:
+    """Unpickles a tensor's storage. It is here because pickles look it up in a module that every release has."""
+    from ftray.serialization.tensors import storage_of
+
+    return storage_of(buffer)
 
 
 registered: dict[type, Callable[[Any], Any]] = {}

@@ -7,7 +7,8 @@ full, because touching a page without backing space kills the process.
 
 In each process, writers share one read-write map of the whole arena. Each reader gets a read-only map of one object, an
 instance of an `mmap` subclass. Every view (memoryview, slice, numpy array) keeps it alive through the buffer protocol,
-so its finalizer runs exactly when the last view is gone.
+so its finalizer runs exactly when the last view is gone. Tensors and Polars frames use a second map
+(`private_maps.py`).
 
 A map costs 6 us, an entry in the kernel's table (65,530 per process by default) and, before Python 3.13, a descriptor,
 because `mmap` duplicates it. Above a limit, or when the system refuses a map, the reader gets a copy instead. Values
@@ -29,10 +30,11 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
+from ftray.store.private_maps import MADV_POPULATE_WRITE, PrivateMap, map_privately
+
 # These are missing in a Python that was built with an old C library, whatever the system has.
 MFD_CLOEXEC, MFD_ALLOW_SEALING, MFD_NOEXEC_SEAL = 1, 2, 8
 F_ADD_SEALS, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1033, 1, 2, 4
-MADV_POPULATE_WRITE: Final = 23
 POPULATE_BYTES: Final = 1 << 20
 
 MAPS_MAX: Final = 16_384
@@ -119,8 +121,11 @@ def identity_of(fd: int) -> bytes:
 class _ReadMap(mmap.mmap):
     """The map of one object; alive as long as any view of it is."""
 
-    __slots__ = ("live", "on_release")
+    __slots__ = ("arena", "live", "offset", "on_release")
 
+    arena: Arena
+    offset: int
+    """Where in the arena it starts. Unpickling reads both attributes to ask for a `private_map`."""
     live: dict[int, None]
     on_release: Callable[[], None]
 
@@ -244,6 +249,8 @@ class Arena:
                 pass  # no descriptors or no maps left: a copy
             else:
                 self._live[id(mapped)] = None
+                mapped.arena = self
+                mapped.offset = offset - before
                 mapped.live = self._live
                 mapped.on_release = on_release
                 view = memoryview(mapped)
@@ -251,6 +258,10 @@ class Arena:
         copied = memoryview(bytes(self.write_view(offset, size)) if size else b"")
         on_release()
         return copied
+
+    def private_map(self, offset: int, size: int, pin: object) -> PrivateMap | None:
+        """A copy-on-write map of a part of an object that `pin` keeps. None if no map can be had."""
+        return None if self.fd < 0 else map_privately(self.fd, offset, size, pin)
 
     def close(self) -> None:
         """Closes the descriptor; idempotent. Live views stay valid and still call `on_release`."""

@@ -17,6 +17,7 @@ from pickle import PickleBuffer
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
+from ftray.serialization.libraries import reduce_by_content
 from ftray.worker.objects.refs import ObjectRef
 
 DIGEST_BYTES = 8
@@ -65,7 +66,7 @@ def _parts(value: Any, kind: type, seen: dict[int, tuple[Any, bytes]]) -> list[A
     if kind is ObjectRef:  # reducing it would pin its object
         return [value.binary()]
     try:
-        reduced = value.__reduce_ex__(5)
+        reduced = reduce_by_content(value, 5)
         if not isinstance(reduced, str):
             _, args, state, items, pairs = (*reduced, None, None, None)[:5]
             reduced = args, state, list(items or ()), dict(pairs or ())

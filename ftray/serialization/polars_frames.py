@@ -1,0 +1,114 @@
+"""Pickles Polars frames and series with their columns as buffers, and without the rest of a slice's parent.
+
+Role: shell, a part of the pickler. A column takes one of three forms:
+
+    its buffers         large columns, and those with nested strings, of which Polars would write the parent's too
+    a list              Python objects, which Polars cannot write
+    Polars' own format  all others, together: small columns, categoricals, enums, and types unknown here
+
+A small value without such columns is left to Polars, as are subclasses.
+"""
+
+from __future__ import annotations
+
+from io import BytesIO
+from pickle import PickleBuffer
+from typing import Any
+
+import polars
+
+from ftray.serialization.libraries import Call
+from ftray.serialization.pickled_names import stable_name
+from ftray.serialization.polars_buffers import Chunk, UnsupportedLayoutError, chunks_of, picklable, series_of
+
+LARGE_BYTES = 32 << 10
+"""For less in a column or chunk, copying is faster."""
+_STRINGS = (polars.String, polars.Binary)
+
+
+def reduce_series(series: Any, out_of_band: bool) -> Any:
+    if type(series) is not polars.Series:
+        return NotImplemented
+    column = _reduce_column(series, out_of_band)
+    if column is not None:
+        return column.__reduce__()
+    if out_of_band and series.estimated_size() >= LARGE_BYTES:
+        return polars.DataFrame.to_series, (Call(_load_frame, polars.DataFrame, [None], _written([series])),)
+    return NotImplemented
+
+
+def reduce_frame(frame: Any, out_of_band: bool) -> Any:
+    if type(frame) is not polars.DataFrame:
+        return NotImplemented
+    # Looking at each column would double the time for a small frame.
+    large = out_of_band and frame.estimated_size() >= LARGE_BYTES
+    if not large and not any(kind.is_nested() or kind.is_object() for kind in frame.dtypes):
+        return NotImplemented
+    series = frame.get_columns()
+    columns = [_reduce_column(each, out_of_band) for each in series]
+    if not large and not any(columns):
+        return NotImplemented
+    others = [each for each, column in zip(series, columns) if column is None]
+    return _load_frame, (polars.DataFrame, columns, _written(others) if others else None)
+
+
+def _reduce_column(series: Any, out_of_band: bool) -> Call | None:
+    """None leaves the column to Polars' format."""
+    kind = series.dtype
+    if kind.is_object():
+        return Call(_load_objects, series.name, series.to_list())
+    if not out_of_band or series.is_empty():
+        return None
+    size_bytes = series.estimated_size()
+    if size_bytes < LARGE_BYTES and not kind.is_nested():
+        return None
+    leaves = _leaves_of(kind)
+    if not all(leaf.is_numeric() or leaf.is_temporal() or leaf in (polars.Boolean, *_STRINGS) for leaf in leaves):
+        return None
+    if size_bytes < LARGE_BYTES and not any(leaf in _STRINGS for leaf in leaves):
+        return None
+    flags = series.flags
+    try:
+        chunks = chunks_of(series.rechunk() if size_bytes < LARGE_BYTES * series.n_chunks() else series)
+    except UnsupportedLayoutError:
+        return None
+    descending = True if flags["SORTED_DESC"] else False if flags["SORTED_ASC"] else None
+    return Call(_load_series, series.name, [picklable(chunk) for chunk in chunks], descending)
+
+
+def _leaves_of(kind: Any) -> list[Any]:
+    """The types inside lists, arrays and structs. One that the C interface cannot describe counts as a leaf."""
+    if isinstance(kind, polars.List) or (isinstance(kind, polars.Array) and kind.size):
+        return _leaves_of(kind.inner)
+    if isinstance(kind, polars.Struct) and kind.fields and not any("\0" in field.name for field in kind.fields):
+        return [leaf for field in kind.fields for leaf in _leaves_of(field.dtype)]
+    return [kind]
+
+
+def _written(columns: list[Any]) -> PickleBuffer:
+    return PickleBuffer(_frame_of(columns).serialize())
+
+
+def _frame_of(columns: list[Any]) -> Any:
+    return polars.DataFrame({column.name: column for column in columns})  # a list would rename the column ""
+
+
+@stable_name
+def _load_series(name: str, chunks: list[Chunk], descending: bool | None) -> Any:
+    series, *rest = map(series_of, chunks)
+    for more in rest:
+        series.append(more)
+    series = series.alias(name)
+    return series if descending is None else series.set_sorted(descending=descending)
+
+
+@stable_name
+def _load_objects(name: str, values: list[Any]) -> Any:
+    return polars.Series(name, values, dtype=polars.Object)
+
+
+@stable_name
+def _load_frame(kind: Any, columns: list[Any], others: Any) -> Any:
+    """`kind` puts Polars among the packages whose versions the pickle records."""
+    rest = iter(() if others is None else kind.deserialize(BytesIO(others)).get_columns())
+    return _frame_of([next(rest) if column is None else column for column in columns])

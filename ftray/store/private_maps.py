@@ -1,0 +1,81 @@
+"""Copy-on-write maps of parts of stored objects, for values that must behave like the reader's own memory.
+
+Role: shell. A page that was not written still shows the arena, so a private map keeps its object pinned. It is
+*detached* before that pin can end without it: when the session ends, and before a fork, since a child holds no pins.
+Detaching copies the remaining pages in place.
+
+Rejected: Python's `mmap` (before 3.13 each map takes a descriptor, and a model has hundreds of tensors).
+"""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+import sys
+import weakref
+from functools import cache
+from typing import Any, Final
+
+MADV_POPULATE_WRITE: Final = 23
+"""Missing in a Python that was built with an old C library."""
+PRIVATE_MAPS_MAX: Final = 16_384
+
+_maps: dict[int, weakref.ref[PrivateMap]] = {}
+
+
+@cache
+def _libc() -> Any:
+    import ctypes
+    from ctypes import c_int, c_long, c_size_t, c_ssize_t
+
+    libc: Any = ctypes.CDLL(None, use_errno=True)
+    libc.mmap.argtypes, libc.mmap.restype = (c_size_t, c_size_t, c_int, c_int, c_int, c_long), c_ssize_t
+    libc.munmap.argtypes = (c_size_t, c_size_t)
+    libc.madvise.argtypes = (c_size_t, c_size_t, c_int)
+    os.register_at_fork(before=detach_all)
+    return libc
+
+
+class PrivateMap:
+    """The bytes at `address` are valid while this object lives."""
+
+    __slots__ = ("__weakref__", "_base", "_pin", "_size", "address")
+
+    def __init__(self, base: int, before: int, size: int, pin: object) -> None:
+        self._base, self._size, self._pin = base, before + size, pin
+        self.address = base + before
+        _maps[base] = weakref.ref(self)
+
+    def detach(self) -> None:
+        import ctypes
+
+        if self._pin is None:
+            return
+        if _libc().madvise(self._base, self._size, MADV_POPULATE_WRITE):
+            if (code := ctypes.get_errno()) != errno.EINVAL:
+                raise OSError(code, f"a value of {self._size:,} bytes cannot be copied out of the object store")
+            pages = memoryview((ctypes.c_char * self._size).from_address(self._base)).cast("B")[:: mmap.PAGESIZE]
+            pages[:] = pages.tobytes()  # before Linux 5.14
+        self._pin = None
+
+    def __del__(self, is_finalizing: Any = sys.is_finalizing) -> None:
+        if not is_finalizing():
+            del _maps[self._base]
+            _libc().munmap(self._base, self._size)
+
+
+def map_privately(fd: int, offset: int, size: int, pin: object) -> PrivateMap | None:
+    """Maps a range of a file, which must not change while `pin` lives. None if the process can have no more maps."""
+    if len(_maps) >= PRIVATE_MAPS_MAX:
+        return None
+    before = offset % mmap.PAGESIZE
+    base = _libc().mmap(0, before + size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE, fd, offset - before)
+    return None if base == -1 else PrivateMap(base, before, size, pin)
+
+
+def detach_all() -> None:
+    """Makes all private maps of this process independent of the arena, and gives up their pins."""
+    for reference in list(_maps.values()):
+        if (mapped := reference()) is not None:
+            mapped.detach()
