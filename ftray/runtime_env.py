@@ -204,6 +204,14 @@ def merge(parent: Mapping[str, Any], child: Mapping[str, Any]) -> RuntimeEnv:
     return RuntimeEnv.of(merged)
 
 
+def without_hooks(environment: RuntimeEnv) -> RuntimeEnv:
+    """The environment as its user wrote it, without the `HOOKS_VARIABLE` that the job has inherited."""
+    variables = environment.env_vars()
+    if variables.pop(HOOKS_VARIABLE, None) is None:
+        return environment
+    return RuntimeEnv.of({**environment, "env_vars": variables or None})
+
+
 def encode(environment: RuntimeEnv) -> str:
     """Encodes a packaged environment as canonical JSON; '' if it needs no setup."""
     if not environment.has_settings:

@@ -51,6 +51,8 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     entrypoint_label_selector: dict[str, str] | None = None
     max_restarts: int = 0
     """-1: unlimited."""
+    as_ray: bool = False
+    """`import ray` gives ftray in the entrypoint and its workers."""
 
 
 class Submission(msgspec.Struct, frozen=True):

@@ -28,7 +28,7 @@ from ftray.ids import (
     plain_resource,
     without_addresses,
 )
-from ftray.runtime_env import RuntimeEnv, decode
+from ftray.runtime_env import RuntimeEnv, decode, encode, without_hooks
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.placement import is_driver_node
@@ -195,11 +195,11 @@ class RuntimeContext:
     def runtime_env(self) -> RuntimeEnv:
         """The runtime environment that children of this task, actor or driver inherit, with local paths replaced by
         cluster packages. In a driver it is the job's environment, which does not apply to the driver itself."""
-        return decode(self._core.runtime.environment)
+        return without_hooks(decode(self._core.runtime.environment))
 
     def get_runtime_env_string(self) -> str:
         """`runtime_env` as JSON."""
-        return self._core.runtime.environment or "{}"
+        return encode(self.runtime_env) or "{}"
 
     def get_session_name(self) -> str:
         """The name of the session directory."""

@@ -114,6 +114,10 @@ class RemoteFunction(Runs[F]):
         """Ray's legacy way to call with options."""
         return (self.options(**options) if options else self).remote(*args, **(kwargs or {}))
 
+    def _ftray_unbind(self) -> None:
+        """Makes the next call read the job's environment again."""
+        self._core = None
+
     def _ftray_bind(self, core: Core) -> None:
         """First call in a session: serialises and exports the function. Raises SerializationError, ValueError."""
         exported = self._shared.get(core.runtime.worker_id)

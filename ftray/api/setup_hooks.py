@@ -5,8 +5,10 @@ Role: shell. The variable names functions that each worker calls before the user
 
 from __future__ import annotations
 
+import gc
 import os
 
+from ftray.api.remote_function import RemoteFunction
 from ftray.runtime_env import HOOKS_VARIABLE, decode, encode, merge
 from ftray.worker.core import core_or_none
 
@@ -20,3 +22,6 @@ def extend_running_job() -> None:
     environment = decode(core.runtime.environment)
     if environment.env_vars().get(HOOKS_VARIABLE) != hooks:
         core.runtime.environment = encode(merge(environment, {"env_vars": {HOOKS_VARIABLE: hooks}}))
+        for each in gc.get_objects():  # This happens once in a process, whereas a registry would cost every call.
+            if issubclass(type(each), RemoteFunction):
+                each._ftray_unbind()

@@ -223,6 +223,7 @@ def _yaml(text: str) -> Any:
     help="How often to start the command again if its machine dies, or if it has a checkpoint directory and is "
     "killed; -1: no limit.  [default: 0]",
 )  # fmt: skip
+@click.option("--as-ray", is_flag=True, help="Make `import ray` give ftray in the job, as `ftray run` does.")
 @click.option("--no-wait", is_flag=True, help="Return once the job is submitted.")
 @click.argument("entrypoint", nargs=-1, required=True, type=click.UNPROCESSED)
 def submit(

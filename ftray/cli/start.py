@@ -338,6 +338,8 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
         node.detach()
     if ready["warning"]:
         click.secho(f"Warning: {ready['warning']}", err=True, fg="yellow")
+    for text in _ignored_settings(spec, ready):
+        click.secho(f"Warning: {text}", err=True, fg="yellow")
     if "dashboard_notice" in ready:
         echo(f"Note: {ready['dashboard_notice']}")
     known = [endpoint.removeprefix("tcp:") for endpoint in ready["gcs_endpoints"] if endpoint.startswith("tcp:")]
@@ -360,6 +362,20 @@ def _start(spec: dict[str, Any], as_json: bool, wait_s: float) -> tuple[NodeProc
         **({"warning": ready["warning"]} if ready["warning"] else {}),
     }
     return node, answer
+
+
+def _ignored_settings(spec: dict[str, Any], ready: dict[str, Any]) -> list[str]:
+    from ftray.session.ignored_settings import SETTINGS, overruled_settings, unknown_variables
+
+    warnings = list(unknown_variables(os.environ))
+    if not spec["head"] and not SETTINGS.keys().isdisjoint(os.environ):
+        from ftray.admin.connection import ClusterAddress, ClusterConnection
+        from ftray.exceptions import FtrayError
+
+        cluster = ClusterAddress(tuple(ready["gcs_endpoints"]), bytes.fromhex(spec["token"]), None, spec["tls_dir"])
+        with contextlib.suppress(FtrayError, OSError), ClusterConnection(cluster, timeout_s=2.0) as connection:
+            warnings += overruled_settings(connection.config(), os.environ, {})
+    return warnings
 
 
 def _tls_dir_for(spec: dict[str, Any]) -> str:

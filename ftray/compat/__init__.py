@@ -11,6 +11,7 @@
 | `finder` | resolves `ray` and `ray.x.y` |
 | `ray_only/` | modules and names that exist only under the alias, laid out like Ray's package |
 | `patches` | attributes and values of ftray's own classes that differ under the alias |
+| `resources` | nodes and resources as Ray reports them |
 | `inheritance`, `startup/` | carry the alias to workers and child processes |
 
 Rule: every aliased Python process imports this package at startup, so it imports almost nothing.
@@ -24,9 +25,9 @@ import sys
 
 from ftray.compat import finder
 from ftray.compat.finder import RAY_VERSION
-from ftray.compat.inheritance import child_variables, job_variables, with_alias
+from ftray.compat.inheritance import child_variables
 
-__all__ = ["RAY_VERSION", "child_variables", "install", "is_installed", "job_variables", "with_alias"]
+__all__ = ["RAY_VERSION", "child_variables", "install", "is_installed"]
 
 _lock = _thread.RLock()
 

@@ -99,7 +99,9 @@ def _is_adapted(name: str) -> bool:
 
 def _adapt(module: ModuleType) -> None:
     suffix = module.__name__.removeprefix("ftray")
-    if _file_of(_RAY_ONLY_FOLDER, suffix) is not None:
+    if file := _file_of(_RAY_ONLY_FOLDER, suffix):
+        if os.path.basename(file) == "__init__.py":
+            vars(module).setdefault("__path__", [])  # Ray's is a package, whether or not ftray's is.
         _add_lookup(module, suffix, RAY_ONLY + suffix)
     for patch in PATCHES.get(module.__name__, ()):
         where, _, function = patch.partition(":")
@@ -108,6 +110,8 @@ def _adapt(module: ModuleType) -> None:
 
 def _add_lookup(module: ModuleType, suffix: str, additions: str | None) -> None:
     """Makes a module look for a missing attribute in the module `additions`, and then among Ray's submodules."""
+    if vars(module).get("annotations") is annotations:  # It would hide `ray.util.annotations`.
+        del vars(module)["annotations"]
     own: Callable[[str], Any] | None = vars(module).get("__getattr__")
 
     def look_up(name: str) -> Any:
@@ -163,6 +167,8 @@ class _Finder:
     """The first entry of `sys.meta_path`."""
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> ModuleSpec | None:
+        if sys.meta_path[0] is not self and self in sys.meta_path:  # pytest's finder would load ftray's modules itself
+            sys.meta_path[:] = [self, *(other for other in sys.meta_path if other is not self)]
         if name == "ray" or name.startswith("ray."):
             return _find(name) or _explain_absence(name)
         if not name.startswith("ftray."):

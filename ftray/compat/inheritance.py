@@ -15,27 +15,18 @@ import os
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
-    from typing import Any
 
 HOOKS_VARIABLE = "FTRAY_SETUP_HOOKS"
 HOOK = "ftray.compat.install"
 STARTUP_FOLDER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
 
 
-def job_variables(environ: Mapping[str, str]) -> dict[str, str]:
-    """What to add to the `env_vars` of a runtime environment so that its workers and their children get the alias."""
-    hooks = [name for name in environ.get(HOOKS_VARIABLE, "").split(",") if name]
-    return {HOOKS_VARIABLE: ",".join(hooks if HOOK in hooks else [HOOK, *hooks])}
-
-
 def child_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """What to add to `environ` so that the Python processes on this machine that inherit it get the alias."""
     before = environ.get("PYTHONPATH")
     paths = [path for path in before.split(os.pathsep) if path != STARTUP_FOLDER] if before else []
-    return {**job_variables(environ), "PYTHONPATH": os.pathsep.join([STARTUP_FOLDER, *paths])}
-
-
-def with_alias(runtime_env: Mapping[str, Any] | None) -> dict[str, Any]:
-    """A copy of a job's valid runtime environment, under which its entrypoint and workers get the alias."""
-    variables = (runtime_env or {}).get("env_vars") or {}
-    return {**(runtime_env or {}), "env_vars": {**variables, **job_variables(variables)}}
+    hooks = [name for name in environ.get(HOOKS_VARIABLE, "").split(",") if name]
+    return {
+        HOOKS_VARIABLE: ",".join(hooks if HOOK in hooks else [HOOK, *hooks]),
+        "PYTHONPATH": os.pathsep.join([STARTUP_FOLDER, *paths]),
+    }

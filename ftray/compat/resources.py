@@ -39,24 +39,17 @@ def nodes() -> list[dict[str, Any]]:
 
 def cluster_resources() -> dict[str, float]:
     """The total resources of all live nodes."""
-    return _totals(nodes())
+    total: Counter[str] = Counter()
+    for row in nodes():
+        total.update(row["Resources"])
+    return dict(total)
 
 
 def available_resources() -> dict[str, float]:
     """The cluster's currently free resources, without those that are exhausted."""
-    free = context.available_resources()  # This also makes all nodes report their stores.
+    free = context.free_resources(addresses=True)  # This also makes all nodes report their stores.
     free[STORE] = float(sum(free_bytes for _, free_bytes in _stores(()).values()))
-    for name, amount in _totals([row for row in context.nodes() if row["Alive"]]).items():
-        if name.startswith("node:"):
-            free.setdefault(name, amount)
     return {name: amount for name, amount in free.items() if amount}
-
-
-def _totals(rows: list[dict[str, Any]]) -> dict[str, float]:
-    total: Counter[str] = Counter()
-    for row in rows:
-        total.update(row["Resources"])
-    return dict(total)
 
 
 def _learn_capacities(node_ids: list[str]) -> None:

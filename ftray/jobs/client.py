@@ -84,12 +84,14 @@ class JobSubmissionClient:
         entrypoint_resources: Mapping[str, float] | None = None,
         entrypoint_label_selector: Mapping[str, str] | None = None,
         max_restarts: int = 0,
+        as_ray: bool = False,
     ) -> str:
         """Starts the shell command `entrypoint` on the cluster, and returns the submission id.
 
         Local paths in `runtime_env` are uploaded. The `entrypoint_*` resources are reserved for the command itself.
         If its machine dies, it starts again up to `max_restarts` times (-1: no limit). Repeating a submission with
         the same `submission_id` and arguments starts nothing. `job_id` is Ray's former name for `submission_id`.
+        With `as_ray`, `import ray` gives ftray in the job's processes, as under `ftray run`.
 
         Raises TypeError, ValueError or RuntimeEnvSetupError for arguments that are found invalid here.
         """
@@ -98,6 +100,7 @@ class JobSubmissionClient:
         _check_type("metadata", metadata, Mapping, "a dict")
         _check_type("entrypoint_resources", entrypoint_resources, Mapping, "a dict")
         _check_type("max_restarts", max_restarts, int, "an integer")
+        _check_type("as_ray", as_ray, bool, "a bool")
         amounts = {
             "entrypoint_num_cpus": entrypoint_num_cpus, "entrypoint_num_gpus": entrypoint_num_gpus,
             "entrypoint_memory": entrypoint_memory,
@@ -115,6 +118,7 @@ class JobSubmissionClient:
             "entrypoint_resources": entrypoint_resources,
             "entrypoint_label_selector": entrypoint_label_selector,
             "max_restarts": max_restarts or 0,
+            "as_ray": bool(as_ray),
             **amounts,
         }
         reply = self._transport.json("POST", "/api/jobs/", content=json.dumps(request, default=dict))

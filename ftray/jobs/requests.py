@@ -12,7 +12,7 @@ import msgspec
 
 from ftray.admin.job_records import JobRequest
 from ftray.exceptions import RuntimeEnvSetupError
-from ftray.runtime_env import RuntimeEnv
+from ftray.runtime_env import HOOKS_VARIABLE, RuntimeEnv, merge
 from ftray.scheduling.resources import parse_resources
 from ftray.wire.text import visible
 
@@ -26,6 +26,8 @@ BYTES_MAX = {
     "entrypoint_label_selector": 16 << 10,
 }
 _ROUTE_SUFFIXES = ("/stop", "/logs", "/logs/tail", "/logs/read")
+ALIAS_HOOK = "ftray.compat.install"
+"""The setup hook of a job with `as_ray`. Its supervisor calls it, so the entrypoint inherits the alias."""
 
 
 def parse_request(body: bytes) -> JobRequest:
@@ -82,6 +84,10 @@ def environment_of(request: JobRequest, resolve: Callable[[str], str]) -> Runtim
     if isinstance(config := fields.get("config"), dict):  # Ray's client adds `log_files` to every config.
         fields["config"] = {name: value for name, value in config.items() if name != "log_files"}
     try:
-        return RuntimeEnv.of(fields)
+        environment = RuntimeEnv.of(fields)
     except (TypeError, ValueError, RecursionError, RuntimeEnvSetupError) as error:
         raise ValueError(f"runtime_env is not valid: {error}") from None
+    if not request.as_ray:
+        return environment
+    hooks = filter(None, (ALIAS_HOOK, environment.env_vars().get(HOOKS_VARIABLE)))
+    return merge(environment, {"env_vars": {HOOKS_VARIABLE: ",".join(hooks)}})

@@ -346,6 +346,16 @@ def test_a_worker_killed_while_it_is_set_up_is_replaced(tmp_path: Path) -> None:
 # --- thread counts --------------------------------------------------------------------------------------------------
 
 
+def test_thread_counts_follow_each_task_also_in_a_placement_group() -> None:
+    def threads(cpus: float, **options: Any) -> str:
+        return ftray.get(variables.options(num_cpus=cpus, **options).remote("OMP_NUM_THREADS"))[0]
+
+    assert [threads(cpus) for cpus in (1, 2, 1.5, 2)] == ["1", "2", "1", "2"]
+    group = ftray.util.placement_group([{"CPU": 2}])
+    assert threads(2, placement_group=group) == "2"
+    ftray.util.remove_placement_group(group)
+
+
 def test_numerical_libraries_get_as_many_threads_as_cpus(monkeypatch: pytest.MonkeyPatch) -> None:
     names = THREAD_VARIABLES
     said = {"OMP_NUM_THREADS": "7"}

@@ -148,3 +148,20 @@ def test_a_dead_node_is_waited_for_by_nobody(cluster):
     soft = NodeAffinitySchedulingStrategy(id_of(dead), soft=True)
     assert value(where.options(scheduling_strategy=soft).remote())[0] != id_of(dead)
     assert value(Keeper.options(scheduling_strategy=soft).remote().where.remote()) != id_of(dead)
+
+
+@on_empty_cluster
+def test_tasks_that_are_submitted_one_by_one_spread(cluster) -> None:
+    nodes = add_zones(cluster)
+    spreading = where.options(scheduling_strategy="SPREAD")
+    assert sorted(value(spreading.remote())[0] for _ in range(6)) == sorted(nodes * 2)
+
+
+@on_empty_cluster
+def test_actors_spare_a_node_with_gpus_unless_they_spread(cluster) -> None:
+    with_gpu, plain = id_of(cluster.add_node(8, num_gpus=1)), id_of(cluster.add_node(2))
+    first = Keeper.remote()
+    assert value(first.where.remote()) == plain
+    assert value(Keeper.options(scheduling_strategy="SPREAD").remote().where.remote()) == with_gpu
+    more = [Keeper.remote(), Keeper.remote()]
+    assert sorted(value([each.where.remote() for each in more])) == sorted([plain, with_gpu])

@@ -446,3 +446,15 @@ def test_a_wrong_command_line_is_one_object_too(arguments: list[str]) -> None:
     assert shown.exit_code == 2
     said = json.loads(shown.output)
     assert said["ok"] is False and said["error"] and "--help" in said["remedy"]
+
+
+@pytest.mark.parametrize("words", [(), ("-I", "x.py"), ("-uE", "x.py"), ("-W", "error", "-S", "-m", "x")])
+def test_run_refuses_to_start_without_a_program_or_the_alias(words: tuple[str, ...]) -> None:
+    assert run("run", *words).exit_code == 2
+
+
+@pytest.mark.parametrize("words", [("x.py", "-I"), ("-m", "x", "-S"), ("-WError", "x.py"), ("-um", "x", "-E")])
+def test_run_leaves_the_programs_options_alone(words: tuple[str, ...]) -> None:
+    from ftray.cli.run import check_python_options
+
+    check_python_options(words)

@@ -130,3 +130,19 @@ def test_after_a_wrong_guess_demand_waits_in_a_queue_that_visits_all_nodes() -> 
     assert len(visited) == 31
     nodes.age(MISS_MS)
     assert len(nodes.divide("x", CPU, 1, {})) == 1
+
+
+def test_work_without_gpus_takes_a_node_with_gpus_last() -> None:
+    nodes = view(b=(2, 2))
+    nodes.report(A, {"CPU": 8, "GPU": 1}, {"CPU": 8, "GPU": 1})
+    assert nodes.divide("x", CPU, 2, {}) == {B: 2}
+    assert nodes.divide("x", CPU, 3, {}) == {B: 2, A: 1}
+    assert nodes.divide("x", CPU, 2, {}, turns={}) == {A: 1, B: 1}
+
+
+def test_nodes_with_gpus_are_guessed_last() -> None:
+    nodes = view(a=(0, 0))
+    for number in range(3 * GUESSES_MIN):
+        nodes.add(b"g%d" % number, {"CPU": 2, "GPU": 1}, {})
+    nodes.add(b"z", {"CPU": 2}, {})
+    assert nodes.divide("x", CPU, 2, {}) == {b"z": 2}

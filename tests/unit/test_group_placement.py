@@ -353,3 +353,10 @@ def test_labels_that_no_node_has_are_named() -> None:
     assert "zone is a, whose label zone is b; there is no such" in missing(
         placement, in_zones(Strategy.STRICT_PACK, "a", "b")
     )
+
+
+def test_a_group_without_gpus_spares_their_nodes_unless_its_strategy_suffers() -> None:
+    placement = cluster({"CPU": 4, "GPU": 1}, {"CPU": 5}, {"CPU": 5})
+    assert chosen(placement, group(Strategy.PACK, *cpus(2, 2))) == [1, 1]
+    assert chosen(placement, group(Strategy.PACK, {"CPU": 2}, {"GPU": 1})) == [0, 0]
+    assert sorted(chosen(placement, group(Strategy.SPREAD, *cpus(1, 1, 1)))) == [0, 1, 2]

@@ -6,7 +6,10 @@ PATCHES: dict[str, tuple[str, ...]] = {
     "ftray": ("ftray.compat.patches.values:report_resources_as_ray",),
     "ftray.api.context": ("ftray.compat.patches.private_attributes:add_to_context",),
     "ftray.api.lifecycle": ("ftray.compat.patches.variables:honour_in_init",),
-    "ftray.jobs.client": ("ftray.compat.patches.variables:honour_in_job_client",),
+    "ftray.jobs.client": (
+        "ftray.compat.patches.variables:honour_in_job_client",
+        "ftray.compat.patches.values:submit_jobs_as_ray",
+    ),
     "ftray.util.actor_pool": ("ftray.compat.patches.actor_pool:open_to_subclasses",),
     "ftray.worker.actor_host.modes": ("ftray.compat.patches.values:make_ready_true",),
     "ftray.worker.objects.refs": ("ftray.compat.patches.private_attributes:add_to_references",),

@@ -17,6 +17,11 @@ def report_resources_as_ray(ftray: Any) -> None:
         vars(ftray).pop(name, None)
 
 
+def submit_jobs_as_ray(client: Any) -> None:
+    """A program that imports `ray` submits programs that do so too."""
+    client.JobSubmissionClient.submit_job.__kwdefaults__["as_ray"] = True
+
+
 def make_ready_true(modes: Any) -> None:
     modes._ready = _ready
 

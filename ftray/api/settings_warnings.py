@@ -1,0 +1,33 @@
+"""Warns of the settings that a new session ignores. Each warning is logged once in a process."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from ftray import system
+from ftray.config import Config
+from ftray.session.ignored_settings import overruled_settings, unknown_variables, unused_ray_address
+
+
+class _State:
+    def __init__(self) -> None:
+        self.logged: set[str] = set()
+
+
+_state = system.process_local(_State)
+
+
+def warn_of_settings(address: str | None, config: Config, system_config: Mapping[str, Any] | None) -> None:
+    """`address` is the one that `init` has used, and `config` that of the session."""
+    warnings = list(unknown_variables(os.environ))
+    if address is None:
+        warnings += unused_ray_address(os.environ)
+    elif address != "local":
+        warnings += overruled_settings(config, os.environ, system_config or {})
+    for text in warnings:
+        if text not in _state.logged:
+            _state.logged.add(text)
+            logging.getLogger("ftray").warning("%s", text)

@@ -1,0 +1,1 @@
+"""Makes `ray.cloudpickle` a package: what Ray has pickled names its submodules."""

@@ -1,0 +1,1 @@
+"""The entry point of the `ray` command of an installed Ray."""
