@@ -224,7 +224,7 @@ class Raylet:
         local.register(m.EnvironmentReady, self.setups.on_ready)
         local.register_with_payload(m.ActorReady, self.actors.on_ready)
         local.register(m.CreateObject, store.create)
-        local.register(m.SealObject, self._on_sealed)
+        local.register(m.SealObject, self._on_seal)
         local.register(m.AbortObject, store.abort)
         local.register(m.ReleaseObjects, store.release)
         local.register(m.FileDamaged, lambda client, message: store.damaged(message.object_id, message.why))
@@ -370,15 +370,18 @@ class Raylet:
         if not self.replicas.on_taken(peer, message):
             self.migration.on_taken(peer, message)
 
-    def _on_sealed(self, client: Client, message: m.SealObject) -> None:
+    def _on_seal(self, client: Client, message: m.SealObject) -> None:
         self.store.seal(client, message)
-        client.sealed.append(message.object_id)
+        self._on_sealed(client, message.object_id)
+
+    def _on_sealed(self, client: Client, object_id: bytes) -> None:
+        client.sealed.append(object_id)
         if self.takeovers.undecided:
-            self.takeovers.when_decided(partial(self.store.free_if_ownerless, message.object_id, self.peers.dead))
+            self.takeovers.when_decided(partial(self.store.free_if_ownerless, object_id, self.peers.dead))
         else:
-            self.store.free_if_ownerless(message.object_id, self.peers.dead)
+            self.store.free_if_ownerless(object_id, self.peers.dead)
         if self.traces.jobs:
-            self.traces.holds(client.job_id, message.object_id)
+            self.traces.holds(client.job_id, object_id)
 
     # --- events ------------------------------------------------------------------------------------------------------
 
@@ -397,7 +400,7 @@ class Raylet:
         self.supervisor.on_start_failures.subscribe(self.logs.set_warning, lambda text: self.quarantine.begin(text[0]))
         self.jobs.on_job_ended.subscribe(partial(self.task_queries.collect, then=leases.kill_idle_of))
         self.logs.find_job = self.jobs.find
-        self.store.on_full = self.quarantine.begin
+        self.store.on_full, self.store.on_sealed = self.quarantine.begin, self._on_sealed
         self.quarantine.on_changed.subscribe(self._on_quarantine)
         self.setups.on_failed.subscribe(partial(demand.on_environment_failed, node_id))
         leases.on_dispatch_due.subscribe(self.dispatcher.dispatch)

@@ -58,7 +58,7 @@ POP = b"0"
 PACKED = 0x01
 PLAIN = 0x80
 ALIGNMENT_BYTES = 64
-HUGE_BYTES = 1 << 20
+HUGE_BYTES = 64 * 1024
 """Chunks of at least this size use `write_huge`."""
 LARGE_BYTES = 64 * 1024
 """Top-level bytes of at least this size are written straight to the target, not into the pickle first."""

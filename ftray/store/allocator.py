@@ -111,6 +111,18 @@ class Allocator:
             start = before
         self._insert(start, pages)
 
+    def split(self, offset: int, size: int) -> None:
+        """Makes the first `size` bytes of an allocated block, rounded up to pages, and its rest two allocated blocks.
+
+        Raises AllocatorError, and changes nothing, unless a block of at least that size begins at `offset`.
+        """
+        start, rest = divmod(offset, self.alignment)
+        pages, whole = -(-size // self.alignment), 0 if rest else self._used.get(start, 0)
+        if not 0 < pages <= whole:
+            raise AllocatorError(f"no block of {size} bytes is allocated at offset {offset}")
+        if pages < whole:
+            self._used[start], self._used[start + pages] = pages, whole - pages
+
     # --- statistics --------------------------------------------------------------------------------------------------
 
     @property
@@ -131,11 +143,15 @@ class Allocator:
     @property
     def biggest_free_bytes(self) -> int:
         """The largest size that `allocate` can satisfy."""
-        biggest = self._pages - self._ends.get(self._mark, self._mark)
-        if self._top:
-            word = self._top.bit_length() - 1
-            biggest = max(biggest, (word << self._shift) + self._words[word].bit_length() - 1)
-        return biggest * self.alignment
+        return max((self._pages - self._ends.get(self._mark, self._mark)) * self.alignment, self.biggest_warm_bytes)
+
+    @property
+    def biggest_warm_bytes(self) -> int:
+        """The size of the largest free block below the high-water mark."""
+        if not self._top:
+            return 0
+        word = self._top.bit_length() - 1
+        return ((word << self._shift) + self._words[word].bit_length() - 1) * self.alignment
 
     def rounded(self, size: int) -> int:
         """`size` rounded up to pages."""

@@ -5,16 +5,17 @@ receives it (`wire/descriptors.py`). Its size is sealed, because truncating it w
 the system refuses a memfd, an unlinked file in `/dev/shm` or the temporary directory is used. That file is reserved in
 full, because touching a page without backing space kills the process.
 
-In each process, writers share one read-write map of the whole arena. Each reader gets a read-only map of one object, an
-instance of an `mmap` subclass. Every view (memoryview, slice, numpy array) keeps it alive through the buffer protocol,
-so its finalizer runs exactly when the last view is gone. Tensors and Polars frames use a second map
-(`private_maps.py`).
+In each process, writers share one read-write map of the whole arena, and readers one read-only map. Each reader gets a
+*window* on it: an object that exports a buffer. Every view (memoryview, slice, numpy array) keeps the window alive
+through the buffer protocol, so its finalizer runs exactly when the last view is gone. Pages stay mapped, so reading
+reused memory costs no page faults. Tensors and Polars frames use a second map (`private_maps.py`).
 
-A map costs 6 us, an entry in the kernel's table (65,530 per process by default) and, before Python 3.13, a descriptor,
-because `mmap` duplicates it. Above a limit, or when the system refuses a map, the reader gets a copy instead. Values
-are immutable, so only the zero-copy saving is lost.
+For a large object, or without `ctypes`, the window is a map of its own, whose pages leave the process's resident size
+with the last view. A map costs 6 us, an entry in the kernel's table (65,530 per process by default) and, before Python
+3.13, a descriptor, because `mmap` duplicates it. Above a limit, or when the system refuses a map, the reader gets a
+copy instead. Values are immutable, so only the zero-copy saving is lost.
 
-Rejected: `multiprocessing.shared_memory` (named files, a tracker process); one read-only map for all objects (no signal
+Rejected: `multiprocessing.shared_memory` (named files, a tracker process); plain slices of the read-only map (no signal
 when an object's last view is gone); `weakref.finalize` (a registry entry and a closure per view; `__del__` is free).
 """
 
@@ -28,7 +29,8 @@ import re
 import resource
 import sys
 from collections.abc import Callable
-from typing import Final
+from functools import cache
+from typing import Any, Final
 
 from ftray.store.private_maps import MADV_POPULATE_WRITE, PrivateMap, map_privately
 
@@ -36,6 +38,10 @@ from ftray.store.private_maps import MADV_POPULATE_WRITE, PrivateMap, map_privat
 MFD_CLOEXEC, MFD_ALLOW_SEALING, MFD_NOEXEC_SEAL = 1, 2, 8
 F_ADD_SEALS, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1033, 1, 2, 4
 POPULATE_BYTES: Final = 1 << 20
+FAULT_AROUND_BYTES: Final = 64 * 1024
+"""How much the kernel maps for one read of an existing page. A write maps only its own page."""
+SHARED_BYTES_MAX: Final = 16 << 20
+"""Larger objects get a map of their own."""
 
 MAPS_MAX: Final = 16_384
 """Live maps of objects in one process: a quarter of what the kernel allows by default."""
@@ -139,10 +145,50 @@ class _ReadMap(mmap.mmap):
         on_release()
 
 
+@cache
+def _window_type(size_bytes: int) -> Any:
+    import ctypes
+
+    class Window(ctypes.Array):  # type: ignore[type-arg]
+        """All of an arena, for one reader; alive as long as any of its views is."""
+
+        __slots__ = ("arena", "memory", "on_release")
+        _type_, _length_ = ctypes.c_ubyte, size_bytes
+        offset = 0
+        """With `arena`, as in `_ReadMap`."""
+        on_release: Callable[[], None]
+
+        def __del__(self) -> None:
+            self.on_release()
+
+    return Window
+
+
+class _SharedMap:
+    """The read-only map of a whole arena. Raises OSError, or ImportError in a Python without `ctypes`."""
+
+    __slots__ = ("_address", "_memory", "_window_at")
+
+    def __init__(self, fd: int, size_bytes: int) -> None:
+        import ctypes
+
+        # `ctypes` tells only the address of a writable buffer, so the protection comes afterwards.
+        self._memory = mmap.mmap(fd, size_bytes, mmap.MAP_SHARED, mmap.PROT_READ | mmap.PROT_WRITE)
+        self._address = ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
+        if ctypes.CDLL(None).mprotect(ctypes.c_void_p(self._address), ctypes.c_size_t(size_bytes), mmap.PROT_READ):
+            raise OSError("the map cannot be made read-only")
+        self._window_at = _window_type(size_bytes).from_address
+
+    def view(self, arena: Arena, offset: int, size: int, on_release: Callable[[], None]) -> memoryview:
+        window = self._window_at(self._address)
+        window.arena, window.memory, window.on_release = arena, self._memory, on_release
+        return memoryview(window).cast("B")[offset : offset + size].toreadonly()
+
+
 class Arena:
     """One process's access to a node's shared memory. Sizes and offsets are in bytes."""
 
-    __slots__ = ("fd", "size_bytes", "maps_max", "_live", "_mapped_bytes", "_write_map")
+    __slots__ = ("fd", "size_bytes", "maps_max", "shared_bytes_max", "_live", "_mapped_bytes", "_shared", "_write_map")
 
     def __init__(self, fd: int, size_bytes: int) -> None:
         """Takes ownership of the descriptor. Raises ValueError if its file is too small, OSError if it is invalid."""
@@ -162,6 +208,8 @@ class Arena:
         self._write_map: mmap.mmap | None = None
         self._mapped_bytes = 0
         """The highest offset that this process has populated in its write map."""
+        self.shared_bytes_max = SHARED_BYTES_MAX
+        self._shared: _SharedMap | None = None
 
     @classmethod
     def create(cls, size_bytes: int) -> Arena:
@@ -186,7 +234,7 @@ class Arena:
 
     @property
     def live_maps(self) -> int:
-        """The number of object maps that still have views."""
+        """The number of large objects' maps that still have views."""
         return len(self._live)
 
     def write_view(self, offset: int, size: int, fresh: bool = False) -> memoryview:
@@ -197,12 +245,17 @@ class Arena:
         self._check(offset, size)
         if self._write_map is None:
             self._write_map = mmap.mmap(self.fd, self.size_bytes, mmap.MAP_SHARED, mmap.PROT_READ | mmap.PROT_WRITE)
-        if not fresh and size >= POPULATE_BYTES and offset + size > self._mapped_bytes:
-            self._populate(offset, size)
-        return memoryview(self._write_map)[offset : offset + size]
+        view = memoryview(self._write_map)[offset : offset + size]
+        if not fresh and size >= FAULT_AROUND_BYTES:
+            # Reads map the pages that other processes have used, in a quarter of the time that the writes would take.
+            view[::FAULT_AROUND_BYTES].tobytes()
+            view[-1:].tobytes()
+            if size >= POPULATE_BYTES and offset + size > self._mapped_bytes:
+                self._populate(offset, size)
+        return view
 
     def _populate(self, offset: int, size: int) -> None:
-        """Maps existing pages in bulk, which takes a third less time than one page fault each."""
+        """Maps the other pages in bulk, which takes a third less time than one page fault each."""
         begin = max(offset, self._mapped_bytes) // mmap.PAGESIZE * mmap.PAGESIZE
         self._mapped_bytes = offset + size
         assert self._write_map is not None
@@ -236,6 +289,13 @@ class Arena:
         so it may only append to a deque. For an empty object or a copy, it is called before this returns.
         """
         self._check(offset, size)
+        if 0 < size <= self.shared_bytes_max:
+            try:
+                shared = self._shared = self._shared or _SharedMap(self.fd, self.size_bytes)
+            except (OSError, ImportError):
+                self.shared_bytes_max = 0
+            else:
+                return shared.view(self, offset, size, on_release)
         if size and len(self._live) < self.maps_max:
             before = offset % mmap.ALLOCATIONGRANULARITY
             try:
@@ -266,7 +326,7 @@ class Arena:
     def close(self) -> None:
         """Closes the descriptor; idempotent. Live views stay valid and still call `on_release`."""
         if self.fd >= 0:
-            write_map, self._write_map = self._write_map, None
+            write_map, self._write_map, self._shared = self._write_map, None, None
             if write_map is not None:
                 try:
                     write_map.close()

@@ -157,6 +157,20 @@ class ObjectRow(NamedTuple):
     """It has a file."""
 
 
+class Loan:
+    """Space in which a client stores objects without asking (`ledger.py`). Compared by identity."""
+
+    __slots__ = ("client", "end", "next", "offset")
+
+    def __init__(self, client: bytes, offset: int, first: int, end: int) -> None:
+        self.client = client
+        self.offset = offset
+        """Where its ledger is."""
+        self.next = first
+        """Where the next object begins. The space from here to `end` is one allocated block."""
+        self.end = end
+
+
 class StoredObject:
     """One generation of an object. Compared by identity."""
 

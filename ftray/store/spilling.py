@@ -18,6 +18,8 @@ Rules:
   `room_wait_ms`. Nothing is refused while spilling makes progress. An object that can never fit is refused at once.
 - Clients keep pins on objects that they may read again. Before refusing a request or sending it to a file, the store
   asks them to release unused pins, and waits up to `ASK_TIMEOUT_MS`.
+- Loans and pins in advance only save requests. They are given while the store is far from spilling, and count as
+  unused pins.
 - After a failed write the object stays in memory, and the store does not rely on spilling until a write succeeds. It
   retries one write at a time, with exponential backoff, and only while space is needed.
 
@@ -41,6 +43,7 @@ from ftray.store.table import (
     FileLocation,
     Full,
     Job,
+    Loan,
     Lost,
     MemoryLocation,
     ObjectTable,
@@ -58,6 +61,9 @@ ASK_AHEAD_MS: Final = 1_000.0
 """The interval between requests to pin holders while nothing waits for space."""
 WRITERS_TIMEOUT_MS: Final = 100.0
 """How long a creation waits for unsealed objects, which can be spilled once sealed."""
+SPARE_SHARES: Final = 8
+"""One loan, or one request's pins in advance, takes at most one in so many of the spare bytes."""
+AHEAD_BYTES_MAX: Final = 32 << 20
 RETRY_MS: Final = 100.0
 RETRY_MS_MAX: Final = 30_000.0
 
@@ -231,6 +237,28 @@ class SpillingStore:
                 return
         self._creations.push(client, creation, size)
 
+    def lend(self, client: bytes, size: int, count: int) -> Loan | None:
+        """Lends space for up to `count` objects of this size, if the store has plenty."""
+        count = min(count, self.spare_bytes // SPARE_SHARES // max(size, 1))
+        return self.table.lend(client, size, count)
+
+    def adopt(self, loan: Loan, object_id: bytes, size: int, owner: bytes) -> None:
+        """See `ObjectTable.adopt`."""
+        self.table.adopt(loan, object_id, size, owner)
+        self._wake(object_id)
+
+    def pin_ahead(self, object_ids: tuple[bytes, ...], client: bytes) -> dict[bytes, MemoryLocation]:
+        """Pins those objects that are in memory, if the store has plenty of space."""
+        pinned: dict[bytes, MemoryLocation] = {}
+        left = min(self.spare_bytes // SPARE_SHARES, AHEAD_BYTES_MAX)
+        for object_id in object_ids:
+            if object_id not in pinned and object_id in self.table and self.table.size_of(object_id) <= left:
+                found = self.table.pin(object_id, client)
+                if isinstance(found, MemoryLocation):
+                    pinned[object_id] = found
+                    left -= found.size
+        return pinned
+
     def file_failed(self, disk_full: bool, text: str, now_ms: float) -> None:
         """A client could not write a file, whose creation it has aborted."""
         self._failed(disk_full, text, now_ms)
@@ -318,6 +346,11 @@ class SpillingStore:
     def waiting(self) -> bool:
         """Whether a request waits for space. If so, call `settle` again even without events."""
         return bool(self._creations or self._restores)
+
+    @property
+    def spare_bytes(self) -> int:
+        """How far the store is from spilling."""
+        return 0 if self.waiting else max(0, self.limits.threshold_bytes - self.table.unevictable_bytes)
 
     @property
     def waiting_creations(self) -> int:

@@ -17,6 +17,8 @@ Rules:
 - A file is deleted with its generation (`take_unlinks`). A damaged file makes the object *lost*: readers get the reason
   until its owner frees it or it is reconstructed.
 - If memory is full, the creator may write a file directly (`create_file`). The object then counts as spilled.
+- A client may get a **loan** of free space, and write objects there on its own (`ledger.py`). `adopt` enters each as
+  if attempt 0 had just created and sealed it.
 - A retried task reuses its object ids. A later attempt's object replaces an earlier one's, sealed or not: the owner
   never learned of that one, or it would not have retried. An earlier attempt that arrives late changes nothing. Within
   one attempt, a sealed object stays and an unsealed one is superseded. Readers and writers of the older bytes keep them
@@ -34,6 +36,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 
 from ftray.store.allocator import PAGE_BYTES, Allocator
+from ftray.store.ledger import LEDGER_BYTES
 from ftray.store.records import (
     DISK,
     IDLE,
@@ -49,6 +52,7 @@ from ftray.store.records import (
     FileLocation,
     Full,
     Job,
+    Loan,
     Lost,
     MemoryLocation,
     ObjectRow,
@@ -60,8 +64,8 @@ from ftray.store.records import (
 )
 
 __all__ = [
-    "ON_DISK", "UNSEALED", "Created", "CreatedFile", "Dropped", "Exists", "FileLocation", "Full", "Job", "Lost",
-    "ObjectRow", "ObjectTable", "OnDisk", "MemoryLocation", "StoreError", "StoreStats", "Unsealed",
+    "ON_DISK", "UNSEALED", "Created", "CreatedFile", "Dropped", "Exists", "FileLocation", "Full", "Job", "Loan",
+    "Lost", "ObjectRow", "ObjectTable", "OnDisk", "MemoryLocation", "StoreError", "StoreStats", "Unsealed",
 ]  # fmt: skip
 """Re-exported names."""
 
@@ -75,7 +79,7 @@ class ObjectTable:
 
     __slots__ = (
         "_allocator", "_cached", "_clients", "_creating_bytes", "_freed", "_evictable_bytes", "_evicted_total",
-        "_file_bytes", "_files",
+        "_file_bytes", "_files", "_loans",
         "_freed_count", "_jobs", "_jobs_total", "_objects", "_owned", "_released", "_restored_total", "_spillable",
         "_spillable_bytes", "_spilled_bytes", "_spilled_count", "_spilled_total", "_spilling_bytes", "_unlinks",
     )  # fmt: skip
@@ -110,6 +114,7 @@ class ObjectTable:
         self._spilled_count = self._spilled_bytes = self._spilled_total = self._restored_total = 0
         self._files = self._file_bytes = 0
         self._unlinks: list[int] = []
+        self._loans: dict[Loan, None] = {}
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
@@ -223,6 +228,52 @@ class ObjectTable:
         if owner is not None and owner != entry.owner:
             raise StoreError(f"object {object_id.hex()} can only be freed by its owner, {entry.owner.hex()}")
         self._mark_freed(entry)
+
+    # --- loans -------------------------------------------------------------------------------------------------------
+
+    def lend(self, client: bytes, size: int, count: int) -> Loan | None:
+        """Lends free space for `count` objects of this size, or for fewer if that avoids untouched memory. Evicts
+        nothing; None if there is no such space."""
+        allocator = self._allocator
+        each = allocator.rounded(size)
+        if each <= 0 or count <= 0:
+            return None
+        warm = (allocator.biggest_warm_bytes - LEDGER_BYTES) // each
+        total = LEDGER_BYTES + each * (min(count, warm) if warm > 1 else count)
+        offset = allocator.allocate(total)
+        if offset is None:
+            return None
+        allocator.split(offset, LEDGER_BYTES)
+        loan = Loan(client, offset, offset + LEDGER_BYTES, offset + total)
+        self._loans[loan] = None
+        return loan
+
+    def adopt(self, loan: Loan, object_id: bytes, size: int, owner: bytes) -> None:
+        """Enters the next object of a loan, sealed and pinned by its creator. If a value with this id has precedence,
+        the new one only lasts as long as that pin. Raises StoreError if it exceeds the loan."""
+        allocated_bytes = self._allocator.rounded(size)
+        if loan not in self._loans or not 0 < allocated_bytes <= loan.end - loan.next:
+            raise StoreError(f"object {object_id.hex()}, of {size} bytes, is outside of this client's loan")
+        self._allocator.split(loan.next, allocated_bytes)
+        entry = StoredObject(object_id, loan.next, size, allocated_bytes, owner, loan.client, True)
+        entry.sealed = True
+        loan.next += allocated_bytes
+        found = self._objects.get(object_id)
+        if found is None or not (found.attempt or self.promote(object_id)):
+            self._enter(entry)
+            return
+        entry.freed, entry.primary = True, False
+        self._freed.setdefault(object_id, []).append(entry)
+        self._freed_count += 1
+        self._add_pin(entry, loan.client)
+
+    def end_loan(self, loan: Loan) -> None:
+        """Frees the ledger and the unused space. Idempotent."""
+        if loan in self._loans:
+            del self._loans[loan]
+            self._allocator.free(loan.offset)
+            if loan.next < loan.end:
+                self._allocator.free(loan.next)
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -356,7 +407,9 @@ class ObjectTable:
     # --- deaths ------------------------------------------------------------------------------------------------------
 
     def drop_client(self, client: bytes) -> Dropped:
-        """Releases a dead client's pins and aborts its creations."""
+        """Releases a dead client's pins, aborts its creations and ends its loans."""
+        for loan in [loan for loan in self._loans if loan.client == client]:
+            self.end_loan(loan)
         dropped = Dropped([], [])
         for entry in list(self._clients.get(client, ())):
             self._released.pop((client, entry.object_id), None)
@@ -393,8 +446,9 @@ class ObjectTable:
                 yield entry.object_id, entry.size, entry.owner
 
     def holders(self) -> list[bytes]:
-        """Clients that have pinned anything."""
-        return [client for client in self._clients if client != DISK]
+        """Clients that have pins or loans."""
+        clients = dict.fromkeys((*self._clients, *(loan.client for loan in self._loans)))
+        return [client for client in clients if client != DISK]
 
     def size_of(self, object_id: bytes) -> int:
         """The size of a current object. Raises KeyError for others."""
@@ -463,8 +517,10 @@ class ObjectTable:
         entries = list(self._all())
         here = [entry for entry in entries if entry.allocated_bytes and entry.offset != NOWHERE]
         places = {entry.offset: entry.allocated_bytes for entry in here}
-        assert dict(self._allocator.blocks()) == places
         assert len(places) == len(here), "two objects at one offset"
+        lent = [(loan.offset, LEDGER_BYTES) for loan in self._loans]
+        lent += [(loan.next, loan.end - loan.next) for loan in self._loans if loan.next < loan.end]
+        assert sorted(self._allocator.blocks()) == sorted([*places.items(), *lent])
         pinned: dict[bytes, set[StoredObject]] = {}
         for entry in entries:
             assert entry.allocated_bytes >= entry.size >= 0

@@ -28,6 +28,8 @@ class CreateObject(Message, tag=25):
     """Time since the first request, if writing its file then failed."""
     owner_node: bytes = b""
     """The owner's node, if it is another one."""
+    more: int = 0
+    """Asks for a loan of space for so many more objects of this size (`store/ledger.py`)."""
 
 
 class SealObject(Message, tag=26):
@@ -61,12 +63,16 @@ class PinObjects(Message, tag=28):
     """By position, the locations of remote objects."""
     arguments: bool = False
     """They are the arguments of a task about to run. Pins for a blocked `get` have priority."""
+    ahead: tuple[bytes, ...] = ()
+    """Arguments of queued tasks, to be pinned as well if that is cheap."""
 
 
 class ReleaseObjects(Message, tag=29):
     object_ids: tuple[bytes, ...]
     pressure: int = 0
     """The number of the `StorePressure` that this answers, if it does."""
+    loan: int = 0
+    """The number of a loan that ends."""
 
 
 class FileDamaged(Message, tag=116):
@@ -89,6 +95,15 @@ class FreeObjects(Message, tag=30):
     """If set, frees only this attempt's values on these nodes. Other attempts' values stay."""
 
 
+class LoanTerms(msgspec.Struct, array_like=True, gc=False):
+    """A range of the arena, beginning with its ledger. Nothing has been written from offset `fresh_from` on."""
+
+    number: int
+    offset: int
+    size: int
+    fresh_from: int
+
+
 class ObjectCreated(Message, tag=44):
     """`offset` is REFUSED or DISK_FULL, with an `error`; EXISTS if there is nothing to write; IN_FILE if memory is full
     and the client must write the object to a new file at `path`.
@@ -100,6 +115,7 @@ class ObjectCreated(Message, tag=44):
     fresh: bool = False
     """Nothing has been written in this part of the arena yet."""
     path: str = ""
+    loan: LoanTerms | None = None
 
 
 class ObjectsPinned(Message, tag=45):
@@ -115,6 +131,8 @@ class ObjectsPinned(Message, tag=45):
     """By position, why an object is missing, if that is known."""
     codes: dict[int, int] = {}
     """By position, why its pull failed; see `NO_COPY`."""
+    ahead: dict[bytes, tuple[int, int]] = {}
+    """Offset and size of those of `PinObjects.ahead` that are pinned."""
 
 
 class StorePressure(Message, tag=55):

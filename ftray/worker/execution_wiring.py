@@ -89,7 +89,7 @@ class Execution:
         clock = AttemptClock()
         generators = GeneratorRunner(runtime, state, receiver, replies, cpu, objects, liveness, clock)
         results = ResultWriter(runtime, state, replies, generators, objects, liveness)
-        arguments = ArgumentLoader(runtime, objects)
+        arguments = ArgumentLoader(runtime, objects, receiver.pending)
         deferred = DeferredCalls(runtime, state, receiver, objects)
         self.callers = CrashedCallers(state, receiver, deferred)
         migration = Migration(runtime, state, receiver)

@@ -24,9 +24,11 @@ from ftray.store.arena import MFD_NOEXEC_SEAL, Arena, memory_file
 P = 4096
 
 
-@pytest.fixture
-def arena() -> Iterator[Arena]:
+@pytest.fixture(params=["one map for all objects", "a map for each"])
+def arena(request: pytest.FixtureRequest) -> Iterator[Arena]:
     arena = Arena.create(16 * P)
+    if request.param == "a map for each":
+        arena.shared_bytes_max = 0
     yield arena
     arena.close()
 
@@ -69,7 +71,7 @@ def test_the_callback_comes_with_the_last_of_all_views(arena: Arena) -> None:
     bytes_of_part = part.data[:1]
     del array
     assert part[1, 4] == 19.0
-    assert arena.live_maps == 1
+    assert arena.live_maps == (0 if arena.shared_bytes_max else 1)
     del part
     assert not released
     del bytes_of_part
@@ -123,7 +125,7 @@ def test_nothing_outside_of_the_arena(arena: Arena, offset: int, size: int) -> N
 
 
 def test_past_the_number_of_maps_there_are_copies(arena: Arena) -> None:
-    arena.maps_max = 2
+    arena.maps_max, arena.shared_bytes_max = 2, 0
     arena.write_view(0, 3)[:] = b"abc"
     released: deque[int] = deque()
     views = [arena.read_view(0, 3, partial(released.append, number)) for number in range(3)]
@@ -142,6 +144,7 @@ def test_when_the_system_refuses_a_map_there_is_a_copy(arena: Arena, monkeypatch
         raise OSError(24, "Too many open files")
 
     monkeypatch.setattr("ftray.store.arena._ReadMap", refuse)
+    monkeypatch.setattr("ftray.store.arena._SharedMap", refuse)
     released: deque[int] = deque()
     assert bytes(arena.read_view(0, 3, partial(released.append, 1))) == b"abc"
     assert list(released) == [1]
@@ -300,6 +303,10 @@ from ftray.store.arena import Arena
 
 arena = Arena.create(1 << 20)
 released = deque()
+windows = [arena.read_view(0, 800, lambda: released.append(0)) for _ in range(2)]
+windows.append(windows)
+sys.modules["kept too"] = np.frombuffer(windows[0])
+arena.shared_bytes_max = 0
 view = arena.read_view(0, 800, lambda: released.append(1))
 array = np.frombuffer(arena.read_view(4096, 800, lambda: released.append(2)), dtype=np.float64)
 cycle = [arena.read_view(8192, 8, lambda: released.append(3))]

@@ -7,6 +7,8 @@ Rules:
 - A pin request is answered once, when each object is readable or known to be absent. An unsealed object is waited for,
   and is absent if its writer dies or aborts.
 - A creation waits for free space as `store/spilling.py` decides. The text of a refusal is built here.
+- Clients with loans store objects unseen (`store/ledger.py`). So each operation that depends on which objects exist
+  begins with `_read_ledgers`.
 - A dead process's pins are released, and its objects freed.
 - A client's mistakes (an extra release, another client's object) are logged and ignored.
 
@@ -17,7 +19,7 @@ that holds the whole store would hang silently).
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable
 from typing import Any, NamedTuple
 
@@ -29,6 +31,7 @@ from ftray.raylet.base.clients import Client
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects.spill_files import Done, SpillFiles
 from ftray.store.arena import Arena
+from ftray.store.ledger import LEDGER_BYTES, RECORDS_MAX, Ledger
 from ftray.store.spilling import (
     AskHolders,
     CreateAnswer,
@@ -41,10 +44,10 @@ from ftray.store.spilling import (
     SpillingStore,
     Unlink,
 )
-from ftray.store.table import Created, CreatedFile, Exists, FileLocation, Lost, MemoryLocation, StoreError
+from ftray.store.table import Created, CreatedFile, Exists, FileLocation, Loan, Lost, MemoryLocation, StoreError
 from ftray.wire import messages as m
 from ftray.wire.reactor import Reactor
-from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED
+from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED, LoanTerms
 
 log = logging.getLogger("ftray.raylet")
 
@@ -88,18 +91,25 @@ class StoreService:
         self._remote_owners: dict[bytes, bytes] = {}
         """The nodes of successors (b'': this one), and of owners on other nodes that have had objects here."""
         self.on_remote_owner: Callable[[bytes, bytes], None] = lambda owner, node_id: None
+        self.on_sealed: Callable[[Client, bytes], None] = lambda client, object_id: None
+        """Called for each object that a client has stored in a loan."""
+        self._loans: dict[int, tuple[Ledger, Loan, Client]] = {}
+        self._loans_total = 0
+        self._adopted: deque[tuple[Client, bytes, bytes]] = deque()
+        """Creator, id and owner of objects from ledgers, until the callbacks have run."""
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def create(self, client: Client, message: m.CreateObject, primary: bool = True) -> None:
         """Allocates a new object, and replies once there is space. Not `primary`: an evictable copy."""
+        self._read_ledgers()
         self._clients[client.worker_id] = client
         if message.owner_node and message.owner_node != self._node_id:
             self._remote_owners.setdefault(message.owner, message.owner_node)  # an old reference names the former node
             self.on_remote_owner(message.owner, self._remote_owners[message.owner])
         self._store.create(
-            (client, message.request, message.size), message.object_id, message.size, client.worker_id, message.owner,
-            self._reactor.now_ms(), primary, message.attempt, message.waited_ms,
+            (client, message.request, message.size, message.more), message.object_id, message.size, client.worker_id,
+            message.owner, self._reactor.now_ms(), primary, message.attempt, message.waited_ms,
         )  # fmt: skip
         self._run_effects()
 
@@ -124,6 +134,7 @@ class StoreService:
 
     def free(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
         """Frees objects for their owner; with `attempt`, only the values of that attempt."""
+        self._read_ledgers()
         for object_id in object_ids:
             try:
                 self._store.free(object_id, owner, attempt)
@@ -133,18 +144,64 @@ class StoreService:
 
     def drop_copies(self, object_ids: Iterable[bytes]) -> None:
         """Frees those objects that are non-primary copies here."""
+        self._read_ledgers()
         for object_id in object_ids:
             owner = self.table.owner_of_copy(object_id)
             if owner is not None:
                 self._store.free(object_id, owner)
         self._run_effects()
 
+    # --- loans --------------------------------------------------------------------------------------------------------
+
+    def _lend(self, client: Client, size: int, count: int) -> LoanTerms | None:
+        loan = self._store.lend(client.worker_id, size, min(count, RECORDS_MAX))
+        if loan is None:
+            return None
+        self._loans_total += 1
+        ledger = Ledger(self.arena.write_view(loan.offset, LEDGER_BYTES), self._loans_total)
+        ledger.open()
+        self._loans[self._loans_total] = ledger, loan, client
+        fresh_from, self._touched_bytes = self._touched_bytes, max(self._touched_bytes, loan.end)
+        return LoanTerms(self._loans_total, loan.offset, loan.end - loan.offset, fresh_from)
+
+    def _read_ledgers(self) -> bool:
+        """Enters the objects that clients have stored in loans; True if there were any. Calls nothing outside of the
+        store, so `_run_effects` must follow."""
+        found = False
+        for ledger, loan, client in self._loans.values():
+            while (record := ledger.take()) is not None:
+                size, object_id, owner, owner_node = record
+                try:
+                    self._store.adopt(loan, object_id, size, owner)
+                except StoreError as error:
+                    _log_misuse(client, error)
+                    continue
+                is_remote = owner_node and owner_node != self._node_id
+                if is_remote:
+                    self._remote_owners.setdefault(owner, owner_node)
+                self._adopted.append((client, object_id, owner if is_remote else b""))
+                found = True
+        return found
+
+    def _catch_up(self) -> None:
+        """`_read_ledgers` for queries, whose callers expect no callbacks."""
+        if self._read_ledgers():
+            self._reactor.call_later(0, self._run_effects)
+
+    def _end_loan(self, number: int) -> None:
+        ledger, loan, _ = self._loans.pop(number)
+        ledger.close()
+        self.table.end_loan(loan)
+
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def pin(self, client: Client, message: m.PinObjects, lost: dict[bytes, PullFailure] | None = None) -> None:
         """Pins objects for a client. `lost` has the reasons for failed pulls."""
+        self._read_ledgers()
         self._clients[client.worker_id] = client
-        self._store.pin((client, message.request, message.object_ids, lost), message.object_ids, client.worker_id)
+        ahead = self._store.pin_ahead(message.ahead, client.worker_id) if message.ahead else {}
+        token = (client, message.request, message.object_ids, lost, tuple(ahead.items()))
+        self._store.pin(token, message.object_ids, client.worker_id)
         self._run_effects()
 
     def hold_copy(self, client: Client, object_id: bytes) -> bool:
@@ -159,7 +216,10 @@ class StoreService:
         return True
 
     def release(self, client: Client, message: m.ReleaseObjects) -> None:
-        """Releases a client's pins."""
+        """Releases a client's pins, and perhaps its loan."""
+        self._read_ledgers()
+        if message.loan in self._loans and self._loans[message.loan][2] is client:
+            self._end_loan(message.loan)
         for object_id in message.object_ids:
             try:
                 self._store.release(object_id, client.worker_id)
@@ -173,6 +233,9 @@ class StoreService:
 
     def on_client_gone(self, client: Client, has_successor: bool = False) -> None:
         """Drops a dead process's pins and unsealed objects, and its own objects unless it has a successor."""
+        self._read_ledgers()
+        for number in [number for number, (_, _, holder) in self._loans.items() if holder is client]:
+            self._end_loan(number)
         self._clients.pop(client.worker_id, None)
         if not has_successor:
             self._remote_owners.pop(client.worker_id, None)
@@ -194,7 +257,10 @@ class StoreService:
 
     def owner_gone(self, owner: bytes) -> None:
         """Frees the objects of a dead remote owner."""
+        self._read_ledgers()
         self._remote_owners.pop(owner, None)
+        for number in [number for number, (_, loan, _) in self._loans.items() if loan.client == owner]:
+            self._end_loan(number)  # its pins go too
         self._store.drop_client(owner)
         self._run_effects()
 
@@ -209,14 +275,17 @@ class StoreService:
 
     def owner_nodes(self) -> set[bytes]:
         """The other nodes that have owners of objects here."""
+        self._catch_up()
         return set(self._remote_owners.values()) - {b""}
 
     def current_owner_nodes(self) -> list[bytes]:
         """As `owner_nodes`, without owners whose objects have all gone."""
+        self._catch_up()
         return [at for owner in self.table.owners() if (at := self._remote_owners.get(owner))]
 
     def owners_on(self, node_id: bytes) -> list[bytes]:
         """The owners on that node that have objects here."""
+        self._catch_up()
         return [owner for owner, at in self._remote_owners.items() if at == node_id]
 
     # --- the disk -----------------------------------------------------------------------------------------------------
@@ -243,6 +312,11 @@ class StoreService:
 
     def _run_effects(self) -> None:
         store = self._store
+        while self._adopted:
+            client, object_id, owner = self._adopted.popleft()
+            if owner in self._remote_owners:
+                self.on_remote_owner(owner, self._remote_owners[owner])
+            self.on_sealed(client, object_id)
         if self._reactor.config is not self._config:  # this node has joined a cluster
             self._config = self._reactor.config
             store.limits = limits_of(self._config, store.table.capacity_bytes)
@@ -268,13 +342,15 @@ class StoreService:
             self._ticker = None
 
     def _answer_creation(self, token: Any, outcome: Outcome) -> None:
-        client, request, size = token
+        client, request, size, more = token
         if isinstance(outcome, Created):
             # The allocator takes the lowest offset that fits, so memory above the high-water mark is untouched.
             fresh = outcome.offset >= self._touched_bytes
             if fresh:
                 self._touched_bytes = outcome.offset + size
             answer = m.ObjectCreated(request, outcome.offset, fresh=fresh)
+            if more and not client.gone:
+                answer.loan = self._lend(client, size, more)
         elif isinstance(outcome, CreatedFile):
             answer = m.ObjectCreated(request, IN_FILE, path=self._files.path(outcome.number))
         elif isinstance(outcome, Exists):
@@ -307,7 +383,7 @@ class StoreService:
 
     def _answer_pins(self, answer: PinAnswer) -> None:
         token: Any = answer.token
-        client, request, object_ids, reasons = token
+        client, request, object_ids, reasons, ahead = token
         places: list[tuple[int, int]] = []
         files: dict[int, tuple[str, int]] = {}
         lost: dict[int, str] = {}
@@ -324,7 +400,7 @@ class StoreService:
                     lost[position] = found.why
                 elif reasons and object_ids[position] in reasons:
                     codes[position], lost[position] = reasons[object_ids[position]]
-        client.link.send(m.ObjectsPinned(request, tuple(places), files, lost, codes))
+        client.link.send(m.ObjectsPinned(request, tuple(places), files, lost, codes, {x: (at.offset, at.size) for x, at in ahead}))
 
     def _ask(self, effect: AskHolders) -> None:
         for client_id in effect.clients:
@@ -341,21 +417,31 @@ class StoreService:
 
     def promote(self, object_id: bytes) -> bool:
         """Makes a copy the primary one, if it is here. Returns whether it is."""
+        self._catch_up()
         return self.table.promote(object_id)
 
     def demote(self, object_ids: Iterable[bytes]) -> None:
         """Another node has the primary copies of these."""
+        self._read_ledgers()
         for object_id in object_ids:
             self.table.demote(object_id)
         self._run_effects()
 
     def primaries(self) -> Iterable[tuple[bytes, int, bytes]]:
         """Id, size and owner of each object whose primary copy is here."""
-        return self.table.primaries()
+        self._catch_up()
+        return list(self.table.primaries())
+
+    @property
+    def loans(self) -> int:
+        return len(self._loans)
 
     def has(self, object_id: bytes) -> bool:
         """Whether the complete object is here."""
-        return object_id in self._store.table
+        if object_id in self.table:
+            return True
+        self._catch_up()
+        return object_id in self.table
 
     @property
     def used_share(self) -> float:
@@ -367,6 +453,7 @@ class StoreService:
 
     def usage(self) -> dict[str, int]:
         """Bytes used, pinned, evictable and on disk, and numbers of objects."""
+        self._catch_up()
         store = self._store
         return {
             **store.table.stats()._asdict(),
@@ -381,6 +468,7 @@ class StoreService:
 
     def rows(self) -> list[dict[str, Any]]:
         """Every object here, with its owner and pins."""
+        self._catch_up()
         return [
             {
                 **row._asdict(),

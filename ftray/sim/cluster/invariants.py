@@ -143,8 +143,8 @@ def leaks(cluster: SimCluster) -> Iterator[str]:
 def _held_by(core: Core) -> Iterator[str]:
     if rows := [row for row in core.runtime.table.snapshot() if not core.runtime.entries[row.object_id].pinned]:
         yield f"references ({len(rows)}, among them {rows[0]})"
-    if core.objects.pins:
-        yield f"pins ({len(core.objects.pins)})"
+    if pins := len(core.objects.pins) + len(core.objects.idle_pins):
+        yield f"pins ({pins})"
     if core.objects.copies.kept:
         yield f"objects with copies ({len(core.objects.copies.kept)})"
     if core.submitter.unfinished:
@@ -184,5 +184,7 @@ def _kept_by(raylet: Raylet, left_groups: set[bytes]) -> Iterator[str]:
         yield f"records of escaped objects ({records})"
     if raylet.takeovers.undecided or raylet.successors.pending():
         yield "owners that wait for a successor"
+    if raylet.store.loans:
+        yield f"loans of the store's space ({raylet.store.loans})"
     if objects := list(raylet.store.table.rows()):
         yield f"objects ({len(objects)}, among them {objects[0]})"

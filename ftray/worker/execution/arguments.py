@@ -8,20 +8,36 @@ Rule: a task whose arguments may hold references is bracketed by `begin_task` an
 
 from __future__ import annotations
 
+from collections import deque
+from itertools import islice
 from typing import Any
 
 from ftray.serialization.codec import deserialize, deserialize_args, loading_refs
 from ftray.serialization.errors import load_task_error
-from ftray.wire.messages import ERROR, INLINE
+from ftray.wire.messages import ERROR, IN_STORE, INLINE
+from ftray.worker.execution.receiver import Item
 from ftray.worker.execution.state import Push
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.state import Runtime
 
+AHEAD_MAX = 32
+"""How many queued tasks, and how many arguments of each, are pinned along with those of the running one."""
+
 
 class ArgumentLoader:
-    def __init__(self, runtime: Runtime, objects: ObjectAccess) -> None:
+    """`pending` is the queue of what has arrived."""
+
+    def __init__(self, runtime: Runtime, objects: ObjectAccess, pending: deque[Item]) -> None:
         self._runtime = runtime
         self._objects = objects
+        self._pending = pending
+        objects.upcoming = self._upcoming
+
+    def _upcoming(self) -> list[bytes]:
+        node_id = self._runtime.node_id
+        queued = list(islice(self._pending, AHEAD_MAX))  # in one step: other threads change the queue
+        deps = [dep for link, push, _ in queued if link is not None for dep in push.deps[:AHEAD_MAX]]
+        return [dep.object_id for dep in deps if dep.value.kind == IN_STORE and dep.value.node_id == node_id]
 
     def load_call(self, message: Push, payload: Any, wait: bool) -> tuple[list[Any], dict[str, Any], bool]:
         """The arguments of an actor call, and whether it holds references. For `wait`, see `load_with_refs`."""
@@ -71,6 +87,7 @@ class ArgumentLoader:
                 with runtime.lock:
                     runtime.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
                     objects.take_value(dep.object_id, value, b"")
+                    objects.claim_pin(dep.object_id, value.node_id, value.size)
                 stored.append((dep.position, dep.object_id))
                 continue
             if isinstance(dep.position, int):

@@ -130,8 +130,9 @@ class ResultWriter:
             else:
                 object_id = return_id(message.task_id, index)
                 self._objects.write(
-                    object_id, serialized, link.peer.worker_id, False, message.attempt, link.peer.node_id
-                )
+                    object_id, serialized, link.peer.worker_id, False, message.attempt, link.peer.node_id,
+                    first=not message.attempt,
+                )  # fmt: skip
                 values.append(Value(IN_STORE, serialized.size, runtime.node_id, refs))
         if kept:
             with runtime.lock:

@@ -273,7 +273,7 @@ class ObjectAccess(StoreClient):
                 if not runtime.ticking:
                     runtime.tick_soon()
             return object_id
-        self.write(object_id, serialized, runtime.worker_id, keep=True)
+        self.write(object_id, serialized, runtime.worker_id, keep=True, first=True)
         with runtime.lock:
             runtime.process_releases()
             runtime.states.resolve(

@@ -1,7 +1,7 @@
 """The client of this node's object store.
 
 Role: shell. An object is created and sealed through the raylet, written straight into shared memory, and read through a
-read-only map for each reader.
+read-only map. A process that stores or reads many objects in a row saves most requests with `reserves.py`.
 
 Pins: this process holds one pin at the raylet for each object that it created or mapped. The pin is released when both
 the entry and the last zero-copy view are gone (`arena.read_view` reports that), or when the raylet needs space and
@@ -22,6 +22,7 @@ from ftray import system
 from ftray.exceptions import GetTimeoutError, ObjectLostError, ObjectStoreFullError, OutOfDiskError, OwnerDiedError
 from ftray.ownership.objects import Location, location_of
 from ftray.serialization.codec import Serialized
+from ftray.store.ledger import LEDGER_BYTES, Ledger
 from ftray.store.spill_io import FULL_ERRORS, SpillDamagedError, read_file, write_file
 from ftray.wire.messages import (
     AbortObject,
@@ -36,8 +37,9 @@ from ftray.wire.messages import (
     StorePressure,
 )
 from ftray.wire.process_endpoints import parse_process_endpoint
-from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, RemoteLocation
+from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, LoanTerms, RemoteLocation
 from ftray.worker.objects.copies import ObjectCopies
+from ftray.worker.objects.reserves import KEEP_MS, LOAN_TICKS, IdlePins, LentSpace, Pin, objects_to_borrow
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 
@@ -73,19 +75,6 @@ class ArgumentsPendingError(Exception):
         self.object_ids = tuple(object_ids)
 
 
-class Pin:
-    """An object of the arena that this process may read."""
-
-    __slots__ = ("held", "offset", "size", "views")
-
-    def __init__(self, offset: int, size: int) -> None:
-        self.offset = offset
-        self.size = size
-        self.views = 0
-        self.held = True
-        """The entry holds the pin, even without views."""
-
-
 class StoreClient:
     """Writes, pins, reads and frees objects in the node's store."""
 
@@ -102,6 +91,16 @@ class StoreClient:
         """Position in `freeing` -> the object's node, if remote."""
         self.asked: dict[int, tuple[bytes, ...]] = {}
         """Unanswered pin requests, for the CLI: some of these objects may already be pinned."""
+        self.idle_pins = IdlePins()
+        self.upcoming: Callable[[], Iterable[bytes]] = tuple
+        """In a worker: the arguments of queued tasks that are in this node's store."""
+        self._loan: LentSpace | None = None
+        self._loan_in_use = False
+        self._streak = 0
+        """How many objects were stored since the last pause."""
+        self._loan_ticks = 0
+        """After so many more calls of `_expire`, that counts as a pause."""
+        self._expiring = False
         raylet.router.register(StorePressure, self.on_store_pressure)
 
     def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE) -> None:
@@ -127,6 +126,7 @@ class StoreClient:
 
     def send_frees(self) -> None:
         if self.freeing:
+            self._send_releases()
             self._raylet.send(FreeObjects(tuple(self.freeing), self._freeing_at))
             self.freeing.clear()
             self._freeing_at = {}
@@ -141,8 +141,42 @@ class StoreClient:
                 self._release(object_id)
 
     def _release(self, object_id: bytes) -> None:
-        del self.pins[object_id]
-        self._raylet.send(ReleaseObjects((object_id,)))
+        self._release_soon(object_id, self.pins.pop(object_id))
+
+    def _release_soon(self, object_id: bytes, pin: Pin) -> None:
+        if self.idle_pins.add(object_id, pin):
+            self._send_releases()
+        elif not self._expiring:
+            self._expire_soon()
+
+    def _send_releases(self, ahead_too: bool = False, end_loan: bool = False, pressure: int = 0) -> None:
+        number = 0
+        if end_loan and self._loan is not None and not self._loan_in_use:
+            number, self._loan = self._loan.number, None
+        object_ids = self.idle_pins.take(ahead_too)
+        if object_ids or number or pressure:
+            self._raylet.send(ReleaseObjects(object_ids, pressure, number))
+
+    def _expire_soon(self) -> None:
+        if not self._expiring:
+            self._expiring = True
+            self.runtime.reactor.call_later(KEEP_MS, self._expire)
+
+    def _expire(self) -> None:
+        """Gives back the idle pins, and the loan unless it is still being filled."""
+        self._expiring, self._loan_ticks = False, max(0, self._loan_ticks - 1)
+        goes_on = self._loan_ticks > 0 or self._loan_in_use
+        self._send_releases(ahead_too=True, end_loan=not goes_on)
+        if goes_on:
+            self._expire_soon()
+        else:
+            self._streak = 0
+
+    def claim_pin(self, object_id: bytes, node_id: bytes, size: int) -> None:
+        """Reuses an idle pin for an argument that has an entry, and is stored on that node. Under the lock."""
+        if object_id not in self.pins and (pin := self.idle_pins.claim(object_id, node_id, size)) is not None:
+            pin.held = True
+            self.pins[object_id] = pin
 
     def drop_views(self) -> None:
         """Processes the dead views that finalisers have queued, under the lock."""
@@ -161,10 +195,9 @@ class StoreClient:
     def on_store_pressure(self, message: StorePressure) -> None:
         """Releases all pins without views when the store needs space, under the lock. A later `get` pins again."""
         self.runtime.process_releases()
-        idle = [object_id for object_id, pin in self.pins.items() if not pin.views]
-        for object_id in idle:
-            del self.pins[object_id]
-        self._raylet.send(ReleaseObjects(tuple(idle), message.request))
+        for object_id in [object_id for object_id, pin in self.pins.items() if not pin.views]:
+            self.idle_pins.add(object_id, self.pins.pop(object_id))
+        self._send_releases(ahead_too=True, end_loan=True, pressure=message.request)
 
     def open_view(self, object_id: bytes, pin: Pin) -> memoryview:
         """A read-only view that keeps an object pinned while any part of it lives. Not under the lock."""
@@ -178,19 +211,35 @@ class StoreClient:
 
     def write(
         self, object_id: bytes, serialized: Serialized, owner: bytes, keep: bool, attempt: int = 0,
-        owner_node: bytes = b"",
+        owner_node: bytes = b"", first: bool = False,
     ) -> None:  # fmt: skip
         """Creates, writes and seals an object in this node's store.
 
         `keep`: this process keeps its pin. `attempt`: the producing task's attempt. `owner_node`: the owner's node, if
-        remote. Raises ObjectStoreFullError or OutOfDiskError if there is no space.
+        remote. `first`: no value with this id was made before. Raises ObjectStoreFullError or OutOfDiskError if there
+        is no space.
         """
         runtime = self.runtime
         size = serialized.size
+        loan, more = None, 0
         with runtime.lock:
             runtime.process_releases()
-            self.send_frees()  # first: just-freed space is warm, and may be all there is
-        created = self._request_space(object_id, size, owner, attempt, owner_node)
+            if first and not self._loan_in_use and not runtime.closed:
+                loan = self._loan
+                if loan is None or not loan.fits(size):
+                    loan, more = None, objects_to_borrow(size, self._streak)
+                    self._send_releases(end_loan=True)
+                self._loan_in_use = loan is not None
+                self._streak += 1
+                self._loan_ticks = LOAN_TICKS
+                self._expire_soon()
+            if loan is None:
+                self._send_releases()
+                self.send_frees()  # first: just-freed space is warm, and may be all there is
+        if loan is not None:
+            self._write_lent(loan, object_id, serialized, owner, keep, owner_node)
+            return
+        created = self._request_space(object_id, size, owner, attempt, owner_node, more=more)
         if created.offset == IN_FILE:
             asked_s = system.monotonic()
             while created.offset == IN_FILE:
@@ -200,35 +249,64 @@ class StoreClient:
                 created = self._request_space(object_id, size, owner, attempt, owner_node, waited_ms)
         if created.offset == EXISTS:
             return  # this or a later attempt already creates it; its owner's pin keeps it
-        arena = self.arena
-        assert arena is not None
         try:
-            if created.fresh:
-                # A page that is written whole by the kernel need not be cleared first, and costs no page fault.
-                serialized.write_into(
-                    arena.write_view(created.offset, size, fresh=True),
-                    lambda position, data: arena.write_at(created.offset + position, data),
-                )
-            else:
-                serialized.write_into(arena.write_view(created.offset, size))
+            if created.loan is not None:
+                self._accept_loan(created.loan)
+            self._copy(serialized, created.offset, created.fresh)
         except BaseException:
             self._abort(AbortObject(object_id))
             raise
         with runtime.lock:
-            if runtime.observer is not None:
-                runtime.observer.on_object_stored(object_id)
             self._raylet.send(SealObject(object_id))
-            if keep:
-                self.pins[object_id] = Pin(created.offset, size)
-            else:
-                self._raylet.send(ReleaseObjects((object_id,)))
+            self._on_written(object_id, Pin(created.offset, size, runtime.node_id if first else b""), keep)
             runtime.reactor.flush_dirty()
 
+    def _write_lent(
+        self, loan: LentSpace, object_id: bytes, serialized: Serialized, owner: bytes, keep: bool, owner_node: bytes
+    ) -> None:
+        runtime, offset, size = self.runtime, loan.offset, serialized.size
+        try:
+            self._copy(serialized, offset, offset + size // 2 >= loan.fresh_from)
+            with runtime.lock:
+                loan.record(size, object_id, owner, owner_node)
+                self._on_written(object_id, Pin(offset, size, runtime.node_id), keep)
+        finally:
+            self._loan_in_use = False
+
+    def _copy(self, serialized: Serialized, offset: int, fresh: bool) -> None:
+        arena = self.arena
+        assert arena is not None
+        target = arena.write_view(offset, serialized.size, fresh)
+        if fresh:  # A page that is written whole by the kernel need not be cleared first, and costs no page fault.
+            serialized.write_into(target, lambda position, data: arena.write_at(offset + position, data))
+        else:
+            serialized.write_into(target)
+
+    def _on_written(self, object_id: bytes, pin: Pin, keep: bool) -> None:
+        if self.runtime.observer is not None:
+            self.runtime.observer.on_object_stored(object_id)
+        if keep:
+            self.pins[object_id] = pin
+        else:
+            self._release_soon(object_id, pin)
+
+    def _accept_loan(self, terms: LoanTerms) -> None:
+        assert self.arena is not None
+        with self.runtime.lock:
+            if self._loan is not None:  # another thread's request was answered first
+                self._raylet.send(ReleaseObjects((), loan=terms.number))
+                return
+            ledger = Ledger(self.arena.write_view(terms.offset, LEDGER_BYTES), terms.number)
+            self._loan = LentSpace(ledger, terms.number, terms.offset, terms.size, terms.fresh_from)
+            self._loan_ticks = LOAN_TICKS
+            self._expire_soon()
+
     def _request_space(
-        self, object_id: bytes, size: int, owner: bytes, attempt: int, owner_node: bytes, waited_ms: float = 0.0
-    ) -> ObjectCreated:
+        self, object_id: bytes, size: int, owner: bytes, attempt: int, owner_node: bytes, waited_ms: float = 0.0,
+        more: int = 0,
+    ) -> ObjectCreated:  # fmt: skip
         created: ObjectCreated = self._raylet.ask(
-            lambda request: CreateObject(request, object_id, size, owner, attempt, waited_ms, owner_node)
+            lambda request: CreateObject(request, object_id, size, owner, attempt, waited_ms, owner_node, more)
         )
         if created.offset < 0:
             raise_if_full(created.offset, created.error)
@@ -301,14 +379,16 @@ class StoreClient:
         files: dict[bytes, tuple[str, int, int]] = {}
         with runtime.lock:
             found = [self._view(object_id) for object_id in object_ids]
+            if None not in found:
+                return found, files
+            self._send_releases()
+            ahead = tuple(x for x in self.upcoming() if x not in self.pins and x not in self.idle_pins) if arguments else ()
         wanted = tuple(dict.fromkeys(x for x, pin in zip(object_ids, found, strict=True) if pin is None))
-        if not wanted:
-            return found, files
         elsewhere = self._remote_locations(wanted)
         self.asked[id(wanted)] = wanted
         try:
             answer: ObjectsPinned = self._raylet.ask(
-                lambda request: PinObjects(request, wanted, elsewhere, arguments), timeout_s
+                lambda request: PinObjects(request, wanted, elsewhere, arguments, ahead), timeout_s
             )
         except BaseException as error:
             with runtime.lock:
@@ -324,9 +404,13 @@ class StoreClient:
             del self.asked[id(wanted)]
         with runtime.lock:
             lost: UnreadableError | None = None
+            for object_id, (offset, size) in answer.ahead.items():
+                self.idle_pins.add_ahead(object_id, Pin(offset, size, runtime.node_id))
+                self._expire_soon()
             for index, (object_id, (offset, size)) in enumerate(zip(wanted, answer.places, strict=True)):
                 if offset >= 0 and object_id not in self.pins:
-                    self.pins[object_id] = Pin(offset, size)
+                    source = elsewhere[index].node_id if index in elsewhere else runtime.node_id
+                    self.pins[object_id] = Pin(offset, size, source)
                 elif offset >= 0:
                     self._raylet.send(ReleaseObjects((object_id,)))  # another thread was faster
                 elif offset == -2:

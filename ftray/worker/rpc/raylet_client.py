@@ -125,9 +125,12 @@ class RayletClient:
         if isinstance(asked, CreateObject) and isinstance(message, ObjectCreated):
             if message.offset >= 0 or message.offset == IN_FILE:
                 self.send(AbortObject(asked.object_id))
+            if message.loan is not None:
+                self.send(ReleaseObjects((), loan=message.loan.number))
         elif isinstance(asked, PinObjects) and isinstance(message, ObjectsPinned):
             places = zip(asked.object_ids, message.places, strict=True)
-            self.send(ReleaseObjects(tuple(object_id for object_id, (offset, _) in places if offset != -1)))
+            pinned = [object_id for object_id, (offset, _) in places if offset != -1]
+            self.send(ReleaseObjects((*pinned, *message.ahead)))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if not self.router.dispatch(link, message, payload):
