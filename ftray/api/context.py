@@ -128,6 +128,8 @@ class RuntimeContext:
         core = self._core
         if core.worker_state is None:
             raise RuntimeError("get_assigned_resources is for tasks and actors: a program has no resources of its own")
+        if own := core.execution and getattr(core.execution.state.running, "resources", None):
+            return dict(own)
         worker_id, actor_id = core.runtime.worker_id.hex(), core.worker_state.actor_id.hex()
         for lease in ask_raylet("node")["leases"]:
             if lease["worker_id"] == worker_id or (actor_id and lease["actor"] == actor_id):

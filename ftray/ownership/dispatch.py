@@ -2,7 +2,8 @@
 
 Role: pure, the owner's half of scheduling. Tasks queue per scheduling class (by requirements, not by function, so that
 functions share leases). A class's leases take tasks round-robin, as many as are expected to fill `pipeline_work_us`:
-many short ones or one long one. Effects are lists that the shell drains: `pushes`, `demands`, `returns`, `recalls`.
+many short ones or one long one. Effects are lists that the shell drains: `pushes`, `demands`, `returns`, `recalls`,
+`shrunk`.
 
 Rules:
 - An unmeasured function is assumed to be long: pipelining must not cost parallelism.
@@ -19,6 +20,8 @@ Rules:
   nothing else waits for a lease. It is reported on each tick; `backups.py` ignores duplicates.
 - A cancelled task stays in the queue and is skipped. The front task is never a cancelled one, so an empty queue is an
   empty deque. A cancelled task that returns from a lease goes to `ended`.
+- Many classes that differ only in their amounts share leases (`siblings.py`). So a task in flight may have another
+  class than its lease.
 - When there are many classes (each placement group and memory amount has its own), those without tasks and leases are
   deleted, here and on the nodes. A reused class gets a new id, so late messages cannot apply to it.
 
@@ -36,6 +39,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 from weakref import WeakValueDictionary
 
+from ftray.ownership.siblings import ASKING_MAX, HELD_TASKS_MAX, Siblings, covers, family_key
 from ftray.ownership.task_index import QueueIndex
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
@@ -64,7 +68,7 @@ class Lease:
     __slots__ = (
         "blocked", "closing", "cls", "done_count", "kill_pending", "ending", "endpoint", "idle_ticks", "has_free_slot",
         "inflight", "lease_id", "link", "load_us", "node_id", "node_lost", "only", "pid", "seen_count", "slow_ticks",
-        "solo", "worker_id",
+        "solo", "worker_id", "amounts",
     )  # fmt: skip
 
     def __init__(
@@ -97,6 +101,8 @@ class Lease:
         """Why the node is about to kill its worker for lack of memory, if it is."""
         self.only: FunctionInfo | None = None
         """If its worker owns objects that others hold: the only function that may run there."""
+        self.amounts: Mapping[str, float] | None = None
+        """What it holds now, if it may take guests: its node can shrink it."""
 
 
 class ClassQueue:
@@ -106,7 +112,7 @@ class ClassQueue:
         "__weakref__", "base", "cancelled", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
         "group_removed", "index", "leases", "name", "paused", "prefer", "queue", "resources", "retriable", "room",
         "sent_want", "speculative", "spread", "want", "want_extra", "want_max", "where",
-        "workers_max",
+        "siblings", "workers_max",
     )  # fmt: skip
 
     def __init__(self, class_id: int, resources: Mapping[str, float], name: str, retriable: bool = True) -> None:
@@ -153,6 +159,7 @@ class ClassQueue:
         self.sent_want = 0
         """The last `want` sent to the raylet."""
         self.declared = False
+        self.siblings: Siblings[ClassQueue] | None = None
 
     @property
     def family(self) -> ClassQueue:
@@ -191,6 +198,11 @@ class TaskDispatcher:
         self.ended: list[TaskRecord] = []
         """Cancelled tasks and backup attempts that came back from a lease without having run."""
         self.stragglers: list[tuple[Lease, TaskRecord]] = []
+        self.shrunk: dict[int, dict[str, float]] = {}
+        """By lease: the smaller amounts that it needs from now on."""
+        self._families: WeakValueDictionary[Any, Siblings[ClassQueue]] = WeakValueDictionary()
+        self._holding: dict[Siblings[ClassQueue], None] = {}
+        """Those that may have classes which wait without a lease."""
 
     def class_for(self, key: Any, resources: Mapping[str, float], name: str, retriable: bool = True) -> ClassQueue:
         """The queue of a scheduling class, created on first use."""
@@ -276,6 +288,101 @@ class TaskDispatcher:
         if cls.want > len(cls.leases):
             cls.want = len(cls.leases)
             self.demands[cls.class_id] = cls
+
+    # --- classes that differ only in their amounts -------------------------------------------------------------------
+
+    def join_siblings(self, cls: ClassQueue) -> None:
+        """Lets a class share leases, unless it restricts its nodes or uses devices."""
+        if cls.siblings is None and not (cls.group or cls.spread or cls.where is not None or "GPU" in cls.resources):
+            key = family_key(cls.resources, cls.retriable, cls.environment)
+            siblings = self._families.get(key)
+            if siblings is None:
+                siblings = self._families[key] = Siblings()
+            cls.siblings = siblings
+            siblings.members += 1
+
+    def enqueue_new(self, task: TaskRecord) -> None:
+        """Like `enqueue`, but its demand may be held back. The caller makes sure that a tick follows."""
+        cls = task.cls
+        siblings = cls.siblings
+        if cls.want or siblings is None or not siblings.is_active or cls.leases or len(cls.queue) >= HELD_TASKS_MAX:
+            self.enqueue(task)
+            return
+        cls.queue.append(task)
+        self.by_id[cls.class_id] = cls
+        siblings.hold(cls)
+        self._holding[siblings] = None
+        if siblings.asking() >= ASKING_MAX:
+            return
+        leases = [lease for lease in self.leases.values() if lease.cls.siblings is siblings and not lease.cls.queue]
+        for lease in sorted(leases, key=lambda lease: lease.load_us):
+            self._take_guests(lease, siblings)
+        if cls.queue:
+            self._release(siblings, cls)
+            for lease in leases:
+                if not lease.inflight and not lease.ending:
+                    self.give_back(lease)
+
+    def _release(self, siblings: Siblings[ClassQueue], cls: ClassQueue | None) -> None:
+        if cls is not None:
+            siblings.asks(cls)
+            self._raise_demand(cls)
+
+    def _is_guest(self, task: TaskRecord) -> bool:
+        """Whether a task may run on a sibling's lease."""
+        function = task.function
+        return (
+            0 <= function.mean_us < self.pipeline_work_us
+            and not (task.attempt or task.rerun or task.original or function.speculative or function.max_calls)
+            and not any(task.cls.paused)
+        )
+
+    def _take_guests(self, lease: Lease, siblings: Siblings[ClassQueue]) -> None:
+        amounts, inflight = lease.amounts, lease.inflight
+        if amounts is None or lease.closing or lease.solo or lease.only is not None:
+            return
+        while lease.has_free_slot and lease.load_us < self.pipeline_work_us and len(inflight) < self.depth_max:
+            for cls in siblings.candidates():
+                task = cls.queue[0]
+                if not (task.solo and inflight) and self._is_guest(task) and covers(amounts, cls.resources):
+                    break
+            else:
+                return
+            cls.queue.popleft()
+            self._skip_cancelled(cls)
+            siblings.moved = True
+            inflight[task.task_id] = task
+            task.expect_us = task.function.mean_us + OVERHEAD_US
+            lease.load_us += task.expect_us
+            self.pushes.append((lease, task))
+            if task.solo:
+                lease.solo = True
+                self._mark_full(lease)
+
+    def _serve_siblings(self, lease: Lease, siblings: Siblings[ClassQueue]) -> None:
+        """A lease's own class has no queued tasks."""
+        self._take_guests(lease, siblings)
+        if lease.inflight or lease.ending or lease.lease_id not in self.leases:
+            return
+        if not siblings.asking():
+            if siblings.oldest() is None:
+                return
+            self._release_two(siblings)
+        self.give_back(lease)
+
+    def _release_two(self, siblings: Siblings[ClassQueue]) -> None:
+        largest = siblings.largest()
+        mean_us = largest.queue[0].function.mean_us if largest is not None else 0.0
+        self._release(siblings, largest if mean_us < self.pipeline_work_us else siblings.oldest())
+        self._release(siblings, siblings.oldest())
+
+    def _shrink(self, lease: Lease) -> None:
+        """A lease with a slow task gives up what its tasks do not need, and takes no more."""
+        assert lease.amounts is not None
+        needed = {name: max(task.cls.resources[name] for task in lease.inflight.values()) for name in lease.amounts}
+        if needed != lease.amounts:
+            lease.amounts = self.shrunk[lease.lease_id] = needed
+            self.close(lease)
 
     # --- tasks -------------------------------------------------------------------------------------------------------
 
@@ -470,9 +577,18 @@ class TaskDispatcher:
         elif not lease.has_free_slot and lease.load_us < self.pipeline_work_us:
             lease.has_free_slot = True
             cls.room.append(lease)
-        if cls.queue and cls.room:
-            self.pump(cls)
+        if cls.queue:
+            if cls.room:
+                self.pump(cls)
+        elif cls.siblings in self._holding:
+            self._serve_siblings(lease, cls.siblings)
         return task
+
+    def prefer(self, lease: Lease) -> None:
+        """Gives an idle lease the next task, which may take the result that its worker has just stored."""
+        room = lease.cls.room
+        if lease.has_free_slot and not lease.inflight and room and room[-1] is lease:
+            room.rotate(1)
 
     def on_tasks_returned(self, lease: Lease, task_ids: Iterable[bytes], blocked: bool) -> None:
         """Requeues tasks that the worker had not started. The worker may have another owner by now."""
@@ -522,6 +638,9 @@ class TaskDispatcher:
         cls = lease.cls
         cls.leases[lease.lease_id] = lease
         self.leases[lease.lease_id] = lease
+        if cls.siblings in self._holding:
+            cls.siblings.moved = True
+            self._release_two(cls.siblings)
         early = once or lease.lease_id in self.reclaimed_early
         if early:
             self.reclaimed_early.pop(lease.lease_id, None)
@@ -534,6 +653,8 @@ class TaskDispatcher:
         self.pump(cls)
         if cls.queue and cls.want_max >= WIDENED_FROM:
             self._widen(cls)
+        elif not cls.queue and cls.siblings in self._holding:
+            self._serve_siblings(lease, cls.siblings)
 
     def _widen(self, cls: ClassQueue) -> None:
         """Doubles the limit of a class that has nearly reached it, up to `want_max` for each node that it uses. Tasks
@@ -634,6 +755,8 @@ class TaskDispatcher:
                 if lease.seen_count == lease.done_count and len(lease.inflight) > 1 and not lease.blocked:
                     self._block(lease)
                     self.recalls.append((lease, tuple(lease.inflight)[1:]))
+                if lease.seen_count == lease.done_count and lease.amounts is not None:
+                    self._shrink(lease)
                 lease.slow_ticks = lease.slow_ticks + 1 if lease.seen_count == lease.done_count else 0
                 lease.seen_count = lease.done_count
                 if lease.slow_ticks >= STRAGGLES_TICKS and not lease.cls.queue:
@@ -645,7 +768,12 @@ class TaskDispatcher:
                 lease.idle_ticks += 1
                 if lease.idle_ticks > linger_ticks:
                     self.give_back(lease)
-        return bool(self.leases)
+        for siblings in list(self._holding):
+            for _ in range(siblings.tick()):
+                self._release(siblings, siblings.oldest())
+            if siblings.oldest() is None and not siblings.asking():
+                del self._holding[siblings]
+        return bool(self.leases) or any(siblings.oldest() for siblings in self._holding)
 
     def withdraw(self, class_id: int) -> list[TaskRecord]:
         """Removes the queued tasks and the demand of an infeasible class."""

@@ -26,6 +26,7 @@ from ftray.perf import (
     machines,
     nodes,
     owners,
+    shapes,
     tls,
 )
 from ftray.perf import measures as m
@@ -118,6 +119,20 @@ BENCHMARKS: tuple[Benchmark, ...] = (
     Benchmark(
         "get-arrays", "get of 10,000 small numpy arrays", "ms", m.get_arrays, False, None, ray(10), needs="numpy"
     ),
+    Benchmark(
+        "array-tasks", "1,500 tasks that take and return 200 KB, by value", "ms", shapes.arrays_by_value, False, None,
+        ray(8), needs="numpy",
+    ),
+    Benchmark(
+        "array-tasks-first", "the same in a fresh session", "ms", shapes.arrays_first, False, None, ray(8), rounds=3,
+        fresh=True, needs="numpy",
+    ),
+    Benchmark(
+        "array-tasks-ref", "the same, by reference", "ms", shapes.arrays_by_reference, False, None, ray(8),
+        needs="numpy",
+    ),
+    Benchmark("array-chain", "chain of 500 tasks over 1 MB", "ms", shapes.chain, False, None, ray(8), needs="numpy"),
+    Benchmark("memory-shapes", "300 tasks, each with other `memory`", "ms", shapes.amounts, False, None, ray(8)),
     Benchmark(
         "returned-refs", "tasks that return a reference, of the rate with fate sharing", "×",
         owners.returned_references, True, 0.8, session=None, ours_alone=True,

@@ -9,6 +9,7 @@ code, without support from the system.
 """
 
 from __future__ import annotations
+from ftray import system
 
 import importlib
 import os
@@ -23,6 +24,10 @@ sampling.start_if_asked()
 
 def nothing() -> bytes:
     return b"ok"
+
+
+def plus_one(array: Any) -> Any:
+    return array + 1
 
 
 class Counter:

@@ -244,7 +244,7 @@ class Raylet:
         local.register(m.TraceEvents, self.traces.on_worker_events)
         local.register_with_payload(m.ClientReply, self.metrics.on_client_reply)
         remote.register(m.LeaseDemand, leases.demand)
-        remote.register(m.ReturnLeases, lambda client, message: leases.end_returned(client, message.lease_ids))
+        remote.register(m.ReturnLeases, leases.on_return)
         remote.register(PrefetchObjects, pulls.prefetch)
         remote.register(m.ObjectsMovedAck, self.migration.on_move_seen)
         remote.register(m.CheckLiveness, self._on_remote_liveness_check)

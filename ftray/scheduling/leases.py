@@ -267,6 +267,20 @@ class LeaseScheduler:
         self._refresh(demand)
         return EndedLease(client.client_id, demand.class_id, None)
 
+    def shrink(self, lease_id: int, resources: Mapping[str, float]) -> None:
+        """Frees a part of a client's lease. Raises DemandError, and changes nothing, unless the lease has at least
+        these amounts of the same resources, the same CPUs, and no GPUs."""
+        lease = self._leases.get(lease_id)
+        if lease is None or lease.demand is None:
+            return
+        old, new = lease.shape, self._shape(lease_id, resources)
+        had, has = old.request.units, new.request.units
+        if had.keys() != has.keys() or any(has[x] > had[x] for x in had) or old.cpu != new.cpu or lease.share:
+            raise DemandError(f"lease {lease_id} has {old.amounts}, and cannot shrink to {new.amounts}")
+        self._node.release(old.rest)
+        self._node.force_allocate(new.rest)
+        lease.shape = new
+
     def block(self, lease_id: int) -> bool:
         """Lends the CPU of a worker blocked in `get`. Idempotent. Returns whether the lease is known."""
         lease = self._leases.get(lease_id)

@@ -37,6 +37,8 @@ class LeaseDemand(Message, tag=21):
 
 class ReturnLeases(Message, tag=22):
     lease_ids: tuple[int, ...]
+    shrunk: dict[int, dict[str, float]] = {}
+    """Leases of which only a part is returned, with the amounts that stay."""
 
 
 class WorkerBlocked(Message, tag=23):
@@ -125,6 +127,8 @@ class LeaseGranted(Message, tag=41):
     pid: int
     once: bool = False
     """Valid for one task: the next one goes to another node."""
+    shrinks: bool = False
+    """Its node knows `ReturnLeases.shrunk`, and its worker `PushTask.resources`."""
 
 
 class LeaseInfeasible(Message, tag=42):

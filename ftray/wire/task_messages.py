@@ -39,6 +39,8 @@ class PushTask(UntimedPush, tag=2):
 
     timed: bool = False
     """The task has a timeout, so the worker sends `TaskClock`."""
+    resources: dict[str, float] | None = None
+    """What the task has asked for, if its lease has more (`ownership/siblings.py`)."""
 
 
 class TimedPush(PushTask, tag=2):

@@ -129,7 +129,7 @@ class Drawer:
             self._nested: 1, self._box: 1.5, self._method: 3, self._caller: 0.7, self._end_actor: 1.5,
             self._scarce_actor: 0.4, self._group: 0.6, self._cancel: 0.6, self._exceed_store: 0.4,
             self._group_actor: 0.3, self._dynamic: 0.6, self._stragglers: 0.2, self._prefetch: 0.5,
-            self._broadcast: 0.25,
+            self._broadcast: 0.25, self._amounts: 0.4,
         }  # fmt: skip
         self._move = Swarm(rng, moves, self._task, self._pause)
         self._focused = self._chance(FOCUSED_SHARE)
@@ -365,6 +365,17 @@ class Drawer:
         for _ in range(width):
             self._submit(replace(model, id=self._next_id) if model else self._draft("task", [shared]), [shared])
         self._forget(shared)
+
+    def _amounts(self) -> None:
+        """Short tasks that each ask for other memory, and so share leases. Some turn out to be slow."""
+        inputs, where = self._inputs(), Where("remote" if self._shape.remote and self._chance(0.3) else "default")
+        retries = self._retries()
+        for _ in range(self._up_to(8, 16)):
+            call = replace(self._draft("task", inputs), where=where, retries=retries, max_calls=0, fails=0)
+            sleep_ms = 80 if self._chance(0.15) else 0
+            memory = self._rng.randint(1, 1000) << 16
+            self._submit(replace(call, sleep_ms=sleep_ms, memory=memory, retry_exceptions="no"), inputs)
+        self._consume(inputs)
 
     def _several(self) -> None:
         inputs = self._inputs()

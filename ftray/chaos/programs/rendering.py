@@ -250,6 +250,7 @@ class _Renderer:
             "copies": call.copies if call.copies > 1 and not puts else None,
             "timeout_s": call.timeout_ms / 1000 or None,
             "checkpoint": call.checkpoint or None,
+            "memory": call.memory or None,
             **self._placement(call),
         }
         how = {

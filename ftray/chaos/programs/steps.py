@@ -145,6 +145,7 @@ class Call(_Step, frozen=True):
     hangs: int = 0
     """So many first attempts never end."""
     checkpoint: bool = False
+    memory: int = 0
     source: str = ""
     """For `recall`. That variable may have been dropped."""
 

@@ -125,8 +125,13 @@ class ClusterDemand:
 
     def on_return(self, client: Client, message: ReturnLeases) -> None:
         if not self._peers.started:
-            self._leases.end_returned(client, message.lease_ids)
+            self._leases.on_return(client, message)
             return
+        self._leases.shrink(client, message.shrunk)
+        for lease_id, resources in message.shrunk.items():
+            found = self._demands.leases.get(lease_id)
+            if found is not None and (peer := self._peers.alive.get(found[1])) is not None:
+                self._peers.forward(peer, client, ReturnLeases((), {lease_id: resources}))
         own: list[int] = []
         for lease_id in message.lease_ids:
             found = self._demands.leases.get(lease_id)

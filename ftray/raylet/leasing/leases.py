@@ -7,6 +7,7 @@ its resources are held meanwhile. `dispatcher.py` runs the scheduling pass.
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from functools import partial
 
 from ftray.exceptions import ProtocolError
@@ -169,6 +170,20 @@ class Leases:
                 log.warning("client %s returns lease %d, which it does not hold", short(client.worker_id), lease_id)
                 continue
             self._end(lease)
+
+    def shrink(self, client: Client, shrunk: Mapping[int, Mapping[str, float]]) -> None:
+        for lease_id, resources in shrunk.items():
+            lease = self.by_id.get(lease_id)
+            if lease is not None and lease.client_id == client.worker_id:
+                try:
+                    self.scheduler.shrink(lease_id, resources)
+                except DemandError as error:
+                    log.warning("client %s: %s", short(client.worker_id), error)
+                self.dispatch_soon()
+
+    def on_return(self, client: Client, message: m.ReturnLeases) -> None:
+        self.shrink(client, message.shrunk)
+        self.end_returned(client, message.lease_ids)
 
     def on_owner_gone(self, client: Client) -> None:
         """Stops the tasks of a dead owner. Their workers are kept if possible, since they may own objects that others
@@ -372,9 +387,10 @@ class Leases:
         node_id, spread = self._info.node_id, lease.class_id in owner.spread
         owner.link.send(
             m.LeaseGranted(
-                lease.class_id, lease.lease_id, client.worker_id, client.endpoint, node_id, client.pid, spread
+                lease.class_id, lease.lease_id, client.worker_id, client.endpoint, node_id, client.pid, spread,
+                shrinks=True,
             )
-        )
+        )  # fmt: skip
 
     def _on_setup_done(self, lease: TaskLease, client: Client, error: str) -> None:
         """A leased worker has applied its environment, or failed to."""

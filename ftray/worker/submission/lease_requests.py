@@ -84,6 +84,9 @@ class LeaseRequests:
                 observer.on_leases_returned(dispatcher.returns)
             raylet.send(ReturnLeases(tuple(dispatcher.returns)))
             dispatcher.returns.clear()
+        if dispatcher.shrunk:
+            raylet.send(ReturnLeases((), dispatcher.shrunk))
+            dispatcher.shrunk = {}
         if len(dispatcher.by_id) > dispatcher.classes_max:
             for class_id in dispatcher.forget_idle():
                 self.infeasible_classes.pop(class_id, None)

@@ -45,8 +45,9 @@ MESSAGE_CHARS_MAX = 2_000
 _COLUMNS = 6
 
 
-def lease_site(lease: Lease) -> Site:
-    return site_of(lease.cls.resources, b"", lease.node_id, lease.worker_id, lease.pid)
+def lease_site(lease: Lease, task: TaskRecord | None = None) -> Site:
+    """With the resources of `task`, which may be a guest of the lease."""
+    return site_of((task or lease).cls.resources, b"", lease.node_id, lease.worker_id, lease.pid)
 
 
 def waiting_site(task: TaskRecord) -> Site:
@@ -90,10 +91,10 @@ class TaskLog:
     def on_failed(self, task: TaskRecord, error: object) -> None:
         """`error` is an exception, or a packed one."""
         where, work_us = task.last_run or (waiting_site(task), None)
-        function = task.function
+        function, site = task.function, lease_site(where, task) if isinstance(where, Lease) else where
         row = task_row(
-            self.owner(), lease_site(where) if isinstance(where, Lease) else where, task.task_id, function.name,
-            function.own_name, FAILED, task.attempt, task.parent_id, task.created_s, system.wall_time(), work_us,
+            self.owner(), site, task.task_id, function.name, function.own_name,
+            FAILED, task.attempt, task.parent_id, task.created_s, system.wall_time(), work_us,
         )  # fmt: skip
         row.exception_type, message, traceback = describe_error(error)
         raised, text = work_us is not None and not isinstance(error, BaseException), traceback or message

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import Any
 
 from ftray.exceptions import FtrayError
 from ftray.ids import RETURN_INDEX, return_ids, short
@@ -34,6 +35,7 @@ from ftray.wire.messages import (
     TaskReturns,
     TasksReturned,
     TaskYield,
+    decode,
     encode,
 )
 from ftray.wire.node_messages import AvoidNode
@@ -51,6 +53,7 @@ from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.lease_requests import NEAR_BYTES, LeaseRequests
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.streams import StreamManager
+from ftray.worker.submission.task_log import lease_site
 from ftray.worker.submission.task_manager import TaskManager, cancelled_error
 from ftray.worker.submission.timeouts import TaskTimeouts
 
@@ -58,6 +61,18 @@ log = logging.getLogger("ftray.worker")
 
 INDEX0 = RETURN_INDEX[0]
 FLUSH_BYTES = 8192
+
+
+def _with_resources(frame: bytes, task: TaskRecord, lease: Lease) -> bytes:
+    """The push of a task whose lease has another class. It tells a guest its own amounts."""
+    if task.cls.resources == lease.cls.resources:
+        return frame
+    header_bytes, payload_bytes = PREFIX.unpack_from(frame)
+    end = PREFIX.size + header_bytes
+    push: Any = decode(frame[PREFIX.size : end])
+    push.resources = task.cls.resources
+    header = encode(push)
+    return PREFIX.pack(len(header), payload_bytes) + header + frame[end:]
 
 
 class TaskSubmitter:
@@ -139,7 +154,10 @@ class TaskSubmitter:
             dispatcher = self.dispatcher
             if task.deps and self._reconstruction.enabled:
                 self._prefer_argument_node(task)
-            dispatcher.enqueue(task)
+            if task.cls.want:
+                dispatcher.enqueue(task)
+            else:
+                dispatcher.enqueue_new(task)
             if dispatcher.pushes:
                 self.push()
             if dispatcher.demands:
@@ -191,7 +209,8 @@ class TaskSubmitter:
             if self._resolver.has_lost_argument(task) and self.waits(task):
                 return
             self._prefer_argument_node(task)
-        self.dispatcher.enqueue(task)
+        self.dispatcher.enqueue_new(task)
+        self._runtime.tick_soon()
         self.push()
         self._leases.send()
 
@@ -239,7 +258,8 @@ class TaskSubmitter:
                 if observer is not None:
                     observer.on_task_pushed(task, lease)
                 out = link.out
-                out += task.frame if task.attempt == 0 and task.frame else self._resolver.frame(task)
+                frame = task.frame if task.attempt == 0 and task.frame else self._resolver.frame(task)
+                out += frame if task.cls is lease.cls else _with_resources(frame, task, lease)
                 if len(lease.inflight) == 1 or len(out) > FLUSH_BYTES:
                     if task.solo and task.function.timeout_s:
                         self.timeouts.on_pushed(lease, task)
@@ -286,6 +306,8 @@ class TaskSubmitter:
             return
         self.infeasible_classes.pop(message.class_id, None)
         lease = Lease(message.lease_id, cls, message.worker_id, message.endpoint, message.node_id, message.pid)
+        if message.shrinks and cls.siblings is not None:
+            lease.amounts = cls.resources
         dispatcher.grant(message.class_id, lease, message.once)
         self.dispatch()
         self._runtime.tick_soon()
@@ -311,7 +333,7 @@ class TaskSubmitter:
             for lease, task_ids in dispatcher.recalls:
                 self._peers.recall(lease.worker_id, lease.endpoint, task_ids)
             dispatcher.recalls.clear()
-        if dispatcher.demands or dispatcher.returns:
+        if dispatcher.demands or dispatcher.returns or dispatcher.shrunk:
             self._leases.send()
 
     def tick(self) -> bool:
@@ -385,7 +407,8 @@ class TaskSubmitter:
                     self._tasks.discard_cancelled(task)
                     self.dispatch()
                     return
-                self._on_finished(task, lease, message.work_us)  # type: ignore[attr-defined]
+                where = lease if task.cls is lease.cls else lease_site(lease, task)
+                self._on_finished(task, where, message.work_us)  # type: ignore[attr-defined]
                 self._tasks.done(task, payload)
             if dispatcher.pushes or dispatcher.returns or self.backups.cancels:
                 self.dispatch()
@@ -409,11 +432,13 @@ class TaskSubmitter:
                 task = self.dispatcher.leaving(lease, message.task_id)
             else:
                 task = self.dispatcher.done(lease, message.task_id, message.work_us)
+                self.dispatcher.prefer(lease)
             if task is not None and (task.original is not None or self._watched):
                 task = self._on_returned(lease, task, message)
             if task is not None:
                 if not task.cancelled:
-                    self._on_finished(task, lease, message.work_us)
+                    where = lease if task.cls is lease.cls else lease_site(lease, task)
+                    self._on_finished(task, where, message.work_us)
                 self._tasks.finish(task, message, payload, lease.worker_id, lease.endpoint)
             self.dispatch()
         elif isinstance(message, TaskFailed):

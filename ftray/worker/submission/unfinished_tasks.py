@@ -85,7 +85,7 @@ class UnfinishedTasks:
         submitter, actors = self._submitter, self._actors
         for lease in submitter.dispatcher.leases.values():
             if tasks := list(lease.inflight.values()):
-                site, worker = lease_site(lease), submitter.describe_worker(lease)
+                site, worker = lease_site(lease, tasks[0]), submitter.describe_worker(lease)
                 yield Group(tasks[:1], RUNNING, site, f"running on {worker}", True)
                 yield from _sent(tasks[1:], SERIAL_SENT_MAX, site, f"queued at {worker}")
         by_site: dict[object, list[TaskRecord]] = {}
