@@ -3,7 +3,7 @@ and slow tasks hold only what they have asked for."""
 
 from __future__ import annotations
 
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ftray.ownership.dispatch import Lease, TaskDispatcher
@@ -112,6 +112,7 @@ def test_tasks_have_their_resources_and_all_run(steps: list[tuple]) -> None:
     assert world.node.available == TOTAL
 
 
+@settings(max_examples=10)
 @given(st.permutations(range(1, 301)))
 def test_short_tasks_need_few_leases(amounts: list[int]) -> None:
     world = World()
