@@ -9,7 +9,6 @@ code, without support from the system.
 """
 
 from __future__ import annotations
-from ftray import system
 
 import importlib
 import os

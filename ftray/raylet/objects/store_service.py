@@ -400,7 +400,9 @@ class StoreService:
                     lost[position] = found.why
                 elif reasons and object_ids[position] in reasons:
                     codes[position], lost[position] = reasons[object_ids[position]]
-        client.link.send(m.ObjectsPinned(request, tuple(places), files, lost, codes, {x: (at.offset, at.size) for x, at in ahead}))
+        client.link.send(
+            m.ObjectsPinned(request, tuple(places), files, lost, codes, {x: (at.offset, at.size) for x, at in ahead})
+        )
 
     def _ask(self, effect: AskHolders) -> None:
         for client_id in effect.clients:

@@ -382,7 +382,9 @@ class StoreClient:
             if None not in found:
                 return found, files
             self._send_releases()
-            ahead = tuple(x for x in self.upcoming() if x not in self.pins and x not in self.idle_pins) if arguments else ()
+            ahead = (
+                tuple(x for x in self.upcoming() if x not in self.pins and x not in self.idle_pins) if arguments else ()
+            )
         wanted = tuple(dict.fromkeys(x for x, pin in zip(object_ids, found, strict=True) if pin is None))
         elsewhere = self._remote_locations(wanted)
         self.asked[id(wanted)] = wanted
