@@ -21,6 +21,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, Literal, TypeVar
+from zlib import crc32
 
 from msgspec.structs import replace
 
@@ -71,6 +72,7 @@ BROADCAST_BYTES = (4 << 20) + 1000
 SMALL_STORE_BYTES = 4 << 20
 ACTORS_MAX = 4
 FOCUSED_SHARE = 0.35
+AMOUNTS_ONE_IN = 3
 
 
 class Swarm(Generic[T]):
@@ -106,6 +108,20 @@ class _Stream:
     taken: int = 0
 
 
+def _with_amounts(program: Program) -> Program:
+    """In some programs, each task that may run on any node asks for another amount of memory, so that they share
+    leases. The choice follows from the program, and leaves the random stream alone."""
+    key = crc32(program.to_json())
+    if key % AMOUNTS_ONE_IN:
+        return program
+    steps = list(program.steps)
+    for position, step in enumerate(steps):
+        if isinstance(step, Call) and not step.actor and step.kind != "straggler":
+            if step.where.place in ("default", "remote"):
+                steps[position] = replace(step, memory=(1 + crc32(b"%d" % step.id, key) % 1000) << 14)
+    return Program(program.shape, tuple(steps))
+
+
 class Drawer:
     def __init__(self, rng: Random, shape: Shape) -> None:
         self._rng, self._shape = rng, shape
@@ -129,7 +145,7 @@ class Drawer:
             self._nested: 1, self._box: 1.5, self._method: 3, self._caller: 0.7, self._end_actor: 1.5,
             self._scarce_actor: 0.4, self._group: 0.6, self._cancel: 0.6, self._exceed_store: 0.4,
             self._group_actor: 0.3, self._dynamic: 0.6, self._stragglers: 0.2, self._prefetch: 0.5,
-            self._broadcast: 0.25, self._amounts: 0.4,
+            self._broadcast: 0.25,
         }  # fmt: skip
         self._move = Swarm(rng, moves, self._task, self._pause)
         self._focused = self._chance(FOCUSED_SHARE)
@@ -166,7 +182,7 @@ class Drawer:
             if self._streams and self._chance(0.4):
                 self._advance(self._rng.choice(self._streams))
         self._finish()
-        return Program(self._shape, tuple(self._steps))
+        return _with_amounts(Program(self._shape, tuple(self._steps)))
 
     def _next_move(self) -> None:
         self._move()()
@@ -365,17 +381,6 @@ class Drawer:
         for _ in range(width):
             self._submit(replace(model, id=self._next_id) if model else self._draft("task", [shared]), [shared])
         self._forget(shared)
-
-    def _amounts(self) -> None:
-        """Short tasks that each ask for other memory, and so share leases. Some turn out to be slow."""
-        inputs, where = self._inputs(), Where("remote" if self._shape.remote and self._chance(0.3) else "default")
-        retries = self._retries()
-        for _ in range(self._up_to(8, 16)):
-            call = replace(self._draft("task", inputs), where=where, retries=retries, max_calls=0, fails=0)
-            sleep_ms = 80 if self._chance(0.15) else 0
-            memory = self._rng.randint(1, 1000) << 16
-            self._submit(replace(call, sleep_ms=sleep_ms, memory=memory, retry_exceptions="no"), inputs)
-        self._consume(inputs)
 
     def _several(self) -> None:
         inputs = self._inputs()
