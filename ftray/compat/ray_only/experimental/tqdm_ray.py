@@ -1,12 +1,20 @@
-"""Ray's progress bars. These are tqdm's own; without that package they count and show nothing."""
+"""Ray's progress bars. These are tqdm's own; without that package they count and show nothing.
+
+A worker's output reaches the driver as lines, which cannot be redrawn. So there a bar prints a line now and then.
+"""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator
 from importlib import import_module
 from typing import Any
 
+from ftray.compat.ray_only._private.worker import WORKER_MODE, global_worker
+
 __all__ = ["safe_print", "tqdm"]
+
+LINE_INTERVAL_S = 5.0
 
 
 class _SilentBar:
@@ -52,7 +60,20 @@ class tqdm(_Bar):  # type: ignore[misc]
     def __init__(self, *args: Any, flush_interval_s: float | None = None, **options: Any) -> None:
         if flush_interval_s is not None:
             options.setdefault("mininterval", flush_interval_s)
+        self._next_line_s = None
+        if global_worker.mode == WORKER_MODE:
+            self._next_line_s = time.monotonic() + LINE_INTERVAL_S
+            options["leave"] = False
         super().__init__(*args, **{name: value for name, value in options.items() if value is not None})
+
+    def display(self, msg: str | None = None, pos: int | None = None) -> bool:
+        """tqdm calls this to draw the bar, or with an empty `msg` to erase it. Returns whether the cursor has moved."""
+        if self._next_line_s is None:
+            return bool(super().display(msg, pos))
+        if msg is None and time.monotonic() >= self._next_line_s:
+            self._next_line_s = time.monotonic() + LINE_INTERVAL_S
+            print(self, file=self.fp, flush=True)
+        return False
 
 
 def safe_print(*args: Any, **kwargs: Any) -> None:
