@@ -9,6 +9,7 @@ import signal
 import socket
 import sys
 import time
+import warnings
 import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -89,6 +90,12 @@ def test_children_inherit_and_override() -> None:
     assert ftray.get_runtime_context().runtime_env == SESSION["runtime_env"]
     # `.options` replaces what the decorator says, as it does with all options.
     assert ftray.get(Parent.options(runtime_env={"env_vars": {"B": "b"}}).remote().child.remote(None))[0] == "job"
+
+
+def test_warning_filters_in_the_variables_hold_in_the_worker() -> None:
+    warn = call.options(runtime_env={"env_vars": {"PYTHONWARNINGS": "nonsense,error::FutureWarning"}})
+    with pytest.raises(FutureWarning):
+        ftray.get(warn.remote(warnings.warn, "soon", FutureWarning))
 
 
 def test_a_worker_serves_one_environment_only() -> None:

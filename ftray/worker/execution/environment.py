@@ -19,6 +19,7 @@ import logging
 import os
 import sys
 import time
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -137,6 +138,9 @@ def _set_variables(variables: dict[str, str]) -> None:
         _prepend([path for path in expanded["PYTHONPATH"].split(os.pathsep) if path])
     if "TZ" in expanded:
         time.tzset()
+    if "PYTHONWARNINGS" in expanded:
+        # The interpreter's own parser, which reports and skips an invalid filter.
+        vars(warnings)["_processoptions"]([each for each in expanded["PYTHONWARNINGS"].split(",") if each])
 
 
 def _activate_interpreter() -> None:

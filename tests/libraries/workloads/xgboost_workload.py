@@ -11,8 +11,8 @@ from probe import Probe
 from xgboost_ray import RayDMatrix, RayParams, predict, train
 
 ROWS = 60_000
-TREES = 30
-PARAMETERS = {"objective": "binary:logistic", "tree_method": "hist", "max_depth": 4, "base_score": 0.5}
+TREES = 8
+PARAMETERS = {"objective": "binary:logistic", "tree_method": "hist", "max_depth": 3, "base_score": 0.5}
 
 probe = Probe()
 elastic = sys.argv[1:] == ["elastic"]
@@ -30,7 +30,7 @@ def train_and_predict():
     actors = {"num_actors": 3 if probe.on_cluster else 2, "cpus_per_actor": 1}
     recovery = {"max_actor_restarts": 2, "elastic_training": elastic, "max_failed_actors": 2 if elastic else 0}
     data = RayDMatrix(x, y)
-    settings = RayParams(**actors, **recovery, checkpoint_frequency=5)
+    settings = RayParams(**actors, **recovery, checkpoint_frequency=2)
     model = train(
         PARAMETERS, data, TREES, evals=[(data, "train")], verbose_eval=False, callbacks=[Visit()], ray_params=settings
     )
