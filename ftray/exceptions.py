@@ -658,6 +658,10 @@ class GcsUnavailableError(FtrayError, ConnectionError):
     """No head of the cluster answered in time; running tasks continue. Check `ftray status`, then try again."""
 
 
+class UserCodeException(FtrayError):
+    """For libraries to raise `from` an error of their user's code. `retry_exceptions` also applies to that cause."""
+
+
 # --- Ray aliases ----------------------------------------------------------------------------------------------------
 
 RayError = FtrayError
@@ -668,5 +672,4 @@ AsyncioActorExit = ActorExit
 ActorAlreadyExistsError = ActorExistsError
 ActorHandleNotFoundError = ForeignRefError
 RpcError = GcsUnavailableError
-UserCodeException = TaskError
 PlasmaObjectNotAvailable = GetTimeoutError

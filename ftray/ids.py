@@ -35,6 +35,9 @@ BUNDLE_PLACES = 1000.0
 PUT_INDEX = b"\xff\xff\xff\xff"
 """The index part of an object made by `put`: no task has that many returns."""
 
+GROUP_READY_SUFFIX = PUT_INDEX * 2
+"""Ends the id of a placement group's `ready()`, which is like a `put` except that `cancel` accepts it."""
+
 RETURN_INDEX = tuple(i.to_bytes(4, "little") for i in range(64))
 """The precomputed index parts of the first returns."""
 
@@ -190,6 +193,11 @@ def actor_group_id(drawn: bytes, actor_id: bytes, incarnation: int) -> bytes:
 def creator_of_group(group_id: bytes) -> tuple[bytes, int]:
     """The tag and incarnation in an `actor_group_id`. For any other group the tag is random, and matches no actor."""
     return group_id[6:12], int.from_bytes(group_id[12:], "little")
+
+
+def group_ready_id(prefix: bytes, counter: int) -> bytes:
+    """The object id for one call of a placement group's `ready()`."""
+    return children_prefix(prefix, counter) + GROUP_READY_SUFFIX
 
 
 def return_id(task_id: bytes, index: int) -> bytes:

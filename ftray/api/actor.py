@@ -198,7 +198,9 @@ class ActorClass(Makes[T, P]):
             # The actor with that name has died in the meantime. Retry: creation may now succeed.
         if kept:
             kept.clear()
-        return ActorHandle(handle_ref, facts)
+        handle: ActorHandle = ActorHandle(handle_ref, facts)
+        handle._ftray_calls.labels = tuple((options.get("_labels") or {}).items())
+        return handle
 
     def _ftray_handle_facts(self, known: ClassFacts) -> HandleFacts:
         options = self._ftray_options

@@ -29,7 +29,7 @@ from ftray.session.launcher import STOP_TIMEOUT_S, NodeProcess, NotStartedError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
     from types import TracebackType
     from typing import Any
 
@@ -47,6 +47,8 @@ _node: NodeProcess | None = None
 _session_lock = threading.RLock()
 """Held while a session begins or ends."""
 _starting = False
+after_init: list[Callable[[], object]] = []
+"""Called in order whenever `init` has begun a session."""
 
 
 class Session:
@@ -221,15 +223,18 @@ def init(
         _starting = True
         try:
             if local_mode:
-                return _start_session(address, new_node, namespace or "", runtime_env, _system_config, checkpoints)
-            session = _begin(
-                address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace,
-                {**dashboard, **folders}, checkpoints,
-            )  # fmt: skip
-            _show_progress(bool(progress))
-            return session
+                session = _start_session(address, new_node, namespace or "", runtime_env, _system_config, checkpoints)
+            else:
+                session = _begin(
+                    address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace,
+                    {**dashboard, **folders}, checkpoints,
+                )  # fmt: skip
+                _show_progress(bool(progress))
         finally:
             _starting = False
+        for callback in tuple(after_init):
+            callback()
+        return session
 
 
 def _show_progress(wanted: bool) -> None:

@@ -18,7 +18,7 @@ from ftray.exceptions import FtrayError, GetTimeoutError, TaskPlacementGroupRemo
 from ftray.gcs.state.commands import CreateGroup, CreateGroupWhere, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState, Result
-from ftray.ids import GROUP_ID_BYTES, PUT_INDEX, PlacementGroupID, actor_group_id
+from ftray.ids import GROUP_ID_BYTES, PlacementGroupID, actor_group_id, group_ready_id
 from ftray.ownership.objects import PENDING
 from ftray.scheduling.resources import ResourceSet
 from ftray.serialization.codec import serialize
@@ -74,7 +74,7 @@ class PlacementGroup:
         first, `get` raises TaskPlacementGroupRemoved."""
         core = get_core()
         context = core.runtime.context()
-        object_id = context.prefix + context.counter().to_bytes(4, "little") + PUT_INDEX
+        object_id = group_ready_id(context.prefix, context.counter())
         value = serialize(self, "placement group").to_bytes()
 
         def on_result(there: bool) -> None:

@@ -140,11 +140,12 @@ class RemoteFunction(Runs[F]):
         placing = self._placing
         speculative = self._options.get("speculative")
         timeout_s = timeout_of(self._options)
-        if self._max_calls or name or placing.group or speculative or timeout_s or self._copies > 1:
+        labels = tuple((self._options.get("_labels") or {}).items())
+        if self._max_calls or name or placing.group or speculative or timeout_s or self._copies > 1 or labels:
             # Not shared with the function's other option sets: the name in errors, and the call limit.
             info = FunctionInfo(info.function_id, info.name, name or "")
             info.max_calls, info.place, info.speculative = self._max_calls, placing.group, bool(speculative)
-            info.copies, info.timeout_s = self._copies, timeout_s
+            info.copies, info.timeout_s, info.labels = self._copies, timeout_s, labels
         self._ftray_info = info
         self._arity = Arity(signature_of(self._function))
         self._num_returns = return_count(self._options, self._function)

@@ -18,7 +18,7 @@ calls when the actor restarts (they have had no effect yet).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from ftray.ownership.tasks import TaskRecord
@@ -44,8 +44,9 @@ class ActorCalls:
 
     __slots__ = (
         "actor_id", "cause", "connecting", "durable", "endpoint", "grouped", "handle_id", "incarnation", "inflight",
-        "inflight_max", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
-        "pending_max", "queue", "ran", "site", "state", "taken_out", "unowned", "unread", "waiting", "worker_id",
+        "inflight_max", "labels", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
+        "pending_max", "queue", "ran", "site", "stand_in", "state", "taken_out", "unowned", "unread", "waiting",
+        "worker_id",
     )  # fmt: skip
 
     def __init__(self, actor_id: bytes, name: str, handle_id: bytes, inflight_max: int = 4096) -> None:
@@ -86,6 +87,10 @@ class ActorCalls:
         """How many calls in the queues are marked `TAKEN_OUT`."""
         self.ran = ""
         """The method running when the last incarnation died, as far as this caller knows."""
+        self.stand_in: Callable[[], ActorCalls] | None = None
+        """Set if the actor is retired: gives the queue for reruns of its calls."""
+        self.labels: tuple[tuple[str, str], ...] = ()
+        """From the option `_labels`, in the process that created the actor."""
         self.name_kept = False
         """The GCS stores metadata for handles obtained by name, which is deleted with the actor."""
         self.durable: list[bytes] | None = None
@@ -302,6 +307,11 @@ class ActorCalls:
                 if task.deps_left > TAKEN_OUT:
                     yield task
         yield from self.waiting.values()
+
+    @property
+    def takes_reruns(self) -> bool:
+        """Whether its calls can run again, on this actor or on a replacement."""
+        return self.state != DEAD or self.stand_in is not None
 
     @property
     def unfinished(self) -> int:

@@ -131,6 +131,10 @@ class Reconstruction:
         stranded = [x for x, missing in self.stranded.items() if missing.location.node_id == node_id]
         return stranded + [x for x in self._missing if self._is_missing_on(x, node_id)]
 
+    def reruns(self) -> list[TaskRecord]:
+        """The finished tasks that are running again, or waiting to."""
+        return [run.task for run in self._references.runs.values()]
+
     def is_provisional(self, task: TaskRecord) -> bool:
         """Whether a task was resubmitted for the objects of a node that is only suspect."""
         run = self._run_of(task)

@@ -15,7 +15,6 @@ from ftray.exceptions import (
     OwnerDiedError,
 )
 from ftray.ids import PUT_INDEX
-from ftray.ownership.calls import DEAD
 from ftray.ownership.lineage import Lineage
 from ftray.ownership.streams import item_id
 from ftray.ownership.tasks import TaskRecord
@@ -44,7 +43,7 @@ def not_taken_over(object_id: bytes, owner: bytes) -> FtrayError:
 
 def may_rerun(task: TaskRecord) -> bool:
     """Whether `retry_error` would be None."""
-    return task.has_node_retry and (task.actor is None or task.actor.state != DEAD)
+    return task.has_node_retry and (task.actor is None or task.actor.takes_reruns)
 
 
 def retry_error(object_id: bytes, task: TaskRecord, node_id: bytes, why: str) -> FtrayError | None:
@@ -52,7 +51,7 @@ def retry_error(object_id: bytes, task: TaskRecord, node_id: bytes, why: str) ->
     name, node, what = object_id.hex(), node_id.hex(), task.function.name
     if task.actor is not None:
         what = f"{task.actor.name}.{task.method}"
-        if task.actor.state == DEAD:
+        if not task.actor.takes_reruns:
             error = ObjectReconstructionFailedError(name, f"{why}; {what} created it; the actor is dead", node_id=node)
             error.__cause__ = ActorDiedError("", actor_id=task.actor.actor_id.hex(), class_name=task.actor.name)
             return error

@@ -18,8 +18,8 @@ class FunctionInfo:
     """The state that all submissions of a remote function or method share."""
 
     __slots__ = (
-        "copies", "function_id", "given", "max_calls", "mean_us", "name", "own_name", "place", "speculative",
-        "timeout_s",
+        "copies", "function_id", "given", "labels", "max_calls", "mean_us", "name", "own_name", "place",
+        "speculative", "timeout_s",
     )  # fmt: skip
 
     def __init__(self, function_id: bytes, name: str, given: str = "") -> None:
@@ -38,6 +38,8 @@ class FunctionInfo:
         """On how many nodes its stored results are kept."""
         self.timeout_s = 0.0
         """The longest running time of an attempt; 0 is no limit. Tasks that have one are `solo`."""
+        self.labels: tuple[tuple[str, str], ...] = ()
+        """From the option `_labels`. They stay with the owner."""
         self.mean_us = -1.0
         """Running mean of its measured time; negative until it has been measured."""
 

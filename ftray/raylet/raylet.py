@@ -327,6 +327,7 @@ class Raylet:
                 "record_history": self.history.on_query,
                 "drain": self.drain.on_drain_query,
                 "drain_watch": self.drain.on_watch_query,
+                "drain_deadline": self.drain.on_deadline_query,
                 "usage": self.usage.on_query,
                 "metrics": self.metrics.on_query,
                 "utilization": self.metrics.utilization.on_query,

@@ -8,6 +8,7 @@ No component refers to `Core`.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ftray import system
@@ -110,6 +111,7 @@ class Core:
         self.raylet.router.register(OwnersDecided, self._on_owners_decided)
         self._undecided: dict[bytes, set[bytes]] = {}
         """By dead node: its processes, which may yet get successors."""
+        self._freed_callbacks: dict[bytes, list[Callable[[bytes], object]]] = {}
         self.raylet.router.register(GcsEndpoints, lambda message: gcs.set_endpoints(message.endpoints))
         self.adopt_config(runtime.config)
 
@@ -129,6 +131,17 @@ class Core:
     def ask_node(self, what: str, arguments: dict[str, Any]) -> Any:
         """Answers a CLI query in a session that has no node."""
         raise LocalRayletDiedError("this session has no node")
+
+    def when_freed(self, object_id: bytes, callback: Callable[[bytes], object]) -> bool:
+        """Calls `callback(object_id)` in a callback thread once nothing holds an object that this process owns. Returns
+        False, and never calls, for any other object. Not under the lock."""
+        self.callbacks.prepare()
+        with self.runtime.lock:
+            entry = self.runtime.entries.get(object_id)
+            if entry is None or entry.owner is not None:
+                return False
+            self._freed_callbacks.setdefault(object_id, []).append(callback)
+            return True
 
     def run_effects(self) -> None:
         """Carries out what the reference table decided, under the lock."""
@@ -171,6 +184,9 @@ class Core:
             self.streams.on_freed(object_id, entry.task)
         elif (moved := self.reconstruction.moved) and object_id in moved:  # it was lost, and is not stored again
             self.recovery.on_freed(object_id, None)
+        if self._freed_callbacks:
+            for callback in self._freed_callbacks.pop(object_id, ()):
+                self.callbacks.submit(partial(callback, object_id))
         if object_id.endswith(HANDLE_INDEX):
             self.actors.on_handle_freed(object_id)
 

@@ -194,6 +194,11 @@ class NodeDrain:
 
         self.begin(str(reason), deadline_s * 1000.0, float("inf"), done)
 
+    def on_deadline_query(self, query: Query) -> None:
+        """Replies with the time that running tasks have left, which is None without a drain or a deadline."""
+        left_ms = self._status.task_deadline_ms - self._reactor.now_ms()
+        query.reply({"left_ms": None if left_ms == float("inf") else left_ms})
+
     def on_watch_query(self, query: Query) -> None:
         """A long poll for the drain's progress."""
         if not self._status.draining:

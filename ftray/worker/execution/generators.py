@@ -57,6 +57,10 @@ FLUSH_DELAY_MS = 5
 BACKLOG_BYTES = 8 << 20
 """Above this output backlog to the owner, the values of a fixed number of returns go to the store."""
 
+yield_results: dict[str, Callable[[float], object]] = {}
+"""By package: for its generators, makes the value of each `yield` from the seconds that storing the item took. In all
+other generators `yield` gives None."""
+
 
 class GeneratorRun:
     """The state of a running generator."""
@@ -110,6 +114,7 @@ class GeneratorRunner:
         del result
         run = self._begin(link, message)
         window = run.window
+        make_result, yield_result = _yield_result_for(iterator) if yield_results else None, None
         try:
             while True:
                 if not window.has_room():
@@ -117,12 +122,17 @@ class GeneratorRunner:
                 if window.closed or link.closed:
                     break
                 try:
-                    item = next(iterator)
+                    item = next(iterator) if yield_result is None else iterator.send(yield_result)
                 except StopIteration:
                     break
                 if self._state.forked:
                     end_child()
-                self._send(run, item)
+                if make_result is None:
+                    self._send(run, item)
+                else:
+                    began_s = system.perf_counter()
+                    self._send(run, item)
+                    yield_result = make_result(system.perf_counter() - began_s)
                 item = None
             close(iterator)
             self._check_count(run)
@@ -385,6 +395,13 @@ def iterate(result: Any, message: Push) -> Any:
             "an iterator of them"
         )
     return iter(result)
+
+
+def _yield_result_for(iterator: Any) -> Callable[[float], object] | None:
+    """The entry of `yield_results` for the package that defines a generator."""
+    frame = getattr(iterator, "gi_frame", None)
+    module = "" if frame is None else f"{frame.f_globals.get('__name__')}."
+    return next((make for package, make in yield_results.items() if module.startswith(f"{package}.")), None)
 
 
 def close(iterator: Any) -> None:

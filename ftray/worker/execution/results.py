@@ -11,7 +11,7 @@ from types import GeneratorType
 from typing import Any
 
 from ftray import system
-from ftray.exceptions import ActorExit, SerializationError
+from ftray.exceptions import ActorExit, SerializationError, UserCodeException
 from ftray.ids import return_id
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.errors import task_error_payload
@@ -164,7 +164,10 @@ class ResultWriter:
             payload = b""  # the owner creates the error
         else:
             payload = task_error_payload(error, name, system.getpid(), runtime.node_id.hex())
-        mro = tuple(f"{c.__module__}.{c.__qualname__}" for c in type(error).__mro__)
+        classes = type(error).__mro__
+        if isinstance(error, UserCodeException) and error.__cause__ is not None:
+            classes += type(error.__cause__).__mro__
+        mro = tuple(f"{c.__module__}.{c.__qualname__}" for c in classes)
         BaseException.with_traceback(error, None)  # its class may forbid setting attributes
         work_us = int((system.perf_counter() - started) * 1e6)
         reply = TaskFailed(message.task_id, work_us, exits, mro, cancelled)

@@ -12,7 +12,7 @@ the actor, and fails if it never will. That is how other handle holders learn of
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -50,6 +50,15 @@ class ActorRegistry(Protocol):
     def forget(self, actor_id: bytes) -> None: ...
 
 
+class Recipe(NamedTuple):
+    """All that it takes to create an actor once more (`retirement.py`)."""
+
+    creation: ActorCreation
+    register: RegisterActor
+    deps: Deps
+    holds: tuple[bytes, ...]
+
+
 class CreationWaiter:
     """Counts down a constructor's reference arguments. A failed one ends the wait."""
 
@@ -81,6 +90,8 @@ class ActorCreator:
         """Those of them that have another owner in the GCS (`api/fostering.py`) -> whether they are detached there."""
         self.holds: dict[bytes, tuple[bytes, ...]] = {}
         """Actors created here -> the object ids in their constructor arguments."""
+        self.recipes: dict[bytes, Recipe] = {}
+        """For the owned actors without a name, while they may restart."""
         self.waiting: set[bytes] = set()
         """Actors waiting for arguments, not yet known to the GCS."""
 
@@ -108,12 +119,26 @@ class ActorCreator:
                 self._foster(actor_id, register.detached)
             elif not register.detached:
                 self.owned.add(actor_id)
+                if register.max_restarts and not register.name:
+                    self.recipes[actor_id] = Recipe(creation, register, deps, holds)
             self._register(creation, register, deps, wait, answer)
             self._runtime.tick_soon()
             self._runtime.flush()
         if wait:
             return self._wait_for_registration(creation, register, answer)
         return actor_id
+
+    def reserve(self, actor_id: bytes, class_name: str) -> ActorCalls:
+        """The call queue of an actor that `create_again` may create later. The caller holds its handle object."""
+        self._runtime.table.add_owned(actor_id + INDEX0)
+        self.owned.add(actor_id)
+        return self._actors.watch(actor_id, class_name)
+
+    def create_again(self, actor_id: bytes, recipe: Recipe) -> None:
+        """Registers a reserved actor. The caller holds the recipe's arguments."""
+        creation = msgspec.structs.replace(recipe.creation, task_id=actor_id)
+        register = msgspec.structs.replace(recipe.register, actor_id=actor_id)
+        self._register(creation, register, recipe.deps, False, Answer())
 
     def _register(
         self, creation: ActorCreation, register: RegisterActor, deps: Deps, wait: bool, answer: Answer
@@ -207,6 +232,7 @@ class ActorCreator:
     def release_arguments(self, actor_id: bytes) -> None:
         """Releases the arguments: the constructor will not run again."""
         self.waiting.discard(actor_id)
+        self.recipes.pop(actor_id, None)
         holds = self.holds.pop(actor_id, None)
         if holds is not None and self._runtime.escapes is not None:
             self._runtime.escapes.release_arguments(actor_id)

@@ -58,6 +58,7 @@ from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import cause_of, death_error, unregistered_error
 from ftray.worker.submission.actor_receipts import LARGE_BYTES, Receipts
 from ftray.worker.submission.dependencies import DependencyResolver
+from ftray.worker.submission.retirement import Retirement
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import FLUSH_BYTES
@@ -95,6 +96,7 @@ class ActorSubmitter:
         """For each restarting actor, how its last incarnation died."""
         self._out_bytes_max = OUT_BYTES_MAX
         self.creation = ActorCreator(runtime, gcs, objects, self)
+        self.retirement = Retirement(runtime, self, self.creation, self.unanswered)
         self._placement_waits = ActorWaits(runtime.reactor, gcs.nodes)
         self._receipts = Receipts(runtime.reactor)
 
@@ -121,6 +123,7 @@ class ActorSubmitter:
 
     def on_handle_freed(self, object_id: bytes) -> None:
         """No handle is left here or, for an actor created here, anywhere."""
+        self.retirement.on_handle_freed(object_id[:16])
         calls = self.calls.get(object_id[:16])
         if calls is None:
             return
@@ -241,6 +244,8 @@ class ActorSubmitter:
     def resubmit(self, task: TaskRecord) -> None:
         """Resubmits a finished call whose results are lost."""
         calls: ActorCalls = task.actor
+        if calls.stand_in is not None:
+            calls = task.actor = calls.stand_in()
         if calls.state == DEAD:
             self._tasks.fail(task, death_error(calls))
         elif not task.deps or self._resolver.wait(task, self._on_resolved):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from ftray.ids import PUT_INDEX, RETURN_INDEX, children_prefix
+from ftray.ids import GROUP_READY_SUFFIX, PUT_INDEX, RETURN_INDEX, children_prefix
 from ftray.ownership.calls import ActorCalls
 from ftray.ownership.dispatch import Lease
 from ftray.ownership.objects import PENDING
@@ -53,6 +53,8 @@ class TaskCanceller:
 
         Raises TypeError for an actor's handle object, ValueError for a `put` and for force on an actor call owned here.
         """
+        if object_id.endswith(GROUP_READY_SUFFIX):
+            return  # no task runs for it
         if object_id[16:] == PUT_INDEX:
             raise ValueError("the object was created by ftray.put: there is no task to cancel")
         if object_id[16:] == RETURN_INDEX[0] and object_id[:16] in self._actors.calls:

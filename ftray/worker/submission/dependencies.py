@@ -109,7 +109,7 @@ class DependencyResolver:
             message: Any = decode(task.frame[8 : 8 + header_len])
             message.attempt, message.kept = task.attempt, self._streams.kept(task)
             if task.actor is not None:
-                message.rerun = task.rerun
+                message.actor_id, message.rerun = task.actor.actor_id, task.rerun
             header = encode(message)
             payload = task.frame[8 + header_len :]
             return PREFIX.pack(len(header), len(payload)) + header + payload
