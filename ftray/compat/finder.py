@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 RAY_VERSION = "2.60.0"
 """The release of Ray whose API ftray has."""
-EXTENSIONS: tuple[str, ...] = ()
+EXTENSIONS: tuple[str, ...] = ("ftray.compat.raylibs",)
 """Modules with a function `find_spec(name) -> ModuleSpec | None`, which may raise ImportError to refuse a name."""
 
 RAY_ONLY = "ftray.compat.ray_only"

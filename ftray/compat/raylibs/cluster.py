@@ -1,0 +1,143 @@
+"""What Ray's libraries ask about the cluster: draining nodes, its limits, and actors.
+
+Role: shell. The libraries poll some of these every second, so those read the GCS and query no more than the draining
+nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import ftray
+from ftray import system
+from ftray.api.entry import running_core
+from ftray.autoscaler.records import NAMESPACE, SPEC_KEY, TYPE_LABEL, StoredSpec, decode
+from ftray.autoscaler.spec import ClusterSpec
+from ftray.gcs.state.tables import ActorRecord, ActorState, NodeRecord, NodeState
+from ftray.worker.runtime.waiting import Answer
+
+QUERY_TIMEOUT_S = 2.0
+NO_DEADLINE = 0
+
+
+def _read(what: str, *arguments: Any) -> Any:
+    """The result of one of the reading methods of `GcsAccess`."""
+    core, answer = running_core(), Answer()
+    with core.runtime.lock:
+        getattr(core.gcs, what)(*arguments, answer.give)
+        core.runtime.flush()
+    core.gcs.wait(answer, "reading the state of the cluster")
+    core.runtime.check_open()
+    return answer.message
+
+
+def _live_nodes() -> list[NodeRecord]:
+    return [node for node in _read("nodes") or () if node.state is NodeState.ALIVE]
+
+
+def get_draining_nodes() -> dict[str, int]:
+    """The draining nodes by id, each with its deadline in ms since the epoch; 0 if it has none or does not tell."""
+    draining = [node for node in _live_nodes() if node.draining]
+    if not draining:
+        return {}
+    from ftray.api.admin_access import session_connection
+
+    with session_connection(running_core()) as connection:
+        replies = connection.query([(node.endpoint, "drain_deadline", {}) for node in draining], QUERY_TIMEOUT_S)
+    now_ms = system.wall_time() * 1000.0
+    left = (None if reply.error else reply.json()["left_ms"] for reply in replies)
+    return {node.node_id.hex(): NO_DEADLINE if ms is None else int(now_ms + ms) for node, ms in zip(draining, left)}
+
+
+class NodeGroup(NamedTuple):
+    name: str
+    resources: dict[str, float]
+    min_count: int
+    max_count: int
+
+
+class ClusterConfig(NamedTuple):
+    node_group_configs: list[NodeGroup]
+
+
+def _autoscaler_spec() -> ClusterSpec | None:
+    value = _read("read_kv", NAMESPACE, SPEC_KEY)
+    stored = None if value is None else decode(value, StoredSpec)
+    return None if stored is None or stored.stopped else stored.spec
+
+
+def _node_groups(spec: ClusterSpec) -> list[NodeGroup]:
+    limit = float("inf") if spec.max_nodes is None else spec.max_nodes
+    return [NodeGroup(x.name, dict(x.resources), x.min_nodes, int(min(x.max_nodes, limit))) for x in spec.node_types]
+
+
+def get_cluster_config() -> ClusterConfig | None:
+    """The node types that the autoscaler may launch; None without an autoscaler."""
+    spec = _autoscaler_spec()
+    return None if spec is None else ClusterConfig(_node_groups(spec))
+
+
+def get_max_resources_from_cluster_config() -> dict[str, float] | None:
+    """The most of each resource that the autoscaler can grow the cluster to; None without an autoscaler."""
+    spec = _autoscaler_spec()
+    return None if spec is None else max_resources(spec, _live_nodes())
+
+
+def max_resources(spec: ClusterSpec, live: Iterable[NodeRecord]) -> dict[str, float]:
+    """The resources of the nodes that the autoscaler does not manage, plus the most that it may launch of each.
+
+    A node type offers what it declares. A resource that it does not declare, usually `memory`, is taken from its live
+    nodes.
+    """
+    offers = {node_type.name: dict(node_type.resources) for node_type in spec.node_types}
+    total: dict[str, float] = {}
+    for node in live:
+        offer = offers.get(node.labels.get(TYPE_LABEL, ""))
+        for name, amount in node.resources.items():
+            if offer is None:
+                total[name] = total.get(name, 0.0) + amount
+            else:
+                offer.setdefault(name, amount)
+    groups = _node_groups(spec)
+    for name in {name: None for offer in offers.values() for name in offer}:
+        left = sum(group.max_count for group in groups) if spec.max_nodes is None else spec.max_nodes
+        for amount, count in sorted(((offers[x.name].get(name, 0.0), x.max_count) for x in groups), reverse=True):
+            total[name] = total.get(name, 0.0) + amount * min(count, left)
+            left -= min(count, left)
+    return total
+
+
+def nodes() -> list[dict[str, Any]]:
+    """`ray.nodes()`, with the values that it has under the alias."""
+    return ftray.nodes()
+
+
+def total_resources_per_node() -> dict[str, dict[str, float]]:
+    """The resources of the live nodes by id."""
+    return {node["NodeID"]: node["Resources"] for node in nodes() if node["Alive"]}
+
+
+def actors(actor_id: str | None = None) -> dict[str, Any]:
+    """All actors by id; or the actor with this hexadecimal id, which is empty if there is none."""
+    if actor_id is None:
+        return {record.actor_id.hex(): _actor_row(record) for record in _read("actors") or ()}
+    record = _read("actor", bytes.fromhex(actor_id))
+    return {} if record is None else _actor_row(record)
+
+
+def _actor_row(record: ActorRecord) -> dict[str, Any]:
+    state = record.state.name
+    if record.state in (ActorState.PENDING, ActorState.PLACING):
+        state = "RESTARTING" if record.restarts else "PENDING_CREATION"
+    return {
+        "ActorID": record.actor_id.hex(),
+        "ActorClassName": record.class_name,
+        "Name": record.name,
+        "JobID": record.job_id.hex(),
+        "IsDetached": record.detached,
+        "Address": {"NodeID": record.node_id.hex()},
+        "State": state,
+        "NumRestarts": record.restarts,
+        "Pid": record.pid,
+    }

@@ -1,0 +1,104 @@
+"""Runs the cases of a program on three local nodes, on ftray (`ftray run PROGRAM [CASE...]`) or on Ray (`python ...`).
+
+A case is a function `case_NAME(cluster, folder)`. The head runs no work that asks for CPUs, so any node with work can
+be killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import ray
+from ray.cluster_utils import Cluster
+
+STORE_BYTES = 200 << 20
+CPUS_PER_NODE = 2
+WAIT_S = 300
+
+
+class Nodes:
+    def __init__(self) -> None:
+        self.cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 0, "object_store_memory": STORE_BYTES})
+        self.workers: dict[str, object] = {}
+        self.add()
+        self.add()
+
+    def add(self) -> None:
+        node = self.cluster.add_node(num_cpus=CPUS_PER_NODE, object_store_memory=STORE_BYTES)
+        self.workers[node.node_id] = node
+
+    def replace(self, node_id: str) -> None:
+        """Kills a node, and adds another."""
+        self.cluster.remove_node(self.workers.pop(node_id), allow_graceful=False)
+        self.add()
+
+    @contextlib.contextmanager
+    def on_request(self, marker: Path, act: Callable[[str], None] | None = None) -> Iterator[None]:
+        """Replaces the node of the first worker that calls `request_fault(marker)` during the block."""
+        ended, struck = threading.Event(), []
+
+        def watch() -> None:
+            while not ended.wait(0.02):
+                if marker.exists():
+                    node_id = marker.read_text()
+                    (act or self.replace)(node_id)
+                    struck.append(node_id)
+                    return
+
+        thread = threading.Thread(target=watch)
+        thread.start()
+        try:
+            yield
+        finally:
+            ended.set()
+            thread.join()
+        assert struck, "no node was struck"
+
+
+def is_first(marker: Path) -> bool:
+    """True for one caller in the cluster. The marker then holds the id of its node."""
+    with tempfile.NamedTemporaryFile("w", dir=marker.parent) as draft:
+        draft.write(ray.get_runtime_context().get_node_id())
+        draft.flush()
+        try:
+            os.link(draft.name, marker)
+        except FileExistsError:
+            return False
+    return True
+
+
+def request_fault(marker: Path) -> None:
+    """The first caller waits to die with its node."""
+    if is_first(marker):
+        time.sleep(WAIT_S)
+        raise AssertionError("this node was not killed")
+
+
+def crash_once(marker: Path) -> None:
+    """The first caller's process is killed."""
+    if is_first(marker):
+        os.kill(os.getpid(), 9)
+
+
+def main(program: dict[str, object]) -> None:
+    cases = {name.removeprefix("case_"): case for name, case in program.items() if name.startswith("case_")}
+    nodes = Nodes()
+    try:
+        ray.init(address=nodes.cluster.address)
+        for name in sys.argv[1:] or cases:
+            with tempfile.TemporaryDirectory() as folder:
+                began = time.monotonic()
+                cases[name](nodes, Path(folder))
+                print(f"\npassed {name} in {time.monotonic() - began:.1f} s", flush=True)
+    finally:
+        ray.shutdown()
+        nodes.cluster.shutdown()
+    if ray.__name__ == "ftray":
+        assert "ray/_raylet.so" not in Path("/proc/self/maps").read_text()

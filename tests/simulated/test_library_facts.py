@@ -1,0 +1,162 @@
+"""What the core does for Ray's libraries: retired actors, callbacks for freed objects, and facts about the cluster."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from integration.harness import wait_for_file, wait_until
+from simulated.harness import TIMEOUT_S, id_of, simulated
+
+import ftray
+from ftray import system
+from ftray.compat.raylibs import cluster as cluster_facts
+from ftray.compat.raylibs.process import ongoing_reconstructions
+from ftray.exceptions import ActorDiedError, UserCodeException
+from ftray.util import placement_group, remove_placement_group
+from ftray.worker.core import get_core
+from ftray.worker.execution.generators import yield_results
+
+SIZE = 200_000
+
+
+@ftray.remote(num_cpus=1, max_restarts=-1, max_task_retries=-1)
+class Padder:
+    def __init__(self, padding):
+        self.padding = padding
+
+    def pad(self, data):
+        return data + self.padding
+
+    def pad_twice(self, data):
+        yield data + self.padding
+        yield data + self.padding * 2
+
+    def wait_for(self, path):
+        wait_for_file(path, TIMEOUT_S)
+
+
+def retire(actor):
+    core = get_core()
+    with core.runtime.lock:
+        core.actors.retirement.retire(actor._ftray_calls)
+
+
+def wait_for_free_cpu():
+    wait_until(lambda: ftray.available_resources().get("CPU") == 1, TIMEOUT_S, "the actor has ended")
+
+
+@simulated(nodes=0, seeds=range(3))
+def test_replacements_of_a_retired_actor_reconstruct_its_results_and_end_too(cluster):
+    node = cluster.add_node(1)
+    # The task needs the only CPU, so a replacement that waited for its rerun would deadlock.
+    data = ftray.remote(lambda: b"a" * SIZE).remote()
+    ftray.wait([data], fetch_local=False)
+    actor = Padder.remote(ftray.put(b"b" * SIZE))
+    results = [actor.pad.remote(data), actor.pad.remote(b"c"), *actor.pad_twice.remote(b"d")]
+    ftray.wait(results, num_returns=4, fetch_local=False)
+    retire(actor)
+    wait_for_free_cpu()
+    with pytest.raises(ActorDiedError, match="retired"):
+        ftray.get(actor.pad.remote(b""))
+    del actor, data
+    summary = ftray.remote(num_cpus=0, resources={"reader": 1})(lambda value: (value[:1], len(value)))
+    for _ in range(2):
+        cluster.kill_node(node)
+        node = cluster.add_node(1, resources={"reader": 1})
+        assert ftray.get([summary.remote(each) for each in results]) == [
+            (b"a", 2 * SIZE), (b"c", SIZE + 1), (b"d", SIZE + 1), (b"d", 2 * SIZE + 1),
+        ]  # fmt: skip
+        wait_for_free_cpu()
+
+
+@simulated(cpus=1)
+def test_a_retired_actor_finishes_its_calls(cluster, tmp_path):
+    actor = Padder.remote(b"b")
+    calls = [actor.wait_for.remote(tmp_path / "go"), actor.pad.remote(b"a")]
+    retire(actor)
+    time.sleep(2.0)
+    (tmp_path / "go").touch()
+    assert ftray.get(calls) == [None, b"ab"]
+    wait_for_free_cpu()
+
+
+@simulated(nodes=0)
+def test_reconstructions_are_listed_with_their_labels_while_they_run(cluster):
+    node = cluster.add_node(1)
+    ref = ftray.remote(_labels={"stage": "read"})(lambda: bytes(SIZE)).remote()
+    ftray.wait([ref], fetch_local=False)
+    assert ongoing_reconstructions() == []
+    cluster.kill_node(node)
+    length = ftray.remote(len).remote(ref)
+    wait_until(ongoing_reconstructions, TIMEOUT_S, "the task is resubmitted")
+    assert [(task.labels, count) for task, count in ongoing_reconstructions()] == [({"stage": "read"}, 1)]
+    cluster.add_node(1)
+    assert ftray.get(length) == SIZE
+    assert ongoing_reconstructions() == []
+
+
+@simulated()
+def test_the_callback_for_a_freed_object_waits_for_the_tasks_that_use_it(cluster, tmp_path):
+    freed, ref = [], ftray.put(bytes(SIZE))
+    object_id = ref.binary()
+    assert get_core().when_freed(object_id, freed.append)
+    user = ftray.remote(lambda value: wait_for_file(tmp_path / "go", TIMEOUT_S)).options(max_retries=0).remote(ref)
+    del ref
+    time.sleep(2.0)
+    assert not freed
+    (tmp_path / "go").touch()
+    ftray.get(user)
+    wait_until(lambda: freed == [object_id], TIMEOUT_S, "the callback has run")
+    assert not get_core().when_freed(object_id, freed.append)
+
+
+@simulated()
+def test_only_generators_of_a_listed_package_get_a_value_from_yield(cluster):
+    @ftray.remote
+    def echo():
+        yield (yield "first")
+
+    yield_results[__name__[:-1]] = lambda seconds: "another package"
+    assert ftray.get(list(echo.remote())) == ["first", None]
+    yield_results[__name__] = lambda seconds: seconds >= 0
+    assert ftray.get(list(echo.remote())) == ["first", True]
+
+
+@simulated(nodes=0)
+def test_a_draining_node_is_reported_with_its_deadline(cluster, tmp_path):
+    node = cluster.add_node(1)
+    actor = Padder.options(max_restarts=0).remote(b"")
+    ftray.get(actor.pad.remote(b""))
+    assert cluster_facts.actors(str(actor._actor_id.hex()))["Address"]["NodeID"] == id_of(node)
+    cluster.add_node(1)
+    assert cluster_facts.get_draining_nodes() == {}
+    deadline_ms = system.wall_time() * 1000 + 30_000
+    cluster.begin_drain(node, deadline_s=30.0)
+    assert cluster_facts.get_draining_nodes() == {id_of(node): pytest.approx(deadline_ms, abs=1000)}
+    del actor
+    cluster.wait_for_exit(node)
+    wait_until(lambda: not cluster_facts.get_draining_nodes(), TIMEOUT_S, "the node has left")
+
+
+@simulated()
+def test_waiting_for_a_placement_group_can_be_cancelled(cluster):
+    small, large = placement_group([{"CPU": 1}]), placement_group([{"CPU": 100}])
+    ready = small.ready()
+    ftray.get(ready)
+    ftray.cancel(ready)
+    ftray.cancel(large.ready())
+    remove_placement_group(small)
+    remove_placement_group(large)
+
+
+@simulated()
+def test_retry_exceptions_applies_to_the_cause_of_a_user_code_exception(cluster):
+    @ftray.remote(retry_exceptions=[KeyError])
+    def fail_once(cause):
+        if ftray.get_runtime_context().get_attempt_number() == 0:
+            raise UserCodeException("a function failed") from cause
+
+    ftray.get(fail_once.remote(KeyError()))
+    with pytest.raises(UserCodeException):
+        ftray.get(fail_once.remote(ValueError()))
