@@ -79,6 +79,7 @@ _MODULES = (
     "remote_function",
     "runtime_context",
     "runtime_env",
+    "sim",
     "types",
     "util",
 )

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from ftray.cluster_utils import Cluster
 
 MARKER = "ftray_cluster"
+pytest_plugins = ["ftray.sim.pytest_plugin"]
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -6,10 +6,12 @@ Role: shell around `ftray/sim`.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from ftray.cli.sim_autoscaling import autoscaling
 from ftray.cli.sim_options import batch_options, chosen_seeds, fault_kinds, seed_options
@@ -22,10 +24,15 @@ if TYPE_CHECKING:
     from ftray.sim.world import Options
 
 
-def _kinds(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[str, ...] | None:
-    from ftray.sim.faults import KINDS
+_FOR_HEADS = ("schedule_file", "heads", "clients", "seconds", "pause_ms", "small")
+_FOR_PROGRAMS = ("compare", "ignore", "report", "num_cpus", "cpu_limit_s", "as_ray")
 
-    return fault_kinds(value, KINDS)
+
+def _refuse_given(names: Sequence[str], why: str) -> None:
+    ctx = click.get_current_context()
+    for param in ctx.command.params:
+        if param.name in names and ctx.get_parameter_source(param.name) is not ParameterSource.DEFAULT:
+            raise click.UsageError(f"{param.opts[0]} {why}")
 
 
 def _numbers(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[int, ...] | None:
@@ -53,11 +60,12 @@ class _Finite(click.FloatRange):
 def command() -> None:
     """Run a cluster in virtual time, under faults drawn from a seed, and check it.
 
-    `programs` runs random programs on whole clusters. `run` tests Raft and the GCS with many clients. `scale` counts
-    the traffic of large clusters. `autoscaling` grows and shrinks a cluster.
+    `run` simulates your own program; without one, it tests Raft and the GCS with many clients. `programs` runs random
+    programs on whole clusters. `scale` counts the traffic of large clusters. `autoscaling` grows and shrinks a cluster.
 
     \b
     Examples:
+      ftray sim run program.py --seeds 0..999
       ftray sim programs --seeds 0..99
       ftray sim run --seeds 0..999
       ftray sim run --seed 17
@@ -77,8 +85,26 @@ command.add_command(week)
 
 
 @command.command("run")
+@click.argument("words", nargs=-1, metavar="[PROGRAM] [-- ARGS]")
+@click.option("-m", "module", metavar="MODULE", help="Run a module as the program, like `python -m`.")
 @seed_options
-@click.option("--faults", callback=_kinds, metavar="KINDS", help="Any of crash,freeze,cut,disk,clock,lag,outage. [all]")
+@click.option(
+    "--faults", metavar="KINDS",
+    help="For a program: any of kill_worker,kill_node,power_loss,drain,freeze,cut, or all or none [kill_worker,"
+    "kill_node]. For heads: any of crash,freeze,cut,disk,clock,lag,outage [all].",
+)  # fmt: skip
+@click.option("--compare", multiple=True, metavar="PATH", help="Also compare this file, folder or glob. Repeatable.")
+@click.option("--ignore", multiple=True, metavar="REGEX", help="Don't compare lines that match. Repeatable.")
+@click.option(
+    "--report", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    help="Write a program's HTML report here. [after a failure, sim-PROGRAM.html in --out]",
+)  # fmt: skip
+@click.option("--num-cpus", type=_Finite(0.001, 1024.0), help="Of each node. [from the program's init(), or 4]")
+@click.option(
+    "--cpu-seconds", "cpu_limit_s", type=_Finite(0.1, 1_000_000.0), default=30.0, show_default=True,
+    help="The real CPU time that one undisturbed run of the program may use.",
+)  # fmt: skip
+@click.option("--as-ray", is_flag=True, help="Make `import ray` mean ftray in the program.")
 @click.option(
     "--schedule", "schedule_file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
     help="Read the faults from a file instead of drawing them.",
@@ -87,8 +113,8 @@ command.add_command(week)
 @click.option("--heads", type=click.IntRange(1, 9), default=3, show_default=True, help="How many heads.")
 @click.option("--clients", type=click.IntRange(0, 100), default=12, show_default=True, help="How many clients.")
 @click.option(
-    "--nodes", type=click.IntRange(1, 20), default=3, show_default=True,
-    help="How many nodes register and send heartbeats.",
+    "--nodes", type=click.IntRange(1, 20),
+    help="How many nodes. [for heads 3; for a program 2, or 1 if its init() states resources]",
 )  # fmt: skip
 @click.option("--seconds", type=_Finite(0.1, 1_000_000.0), default=6.0, show_default=True, help="Duration of faults.")
 @click.option(
@@ -98,20 +124,35 @@ command.add_command(week)
 @click.option("--small", is_flag=True, help="Small limits, to force many snapshots and messages.")
 @batch_options
 def run(
+    words: tuple[str, ...],
+    module: str | None,
     seeds: range | None,
     seed: int | None,
-    faults: tuple[str, ...] | None,
+    faults: str | None,
     schedule_file: Path | None,
     only: tuple[int, ...] | None,
     heads: int,
     clients: int,
-    nodes: int,
+    nodes: int | None,
     seconds: float,
     pause_ms: float,
     small: bool,
     **batch: Any,
 ) -> None:
-    """Test the heads: check Raft's invariants after each step, then client histories and recovery after the faults end.
+    """Run your program on a simulated cluster under faults, or without a program test the heads.
+
+    With a PROGRAM, workers and nodes die at the worst moments of its calls. A seed fails if the program raises or
+    hangs, or if its output or the files named by --compare differ from undisturbed runs. The failure is shrunk to the
+    fewest faults and told as a story. With --seed it replays exactly, and breakpoint() stops. Time and randomness are
+    virtual, each seed has a fresh working directory, and sockets and subprocesses are refused.
+
+    \b
+    Examples:
+      ftray sim run program.py --seeds 0..999
+      ftray sim run program.py --compare results.csv -- --input orders.csv
+      ftray sim run program.py --seed 17 --only 2                replay a failure
+
+    Without a program: check Raft's invariants after each step, then client histories and recovery after the faults end.
     `ftray sim programs` tests whole clusters.
 
     The seed and options determine the whole run: faults, message delays and client requests. A failing seed fails again
@@ -134,20 +175,33 @@ def run(
     Exit codes:
       0    all runs passed
       1    a run has failed
-      2    usage error or invalid schedule file
+      2    usage error or invalid schedule file; the program fails without faults, or cannot be simulated
       130  interrupted before a run had failed
     """
+    chosen = chosen_seeds(seeds, seed)
+    if words or module is not None:
+        from ftray.cli.sim_user import run_program
+
+        _refuse_given(_FOR_HEADS, "is for the test of the heads, which takes no program")
+        run_program(words, module, chosen, faults=faults, only=only, nodes=nodes, **batch)
+    _refuse_given(_FOR_PROGRAMS, "needs a program")
+    batch = {name: value for name, value in batch.items() if name not in _FOR_PROGRAMS}
+
     from ftray.cli.sim_batch import run_search
     from ftray.sim.faults import KINDS
     from ftray.sim.head_search import HeadSearch
     from ftray.sim.world import Options
 
-    chosen = chosen_seeds(seeds, seed)
+    try:
+        kinds = fault_kinds(faults, KINDS)
+    except click.BadParameter as error:
+        raise click.BadParameter(error.message, param_hint="'--faults'") from None
     if schedule_file is not None and faults is not None:
         raise click.UsageError("--faults and --schedule are mutually exclusive")
     options = Options(
-        heads=heads, clients=clients, nodes=nodes, faults=tuple(KINDS) if faults is None else faults, seconds=seconds,
-        pause_ms=pause_ms, small=small, schedule=_read(schedule_file, heads, clients, seconds), only=only,
+        heads=heads, clients=clients, nodes=nodes or 3, faults=tuple(KINDS) if kinds is None else kinds,
+        seconds=seconds, pause_ms=pause_ms, small=small, schedule=_read(schedule_file, heads, clients, seconds),
+        only=only,
     )  # fmt: skip
     _check_numbers(options, chosen)
     run_search(HeadSearch(options, str(schedule_file or "")), chosen, show_log=seed is not None, **batch)

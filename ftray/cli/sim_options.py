@@ -32,7 +32,7 @@ def _seeds(ctx: click.Context, param: click.Parameter, value: str | None) -> ran
 def seed_options(command: F) -> F:
     """Adds `seeds` and `seed`, for `chosen_seeds`."""
     many = "Which seeds to run, both ends included. [0..19]"
-    one = "Run one seed and show its event log."
+    one = "Run one seed, and show its event log or the program's output."
     command = click.option("--seed", type=click.IntRange(min=0), help=one)(command)
     return click.option("--seeds", callback=_seeds, metavar="A..B", help=many)(command)
 

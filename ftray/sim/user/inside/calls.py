@@ -1,0 +1,195 @@
+"""Follows every task and actor call through all processes, and reports the moments that faults are aimed at.
+
+Role: a tap on the runtime. It is each process's `TaskObserver`, and watches each worker's table of running calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any
+
+from ftray.ownership.tasks import TaskRecord
+from ftray.sim.engine import Simulation
+from ftray.sim.kernel.processes import Process
+from ftray.sim.kernel.scheduler import running
+from ftray.sim.user.records import Moment, Usage
+from ftray.worker.execution.environment import JobSetup
+from ftray.worker.execution.generators import GeneratorRunner
+from ftray.worker.execution.state import WorkerState
+from ftray.worker.runtime.context import current_task
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.task_manager import TaskManager
+
+
+@dataclass(eq=False)
+class Call:
+    """A task or an actor call, over all its runs. The last fields are those of the latest run."""
+
+    name: str
+    actor: bool
+    retries: int = 0
+    timeout_s: float = 0.0
+    streams: bool = False
+    number: int = -1
+    """Among the calls of its function, in the order of their first starts."""
+    runs: int = 0
+    process: Process | None = None
+    started_ms: float = 0.0
+    writes: int = 0
+    yields: int = 0
+    ran: bool = False
+
+
+def before(owner: type, name: str, hook: Callable[..., object]) -> None:
+    """Makes a method call `hook` first, with the same arguments."""
+    method = getattr(owner, name)
+
+    @wraps(method)
+    def hooked(*args: Any, **kwargs: Any) -> Any:
+        hook(*args, **kwargs)
+        return method(*args, **kwargs)
+
+    setattr(owner, name, hooked)
+
+
+def after(owner: type, name: str, hook: Callable[..., object]) -> None:
+    """Makes a method call `hook` at its end, with the same arguments."""
+    method = getattr(owner, name)
+
+    @wraps(method)
+    def hooked(self: Any, *args: Any, **kwargs: Any) -> Any:
+        result = method(self, *args, **kwargs)
+        hook(self, *args, **kwargs)
+        return result
+
+    setattr(owner, name, hooked)
+
+
+class _Started(dict[bytes, float]):
+    """`WorkerState.started`, which every way of running a call updates."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
+
+    def __setitem__(self, task_id: bytes, started_s: float) -> None:
+        super().__setitem__(task_id, started_s)
+        self._calls.on_start(task_id)
+
+    def __delitem__(self, task_id: bytes) -> None:
+        super().__delitem__(task_id)
+        self._calls.on_end(task_id)
+
+    def pop(self, task_id: bytes, default: Any = None) -> Any:
+        if task_id in self:
+            self._calls.on_end(task_id)
+        return super().pop(task_id, default)
+
+
+class Calls:
+    """`on_moment` gets the call, the moment, and for a write what was done. It may kill the running process."""
+
+    def __init__(self, sim: Simulation, on_user_process: Callable[[Process], None]) -> None:
+        self.on_moment: Callable[[Call, Moment, str], None] = lambda call, moment, what: None
+        self.on_failed: Callable[[TaskRecord, object], None] = lambda task, error: None
+        self.by_id: dict[bytes, Call] = {}
+        self.usage: dict[str, Usage] = {}
+        self.workers: dict[Process, WorkerState] = {}
+        self.changed_ms = sim.now_ms
+        self._sim = sim
+        after(Runtime, "__init__", lambda runtime, *args, **kwargs: setattr(runtime, "observer", self))
+        after(WorkerState, "__init__", self._on_worker)
+        before(JobSetup, "on_assigned", lambda *args: on_user_process(running.thread.process))
+        after(GeneratorRunner, "_send", lambda runner, run, item: self.on_yield(run.message.task_id))
+        before(TaskManager, "fail", lambda manager, task, error: self.on_failed(task, error))
+
+    def _on_worker(self, state: WorkerState, *args: object) -> None:
+        self.workers[running.thread.process] = state
+        state.started = _Started(self)
+
+    def running_in(self, process: Process) -> list[Call]:
+        state = self.workers.get(process)
+        return [self.by_id[each] for each in state.started if each in self.by_id] if state else []
+
+    # --- the observer
+    # ---------------------------------------------------------------------------------------------------
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        """The observer's other events are of no interest."""
+        if not name.startswith("on_"):
+            raise AttributeError(name)
+        return _ignore
+
+    def on_task_submitted(self, task: TaskRecord) -> None:
+        self._add(task, task.function.own_name.rpartition("<locals>.")[2], False)
+
+    def on_call_submitted(self, actor_name: str, task: TaskRecord) -> None:
+        if not task.method.startswith("__ftray_"):
+            self._add(task, f"{actor_name}.{task.method}", True)
+
+    def _add(self, task: TaskRecord, name: str, actor: bool) -> None:
+        call = Call(name, actor, task.retries_left, task.function.timeout_s, task.num_returns < 0)
+        self.by_id.setdefault(task.task_id, call)
+
+    def on_task_ran(self, message: Any, started_s: float, failed: bool) -> None:
+        call = self.by_id.get(message.task_id)
+        if call is not None and (failed or not call.streams):  # A generator has only been created so far.
+            self._on_ran(call)
+
+    # --- in workers
+    # -----------------------------------------------------------------------------------------------------
+
+    def on_start(self, task_id: bytes) -> None:
+        if (call := self.by_id.get(task_id)) is None:
+            return
+        if not call.runs:
+            usage = self.usage.setdefault(call.name, Usage(call.actor))
+            call.number, usage.calls = usage.calls, usage.calls + 1
+        call.runs, call.process, call.started_ms = call.runs + 1, running.thread.process, self._sim.now_ms
+        call.writes, call.yields, call.ran = 0, 0, False
+        self._note(call, "starts" if call.runs == 1 else "starts again")
+        self.on_moment(call, "start", "")
+
+    def _on_ran(self, call: Call) -> None:
+        if not call.ran:
+            call.ran, usage = True, self.usage[call.name]
+            usage.duration_ms = max(usage.duration_ms, self._sim.now_ms - call.started_ms)
+            self._note(call, "has run")
+            self.on_moment(call, "ran", "")
+
+    def on_end(self, task_id: bytes) -> None:
+        call = self.by_id.get(task_id)
+        if call is not None and call.streams and call.yields:
+            self._on_ran(call)
+        if call is not None and call.ran:
+            self.on_moment(call, "replied", "")
+
+    def on_yield(self, task_id: bytes) -> None:
+        if (call := self.by_id.get(task_id)) is not None and call.runs:
+            call.yields += 1
+            usage = self.usage[call.name]
+            usage.yields = max(usage.yields, call.yields)
+            self.changed_ms = self._sim.now_ms
+            self.on_moment(call, "yield", "")
+
+    def on_write(self, what: str) -> None:
+        """The running thread has changed a file, or is about to."""
+        context = current_task.get()
+        if context is not None:
+            call = self.by_id.get(context.task_id)
+        else:  # a thread that the call has started
+            call = next(iter(self.running_in(running.thread.process)), None)
+        if call is not None and call.runs and not call.ran:
+            call.writes += 1
+            usage = self.usage[call.name]
+            usage.writes = max(usage.writes, call.writes)
+            self.on_moment(call, "write", what)
+
+    def _note(self, call: Call, what: str) -> None:
+        self.changed_ms = self._sim.now_ms
+        self._sim.note(f"{running.thread.process}: {call.name} #{call.number + 1} {what}")
+
+
+def _ignore(*args: object) -> None:
+    pass

@@ -1,0 +1,330 @@
+"""One run of a user's program: takes over the interpreter, runs the driver under the faults, and reports.
+
+Role: shell, in a forked process.
+
+A run is a *hang* if nothing happens and nothing is due, if it takes far more steps than the undisturbed runs did, or if
+it uses up its CPU time. Only the last depends on the machine.
+"""
+
+from __future__ import annotations
+
+import gc
+import hashlib
+import itertools
+import logging
+import math
+import os
+import re
+import resource
+import signal
+import sys
+import traceback
+from types import FrameType
+from typing import Any
+
+from ftray.chaos import compared_files
+from ftray.chaos.programs import Shape
+from ftray.chaos.verdicts.observation import Observation, content_of
+from ftray.sim.cluster.injector import Injector
+from ftray.sim.cluster.nodes import SimCluster
+from ftray.sim.cluster.scenario import Layout
+from ftray.sim.engine import Simulation
+from ftray.sim.kernel import syscalls
+from ftray.sim.kernel.descriptors import NullDevice
+from ftray.sim.kernel.network import Network
+from ftray.sim.kernel.processes import Machine, Process
+from ftray.sim.kernel.scheduler import KernelThread, Scheduler, running
+from ftray.sim.user.inside import debugger, refusals, stand_ins, threads, virtual, waiting
+from ftray.sim.user.inside.calls import Calls
+from ftray.sim.user.inside.driver import Driver
+from ftray.sim.user.inside.files import Files
+from ftray.sim.user.inside.folder import Folder
+from ftray.sim.user.inside.modules import Imports
+from ftray.sim.user.inside.process_state import ProcessStates
+from ftray.sim.user.inside.session import Sessions
+from ftray.sim.user.inside.strikes import Strikes
+from ftray.sim.user.records import Order, Outcome
+
+LATENCIES_MS = (0.1, 0.3, 1.0)
+TURN_MS = 120.0
+"""How long the cluster runs between two jumps of the clock: a heartbeat and its reply."""
+QUIET_MS = 300.0
+RECOVERY_MS = 1_500.0
+"""After a fault has ended, the clock does not jump for this long."""
+HANG_MS, POLLING_HANG_MS = 600_000.0, 400 * 86_400_000.0
+"""Without any call, if the program has no deadline and if it has one."""
+COLLECT_EVERY_STEPS = 20_000
+BLOCKED_S = 5.0
+TAIL_BYTES = 64 << 10
+LOG_LINES = 200
+ADDRESS = re.compile(r"(?<= at )0x[0-9a-f]{6,}")
+
+
+class _Output(NullDevice):
+    """The driver's standard output or error, with what it forwards from workers."""
+
+    def __init__(self, transcript: bytearray) -> None:
+        super().__init__()
+        self.data = bytearray()
+        self._transcript = transcript
+
+    def write(self, data: bytes) -> int:
+        self.data += data
+        self._transcript += data
+        if len(self._transcript) > 2 * TAIL_BYTES:
+            del self._transcript[:-TAIL_BYTES]
+        return len(data)
+
+
+class Run:
+    @staticmethod
+    def of(order: Order, root: str) -> Outcome:
+        """`root` is an empty folder."""
+        return Run(order, root).run()
+
+    def __init__(self, order: Order, root: str) -> None:
+        self._order, self._root = order, root
+        self._outcome = Outcome()
+        self._hang: list[str] = []
+        self._over = False
+        self._transcript = bytearray()
+        self._shown = 0
+        self._exits: set[Process] = set()
+        program = order.program
+        self._terminal: list[Any] = [open(os.dup(fd), mode, 1, "utf-8", "replace") for fd, mode in enumerate("rw")]
+        with open(os.devnull, "r+b") as null:
+            for fd in range(3):
+                os.dup2(null.fileno(), fd)
+        self._folder = folder = Folder(program.folder, f"{root}/work", (*program.compare, *order.left_out))
+        self._alias = f"/proc/self/fd/{os.open(root, os.O_PATH)}"
+        """A name of `root` that is the same in every run."""
+        os.mkdir(f"{root}/tmp")
+        os.environ.update(TMPDIR=f"{self._alias}/tmp", PWD=folder.path, FTRAY_SIM="1")
+        for name in ("FTRAY_JOB", "FTRAY_TLS_DIR", "FTRAY_PROGRESS", "FTRAY_CHECKPOINT_DIR"):
+            os.environ.pop(name, None)
+        sys.dont_write_bytecode = True
+        self._watch_real_time()
+
+        self._sim = sim = Simulation(order.seed)
+        self._scheduler = scheduler = Scheduler(sim, preemption=0.0)
+        layout = Layout(latency_ms=sim.stream("layout").choice(LATENCIES_MS), socket_bytes=4 << 20)
+        network = Network(sim, (layout.latency_ms / 4, layout.latency_ms), layout.socket_bytes)
+        syscalls.install(scheduler, network)
+        scheduler.on_exception = self._on_exception
+        self._cluster = cluster = SimCluster(sim, scheduler, network, layout, Shape(nodes=0))
+        cluster.on_machine = self._on_machine
+        self._on_machine(cluster.home.machine)
+        self._injector = Injector(cluster, ())
+        self._capture_logs()
+
+        self._imports = Imports(program.sources)
+        self._states = ProcessStates(scheduler, self._imports, folder.path)
+        self._clocks = virtual.Clocks(scheduler)
+        stand_ins.adopt_replacements()
+        self._clocks.install()
+        virtual.install_randomness(self._urandom)
+        virtual.install_processes(cluster.machines, self._exits.add)
+        threads.install()
+        self._calls = Calls(sim, self._states.enter)
+        self._strikes = Strikes(cluster, self._injector, self._calls, order.faults)
+        self._sessions = Sessions(cluster, self._injector, program, self._refuse)
+        self._files = Files(folder, (root, self._alias), self._calls.on_write)
+        refusals.install(self._refuse)
+        self._debugger = (
+            debugger.Debugger(self._terminal[0], self._terminal[1], self._on_pause, self._quit) if order.debug else None
+        )
+        debugger.install(self._debugger)
+
+        self._driver = Driver(program)
+        self._process = process = cluster.home.machine.spawn("driver", self._drive)
+        self._stdout, self._stderr = _Output(self._transcript), _Output(self._transcript)
+        process.install(self._stdout, 1)
+        process.install(self._stderr, 2)
+        process.import_path, process.cwd = list(program.import_path), f"{self._alias}/work"
+
+    def _urandom(self, size: int) -> bytes:
+        """What is typed in a debugger must not change the program's numbers."""
+        drawn: bytes = (stand_ins.real("os.urandom") if self._clocks.stopped else self._states.urandom)(size)
+        return drawn
+
+    def _drive(self) -> None:
+        self._states.enter(self._process, is_driver=True)
+        self._driver.main()
+
+    # --- the main loop
+    # --------------------------------------------------------------------------------------------------
+
+    def run(self) -> Outcome:
+        sim, steps_max = self._sim, self._order.steps_max or math.inf
+        if self._debugger is not None:
+            self._debugger.watch(self._order.breakpoints)
+        collected_steps, collected_ms = 0, 0.0
+        while not sim.run(sim.now_ms + TURN_MS, self._has_ended):
+            self._files.release_locks_of_the_dead()  # A loss of power reports no exit.
+            quiet_ms = sim.now_ms - self._calls.changed_ms
+            # Cycles may hold references, and so actors and their resources.
+            if sim.steps > collected_steps + COLLECT_EVERY_STEPS or (
+                quiet_ms > QUIET_MS and collected_ms < self._calls.changed_ms
+            ):
+                collected_steps, collected_ms = sim.steps, sim.now_ms
+                gc.collect()
+            if sim.steps > steps_max:
+                self._report_hang("it went on for far longer than without faults")
+            elif quiet_ms > QUIET_MS and not self._injector.active and sim.now_ms > self._strikes.last_ms + RECOVERY_MS:
+                self._skip(min(quiet_ms, sim.now_ms - self._strikes.last_ms))
+            if self._over:
+                break
+        sys.settrace(None)
+        for timer in (signal.ITIMER_PROF, signal.ITIMER_REAL):
+            stand_ins.real("signal.setitimer")(timer, 0)
+        return self._finish()
+
+    def _has_ended(self) -> bool:
+        return self._over or self._process.status is not None
+
+    def _skip(self, quiet_ms: float) -> None:
+        sim = self._sim
+        deadline_ms = waiting.next_deadline_ms(self._cluster, self._calls, self._process)
+        if quiet_ms > (HANG_MS if deadline_ms is None else POLLING_HANG_MS):
+            self._report_hang("")
+        elif (
+            target_ms := min(sim.now_ms + quiet_ms, math.inf if deadline_ms is None else deadline_ms - TURN_MS / 2)
+        ) > sim.now_ms + TURN_MS:
+            sim.now_ms = target_ms
+
+    def _report_hang(self, why: str) -> None:
+        self._hang = waiting.describe_hang(self._cluster, self._calls, self._process)
+        if why:
+            self._hang[0] += f" ({why})"
+        self._over = True
+
+    def _stop(self) -> None:
+        """Ends the run. Does not return in a simulated thread."""
+        self._over = True
+        if running.thread is not self._scheduler.idle:
+            self._scheduler.hub.switch()
+
+    def _refuse(self, why: str) -> None:
+        self._outcome.refusal = self._outcome.refusal or why
+        self._stop()
+
+    def _quit(self) -> None:
+        self._outcome.quit = True
+        self._stop()
+
+    # --- real time
+    # ------------------------------------------------------------------------------------------------------
+
+    def _watch_real_time(self) -> None:
+        limit_s = self._order.cpu_limit_s
+        self._cpu_s, self._blocked, self._checked_steps, self._checks_left = 0.0, 0, -1, 1
+        signal.signal(signal.SIGPROF, self._on_cpu_limit)
+        signal.signal(signal.SIGALRM, self._on_alarm)
+        signal.setitimer(signal.ITIMER_PROF, limit_s, 0.2)
+        signal.setitimer(signal.ITIMER_REAL, BLOCKED_S, BLOCKED_S)
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        if not self._order.debug:  # Native code may never let a handler run.
+            hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
+            resource.setrlimit(resource.RLIMIT_CPU, (min(math.ceil(limit_s) + 5, hard if hard > 0 else 1 << 30), hard))
+
+    def _on_cpu_limit(self, signum: int, frame: FrameType | None) -> None:
+        if self._over:
+            return
+        why = f"stopped after {self._order.cpu_limit_s:g} s of CPU time"
+        frames = [each for each, _ in traceback.walk_stack(frame)] if frame else []
+        # A thread that has had the CPU since the last check has not waited in between.
+        computes, self._checked_steps = self._checked_steps == self._sim.steps, self._sim.steps
+        if self._checks_left:
+            self._checks_left -= 1
+            return
+        self._report_hang(why)
+        self._outcome.out_of_time = True
+        if computes and (stack := waiting.stack_lines(frames)):
+            names = [f"`{each.name}`" for each in self._calls.running_in(running.thread.process)] or ["the driver"]
+            self._hang[:1] = [f"{names[0]} computes without end ({why})", f"{names[0]}:", *stack]
+        self._stop()
+
+    def _on_alarm(self, signum: int, frame: FrameType | None) -> None:
+        """Finds a call that blocks the real process. On a loaded machine a run is slow, but does not wait."""
+        usage = resource.getrusage(resource.RUSAGE_SELF)
+        before_s, self._cpu_s = self._cpu_s, usage.ru_utime + usage.ru_stime
+        self._blocked = self._blocked + 1 if self._cpu_s - before_s < 0.002 else 0
+        if self._blocked >= 3 and not self._clocks.stopped:
+            stack = "".join(traceback.format_stack(frame, limit=4)).rstrip()
+            self._refuse(f"this call cannot be simulated, because it waits for something real:\n{stack}")
+
+    def _on_pause(self, paused: bool) -> None:
+        self._clocks.stopped, self._files.watching = paused, not paused
+        stand_ins.real("signal.setitimer")(signal.ITIMER_PROF, 0)
+        stand_ins.real("signal.setitimer")(signal.ITIMER_REAL, 0)
+        if paused:
+            self._terminal[1].write(self._transcript[self._shown :].decode("utf-8", "replace"))
+            self._shown = len(self._transcript)
+
+    # --- what processes say
+    # ---------------------------------------------------------------------------------------------
+
+    def _on_machine(self, machine: Machine) -> None:
+        machine._pids = itertools.count(virtual.PIDS_PER_MACHINE * (len(self._cluster.machines) % 400))
+        machine.on_exit, machine.on_stderr = self._on_exit, self._on_stderr
+
+    def _on_stderr(self, process: Process, data: bytes) -> None:
+        if process is not self._process and process not in self._calls.workers:
+            self._sim.log.append(f"{self._sim.now_ms:12.3f}  {process} {data.decode('utf-8', 'replace').rstrip()}")
+
+    def _on_exit(self, process: Process) -> None:
+        self._files.release_locks_of_the_dead()
+        if process.status == os.EX_SOFTWARE and process not in self._exits and process is not self._process:
+            self._refuse(f"an internal error of ftray has ended {process}:\n" + "\n".join(list(self._sim.log)[-10:]))
+
+    def _on_exception(self, thread: KernelThread, error: BaseException) -> None:
+        text = "".join(traceback.format_exception(error))
+        self._refuse(f"an internal error of ftray has ended thread {thread.handle.name} of {thread.process}:\n{text}")
+
+    def _capture_logs(self) -> None:
+        run = self
+
+        class Handler(logging.Handler):
+            def handle(self, record: logging.LogRecord) -> bool:
+                text = f"{record.levelname.lower()}: {logging.Formatter().format(record)}"
+                run._sim.log.append(f"{run._sim.now_ms:12.3f}  {running.thread.process} {text}")
+                if running.thread.process is run._process:
+                    run._transcript += f"ftray {text}\n".encode("utf-8", "replace")
+                return True
+
+        logger = logging.getLogger("ftray")
+        logger.handlers, logger.propagate = [Handler()], False
+        logger.setLevel(logging.WARNING)
+
+    # --- the result
+    # -----------------------------------------------------------------------------------------------------
+
+    def _text(self, data: bytes | bytearray) -> str:
+        return data.decode("utf-8", "replace").replace(f"{self._folder.path}/", "").replace(self._root, self._alias)
+
+    def _finish(self) -> Outcome:
+        outcome, program, strikes, sim = self._outcome, self._order.program, self._strikes, self._sim
+        self._files.watching = False
+        aliases = (self._root,)
+        output = ADDRESS.sub("0x", self._stdout.data.decode("utf-8", "replace") + self._driver.value_text)
+        status = self._process.status or 0
+        outcome.observation = Observation(
+            exit_code=status, output=content_of(output, ignore=program.ignore, aliases=aliases),
+            errors=ADDRESS.sub("0x", self._text(self._stderr.data[-TAIL_BYTES:])),
+            files=compared_files.read(program.compare, self._folder.path, ignore=program.ignore, aliases=aliases),
+            duration_s=sim.now_ms / 1000.0 - 1.0, hang=tuple(self._hang),
+        )  # fmt: skip
+        outcome.transcript, outcome.value = (
+            self._text(self._transcript[self._shown :][-TAIL_BYTES:]),
+            self._driver.value,
+        )
+        outcome.excuse = strikes.excuse or (self._driver.excuse if strikes.fired else "")
+        outcome.fired, outcome.strikes = [x.fault for x in strikes.fired], [x.strike for x in strikes.fired]
+        outcome.story, outcome.spared, outcome.usage = strikes.story(), list(strikes.spared), self._calls.usage
+        outcome.libraries, outcome.cluster = self._imports.libraries(), self._sessions.description
+        outcome.overwritten, outcome.outside = tuple(self._files.overwritten), tuple(self._files.outside)
+        outcome.log, outcome.steps = list(sim.log)[-LOG_LINES:], sim.steps
+        seen = (sim.trace, sim.now_ms, status, outcome.observation.output, sorted(outcome.observation.files.items()))
+        outcome.trace = hashlib.blake2b(repr(seen).encode(), digest_size=16).hexdigest()
+        outcome.cpu_s = stand_ins.real("time.process_time")()
+        return outcome

@@ -1,0 +1,88 @@
+"""Stand-ins for the standard library's clocks, randomness and process functions.
+
+Role: part of the simulated kernel. Libraries are imported once, before any run, and keep what they import by name or
+use as a default argument. So each such function is replaced early with an object whose target a run can change. Like a
+built-in function, it is pickled by name and does not become a method in a class.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable
+from typing import Any
+
+NAMES = {
+    "time": (
+        "time time_ns monotonic monotonic_ns perf_counter perf_counter_ns process_time process_time_ns thread_time "
+        "thread_time_ns clock_gettime clock_gettime_ns sleep localtime gmtime ctime asctime strftime"
+    ),
+    "os": "urandom getrandom getpid getppid kill killpg _exit abort write",
+    "threading": "Lock RLock get_ident get_native_id current_thread main_thread enumerate active_count",
+    "signal": "signal getsignal raise_signal alarm setitimer",
+    "atexit": "register unregister",
+    "fcntl": "flock lockf",
+    "uuid": "uuid4",
+}
+_KEPT = ("posix", "_thread", "_signal", "ftray.system")
+
+
+class StandIn:
+    def __init__(self, module: str, name: str, target: Callable[..., Any]) -> None:
+        self.__module__, self.__name__, self.__qualname__, self.__doc__ = module, name, name, target.__doc__
+        self.real = self.target = target
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self.target(*args, **kwargs)
+
+    def __reduce__(self) -> str:
+        return self.__name__
+
+    def __repr__(self) -> str:
+        return repr(self.real)
+
+    # `threading.Lock` is a class since Python 3.13.
+    def __or__(self, other: object) -> Any:
+        return Any
+
+    __ror__ = __or__
+
+    def __instancecheck__(self, value: object) -> bool:
+        return isinstance(value, tuple(each for each in (self.real, self.target) if isinstance(each, type)))
+
+
+_all: dict[str, StandIn] = {}
+
+
+def install() -> None:
+    """Puts the stand-ins into their modules, and into those that have imported the functions already."""
+    for module, names in NAMES.items():
+        for name in names.split():
+            if (function := getattr(importlib.import_module(module), name, None)) is not None:
+                _all[f"{module}.{name}"] = StandIn(module, name, function)
+    by_id = {id(each.real): each for each in _all.values()}
+    for module, loaded in list(sys.modules.items()):
+        if module not in _KEPT and not module.startswith("ftray.sim."):
+            values = getattr(loaded, "__dict__", {})
+            for name in [name for name, value in values.items() if id(value) in by_id]:
+                setattr(loaded, name, by_id[id(values[name])])
+
+
+def adopt_replacements() -> None:
+    """Makes the kernel's replacements the targets of the stand-ins that they have displaced."""
+    for each in _all.values():
+        module = sys.modules[each.__module__]
+        if (found := getattr(module, each.__name__)) is not each:
+            each.target = found
+            setattr(module, each.__name__, each)
+
+
+def point(module: str, **targets: Callable[..., Any]) -> None:
+    for name, target in targets.items():
+        if (found := _all.get(f"{module}.{name}")) is not None:
+            found.target = target
+
+
+def real(name: str) -> Callable[..., Any]:
+    """The original of a function such as "os.write"."""
+    return _all[name].real

@@ -1,0 +1,222 @@
+"""Fires the faults of a run at their moments, within the program's retry limits, and tells what came of each.
+
+Role: shell around the cluster's injector.
+
+Rules
+- A task without retries is spared, and no positive limit is exceeded. If its node has to be spared, a fault kills only
+  the worker. An actor that cannot restart is not spared: it is a single point of failure.
+- A limit can still be used up later, by the program's own failures. The run then has an *excuse*.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from signal import SIGKILL
+
+from ftray.chaos.verdicts.diagnosis import Callee, Strike
+from ftray.exceptions import ActorDiedError, WorkerCrashedError
+from ftray.ownership.tasks import TaskRecord
+from ftray.sim.cluster import scenario
+from ftray.sim.cluster.injector import Injector
+from ftray.sim.cluster.nodes import Host, SimCluster
+from ftray.sim.kernel.processes import Process
+from ftray.sim.kernel.scheduler import sleep
+from ftray.sim.user.inside.calls import Call, Calls
+from ftray.sim.user.plans import STALL
+from ftray.sim.user.records import Fault, Moment
+
+DRAIN_DEADLINE = 5
+"""Selects the injector's longest deadline."""
+WHAT_HAPPENS = {
+    "kill_worker": "a worker on {node} died", "kill_node": "{node} died", "power_loss": "{node} lost power",
+    "drain": "{node} was drained", STALL: "a worker on {node} froze for {seconds:.1f} s",
+    "freeze_node": "{node} froze for {seconds:.1f} s", "outage": "{node} was cut off for {seconds:.1f} s",
+}  # fmt: skip
+CONSEQUENCES_MAX = 4
+
+
+@dataclass
+class _Fired:
+    fault: Fault
+    strike: Strike
+    call: Call
+    victims: list[Process]
+    restarts: dict[str, None] = field(default_factory=dict)
+    reruns: Counter[str] = field(default_factory=Counter)
+    failures: dict[str, None] = field(default_factory=dict)
+
+
+class Strikes:
+    def __init__(self, cluster: SimCluster, injector: Injector, calls: Calls, faults: Sequence[Fault]) -> None:
+        self.fired: list[_Fired] = []
+        self.spared: dict[str, None] = {}
+        self.excuse = ""
+        self.last_ms = float("-inf")
+        self._cluster = cluster
+        self._sim = cluster.sim
+        self._injector = injector
+        self._calls = calls
+        self._waiting = list(faults)
+        self._last_run: dict[Call, Process] = {}
+        self._actors: dict[bytes, Process] = {}
+        """Where each has last run a call."""
+        self._deaths: Counter[bytes] = Counter()
+        """Of each actor, by faults."""
+        calls.on_moment, calls.on_failed = self._on_moment, self._on_failed
+
+    # --- aiming
+    # ---------------------------------------------------------------------------------------------------------
+
+    def _on_moment(self, call: Call, moment: Moment, what: str) -> None:
+        process = call.process
+        assert process is not None
+        if moment == "start":
+            self._on_start(call, process)
+        step = {"write": call.writes, "yield": call.yields}.get(moment, 0)
+        for fault in [x for x in self._waiting if (x.name, x.call, x.again) == (call.name, call.number, call.runs > 1)]:
+            if fault.step == step and moment == ("start" if fault.moment == "during" else fault.moment):
+                self._waiting.remove(fault)
+                self._sim.later(fault.delay_ms, partial(self._fire, fault, call, process, what))
+                if fault.moment not in ("during", "replied"):
+                    sleep(fault.delay_ms / 1000.0)  # The fault comes before the thread's next step.
+
+    def _fire(self, fault: Fault, call: Call, process: Process, what: str) -> None:
+        host = next((each for each in self._cluster.nodes if each.machine is process.machine and each.running), None)
+        if not process.alive or call.process is not process:
+            return
+        if fault.kind not in ("kill_worker", STALL) and (host is None or any(self._objections(host.workers(), host))):
+            if fault.kind in ("freeze_node", "outage", "drain"):
+                return
+            fault = replace(fault, kind="kill_worker")
+        victims = [process] if host is None or fault.kind in ("kill_worker", STALL) else host.workers()
+        if fault.kind == "kill_worker" and (objection := next(self._objections(victims, None), "")):
+            self.spared[objection] = None
+            return
+        node = "the driver's node" if host is None else host.name.replace("node", "node ")
+        happening = WHAT_HAPPENS[fault.kind].format(node=node, seconds=fault.duration_ms / 1000.0)
+        text = f"{happening} {self._when(fault, call, what)}"
+        strike = Strike(text, self._callees(call, victims), node=fault.kind not in ("kill_worker", STALL))
+        self.fired.append(_Fired(fault, strike, call, victims))
+        self.last_ms = self._sim.now_ms + fault.duration_ms
+        self._sim.note(f"FAULT {fault.number}: {text}")
+        if fault.kind != STALL:
+            self._deaths.update(state.actor_id for x in victims if (state := self._calls.workers.get(x)))
+        injected = scenario.Fault(fault.kind, other=DRAIN_DEADLINE, duration_ms=fault.duration_ms)  # type: ignore[arg-type]
+        self._injector.apply_to(injected, host or self._cluster.home, process)
+        if fault.kind == "kill_node":  # At once: a worker would outlive its raylet for long enough to reply.
+            for each in process.machine.alive():
+                each.send_signal(SIGKILL)
+
+    def _objections(self, victims: Sequence[Process], host: Host | None) -> Iterator[str]:
+        """Why these workers must not die now. With them, `host` would lose its stored results."""
+        for process in victims:
+            state = self._calls.workers.get(process)
+            if state is not None and (actor := state.creation) is not None:
+                if 0 < actor.max_restarts <= state.incarnation:
+                    yield f"`{actor.class_name}` once its max_restarts={actor.max_restarts} was used up"
+                if 0 < actor.max_task_retries <= self._deaths[state.actor_id]:
+                    yield f"`{actor.class_name}` once its max_task_retries={actor.max_task_retries} was used up"
+        cores = dict(self._cluster.cores())
+        workers = {cores[each].runtime.worker_id for each in victims if each in cores}
+        for process, core in cores.items():
+            leases = [
+                x for x in core.submitter.dispatcher.leases.values() if x.worker_id in workers or process in victims
+            ]
+            for task in (task for lease in leases for task in lease.inflight.values()):
+                if not task.retries_left and (call := self._calls.by_id.get(task.task_id)) is not None:
+                    yield _limit(call)
+        for call in self._calls.by_id.values() if host is not None else ():
+            if not call.actor and 0 <= call.retries < call.runs and call.process is not None:
+                if host is not None and call.process.machine is host.machine:
+                    yield _limit(call)
+
+    def _callees(self, aimed: Call, victims: Sequence[Process]) -> tuple[Callee, ...]:
+        found: dict[str, Callee] = {}
+        for process in sorted(victims, key=lambda each: each is not aimed.process):
+            state = self._calls.workers.get(process)
+            calls = [aimed] * (process is aimed.process) + self._calls.running_in(process)
+            if state is not None and (actor := state.creation) is not None:
+                retries = calls[0].retries if calls else actor.max_task_retries
+                callee = Callee(actor.class_name, True, retries, actor.max_restarts, actor.durable)
+                found.setdefault(callee.name, callee)
+            else:
+                for call in calls:
+                    found.setdefault(call.name, Callee(call.name, retries=call.retries))
+        return tuple(found.values())
+
+    def _when(self, fault: Fault, call: Call, what: str) -> str:
+        name = f"`{call.name}`"
+        if fault.moment == "replied" or (fault.moment == "during" and call.ran):
+            text = f"after {name} had returned"
+        else:
+            text = {
+                "start": f"just before {name} ran", "ran": f"after {name} had run and before it replied",
+                "write": f"in {name}, {what}", "yield": f"after {name} had yielded {_count(call.yields, 'item')}",
+                "during": f"{fault.delay_ms / 1000.0:.3g} s into {name}",
+            }[fault.moment]  # fmt: skip
+        return f"{text} ({'the retry of ' * fault.again}call {call.number + 1})"
+
+    # --- consequences
+    # ---------------------------------------------------------------------------------------------------
+
+    def _cause(self, process: Process | None) -> _Fired | None:
+        """The latest fault that hit a process, or its node."""
+        for fired in reversed(self.fired) if process is not None else ():
+            if process in fired.victims or (
+                fired.strike.node and process and process.machine is fired.victims[0].machine
+            ):
+                return fired
+        return None
+
+    def _on_start(self, call: Call, process: Process) -> None:
+        state = self._calls.workers[process]
+        if (actor := state.creation) is not None:
+            earlier, self._actors[state.actor_id] = self._actors.get(state.actor_id, process), process
+            if earlier is not process and (cause := self._cause(earlier)) is not None:
+                how = "with its saved state" if actor.durable else "from `__init__`, without its state"
+                cause.restarts[f"`{actor.class_name}` restarted {how}"] = None
+        if (cause := self._cause(self._last_run.get(call))) is not None:
+            cause.reruns[call.name] += 1
+        self._last_run[call] = process
+
+    def _on_failed(self, task: TaskRecord, error: object) -> None:
+        call = self._calls.by_id.get(task.task_id)
+        if call is None or not self.fired or task.cancelled:
+            return
+        if isinstance(error, BaseException):
+            self.fired[-1].failures[f"`{call.name}` failed with {type(error).__name__}"] = None
+        if call.actor:
+            state = self._calls.workers.get(self._actors.get(task.actor.actor_id))  # type: ignore[arg-type]
+            if isinstance(error, ActorDiedError) and state and state.creation and self._deaths[state.actor_id]:
+                if 0 < state.creation.max_restarts <= state.incarnation:
+                    self.excuse = f"`{state.creation.class_name}` had used up its restarts"
+        elif isinstance(error, WorkerCrashedError) or (
+            task.retry_exceptions and not task.retries_left and any(call is each.call for each in self.fired)
+        ):
+            self.excuse = f"`{call.name}` had used up its retries"
+
+    def story(self) -> list[str]:
+        """One line for each fault."""
+        lines = []
+        for fired in self.fired:
+            reruns = [
+                f"`{name}` ran again" if n == 1 else f"{n} calls of `{name}` ran again"
+                for name, n in fired.reruns.items()
+            ]
+            lines.append(
+                "; ".join([fired.strike.text, *[*fired.restarts, *reruns, *fired.failures][:CONSEQUENCES_MAX]])
+            )
+        return lines
+
+
+def _limit(call: Call) -> str:
+    return f"`{call.name}`" + (
+        f" once its max_retries={call.retries} was used up" if call.retries else ", which has max_retries=0"
+    )
+
+
+def _count(number: int, what: str) -> str:
+    return f"{number} {what}{'s' * (number != 1)}"

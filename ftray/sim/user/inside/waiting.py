@@ -1,0 +1,97 @@
+"""Skips virtual time in which the whole program only waits, and describes a hang.
+
+Role: reads the stacks of simulated threads. An idle cluster still sends heartbeats, so an hour of `sleep` would cost
+many seconds. When nothing has happened for a while, the clock jumps instead, as if all machines had been suspended,
+which the runtime tolerates. A jump ends at the program's next deadline. It is also no longer than the quiet time so
+far, which keeps the runtime's own timers in order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+from ftray.ownership.objects import PENDING
+from ftray.sim.cluster.nodes import SimCluster
+from ftray.sim.kernel.processes import Process
+from ftray.sim.kernel.scheduler import KernelThread
+from ftray.sim.user.inside.calls import Calls
+from ftray.sim.user.own_code import is_users
+from ftray.worker.runtime.waiting import block
+
+FRAMES_MAX, STACKS_MAX, WAITS_MAX = 6, 8, 4
+_RUNTIME = ("ftray.wire.", "ftray.worker.", "ftray.raylet.")
+
+
+def _frames(thread: KernelThread) -> Iterator[FrameType]:
+    frame: FrameType | None = thread.greenlet.gr_frame
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def next_deadline_ms(cluster: SimCluster, calls: Calls, driver: Process) -> float | None:
+    """When the first sleep or timeout of the program ends."""
+    sim = cluster.sim
+    timers = {event: when_ms for when_ms, _, event in sim._heap if event.fn is not None}
+    deadlines = []
+    for process in (each for each in (driver, *calls.workers) if each.alive):
+        for call in calls.running_in(process):
+            if call.timeout_s:
+                deadlines.append(call.started_ms + call.timeout_s * 1000.0)
+        for thread in (each for each in process.threads if not each.handle.name.startswith("ftray-loop")):
+            frames = [x for x in _frames(thread) if not x.f_globals.get("__name__", "").startswith("ftray.sim.kernel")]
+            if waits := [each.f_locals.get("deadline") for each in frames if each.f_code is block.__code__]:
+                if waits[0] is not None:
+                    deadlines.append(waits[0] * 1000.0 - process.machine.clock_offset_ms)
+            elif thread._timeout in timers and frames:
+                if not frames[0].f_globals.get("__name__", "").startswith(_RUNTIME):
+                    deadlines.append(timers[thread._timeout])
+    return min(deadlines, default=None)
+
+
+def stack_lines(frames: list[FrameType]) -> list[str]:
+    """The user's frames among these, which are given innermost first."""
+    own = [(each, each.f_lineno) for each in reversed(frames) if is_users(each.f_code.co_filename)][-FRAMES_MAX:]
+    return [line for text in traceback.StackSummary.extract(iter(own)).format() for line in text.splitlines()]
+
+
+def describe_hang(cluster: SimCluster, calls: Calls, driver: Process) -> list[str]:
+    """What the driver waits for, and then the stacks of user code."""
+    cores = dict(cluster.cores())
+    waits: dict[Process, list[str]] = {}
+    for process, core in cores.items():
+        pending = [key for key, x in core.runtime.entries.items() if x.state is PENDING]
+        awaited = [key for key in pending if core.runtime.entries[key].waiters] or pending
+        waits[process] = list(dict.fromkeys(core.objects.describe(key) for key in awaited[:100]))[:WAITS_MAX]
+    own = [each for each in _frames(driver.main_thread) if is_users(each.f_code.co_filename)]
+    place = f" at {own[0].f_code.co_filename.rpartition('/')[2]}:{own[0].f_lineno}" if own else ""
+    lines = [f"the driver waits{place}" + (f" for {'; '.join(waits[driver])}" if waits.get(driver) else "")]
+    stacks: dict[tuple[str, ...], list[str]] = {}
+    for process in (each for each in (driver, *calls.workers) if each.alive):
+        names = ", ".join(dict.fromkeys(f"`{each.name}`" for each in calls.running_in(process)))
+        title = "the driver" if process is driver else f"{names or 'a worker'} on {process.machine.name}"
+        if process is not driver and waits.get(process):
+            title += f", waiting for {'; '.join(waits[process])}"
+        for frames in _threads_and_coroutines(process):
+            if stack := stack_lines(frames):
+                stacks.setdefault(tuple(stack), []).append(title)
+    for stack_text, titles in list(stacks.items())[:STACKS_MAX]:
+        lines += [titles[0] + (f", and {len(titles) - 1} more alike:" if len(titles) > 1 else ":"), *stack_text]
+    return lines
+
+
+def _threads_and_coroutines(process: Process) -> Iterator[list[FrameType]]:
+    for thread in process.threads:
+        yield list(_frames(thread))
+        loop = thread._saved[1] if thread._saved is not None else None
+        for task in sorted(asyncio.all_tasks(loop) if loop is not None else (), key=lambda each: each.get_name()):
+            frames = []
+            coroutine: Any = task.get_coro()
+            while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+                frames.append(frame)
+                coroutine = getattr(coroutine, "cr_await", None)
+            yield frames[::-1]

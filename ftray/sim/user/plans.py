@@ -1,0 +1,106 @@
+"""Draws the faults of a seed, and aims them at the calls that an undisturbed run has made.
+
+Role: decides, without I/O. User code takes no virtual time, so a fault at a random time would never hit it. Each fault
+names a call and a moment in it instead. A function is chosen first and then one of its calls, so that the one call that
+publishes a result is hit as often as the thousand that compute it.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from ftray.sim.user.records import Fault, Moment, Usage
+from ftray.wire.user_files import suggest_names
+
+STALL = "freeze_worker"
+WEIGHTS = {
+    "kill_worker": 6.0,
+    "kill_node": 4.0,
+    "power_loss": 1.0,
+    "drain": 1.5,
+    STALL: 1.0,
+    "freeze_node": 1.0,
+    "outage": 1.5,
+}
+GROUPS = {
+    "crash": ("kill_worker", "kill_node", "power_loss"), "freeze": (STALL, "freeze_node"), "cut": ("outage",),
+    "all": tuple(WEIGHTS), "none": (),
+}  # fmt: skip
+DEFAULT_KINDS = ("kill_worker", "kill_node")
+"""The others take seconds, which a correct program's own timeouts may not allow."""
+FAULT_COUNTS = (1, 1, 2, 2, 3)
+AGAIN_SHARE = 0.25
+"""So many later faults hit the retry that the previous one has caused."""
+SENT_MS = 10.0
+"""After this time, the items of a generator have reached their reader."""
+DECLARED_DEAD_MS = (11_000.0, 15_000.0)
+
+
+def kinds_of(names: str | Iterable[str] | None) -> tuple[str, ...]:
+    """The kinds that `--faults` or `faults=` selects. Raises ValueError or TypeError."""
+    if names is None:
+        return DEFAULT_KINDS
+    if not isinstance(names, Iterable):
+        raise TypeError(f"faults are names, such as 'kill_worker,kill_node', 'all' or 'none', not {names!r}")
+    chosen: set[str] = set()
+    for given in names.split(",") if isinstance(names, str) else names:
+        name = "_".join(str(given).lower().replace("-", " ").split())
+        if name not in GROUPS and name not in WEIGHTS:
+            raise ValueError(f"there is no kind of fault {given!r}{suggest_names(name, (*WEIGHTS, *GROUPS))}")
+        chosen.update(GROUPS.get(name, (name,)))
+    return tuple(kind for kind in WEIGHTS if kind in chosen)
+
+
+def draw(seed: int, usage: Mapping[str, Usage], kinds: Sequence[str]) -> tuple[Fault, ...]:
+    rng = random.Random(f"{seed}/faults")
+    faults: list[Fault] = []
+    names = sorted(usage)
+    for number in range(1, rng.choice(FAULT_COUNTS) + 1) if names and kinds else ():
+        (kind,) = rng.choices(kinds, [WEIGHTS[each] for each in kinds])
+        (name,) = rng.choices(names, [1 + 2 * bool(usage[each].writes) + usage[each].actor for each in names])
+        count = usage[name].calls
+        call = rng.choice((0, count - 1)) if rng.random() < 0.25 else rng.randrange(count)
+        again = bool(faults) and not faults[-1].again and faults[-1].moment != "replied" and rng.random() < AGAIN_SHARE
+        if again:
+            name, call = faults[-1].name, faults[-1].call
+        moment, step, delay_ms = _draw_moment(rng, usage[name])
+        faults.append(Fault(kind, name, call, moment, step, delay_ms, _draw_duration(rng, kind), again, number))
+    return tuple(faults)
+
+
+def _draw_moment(rng: random.Random, usage: Usage) -> tuple[Moment, int, float]:
+    weights: dict[Moment, float] = {
+        "start": 0.5, "ran": 4.0, "replied": 1.5, "write": min(2.0 * usage.writes, 8.0),
+        "yield": 4.0 * bool(usage.yields), "during": 3.0 * (usage.duration_ms > 1.0),
+    }  # fmt: skip
+    (moment,) = rng.choices(list(weights), list(weights.values()))
+    if moment in ("write", "yield"):
+        count = usage.writes if moment == "write" else usage.yields
+        # The first and the last changes differ from each other, whereas those in between usually repeat.
+        ends = [*range(1, min(count, 3) + 1), *range(max(count - 2, 1), count + 1)]
+        return moment, rng.choice(ends) if rng.random() < 0.5 else rng.randint(1, count), SENT_MS * (moment == "yield")
+    if moment == "during":
+        return moment, 0, round(rng.uniform(0.0, usage.duration_ms), 3)
+    return moment, 0, _log_uniform(rng, 0.3, 30.0) if moment == "replied" else 0.0
+
+
+def _draw_duration(rng: random.Random, kind: str) -> float:
+    if kind == "kill_worker":
+        return 0.0
+    if kind in ("kill_node", "power_loss", "drain"):
+        return _log_uniform(rng, 1.0, 200.0)
+    if kind != STALL and rng.random() < 0.5:
+        return _log_uniform(rng, *DECLARED_DEAD_MS)
+    return _log_uniform(rng, 100.0, 6_000.0)
+
+
+def as_delays(faults: Iterable[Fault], duration_ms: float) -> tuple[Fault, ...]:
+    """Pauses at the same moments. They change timings and the order of results as the faults do, and lose nothing."""
+    return tuple(replace(each, kind=STALL, duration_ms=duration_ms) for each in faults if not each.again)
+
+
+def _log_uniform(rng: random.Random, low: float, high: float) -> float:
+    return round(math.exp(rng.uniform(math.log(low), math.log(high))), 2)

@@ -1,0 +1,136 @@
+"""What the searching process and the process of one run tell each other.
+
+Role: plain data, which is pickled.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal
+
+from ftray.chaos.verdicts.diagnosis import Strike
+from ftray.chaos.verdicts.observation import Observation
+
+CPU_LIMIT_S = 30.0
+ALIAS = "ftray.compat.install"
+"""Among libraries: `ray` means ftray."""
+
+Moment = Literal["start", "write", "yield", "during", "ran", "replied"]
+"""A call is about to run; it makes its `step`th change to files; it has yielded `step` items; it has run for
+`delay_ms`; it has run and not replied; it replied `delay_ms` ago."""
+
+
+class SimulationError(Exception):
+    """The program cannot be simulated, for a reason that the message names."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Program:
+    """What to run, and on which cluster. One of `path`, `module` and `function` is set."""
+
+    name: str
+    path: str = ""
+    module: str = ""
+    function: bytes = b""
+    """Pickled, with its arguments."""
+    arguments: tuple[str, ...] = ()
+    folder: str
+    """Where it was started. Its files are the program's inputs."""
+    import_path: tuple[str, ...]
+    sources: dict[str, tuple[str, bool]] = field(default_factory=dict)
+    """The caller's own modules by name: the file, and whether pytest has rewritten its assertions."""
+    environment: dict[str, str]
+    nodes: int | None = None
+    num_cpus: float | None = None
+    compare: tuple[str, ...] = ()
+    ignore: tuple[str, ...] = ()
+    cpu_limit_s: float = CPU_LIMIT_S
+    libraries: tuple[str, ...] = ()
+    """Those that are known to be needed."""
+    asserts: bool = False
+    """The function checks its own results."""
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A fault that is aimed at the `call`th call of a function or method, counted from 0 in the order of their
+    starts."""
+
+    kind: str
+    name: str
+    call: int
+    moment: Moment
+    step: int = 0
+    delay_ms: float = 0.0
+    duration_ms: float = 0.0
+    again: bool = False
+    """It waits for the second run of that call."""
+    number: int = 0
+    """Its place in the seed's plan, from 1."""
+
+
+@dataclass
+class Usage:
+    """How a run used one function or method. The last three are maximums over its calls."""
+
+    actor: bool = False
+    calls: int = 0
+    writes: int = 0
+    yields: int = 0
+    duration_ms: float = 0.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Order:
+    """Everything that decides a run."""
+
+    program: Program
+    seed: int
+    faults: tuple[Fault, ...] = ()
+    libraries: tuple[str, ...] = ()
+    """Modules to import before the run."""
+    left_out: tuple[str, ...] = ()
+    """Files of the program's folder that are not inputs."""
+    steps_max: int | None = None
+    cpu_limit_s: float = CPU_LIMIT_S
+    debug: bool = False
+    """`breakpoint()` stops, at the caller's terminal."""
+    breakpoints: tuple[tuple[str, int, str | None], ...] = ()
+    """Of the pdb that runs the caller: file, line and condition."""
+
+
+@dataclass(kw_only=True)
+class Outcome:
+    """What happened in a run."""
+
+    observation: Observation = field(default_factory=Observation)
+    transcript: str = ""
+    """The end of what the program and its tasks printed."""
+    value: bytes | None = None
+    """What the function returned, pickled."""
+    refusal: str = ""
+    """Why the run could not be simulated."""
+    excuse: str = ""
+    """The retry limit that a fault has used up after all. A failure of this run proves nothing."""
+    fired: list[Fault] = field(default_factory=list)
+    strikes: list[Strike] = field(default_factory=list)
+    """One for each of `fired`."""
+    story: list[str] = field(default_factory=list)
+    spared: list[str] = field(default_factory=list)
+    """What a fault has left alone, and why."""
+    usage: dict[str, Usage] = field(default_factory=dict)
+    out_of_time: bool = False
+    """It was stopped by its CPU limit, at a point that depends on the machine."""
+    libraries: tuple[str, ...] = ()
+    """Those that the run had to import."""
+    overwritten: tuple[str, ...] = ()
+    """Files of the program's folder that it wrote without reading them first."""
+    outside: tuple[str, ...] = ()
+    """Files outside its working directory that it wrote."""
+    cluster: str = ""
+    log: list[str] = field(default_factory=list)
+    trace: str = ""
+    steps: int = 0
+    cpu_s: float = 0.0
+    quit: bool = False
+    """The user left the debugger with `quit`."""

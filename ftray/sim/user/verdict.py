@@ -1,0 +1,221 @@
+"""Turns a finished search into the report that `ftray chaos run` also writes, and into text.
+
+Role: decides and formats, without I/O.
+"""
+
+from __future__ import annotations
+
+import difflib
+import pickle
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from ftray.chaos import record
+from ftray.chaos.record import NOT_CHECKED, RESULTS, Check, Diagnosis
+from ftray.chaos.verdicts.diagnosis import diagnose
+from ftray.sim.user.records import Outcome
+from ftray.sim.user.search import Failure, NondeterminismError, Search, UndisturbedRunError
+from ftray.wire.text import visible
+
+DETERMINISM = "determinism"
+NAMES_MAX, SEEDS_MAX, DIFFERENCE_LINES = 8, 20, 8
+
+Replay = Callable[[int, Sequence[int] | None], str]
+"""How to run a seed again, with these of its faults: a command or a call."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class FailedSeed:
+    """A failure, with the fewest faults that cause it."""
+
+    seed: int
+    only: tuple[int, ...]
+    """The numbers of those faults."""
+    kind: str
+    """"hang", "error", "output" or "file"."""
+    message: str
+    details: list[str]
+    story: list[str]
+    """One line for each fault."""
+    culprit: str
+    remedy: str
+    replay: str
+    trace: str
+
+    def __str__(self) -> str:
+        story = [f"{number}. {line}" for number, line in enumerate(self.story, 1)]
+        lines = [
+            *story,
+            f"{'Then' if story else 'Without any fault,'} {self.message}",
+            *(f"  {x}" for x in self.details),
+        ]
+        lines += [f"Remedy: {self.remedy}"] * bool(self.remedy) + [f"Replay: {self.replay}"]
+        return "\n  ".join([f"Seed {self.seed} fails:", *map(visible, lines)])
+
+
+@dataclass(kw_only=True)
+class Result:
+    """The verdict of a simulation. `output`, `value`, `trace` and `log` are of the first failure, or the last seed."""
+
+    report: record.Run = field(repr=False)
+    seeds: int
+    failed_seeds: list[int]
+    failures: list[FailedSeed]
+    """The first few that differ from each other."""
+    output: str = field(default="", repr=False)
+    faults: list[str] = field(default_factory=list)
+    """What the faults of that run did."""
+    trace: str = ""
+    """A hash of all that happened in it."""
+    log: list[str] = field(default_factory=list, repr=False)
+    _value: bytes | None = field(default=None, repr=False)
+
+    @property
+    def ok(self) -> bool:
+        """No check has failed. `report.checks` says which held, and which were not checked."""
+        return self.report.outcome == "held"
+
+    @property
+    def value(self) -> Any:
+        """What the function returned."""
+        return None if self._value is None else pickle.loads(self._value)
+
+    @property
+    def story(self) -> list[str]:
+        """Of the first failure."""
+        return self.failures[0].story if self.failures else []
+
+    def __str__(self) -> str:
+        report = self.report
+        lines = [f"{each}\n" for each in self.failures]
+        for check in report.checks:
+            lines.append(visible(f"{check.name} {check.verdict}: {check.text}"))
+            if check.name != RESULTS or not self.failures:
+                lines += [f"  {visible(line)}" for line in check.details]
+        lines += map(visible, report.notes)
+        if report.error:
+            lines.append("The run is invalid: " + "\n".join(map(visible, report.error.split("\n"))))
+        return "\n".join([*lines, f"{visible(report.headline)}. To repeat: {visible(report.command)}"])
+
+
+def conclude(search: Search, report: record.Run, replay: Replay, ending: BaseException | None) -> Result:
+    """Fills in `report`. `ending` is what cut the search short."""
+    tally = search.tally
+    failures = [_told(each, replay) for each in tally.failures]
+    attempt = tally.failures[0].attempt if failures else tally.last
+    if isinstance(ending, UndisturbedRunError):
+        attempt, failed = ending.failure.attempt, _told(ending.failure, replay)
+        failures.insert(0, failed)
+        report.outcome, report.error = "broken", f"without any fault, in seed {failed.seed}, {failed.message}"
+    elif isinstance(ending, NondeterminismError):
+        attempt = ending.first
+        check = _nondeterminism(ending)
+        remedy = (
+            "keep memory addresses, file times and files outside the working directory out of what the program does"
+        )
+        report.checks, report.diagnosis = [check], Diagnosis(DETERMINISM, check.text, remedy=remedy)
+        report.outcome, report.command = "failed", replay(attempt.order.seed, None)
+    elif isinstance(ending, Exception):
+        report.outcome, report.error = "broken", str(ending)
+    else:
+        report.checks = [_results(search, failures), _determinism(search)]
+        report.outcome = "interrupted" if ending is not None and not failures else record.verdict_of(report.checks)
+        report.notes = _notes(search)
+        if failures:
+            first = tally.failures[0]
+            diagnosis = diagnose(first.finding, first.attempt.outcome.strikes)
+            report.diagnosis = msgspec.structs.replace(diagnosis, story=first.attempt.outcome.story)
+    if failures and not isinstance(ending, NondeterminismError):
+        report.seed, report.command = failures[0].seed, failures[0].replay
+    outcome = Outcome() if attempt is None else attempt.outcome
+    report.cluster = outcome.cluster
+    return Result(
+        report=report, seeds=tally.seeds, failed_seeds=tally.failed or [each.seed for each in failures],
+        failures=failures, output=outcome.transcript, faults=outcome.story, trace=outcome.trace, log=outcome.log,
+        _value=outcome.value,
+    )  # fmt: skip
+
+
+def _told(failure: Failure, replay: Replay) -> FailedSeed:
+    order, outcome, finding = failure.attempt.order, failure.attempt.outcome, failure.finding
+    only = tuple(each.number for each in order.faults)
+    diagnosis = diagnose(finding, outcome.strikes) if outcome.strikes else Diagnosis(RESULTS, finding.text)
+    return FailedSeed(
+        seed=order.seed, only=only, kind=finding.kind, message=finding.text, details=finding.details,
+        story=outcome.story, culprit=diagnosis.culprit, remedy=diagnosis.remedy, replay=replay(order.seed, only),
+        trace=outcome.trace,
+    )  # fmt: skip
+
+
+def _results(search: Search, failures: list[FailedSeed]) -> Check:
+    tally = search.tally
+    if failures:
+        first = failures[0]
+        return Check(
+            RESULTS, "failed", first.message, [f"seed {first.seed}, after: {'; '.join(first.story)}", *first.details]
+        )
+    check = search.judge.check()
+    struck = sum(bool(each.strikes) for each in search.judge.trials)
+    if search.program.asserts and struck and check.verdict == "undecided":
+        check = Check(
+            RESULTS,
+            "held",
+            f"{_count(struck, 'run')} under faults passed the function's assertions",
+            check.details[:-1],
+        )
+    gaps = [f"the death of {each}" for each in tally.spared]
+    gaps += [f"{_count(count, 'run')} in which {why}" for why, count in tally.excused.items()]
+    if search.first is not None and struck and (missed := sorted(search.first.outcome.usage.keys() - tally.struck)):
+        gaps.append(f"faults in {_listed([f'`{name}`' for name in missed], NAMES_MAX)}")
+    check.details = [*check.details, *(f"{NOT_CHECKED} {each}" for each in gaps[:NAMES_MAX])]
+    return check
+
+
+def _determinism(search: Search) -> Check:
+    if not search.tally.repeated:
+        return Check(DETERMINISM, "undecided", f"{NOT_CHECKED} no run was repeated")
+    return Check(DETERMINISM, "held", f"{_count(search.tally.repeated, 'run')} repeated exactly in another interpreter")
+
+
+def _nondeterminism(error: NondeterminismError) -> Check:
+    first, second = error.first.outcome, error.second
+    parts = [("the output", first.transcript.splitlines(), second.transcript.splitlines())]
+    parts += [("the returned value", list(first.observation.output.lines), list(second.observation.output.lines))]
+    for name in sorted({*first.observation.files, *second.observation.files}):
+        one, other = (
+            [*x.lines, x.digest] if (x := each.observation.files.get(name)) else [] for each in (first, second)
+        )
+        parts.append((f"the file {name}", one, other))
+    parts.append(("the event log", first.log, second.log))
+    what, one, other = next(
+        (each for each in parts if each[1] != each[2]), ("the trace", [first.trace], [second.trace])
+    )
+    changes = [line for line in difflib.unified_diff(one, other, n=0, lineterm="") if not line.startswith("@@")][2:]
+    shared = [f"all runs share {path}, which is outside the working directory" for path in first.outside]
+    text = f"two runs of seed {error.first.order.seed} differ in {what}, so a failure could not be replayed"
+    return Check(DETERMINISM, "failed", text, [*changes[:DIFFERENCE_LINES], *shared])
+
+
+def _notes(search: Search) -> list[str]:
+    tally, notes = search.tally, []
+    if search.first is not None:
+        if outside := search.first.outcome.outside:
+            notes.append(f"Seeds ran one at a time, because all of them write {_listed(outside, NAMES_MAX)}.")
+        if left_out := search.first.order.left_out:
+            notes.append(
+                f"Runs started without {_listed(left_out, NAMES_MAX)}, which the program writes before it reads."
+            )
+    faults = ", ".join(f"{count:,} {kind}" for kind, count in tally.faults.most_common()) or "none"
+    failed = f" ({_listed([str(each) for each in tally.failed], SEEDS_MAX)})" if tally.failed else ""
+    return [*notes, f"{_count(tally.seeds, 'seed')}, {len(tally.failed):,} failed{failed}. Faults: {faults}."]
+
+
+def _listed(names: Sequence[str], most: int) -> str:
+    return ", ".join(names[:most]) + (f" and {len(names) - most:,} more" if len(names) > most else "")
+
+
+def _count(number: int, what: str) -> str:
+    return f"{number:,} {what}{'s' * (number != 1)}"
