@@ -120,8 +120,11 @@ class ForkClient:
         self._reactor.watch(sock.fileno(), self._on_readable)
 
     def send(self, request: Request, fds: tuple[int, ...] = ()) -> None:
-        """Sends a request; `fds` are closed here once they are sent."""
+        """Sends a request, to the next fork server if none is running. `fds` are closed here once they are sent."""
         self._queue.append((fork_server.encode(request), fds))
+        self._send_queue()
+
+    def _send_queue(self) -> None:
         if not self._resending and not self._flush():
             self._resending = True
             self._services.start(self._resend)
@@ -186,6 +189,7 @@ class ForkClient:
                 log.error("cannot start a fork server: %s", error)
         with self._services.locked():
             self._watch()
+            self._send_queue()
             self._on_restarted()
 
     def _drop_queue(self) -> None:

@@ -82,7 +82,7 @@ class Processes:
         )
 
     def fork(self, worker_id: bytes, successor: bool = False, python: str = "") -> bool:
-        """Requests a worker from the fork server, which must be running. False if that has failed at once."""
+        """Requests a worker from the fork server. False if that has failed at once."""
         fds: list[int] = []
         error = ""
         try:
