@@ -8,7 +8,6 @@ from __future__ import annotations
 import gc
 import os
 
-from ftray.api.remote_function import RemoteFunction
 from ftray.runtime_env import HOOKS_VARIABLE, decode, encode, merge
 from ftray.worker.core import core_or_none
 
@@ -21,6 +20,8 @@ def extend_running_job() -> None:
         return
     environment = decode(core.runtime.environment)
     if environment.env_vars().get(HOOKS_VARIABLE) != hooks:
+        from ftray.api.remote_function import RemoteFunction  # A worker that is being set up does not get here.
+
         core.runtime.environment = encode(merge(environment, {"env_vars": {HOOKS_VARIABLE: hooks}}))
         for each in gc.get_objects():  # This happens once in a process, whereas a registry would cost every call.
             if issubclass(type(each), RemoteFunction):

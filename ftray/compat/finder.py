@@ -36,6 +36,9 @@ EXTENSIONS: tuple[str, ...] = ("ftray.compat.raylibs",)
 RAY_ONLY = "ftray.compat.ray_only"
 _FTRAY_FOLDER = os.path.dirname(os.path.abspath(ftray.__file__))
 _RAY_ONLY_FOLDER = os.path.join(_FTRAY_FOLDER, "compat", "ray_only")
+_RAY_ONLY_NAMES = {"ftray"}.union(
+    name.removesuffix(".py") for _, folders, files in os.walk(_RAY_ONLY_FOLDER) for name in (*folders, *files)
+)
 
 
 def _file_of(folder: str, suffix: str) -> str | None:
@@ -94,7 +97,11 @@ class _Adapting:
 
 def _is_adapted(name: str) -> bool:
     """Whether this module of ftray differs under the alias."""
-    return name in PATCHES or _file_of(_RAY_ONLY_FOLDER, name.removeprefix("ftray")) is not None
+    if name in PATCHES:
+        return True
+    suffix = name.removeprefix("ftray")
+    # The first test spares each new worker hundreds of `stat` calls.
+    return name.rpartition(".")[2] in _RAY_ONLY_NAMES and _file_of(_RAY_ONLY_FOLDER, suffix) is not None
 
 
 def _adapt(module: ModuleType) -> None:
@@ -121,7 +128,9 @@ def _add_lookup(module: ModuleType, suffix: str, additions: str | None) -> None:
             raise AttributeError(f"module 'ray{suffix}' has no attribute {name!r}")
         except AttributeError as error:
             missing = error
-        if _file_of(_FTRAY_FOLDER, f"{suffix}.{name}") is not None and name.isidentifier():
+        if name == "__path__":  # Every `from ... import` of a plain module asks for it.
+            raise missing
+        if name.isidentifier() and _file_of(_FTRAY_FOLDER, f"{suffix}.{name}") is not None:
             # `from ftray.worker import core` looks here first. The additions may import the module that runs it.
             return import_module(f"ftray{suffix}.{name}")
         if additions is not None and name != "__all__":
