@@ -16,7 +16,7 @@ from ftray.api import context
 from ftray.exceptions import FtrayError
 
 STORE = "object_store_memory"
-ASK_AGAIN_S = 5.0
+ASK_AGAIN_S = 30.0
 """The pause before a node that did not answer is asked again."""
 
 _capacities: dict[str, float] = {}

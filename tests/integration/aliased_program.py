@@ -8,6 +8,7 @@ import os
 import queue
 import subprocess
 import sys
+import time
 from importlib import import_module
 
 import ray
@@ -66,7 +67,9 @@ def values() -> dict[str, object]:
     failed = isinstance(done.get(), ValueError)
     hog = Phoenix.options(resources={"rare": 1}).remote()
     ready = ray.get(hog.__ray_ready__.remote())
-    before = ray.available_resources()
+    deadline = time.monotonic() + 15
+    while "rare" in (before := ray.available_resources()) and time.monotonic() < deadline:
+        time.sleep(0.05)  # A busy node's report may be late.
     kept = ray.put(bytes(4 << 20))
     taken = before["object_store_memory"] - ray.available_resources()["object_store_memory"]
     del kept

@@ -12,6 +12,9 @@ from ftray.raylet.cluster.load_reports import LoadReports
 from ftray.raylet.objects.store_service import StoreService
 from ftray.wire.node_messages import NodeLoad
 
+REPLY_MS = 5_000.0
+"""Long enough for a busy node: askers size their work by the reply, and ask each node only once."""
+
 
 class StoreSizes:
     def __init__(self, node_id: bytes, store: StoreService, loads: LoadReports, alive: Container[bytes]) -> None:
@@ -33,4 +36,4 @@ class StoreSizes:
             stores = {**self._reported, self._node_id: self._store.capacity_and_free()}
             query.reply({"stores": {node_id.hex(): sizes for node_id, sizes in stores.items()}})
 
-        self._loads.request([node_id for node_id in map(bytes.fromhex, ask) if node_id in self._alive], reply)
+        self._loads.request([x for x in map(bytes.fromhex, ask) if x in self._alive], reply, REPLY_MS)
