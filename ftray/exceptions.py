@@ -12,6 +12,7 @@ Identifiers in errors are hex strings, for readability.
 from __future__ import annotations
 
 import copyreg
+import os
 import types
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,6 +20,8 @@ from signal import Signals
 from typing import Any, ClassVar, cast
 from weakref import WeakValueDictionary
 
+CHAOS_VARIABLE = "FTRAY_CHAOS_RUN"
+"""Set in the processes of a cluster that the chaos harness injects faults into."""
 _HEAP_TYPE = 1 << 9  # in `type.__flags__` of classes made by a class statement, as opposed to those written in C
 
 
@@ -112,6 +115,8 @@ class DeathCause:
     def advice(self) -> str:
         """The remedy for this kind of death; empty if there is none."""
         name = self.signal_name()
+        if name == "SIGKILL" and not self.reason and CHAOS_VARIABLE in os.environ:
+            return "ftray's chaos harness is injecting faults, and kills with SIGKILL."
         if name == "SIGKILL" and not self.reason:
             return "SIGKILL comes from outside, often from the kernel's out-of-memory killer: see `dmesg`."
         if name in ("SIGSEGV", "SIGBUS", "SIGABRT", "SIGILL", "SIGFPE"):

@@ -1,4 +1,5 @@
-"""All other workloads that recover from deaths, one after the other, in another order in each round.
+"""All other workloads that recover from deaths, and random programs, one after the other, in another order in each
+round.
 
 Role: an ordinary program on ftray, with numpy. With several drivers, different ones run at the same time.
 """
@@ -22,6 +23,8 @@ class Mixed:
         sized = replace(context, size_mb=context.size_mb or SIZE_MB)
         able = [offered for offered in WORKLOADS.values() if offered.recovers and offered.kinds is None]
         modules = [offered.module for offered in able if offered.module != __name__]
+        if context.driver == 0:  # two random programs could each wait for CPUs that the other's actors hold
+            modules.append(WORKLOADS["random"].module)
         self._parts: list[Workload] = [import_module(module).make(sized) for module in modules]
 
     def round(self, number: int) -> None:

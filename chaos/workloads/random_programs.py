@@ -1,6 +1,9 @@
 """Random programs, one in each round, judged by the faults that overlapped it.
 
 Role: shell around `chaos/programs`.
+
+Rule: in the workload `mixed` a program may meet kinds of faults whose errors and retries are not modelled. Then only a
+wrong value or a hang fails it.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from ftray.chaos.nemeses import DRAIN_S
 from ftray.chaos.programs import FaultSummary, Probe, Shape, draw_program, judge, render
 from ftray.chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.chaos.trace import clock_ms, traced
+from ftray.chaos.workloads import WORKLOADS
 from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.config import Config
 from ftray.worker.core import get_core
@@ -77,7 +81,9 @@ class RandomPrograms:
         logged = self._faults.since(begun_ms - AFTERMATH_MS)
         faults = summarize(logged, clock_ms(), self._config, self._suspicions.take())
         if finished:
-            problems = [str(each) for each in judge(program, probe.outcomes, probe.runs, faults)]
+            modelled = all(fault.kind in (WORKLOADS["random"].kinds or ()) for fault in logged)
+            violations = judge(program, probe.outcomes, probe.runs, faults)
+            problems = [str(each) for each in violations if modelled or each.kind == "value"]
         else:
             problems = [f"not finished after {HANG_S:g} s, {probe.where()}"]
         if problems:

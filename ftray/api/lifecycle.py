@@ -49,6 +49,9 @@ _session_lock = threading.RLock()
 _starting = False
 after_init: list[Callable[[], object]] = []
 """Called in order whenever `init` has begun a session."""
+before_init: list[Callable[[Mapping[str, Any], Mapping[str, Any]], bool]] = []
+"""For the chaos harness. Each gets the arguments of `init` for a new node, and some others, and returns whether a
+running session may stand in for the new one."""
 
 
 class Session:
@@ -213,6 +216,9 @@ def init(
             from ftray.exceptions import ReentrantCallError
 
             raise ReentrantCallError("a finaliser or signal handler called ftray while it had interrupted ftray.init()")
+        for hook in before_init:
+            job = {"namespace": namespace, "runtime_env": runtime_env, "checkpoint_dir": checkpoints}
+            ignore_reinit_error = hook(new_node, {**job, "_system_config": _system_config}) or ignore_reinit_error
         running = current_session()
         if running is not None:
             if ignore_reinit_error:

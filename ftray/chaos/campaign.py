@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from ftray.chaos.fault_log import FaultLog, LoggedFault
-from ftray.chaos.injector import Injection
+from ftray.chaos.injector import Injection, Nemesis
 from ftray.chaos.kinds import FAULT_TYPES
 from ftray.chaos.nemeses import NEMESES
 from ftray.chaos.record import Fault
@@ -95,13 +95,21 @@ class Campaign:
         waiting = [self.faults[number] for number in self._waiting]
         return not self._active and {each.line for each in waiting} == {each.line for each in waiting if each.why_not}
 
-    def step(self) -> None:
-        """Injects and ends the faults that are due."""
+    def step(self, allowed: Callable[[], bool] = lambda: True) -> None:
+        """Ends the faults that are due, and injects those that are due and `allowed`."""
         self._poll()
         now = clock_ms()
         for number in list(itertools.takewhile(lambda number: self._due[number] <= now, self._waiting)):
-            if self._retry_ms.get(self.faults[number].line, 0.0) <= now and not self._blocked(number):
-                self._inject(number)
+            fault = self.faults[number]
+            if self._retry_ms.get(fault.line, 0.0) <= now and not self._blocked(number) and allowed():
+                self.inject(number, NEMESES[fault.kind, fault.target])
+
+    def add(self, kind: str, target: str, planned_ms: float) -> Fault:
+        """Records a fault without a duration that is not in the schedule. The caller may `inject` it."""
+        self._due.append(clock_ms())
+        self._lasting.append(0.0)
+        self.faults.append(Fault(len(self.faults), 0, kind, target, planned_ms))
+        return self.faults[-1]
 
     def shorten(self) -> None:
         """Ends the fault phase early, as the suite asks. Faults that are not yet due are dropped from the plan."""
@@ -120,17 +128,19 @@ class Campaign:
         parts = _parts(self.faults[number].target)
         return any(parts & _parts(self.faults[other].target) for other in self._active)
 
-    def _inject(self, number: int) -> None:
+    def inject(self, number: int, nemesis: Nemesis) -> None:
+        """Injects a fault now, or records why that is impossible."""
         fault = self.faults[number]
         with self._log.locked():
-            made = NEMESES[fault.kind, fault.target](self._context)
+            made = nemesis(self._context)
             if not isinstance(made, str):
                 self._log.append(LoggedFault(number, fault.kind, fault.target, len(made.pids), made.at_ms))
         if isinstance(made, str):
             fault.why_not = made
             self._retry_ms[fault.line] = clock_ms() + RETRY_MS
             return
-        self._waiting.remove(number)
+        if number in self._waiting:
+            self._waiting.remove(number)
         self._active[number] = made
         self.busy_ms = max(self.busy_ms, made.at_ms + self._lasting[number])
         following = next((each for each in self._waiting if self.faults[each].line == fault.line), number)

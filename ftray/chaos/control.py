@@ -24,10 +24,13 @@ from ftray.chaos.trace import clock_ms
 from ftray.config import Config
 from ftray.exceptions import DeathCause
 from ftray.gcs.client import GcsClient
-from ftray.gcs.state.commands import AnyCommand, DeathCauseRecord, KvPut
+from ftray.gcs.state.commands import AnyCommand, DeathCauseRecord, KillActor, KvPut, RemoveGroup
 from ftray.gcs.state.tables import (
     ActorRecord,
+    ActorState,
     Change,
+    GroupRecord,
+    GroupState,
     KvRecord,
     NodeRecord,
     NodeState,
@@ -96,6 +99,18 @@ class Client:
         self._until(answers, timeout_s, errors)
         record = answers[0]
         return record.value if isinstance(record, KvRecord) else None
+
+    def remove_detached(self, timeout_s: float) -> None:
+        """Kills all detached actors, and removes all detached placement groups. Raises NoAnswerError."""
+        for table in (Table.ACTORS, Table.PLACEMENT_GROUPS):
+            answers: list[dict[bytes, Record]] = []
+            self._gcs.read_all(table, answers.append)
+            self._until(answers, timeout_s)
+            for record in answers[0].values():
+                if isinstance(record, ActorRecord) and record.detached and record.state is not ActorState.DEAD:
+                    self.command(KillActor(record.actor_id, True, "its job is over"), timeout_s)
+                elif isinstance(record, GroupRecord) and record.detached and record.state is not GroupState.REMOVED:
+                    self.command(RemoveGroup(record.group_id), timeout_s)
 
     def watch_deaths(self, after: int, on_change: Callable[[Record], None]) -> None:
         """Calls `on_change` for each node change, actor change and worker exit after that revision. Calls happen only

@@ -1,7 +1,7 @@
 """Runs a suite: starts a cluster and a workload, injects faults, and runs the checks.
 
-Role: shell. The phases are `record.PHASES`. Everything runs in the caller's thread, except waiting for replacements and
-writing to the control service (`control.GcsProbe`).
+Role: shell. `scripts/engine.py` extends it for users' programs. The phases are `record.PHASES`. Everything runs in the
+caller's thread, except waiting for replacements and writing to the control service (`control.GcsProbe`).
 
 Rules
 - A workload that fails before the first fault says nothing about faults: the run is broken, not failed.
@@ -13,6 +13,7 @@ Rules
 from __future__ import annotations
 
 import datetime
+import functools
 import itertools
 import os
 import platform
@@ -20,7 +21,8 @@ import random
 import secrets
 import time
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 from ftray import VERSION
@@ -32,7 +34,7 @@ from ftray.chaos.kinds import FAULT_TYPES
 from ftray.chaos.layered import LayeredCluster
 from ftray.chaos.machines import Machines
 from ftray.chaos.network import BETWEEN_MACHINES
-from ftray.chaos.program import DriverSpec, Program
+from ftray.chaos.program import Driver, DriverSpec, Program
 from ftray.chaos.record import OVER, Check, Death, Event, Kind, Phase, Run, Sample, Watcher, verdict_of
 from ftray.chaos.suite import Suite, plan
 from ftray.chaos.target import FaultContext
@@ -107,8 +109,8 @@ class Engine:
         self._rng = random.Random(seed)
         self._sample_ms = SAMPLE_MS
         self._mark = secrets.token_hex(8)
-        self._drivers: list[Program] = []
-        self._killed: list[Program] = []
+        self._drivers: list[Driver] = []
+        self._killed: list[Driver] = []
         """Drivers that were killed and replaced."""
         self._node_pids: dict[str, int] = {}
         self._used: dict[str, list[judging.Usage]] = {}
@@ -135,6 +137,7 @@ class Engine:
                     os.environ[node_leaks.MARK] = former
                 self._clean()
             run.outcome = verdict_of(run.checks)
+            run.diagnosis = run.diagnosis or judging.diagnosis(run)
         except KeyboardInterrupt:
             run.outcome = "interrupted"
         except (InvalidRunError, FtrayError, OSError) as error:
@@ -170,7 +173,7 @@ class Engine:
                     driver.close()
                 gcs_probe.close()
 
-    def _cluster(self, trace: str) -> Cluster:
+    def _cluster(self, trace: str) -> AbstractContextManager[Cluster]:
         if self._against:
             self._note("the cluster is shared, so its nodes are not checked for leaks")
             if not self.suite.workload.traced:
@@ -183,17 +186,21 @@ class Engine:
             "num_cpus": spec.cpus, "config": dict(spec.config), "object_store_bytes": spec.object_store_mb << 20,
             "node_args": {"num_gpus": spec.gpus or None, "resources": spec.resources},
         }  # fmt: skip
-        hooks = self._hooks if self.suite.workload.traced else [*self._hooks, (task_marks.HOOK, trace)]
+        hooks = functools.partial(self._hooks_of, trace=trace)
         if any(FAULT_TYPES[fault.kind, fault.target].layered for fault in self.suite.fault):
             return LayeredCluster(spec.heads, spec.nodes, hooks=hooks, machines=self._machines(), **more)
-        return Cluster(spec.heads, spec.nodes, hooks=lambda name: hooks, **more)
+        return Cluster(spec.heads, spec.nodes, hooks=hooks, **more)
+
+    def _hooks_of(self, name: str, trace: str) -> list[tuple[str, str]]:
+        """Of the node or head with that name."""
+        return self._hooks if self.suite.workload.traced else [*self._hooks, (task_marks.HOOK, trace)]
 
     def _machines(self) -> Machines | None:
         """Network namespaces, if the suite has network faults and namespaces are available."""
         kinds = {fault.kind for fault in self.suite.fault}.intersection(BETWEEN_MACHINES)
         if not kinds:
             return None
-        why_not = "the program may need the network" if self.suite.workload.script else machines.why_not()
+        why_not = "the program may need the network" if self.suite.workload.is_users else machines.why_not()
         if why_not and kinds != {"lose"}:
             self._note(f"network cuts are emulated inside the processes, without namespaces: {why_not}")
         if no_firewall := why_not or machines.why_no_firewall():
@@ -201,17 +208,20 @@ class Engine:
                 self._note(f"{WITHOUT_FIREWALL[kind]} ({no_firewall})")
         return None if why_not else Machines()
 
-    def _driver(self, context: FaultContext, number: int) -> Program:
+    def _driver(self, context: FaultContext, number: int) -> Driver:
         spec = self.suite.workload
         driver_spec = DriverSpec(
             spec.name, number, self.run.seed, context.trace.path, context.folder,
-            context.cluster.endpoints, spec.script, spec.check, spec.arguments, spec.size_mb,
+            context.cluster.endpoints, spec.size_mb,
             [hook for hook in context.cluster.hooks_of(context.home.name) if hook[0] != task_marks.HOOK],
         )  # fmt: skip
-        home = context.home.session_dir
-        environ = {**context.cluster.environ, "FTRAY_ADDRESS": home, "FTRAY_FORCED_ADDRESS": home}
         log = os.path.join(context.folder, f"driver-{number}.log")
-        return Program(driver_spec, environ, log, context.cluster.inside(context.home.name))
+        return Program(driver_spec, self._environ(context), log, context.cluster.inside(context.home.name))
+
+    def _environ(self, context: FaultContext) -> dict[str, str]:
+        """Points a driver to its node."""
+        home = context.home.session_dir
+        return {**context.cluster.environ, "FTRAY_ADDRESS": home, "FTRAY_FORCED_ADDRESS": home}
 
     def _calibrate(self, context: FaultContext) -> None:
         """Each driver runs one round without faults."""
@@ -262,34 +272,36 @@ class Engine:
         """After the faults, each driver runs one more round to show that the cluster works."""
         self._phase("converge")
         deadline = time.monotonic() + self._converge_s
-        assert self._campaign is not None
-        while not self._campaign.over and time.monotonic() < deadline:
-            self._step(context)
-        self._step(context)
+        self._settle(context)
         last_ms = max((fault.until_ms or 0.0 for fault in self.run.faults), default=0.0)
         for driver in self._drivers:
             driver.finish(self._zero_ms + last_ms)
         while not all(driver.is_idle for driver in self._drivers) and time.monotonic() < deadline:
             self._step(context)
 
+    def _settle(self, context: FaultContext) -> None:
+        """Waits until the faults are over and their victims are replaced."""
+        deadline = time.monotonic() + self._converge_s
+        assert self._campaign is not None
+        while not self._campaign.over and time.monotonic() < deadline:
+            self._step(context)
+        self._step(context)
+
     def _check(self, context: FaultContext) -> None:
-        suite, run, drivers = self.suite, self.run, [*self._drivers, *self._killed]
-        self._add(judging.hits(suite, run))
-        for check in final_checks.results(drivers, self._converge_s):
+        suite, run = self.suite, self.run
+        self._add(self._hits())
+        for check in self._results(context):
             self._add(check)
         self._add(final_checks.writes(context))
         self._collect_deaths(context)
         self._add(judging.deaths(suite, run))
         if context.failed:
             self._add(Check("successors", "failed", "a killed process was not replaced", context.failed))
-        self._add(judging.recoveries(suite, run))
+        if recoveries := self._recoveries():
+            self._add(recoveries)
         faults = next(phase for phase in run.phases if phase.name == "faults")
-        rounds_ms = [
-            (begin - self._zero_ms, end - self._zero_ms)
-            for driver in drivers for begin, end in itertools.pairwise(driver.ends_ms)
-        ]  # fmt: skip
         assert faults.end_ms is not None
-        pace = judging.pace(suite, rounds_ms, faults.begin_ms, faults.end_ms)
+        pace = judging.pace(suite, self._rounds_ms(), faults.begin_ms, faults.end_ms)
         if pace is not None:
             self._add(pace)
         self._add(final_checks.leaks(context, in_nodes=not self._against))
@@ -301,6 +313,22 @@ class Engine:
             self._add(judging.checked("logs", "no head or node has logged an exception", "ftray has a defect", found))
         for driver in self._drivers:
             driver.leave(GONE_S)
+
+    def _hits(self) -> Check:
+        return judging.hits(self.suite, self.run)
+
+    def _results(self, context: FaultContext) -> Iterator[Check]:
+        return final_checks.results([*self._drivers, *self._killed], self._converge_s)
+
+    def _recoveries(self) -> Check | None:
+        return judging.recoveries(self.suite, self.run)
+
+    def _rounds_ms(self) -> list[tuple[float, float]]:
+        """The start and end of each round."""
+        return [
+            (begin - self._zero_ms, end - self._zero_ms)
+            for driver in (*self._drivers, *self._killed) for begin, end in itertools.pairwise(driver.ends_ms)
+        ]  # fmt: skip
 
     def _clean(self) -> None:
         """Checks for leftover processes after shutdown, and kills them."""
@@ -318,13 +346,13 @@ class Engine:
             if driver.killed and driver.over:
                 driver.close()
                 self._killed.append(driver)
-                self._drivers[index] = self._driver(context, driver.spec.driver + len(self._drivers))
+                self._drivers[index] = self._driver(context, driver.number + len(self._drivers))
         now_ms = clock_ms()
         if self._campaign is not None:
             if now_ms - self._used_ms > max(USAGE_MS_MIN, self.suite.duration_s * 1000 / USAGES) or not self._used:
                 self._measure(context)
                 context.logs.exceptions()
-            self._campaign.step()
+            self._campaign.step(self._may_inject)
         if now_ms - self._forgotten_ms > FORGET_MS:
             self._history.forget(self._forgotten_ms, lambda pid: bool(dir_lock.start_ticks(pid)))
             self._forgotten_ms = now_ms
@@ -334,14 +362,24 @@ class Engine:
             if len(samples) >= SAMPLES_MAX:
                 del samples[1::2]
                 self._sample_ms *= 2
-            samples.append(Sample(self._now(), self._history.ended_count, context.gcs_probe.acknowledged))
+            samples.append(Sample(self._now(), self._finished_count(), context.gcs_probe.acknowledged))
             self._notify("sample", len(samples) - 1)
         time.sleep(STEP_S)
+
+    def _may_inject(self) -> bool:
+        return True
+
+    def _finished_count(self) -> int:
+        return self._history.ended_count
+
+    def _measured(self, context: FaultContext) -> dict[int, str]:
+        """The processes that must not grow, with their names."""
+        return context.roots()
 
     def _measure(self, context: FaultContext) -> None:
         """Samples the processes that existed before the first fault. Later ones start empty and may grow."""
         first, self._used_ms = not self._used, clock_ms()
-        for pid, name in context.roots().items():
+        for pid, name in self._measured(context).items():
             key = f"{name} (process {pid})"
             if (first or key in self._used) and (usage := node_leaks.usage(pid)) is not None:
                 self._used.setdefault(key, []).append(usage)

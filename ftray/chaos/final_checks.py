@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from ftray.chaos import judging, node_leaks
-from ftray.chaos.control import NoAnswerError
-from ftray.chaos.program import Program
+from ftray.chaos.control import Client, NoAnswerError
+from ftray.chaos.program import Driver
 from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, RESULTS, Check
 from ftray.chaos.target import FaultContext
 
@@ -24,13 +24,13 @@ _WORDS = {
 """The text of each check when it passes and when it fails."""
 
 
-def results(drivers: Sequence[Program], limit_s: float) -> Iterator[Check]:
+def results(drivers: Sequence[Driver], limit_s: float) -> Iterator[Check]:
     """The workload's checks of its results and histories. `drivers` includes the killed ones. They had `limit_s` to
     finish."""
     counts = Counter({RESULTS: sum(driver.rounds for driver in drivers)})
     problems: dict[str, list[str]] = {}
     for driver in drivers:
-        name, problem = f"driver {driver.spec.driver}", driver.problem
+        name, problem = f"driver {driver.number}", driver.problem
         counts.update(driver.judged)
         if problem is not None:
             lines = [f"{name}, round {problem.number}: {problem.text}", *problem.details]
@@ -56,11 +56,23 @@ def writes(context: FaultContext) -> Check:
     return judging.checked("writes", good, "the control service has lost writes", [lost] if lost else [])
 
 
+def remove_detached(context: FaultContext) -> None:
+    """Removes the actors and placement groups that a program has detached on purpose, which are no leaks."""
+    cluster = context.cluster
+    client = Client(cluster.endpoints, cluster.token, cluster.tls_dir)
+    try:
+        client.remove_detached(ANSWER_S)
+    except NoAnswerError:
+        pass  # the check `writes` reports it
+    finally:
+        client.close()
+
+
 def leaks(context: FaultContext, in_nodes: bool) -> Check:
     """Looks for leaks while the drivers are connected and idle. `in_nodes`: only the workload uses the nodes."""
     if not all(driver.is_idle and driver.problem is None for driver in context.drivers):
         return Check("leaks", "undecided", "not checked: the workload did not finish")
-    held = [f"driver {driver.spec.driver}: {line}" for driver in context.drivers for line in driver.left or ()]
+    held = [f"driver {driver.number}: {line}" for driver in context.drivers for line in driver.left or ()]
     if in_nodes:
         held += node_leaks.waited(lambda: node_leaks.in_nodes(context), LEFT_S)
     return judging.checked("leaks", "no references, pins, leases, actors or objects remain", "leaks were found", held)

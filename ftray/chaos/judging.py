@@ -9,11 +9,12 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ftray.chaos.record import OVER, Check, Run
+from ftray.chaos.record import OVER, Check, Diagnosis, Run
 from ftray.chaos.suite import Suite
 from ftray.config import config_from
 
 SHOWN_MAX = 10
+WHAT_CHARS_MAX = 300
 BEGUN_MS = 1_000.0
 """A round that starts this shortly before the faults counts as under faults. It starts when the previous round ends,
 but the fault phase starts only when the harness is notified of that."""
@@ -77,7 +78,7 @@ def recoveries(suite: Suite, run: Run) -> Check:
         if fault.recovery_ms is not None:
             felt.setdefault((f"{fault.kind} {fault.target}", fault.budget_ms), []).append(fault.recovery_ms)
     if not felt:
-        if suite.workload.script:
+        if suite.workload.is_users:
             return Check("recovery", "undecided", "not measured: no interrupted work was seen to resume")
         return Check("recovery", "held", "no fault interrupted any work")
     details, factors = [], {}
@@ -150,6 +151,16 @@ def _growth(series: Sequence[int]) -> int:
     """The last quarter's minimum minus the first quarter's maximum, which ignores warm-up and peaks."""
     quarter = max(1, len(series) // 4)
     return min(series[-quarter:]) - max(series[:quarter])
+
+
+def diagnosis(run: Run) -> Diagnosis | None:
+    """The first failed check, and the last fault before it."""
+    check = next((check for check in run.checks if check.verdict == "failed"), None)
+    if check is None:
+        return None
+    last = max((each for each in run.faults if each.at_ms is not None), key=lambda each: each.at_ms or 0, default=None)
+    fault = "" if last is None else f"the last was {last.kind} {last.target} ({last.victim})"
+    return Diagnosis(check.name, ": ".join([check.text, *check.details[:1]])[:WHAT_CHARS_MAX], fault)
 
 
 def checked(name: str, good: str, bad: str, problems: list[str]) -> Check:

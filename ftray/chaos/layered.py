@@ -10,7 +10,7 @@ are ICMP errors and packet loss. The layer emulates everything else.
 from __future__ import annotations
 
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -46,17 +46,17 @@ def _action(path: PathState) -> str:
 
 
 class LayeredCluster(Cluster):
-    """A `Cluster` with the fault layer. `hooks` are extra hooks for all processes. With `machines`, which the cluster
+    """A `Cluster` with the fault layer. `hooks` gives extra hooks for each process. With `machines`, which the cluster
     closes, this thread stays in the switch's namespace until shutdown."""
 
     def __init__(
-        self, heads: int = 3, nodes: int = 0, *, hooks: Sequence[tuple[str, str]] = (),
+        self, heads: int = 3, nodes: int = 0, *, hooks: Callable[[str], list[tuple[str, str]]] = lambda name: [],
         machines: Machines | None = None, **more: Any,
     ) -> None:  # fmt: skip
         self._machines = machines
         folder = scratch.make()
         self.board = NamespaceBoard(folder, machines) if machines is not None else Board(folder)
-        self._extra_hooks = list(hooks)
+        self._extra_hooks = hooks
         try:
             super().__init__(heads, nodes, hooks=self.hooks_of, **more)
         except BaseException:
@@ -81,7 +81,7 @@ class LayeredCluster(Cluster):
 
     def hooks_of(self, name: str) -> list[tuple[str, str]]:
         """The hooks for a member's processes, including the drivers on its node."""
-        return [("ftray.chaos.layer:install", layer.argument(self.board.folder, name)), *self._extra_hooks]
+        return [("ftray.chaos.layer:install", layer.argument(self.board.folder, name)), *self._extra_hooks(name)]
 
     def connect(self, namespace: str | None = None, **arguments: Any) -> Any:
         """Like `Cluster.connect`, but not with machines. This process shares the faults of the first node."""

@@ -75,14 +75,16 @@ def _is_dead(context: FaultContext, actor_id: str) -> bool:
 
 def _kill_worker(context: FaultContext, actor: bool) -> Injection | str:
     picked = _picked(context, actor)
-    if isinstance(picked, str):
-        return picked
-    node, row = picked
+    return picked if isinstance(picked, str) else kill_worker(context, *picked)
+
+
+def kill_worker(context: FaultContext, node: NodeProcess, row: dict[str, Any]) -> Injection | str:
+    """`row` has the worker's `pid` and `actor_id`."""
     pid = row["pid"]
     at_ms = clock_ms()
     if not context.kill(pid):
         return "the victim had just exited"
-    if actor:
+    if row["actor_id"]:
         made = Injection(
             name_of(pid, row, node), [pid], at_ms, recovered=_actor_restarted(context, row["actor_id"], pid, at_ms)
         )
@@ -136,9 +138,11 @@ def _stop_worker(context: FaultContext, actor: bool) -> Injection | str:
 
 def _kill_node(context: FaultContext) -> Injection | str:
     found = busy_node(context)
-    if isinstance(found, str):
-        return found
-    node, workers = found
+    return found if isinstance(found, str) else kill_node(context, *found)
+
+
+def kill_node(context: FaultContext, node: NodeProcess, workers: list[int]) -> Injection | str:
+    """`workers` are those whose recovery is timed."""
     pid = node.pid
     at_ms = clock_ms()
     if not context.kill(pid):
@@ -156,7 +160,7 @@ def _drain_node(context: FaultContext) -> Injection | str:
     node = found[0]
 
     def drain() -> None:
-        context.cluster.add_node()  # first, because the node's work may need all of its resources
+        context.add_like(node)  # first, because the node's work may need all of its resources
         context.query(node, "drain", DRAINED_S, deadline_s=DRAIN_S, reason="by ftray chaos")
         node.wait(DRAINED_S)
         context.cluster.remove_node(node)
@@ -243,7 +247,7 @@ def _restart_nodes(context: FaultContext) -> Injection | str:
 
 
 def _kill_driver(context: FaultContext) -> Injection | str:
-    others = [driver for driver in context.drivers[1:] if driver.ready and not driver.over]
+    others = [driver for driver in context.drivers[1:] if driver.ready and not driver.is_gone]
     if not others:
         return "there was no driver except the first"
     driver = context.rng.choice(others)
@@ -268,7 +272,7 @@ def _kill_driver(context: FaultContext) -> Injection | str:
     def look() -> tuple[float, str] | None:
         return (cleaned[0], "its workers had exited") if cleaned else None
 
-    return Injection(f"driver {driver.spec.driver} (process {pid})", [pid], at_ms, recovered=look if job else None)
+    return Injection(f"driver {driver.number} (process {pid})", [pid], at_ms, recovered=look if job else None)
 
 
 NEMESES: dict[tuple[str, str], Nemesis] = {

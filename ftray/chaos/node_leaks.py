@@ -13,9 +13,10 @@ from pathlib import Path
 
 from ftray.chaos.judging import Usage
 from ftray.chaos.target import FaultContext
+from ftray.exceptions import CHAOS_VARIABLE
 from ftray.session import dir_lock, signals
 
-MARK = "FTRAY_CHAOS_RUN"
+MARK = CHAOS_VARIABLE
 """An environment variable that all processes of a run have."""
 POLL_S = 0.02
 

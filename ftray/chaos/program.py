@@ -25,7 +25,7 @@ import msgspec
 
 from ftray.chaos.record import RESULTS
 from ftray.chaos.trace import clock_ms
-from ftray.chaos.workloads import SCRIPT, WORKLOADS
+from ftray.chaos.workloads import WORKLOADS
 from ftray.session.spec import run_hooks
 
 HELD_S = 10.0
@@ -43,9 +43,6 @@ class DriverSpec(msgspec.Struct, frozen=True):
     folder: str
     heads: list[str]
     """Endpoints."""
-    script: str = ""
-    check: str = ""
-    arguments: list[str] = []
     size_mb: int = 0
     """The data size of a round, for workloads that support it."""
     hooks: list[tuple[str, str]] = []
@@ -69,34 +66,14 @@ class DriverEvent(msgspec.Struct, frozen=True):
     """`WorkloadContext.judged`, cumulative."""
 
 
-class Program:
-    """A driver process, started within `context`. `environ` points it to the cluster."""
+class Driver:
+    """The engine's view of something that runs rounds of the workload."""
 
-    def __init__(
-        self, spec: DriverSpec, environ: dict[str, str], log: str, context: AbstractContextManager[None] | None = None
-    ) -> None:
-        self.spec = spec
-        self.log = log
-        reader, writer = os.pipe()
-        try:
-            with open(log, "ab") as output, context or nullcontext():
-                self.process = subprocess.Popen(
-                    [sys.executable, "-m", "ftray.chaos.program", str(writer), msgspec.json.encode(spec).decode()],
-                    stdin=subprocess.PIPE,
-                    stdout=output,
-                    stderr=output,
-                    env={**os.environ, **environ},
-                    pass_fds=[writer],
-                    process_group=0,  # the engine handles Ctrl-C
-                )
-        except BaseException:
-            os.close(reader)
-            raise
-        finally:
-            os.close(writer)
-        os.set_blocking(reader, False)
-        self._reader = reader
-        self._rest = b""
+    process: subprocess.Popen[bytes]
+    """Exists once it is `ready`."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
         self.ends_ms: list[float] = []
         """When it connected, and when each successful round ended."""
         self.judged: dict[str, int] = {}
@@ -121,8 +98,64 @@ class Program:
         """Whether it has done its last round."""
         return self.over or self.left is not None
 
+    @property
+    def is_gone(self) -> bool:
+        """Whether it has no process now."""
+        return self.over
+
+    def fail(self, text: str) -> None:
+        """Records the failure that stops its rounds."""
+        self.problem = DriverEvent("wrong", clock_ms(), self.rounds, text)
+
     def read_events(self) -> None:
-        """Processes its new messages."""
+        """Takes note of its progress, without waiting."""
+        raise NotImplementedError
+
+    def log_tail(self) -> list[str]:
+        """The last lines of its output."""
+        raise NotImplementedError
+
+    def finish(self, after_ms: float) -> None:
+        """Tells it to stop after a round that started after that time."""
+
+    def leave(self, timeout_s: float) -> None:
+        """Tells an idle driver to exit gracefully."""
+
+    def close(self) -> None:
+        """Kills it if it is still running."""
+        raise NotImplementedError
+
+
+class Program(Driver):
+    """A driver process, started within `context`. `environ` points it to the cluster."""
+
+    def __init__(
+        self, spec: DriverSpec, environ: dict[str, str], log: str, context: AbstractContextManager[None] | None = None
+    ) -> None:
+        super().__init__(spec.driver)
+        self.log = log
+        reader, writer = os.pipe()
+        try:
+            with open(log, "ab") as output, context or nullcontext():
+                self.process = subprocess.Popen(
+                    [sys.executable, "-m", "ftray.chaos.program", str(writer), msgspec.json.encode(spec).decode()],
+                    stdin=subprocess.PIPE,
+                    stdout=output,
+                    stderr=output,
+                    env={**os.environ, **environ},
+                    pass_fds=[writer],
+                    process_group=0,  # the engine handles Ctrl-C
+                )
+        except BaseException:
+            os.close(reader)
+            raise
+        finally:
+            os.close(writer)
+        os.set_blocking(reader, False)
+        self._reader = reader
+        self._rest = b""
+
+    def read_events(self) -> None:
         ended = self.process.poll() is not None
         while True:
             try:
@@ -155,16 +188,13 @@ class Program:
             self.over = True
 
     def log_tail(self) -> list[str]:
-        """The last lines of its output."""
         with open(self.log, encoding="utf-8", errors="replace") as file:
             return file.read()[-8192:].splitlines()[-LINES:]
 
     def finish(self, after_ms: float) -> None:
-        """Tells it to stop after a round that started after that time."""
         self._send(after_ms)
 
     def leave(self, timeout_s: float) -> None:
-        """Tells an idle driver to exit gracefully."""
         if self.is_idle:
             self._send(0)
             with suppress(subprocess.TimeoutExpired):
@@ -179,7 +209,6 @@ class Program:
             pass  # it has ended
 
     def close(self) -> None:
-        """Kills it if it is still running."""
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait()
@@ -219,13 +248,8 @@ def main() -> None:
         run_hooks(spec.hooks)
         rng = random.Random(f"{spec.seed} {spec.driver}")
         context = WorkloadContext(spec.trace, spec.folder, rng, spec.driver, spec.heads, spec.size_mb)
-        if spec.workload == SCRIPT:
-            from ftray.chaos.workloads import script
-
-            workload = script.make(context, spec.script, spec.check, spec.arguments, spec.hooks)
-        else:
-            ftray.init(log_to_driver=False)
-            workload = import_module(WORKLOADS[spec.workload].module).make(context)
+        ftray.init(log_to_driver=False)
+        workload = import_module(WORKLOADS[spec.workload].module).make(context)
         report("ready")
         begun_ms, last_ms = 0.0, math.inf
         try:
@@ -239,16 +263,13 @@ def main() -> None:
         except WrongResultError as error:
             report("wrong", number, str(error), list(error.details), check=error.check)
         del workload
-        if ftray.is_initialized():
-            from ftray.chaos.driver_leaks import held
-            from ftray.chaos.node_leaks import waited
+        from ftray.chaos.driver_leaks import held
+        from ftray.chaos.node_leaks import waited
 
-            report("left", details=waited(held, HELD_S))
-            while commands.get():
-                pass
-            ftray.shutdown()
-        else:
-            report("left")
+        report("left", details=waited(held, HELD_S))
+        while commands.get():
+            pass
+        ftray.shutdown()
         report("end")
     except BaseException as error:
         lines = traceback.format_exc().splitlines()

@@ -35,15 +35,16 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture
 def ftray_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """A cluster of one head and two nodes, to which this process is connected; it ends with the test."""
+    """A cluster of one head and two nodes, to which this process is connected; it ends with the test. The
+    program under test may call `ftray.init`, which joins it."""
+    from ftray.chaos.hosting import hosting
     from ftray.chaos.layered import LayeredCluster
     from ftray.cluster_utils import Cluster
 
     marker = request.node.get_closest_marker(MARKER)
     arguments = {"heads": 1, "nodes": 2, **(marker.kwargs if marker is not None else {})}
     kind = LayeredCluster if arguments.pop("all_faults", False) else Cluster
-    with kind(**arguments) as cluster:
-        cluster.connect()
+    with hosting(lambda: kind(**arguments)) as cluster:
         yield cluster
 
 

@@ -181,7 +181,15 @@ class Run(msgspec.Struct, kw_only=True):
         """The verdict in one line."""
         if self.outcome == "failed" and self.diagnosis is not None:
             return f"Checks failed. {self.diagnosis.line}"
-        return self.undecided or ENDS[self.outcome or "broken"]
+        left_out = [f". Not checked: {'; '.join(self.left_out)}"] if self.left_out else []
+        return "".join([self.undecided or ENDS[self.outcome or "broken"], *left_out])
+
+    @property
+    def left_out(self) -> list[str]:
+        """The first parts that checks which held have not covered."""
+        lines = [line for check in self.checks if check.verdict == "held" for line in check.details]
+        parts = [line.removeprefix(NOT_CHECKED) for line in lines if line.startswith(NOT_CHECKED)]
+        return [*parts[:2], *[f"{len(parts) - 2} more"] * (len(parts) > 2)] if self.outcome == "held" else []
 
     @property
     def exit_code(self) -> int:

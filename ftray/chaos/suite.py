@@ -12,6 +12,7 @@ Rejected: Python files as suites (they cannot be validated before they run; use 
 from __future__ import annotations
 
 import math
+import re
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -20,7 +21,7 @@ from ftray.chaos.kinds import FAULT_TYPES, KINDS, targets_of
 from ftray.chaos.workloads import SCRIPT, WORKLOADS
 from ftray.config import Config, config_from
 from ftray.scheduling.resources import CPU, GPU, parse_resources
-from ftray.wire.user_files import Path, suggest_names
+from ftray.wire.user_files import Path, UserFileError, suggest_names
 from ftray.wire.user_toml import TomlDocument
 
 if TYPE_CHECKING:
@@ -28,6 +29,11 @@ if TYPE_CHECKING:
 
 DURATION_S_MAX = 7 * 86_400.0
 FAULTS_MAX = 100_000
+"""Of one `[[fault]]`."""
+ALL_FAULTS_MAX = 1_000_000
+LINES_MAX = 10_000
+"""The number of `[[fault]]` tables."""
+FILE_BYTES_MAX = 1 << 20
 JITTER = 0.3
 """The fraction of their spacing by which faults may come early or late."""
 
@@ -59,10 +65,18 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str = ""
     script: str = ""
-    """A Python script. Each execution is a round, and a nonzero exit code fails it."""
+    """A Python script. Each execution is a round. Its output must match that of rounds without faults."""
+    module: str = ""
+    """Or a module, as for `python -m`."""
     check: str = ""
-    """A second script, which reads the first one's output on stdin and fails in the same way."""
+    """A second script, which reads the first one's output on stdin and judges it by its exit code instead."""
     arguments: list[str] = []
+    compare: list[str] = []
+    """Files, directories or globs that the script writes, which must match too."""
+    ignore: list[str] = []
+    """Regular expressions for lines that are not compared."""
+    as_ray: bool = False
+    """`import ray` gives ftray."""
     drivers: int = 1
     """The number of concurrent drivers. The first verifies the run and is spared by all faults."""
     size_mb: int = 0
@@ -71,6 +85,13 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Faults stop when each driver has finished this many rounds under them; 0 runs for `duration_s`."""
     round_s: float = 300
     """How long the first round, without faults, may take."""
+    hang_s: float = 0
+    """How long a script may go on after a fault without progress; 0 derives that from its rounds without faults."""
+
+    @property
+    def is_users(self) -> bool:
+        """Whether it is a user's program."""
+        return bool(self.script or self.module)
 
     @property
     def traced(self) -> bool:
@@ -80,7 +101,7 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
     def described(self) -> str:
         """For display."""
         size = f", {self.size_mb:,} MB" if self.size_mb else ""
-        return f"{self.script or self.name}{size}{f', {self.drivers} drivers' * (self.drivers > 1)}"
+        return f"{self.script or self.module or self.name}{size}{f', {self.drivers} drivers' * (self.drivers > 1)}"
 
 
 class FaultSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -158,6 +179,8 @@ class ImpossibleError(ValueError):
 
 def read(data: bytes) -> Suite:
     """Parses and validates a suite file. Raises UserFileError with the location."""
+    if len(data) > FILE_BYTES_MAX:
+        raise UserFileError(1, 1, f"a suite file has at most {FILE_BYTES_MAX >> 20} MiB, and this one is larger")
     document = TomlDocument(data)
     if not document.value:
         raise document.error((), "the suite is empty: add a [[fault]] with a kind and a target")
@@ -190,7 +213,11 @@ def checked(suite: Suite) -> Suite:
         _setting(name, value)
     workload = _workload(suite.workload)
     suite = msgspec.structs.replace(suite, workload=workload)
+    if len(suite.fault) > LINES_MAX:
+        raise ImpossibleError(("fault",), f"a suite has at most {LINES_MAX:,} [[fault]] tables")
     faults = [_fault(suite, line, spec) for line, spec in enumerate(suite.fault)]
+    if sum(_count(suite, spec) for spec in faults) > ALL_FAULTS_MAX:
+        raise ImpossibleError(("fault",), f"that would be more than {ALL_FAULTS_MAX:,} faults in all")
     if suite.checks.recovery_ms is not None:
         _number(("checks", "recovery_ms"), suite.checks.recovery_ms, 0.001, DURATION_S_MAX * 1000)
     if suite.checks.slower_max is not None:
@@ -225,21 +252,40 @@ def _setting(name: str, value: float) -> None:
 
 
 def _workload(spec: WorkloadSpec) -> WorkloadSpec:
-    if spec.script and spec.name not in ("", SCRIPT):
+    if spec.script and spec.module:
+        raise ImpossibleError(("workload", "module"), "a workload has a script or a module, not both")
+    if spec.module and not all(part.isidentifier() for part in spec.module.split(".")):
+        raise ImpossibleError(("workload", "module"), f"{spec.module!r} is not the name of a module")
+    if spec.is_users and spec.name not in ("", SCRIPT):
         raise ImpossibleError(("workload", "script"), "a workload has a name or a script, not both")
-    if spec.check and not spec.script:
+    if spec.check and not spec.is_users:
         raise ImpossibleError(("workload", "check"), "only a script has a check of its own")
     _number(("workload", "drivers"), spec.drivers, 1, 20)
     _number(("workload", "rounds"), spec.rounds, 0, FAULTS_MAX)
     _number(("workload", "round_s"), spec.round_s, 0.1, DURATION_S_MAX)
     _number(("workload", "size_mb"), spec.size_mb, 0, 1 << 20)
-    if spec.script and spec.size_mb:
+    if spec.is_users and spec.size_mb:
         raise ImpossibleError(("workload", "size_mb"), "a script has no size: give it arguments")
-    if spec.script:
+    _number(("workload", "hang_s"), spec.hang_s, 0, DURATION_S_MAX)
+    for key in ("arguments", "compare", "ignore", "as_ray", "hang_s"):
+        if getattr(spec, key) and not spec.is_users:
+            raise ImpossibleError(("workload", key), f"only a script has {key}")
+    for key in ("script", "check", "arguments", "compare"):
+        if "\0" in "".join(getattr(spec, key)):
+            raise ImpossibleError(("workload", key), f"{key} cannot contain a NUL character")
+    if spec.compare and spec.drivers > 1:
+        raise ImpossibleError(("workload", "compare"), "several drivers would write the same files: set drivers = 1")
+    if not all(spec.compare):
+        raise ImpossibleError(("workload", "compare"), "the name of a file to compare is empty")
+    for index, pattern in enumerate(spec.ignore):
+        try:
+            re.compile(pattern)
+        except (re.error, OverflowError, RecursionError) as error:
+            reason = f"{pattern!r} is not a regular expression: {error}"
+            raise ImpossibleError(("workload", "ignore", index), reason) from None
+    if spec.is_users:
         return msgspec.structs.replace(spec, name=SCRIPT)
     name = _known(("workload", "name"), "workload", spec.name or "tree", WORKLOADS)
-    if spec.arguments:
-        raise ImpossibleError(("workload", "arguments"), "only a script has arguments")
     if spec.size_mb and not WORKLOADS[name].sized:
         able = ", ".join(each for each, offered in WORKLOADS.items() if offered.sized)
         raise ImpossibleError(("workload", "size_mb"), f"{name!r} has a fixed size; these support a size: {able}")
@@ -277,6 +323,8 @@ def _fault(suite: Suite, line: int, spec: FaultSpec) -> FaultSpec:
         _number((*here, "every_s"), spec.every_s, 0.01, DURATION_S_MAX)
         if suite.duration_s / spec.every_s > FAULTS_MAX:
             raise ImpossibleError((*here, "every_s"), f"that would be more than {FAULTS_MAX:,} faults")
+    if len(spec.at_s) > FAULTS_MAX:
+        raise ImpossibleError((*here, "at_s"), f"that would be more than {FAULTS_MAX:,} faults")
     for index, at_s in enumerate(spec.at_s):
         if not 0 <= at_s <= suite.duration_s:
             reason = f"{at_s:g} s is not within the {suite.duration_s:g} s of the fault phase"

@@ -21,19 +21,16 @@ def read_named(name: str) -> Suite:
     return read((FOLDER / f"{name}.toml").read_bytes())
 
 
-def of_script(path: str, started: bool = True) -> Suite:
-    """A suite that reruns a script while workers, nodes and heads are killed. In a cluster that the harness has not
-    `started`, only workers are killed, because nothing would restart the rest."""
-    faults = [FaultSpec(kind="kill", target="process", every_s=2, hits_min=1)]
-    if started:
-        faults.append(FaultSpec(kind="kill", target="node", every_s=8, hits_min=1))
-        faults.append(FaultSpec(kind="kill", target="leader", every_s=6, hits_min=1))
+def of_program(workload: WorkloadSpec, started: bool = True) -> Suite:
+    """The suite for a program without a suite file. In a cluster that the harness has `started`, faults are aimed
+    (`scripts/aiming.py`). In another, workers are killed by the clock, because nothing would restart the rest. Raises
+    ImpossibleError."""
     return checked(
         Suite(
-            about=f"Your script runs while workers and actors{', nodes and the leader' * started} are killed.",
+            about=f"Your program runs while workers and actors{', nodes and the leader' * started} are killed.",
             duration_s=20,
-            cluster=ClusterSpec(nodes=2, cpus=2),
-            workload=WorkloadSpec(script=path),
-            fault=faults,
+            cluster=ClusterSpec(nodes=2, cpus=2, object_store_mb=1024),
+            workload=workload,
+            fault=[] if started else [FaultSpec(kind="kill", target="process", every_s=2, hits_min=1)],
         )
     )

@@ -19,7 +19,7 @@ from ftray.chaos import task_marks
 from ftray.chaos.board import Board
 from ftray.chaos.control import GcsProbe
 from ftray.chaos.logs import Logs
-from ftray.chaos.program import Program
+from ftray.chaos.program import Driver
 from ftray.chaos.trace import TraceReader
 from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.exceptions import FtrayError
@@ -28,6 +28,7 @@ from ftray.wire.tool_client import ToolClient, ToolError
 
 ASK_S = 2.0
 LEADER_S = 0.3
+RESOURCES = ("num_cpus", "num_gpus", "resources", "labels")
 
 
 class FaultContext:
@@ -39,7 +40,7 @@ class FaultContext:
         cluster: Cluster,
         trace: TraceReader,
         gcs_probe: GcsProbe,
-        drivers: list[Program],
+        drivers: list[Driver],
         rng: random.Random,
         home: NodeProcess,
         traced: bool,
@@ -70,7 +71,7 @@ class FaultContext:
 
     def roots(self) -> dict[int, str]:
         """The ancestors of all other processes of the run, with their names."""
-        drivers = {each.process.pid: f"driver {each.spec.driver}" for each in self.drivers if not each.over}
+        drivers = {each.process.pid: f"driver {each.number}" for each in self.drivers if not each.is_gone}
         return {node.pid: node.name for node in self.cluster.list_all_nodes()} | drivers
 
     def ask(self, node: NodeProcess, what: str = "node") -> dict[str, Any] | None:
@@ -159,9 +160,13 @@ class FaultContext:
         return thread
 
     def replace_node(self, node: NodeProcess, signum: int = signal.SIGKILL) -> None:
-        """Removes a node and adds a new one."""
+        """Removes a node and adds a new one like it."""
         self.cluster.remove_node(node, signum)
-        self.cluster.add_node()
+        self.add_like(node)
+
+    def add_like(self, node: NodeProcess) -> None:
+        """Adds a node with the resources of another."""
+        self.cluster.add_node(**{name: node.spec[name] for name in RESOURCES if name in node.spec})
 
     def restart_heads(self, indices: Iterable[int]) -> None:
         """Restarts killed heads."""

@@ -3,13 +3,15 @@
 Role: shell. Loads the suite, shows progress and writes the report.
 
 Rules
-- A report is two files: HTML and JSON. Both are checked for writability before the run.
+- The report's files are checked before the run.
+- The verdict is the last line.
 - A failure may not recur, so a failed run gets a report even without `--report`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import math
 import os
@@ -25,10 +27,29 @@ import click
 from ftray.cli.options import ByteSize, json_option
 
 if TYPE_CHECKING:
-    from ftray.chaos.record import Run
+    from collections.abc import Callable, Sequence
+
+    from ftray.chaos.engine import Engine
     from ftray.chaos.suite import Suite
 
 SEED_BITS = 32
+ARGUMENTS = "ftray.chaos.arguments"
+RUNS_MIN, RUNS_MIN_IF_TIMED = 6, 2
+"""A program gets so many runs under faults, however long they take; fewer if the user has set the duration."""
+
+
+class _Run(click.Command):
+    """Keeps the words after -- apart, for the program."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        at = args.index("--") if "--" in args else len(args)
+        ctx.meta[ARGUMENTS] = args[at + 1 :]
+        try:
+            return super().parse_args(ctx, args[:at])
+        except click.UsageError as error:
+            if isinstance(error, click.NoSuchOption) or type(error) is click.UsageError:
+                error.message += " (a program's own arguments go after --)"  # type: ignore[misc]
+            raise
 
 
 @click.group("chaos")
@@ -40,6 +61,7 @@ def command() -> None:
       ftray chaos list
       ftray chaos run workers
       ftray chaos run program.py --duration 60
+      ftray chaos run -m jobs.sales --compare totals.csv -- --year 2026
 
     \b
     Exit codes:
@@ -82,8 +104,21 @@ def _section(title: str, rows: list[tuple[str, str]]) -> None:
         click.echo(f"  {name:{width}}{about}")
 
 
-@command.command("run")
-@click.argument("suite", metavar="SUITE|FILE.toml|PROGRAM.py")
+@command.command("run", cls=_Run, options_metavar="[OPTIONS]")
+@click.argument("suite", metavar="SUITE|FILE.toml|PROGRAM.py [-- ARGS]", required=False)
+@click.option("-m", "module", metavar="MODULE", help="Run this module as the program, like python -m.")
+@click.option(
+    "--compare", multiple=True, metavar="PATH",
+    help="Also compare this file, directory or glob that the program writes. It is put back as it was before each "
+    "run, and at the end. Repeatable.",
+)  # fmt: skip
+@click.option("--ignore", multiple=True, metavar="REGEX", help="Do not compare lines that match. Repeatable.")
+@click.option("--as-ray", is_flag=True, help="In the program, `import ray` gives ftray, as under `ftray run`.")
+@click.option(
+    "--timeout", type=float, metavar="SECONDS",
+    help="When a run of the program counts as hung.  [default: 300 without faults; after a fault, 10 plus twice the "
+    "longest run without]",
+)  # fmt: skip
 @click.option("--seed", type=click.IntRange(0), help="Seed for fault times and victims.  [default: random]")
 @click.option("--duration", type=float, metavar="SECONDS", help="Length of the fault phase.  [default: the suite's]")
 @click.option(
@@ -99,14 +134,19 @@ def _section(title: str, rows: list[tuple[str, str]]) -> None:
     help="Use this existing cluster instead of a new one. It must run on this machine and allow faults.",
 )  # fmt: skip
 @json_option
+@click.pass_context
 def run(
-    suite: str, seed: int | None, duration: float | None, size: int | None, report: Path | None, against: str | None,
-    as_json: bool,
+    context: click.Context, suite: str | None, module: str | None, compare: tuple[str, ...], ignore: tuple[str, ...],
+    as_ray: bool, timeout: float | None, seed: int | None, duration: float | None, size: int | None,
+    report: Path | None, against: str | None, as_json: bool,
 ) -> None:  # fmt: skip
     """Start a cluster, run a workload on it, inject faults, and check the results.
 
-    SUITE is a name from `ftray chaos list` or a suite file; docs/chaos.md describes the format. A Python program is
-    run repeatedly while workers, nodes and heads are killed; a nonzero exit code fails the run.
+    SUITE is a name from `ftray chaos list` or a suite file; docs/chaos.md describes the format.
+
+    A Python program runs a few times without faults, and then repeatedly while its workers, actors and nodes are
+    killed. It must end with exit code 0 and print the same, apart from what varies anyway. Words after -- are its
+    arguments.
 
     Faults affect only the cluster that this command starts, or the one given by --against if it was started with
     FTRAY_CHAOS_ALLOWED=1.
@@ -119,24 +159,41 @@ def run(
          fails without any fault
       3  interrupted by Ctrl-C or SIGTERM
     """
-    from ftray.chaos.engine import Engine
     from ftray.chaos.record import EXIT_CODES, encode
+    from ftray.chaos.report import files
     from ftray.chaos.terminal import Lines
     from ftray.cli.tables import console
+    from ftray.wire.text import shown as shown_text
+    from ftray.wire.text import visible
 
     if against is not None and not against.strip():  # for example, an unset shell variable
         raise click.BadParameter("it is empty", param_hint="--against")
-    chosen = _with_size(_with_duration(_suite(suite, started=against is None), duration), size)
+    arguments: list[str] = context.meta[ARGUMENTS]
+    if suite is None and module is None and arguments:  # `-- -odd.py`
+        suite, arguments = arguments[0], arguments[1:]
+    if (suite is None) == (module is None):
+        raise click.UsageError("name one suite, program or module (-m); a program's arguments go after --")
+    name = module if suite is None else suite
+    assert name is not None
+    chosen, default_plan = _suite(name, suite is None, started=against is None)
+    chosen = _with_program_options(chosen, arguments, compare, ignore, as_ray, timeout)
+    chosen = _with_size(_with_duration(chosen, duration), size)
     number = secrets.randbits(SEED_BITS) if seed is None else seed
     if report is not None:
-        _check_writable(report)
-    words = ["ftray", "chaos", "run", suite, "--seed", str(number)]
-    if duration is not None:
-        words += ["--duration", f"{duration:g}"]
-    if size is not None:
-        words += ["--size", f"{chosen.workload.size_mb}MiB"]
-    if against is not None:
-        words += ["--against", against]
+        try:
+            files.check_writable(report)
+        except OSError as error:
+            raise click.UsageError(f"--report {report}: {error}") from None
+    words = ["ftray", "chaos", "run", *["-m"] * (suite is None), name, "--seed", str(number)]
+    given = [
+        ("--duration", None if duration is None else f"{duration:g}"),
+        ("--size", None if size is None else f"{chosen.workload.size_mb}MiB"), ("--against", against),
+        ("--timeout", None if timeout is None else f"{timeout:g}"), *(("--compare", each) for each in compare),
+        *(("--ignore", each) for each in ignore),
+    ]  # fmt: skip
+    words += [word for option, value in given if value is not None for word in (option, value)]
+    words += ["--as-ray"] * as_ray + ["--"] * bool(arguments) + arguments
+    engine = _engine(chosen, default_plan, against is None, duration is None)
     out = console()
     with contextlib.ExitStack() as shown:
         # On SIGTERM, from `timeout` or a cancelled job, the run cleans up and writes its report.
@@ -148,21 +205,36 @@ def run(
             watchers = [shown.enter_context(watching(out))]
         elif not as_json:
             watchers = [Lines(_echo)]
-        done = Engine(chosen, suite, number, shlex.join(words), watchers, against=against or "").go()
+        done = engine(
+            chosen, shown_text(name), number, shown_text(shlex.join(words)), watchers, against=against or ""
+        ).go()
     code = done.exit_code
-    if as_json:
-        _echo(json.dumps({"ok": code == 0, **json.loads(encode(done))}))
-    else:
-        Lines(_echo).end(done)
     if report is not None or done.outcome == "failed":
         try:
-            page = _write(report or Path(f"ftray-chaos-{Path(suite.strip()).stem}-{number}.html"), done)
+            stem = name if suite is None else Path(name.strip()).stem
+            page = files.write(report or files.free_name(f"ftray-chaos-{stem[:100]}-{number}"), done)
             if not as_json:
-                _echo(f"Report: {page}")
+                _echo(f"Report: {visible(str(page))}")
         except OSError as error:
-            click.secho(f"Error: the report can't be written: {error}", err=True, fg="red")
+            click.secho(f"Error: the report can't be written: {visible(str(error))}", err=True, fg="red")
             code = code if report is None else EXIT_CODES["broken"]
+    if as_json:
+        _echo(json.dumps({"ok": done.exit_code == 0, **json.loads(encode(done))}))
+    else:
+        Lines(_echo).end(done)
     sys.exit(code)
+
+
+def _engine(suite: Suite, default_plan: bool, started: bool, untimed: bool) -> Callable[..., Engine]:
+    from ftray.chaos.engine import Engine
+
+    if not suite.workload.is_users:
+        return Engine
+    from ftray.chaos.scripts.engine import AimedEngine, ScriptEngine
+
+    if default_plan and started:
+        return functools.partial(AimedEngine, runs_min=RUNS_MIN if untimed else RUNS_MIN_IF_TIMED)
+    return functools.partial(ScriptEngine, spaced=default_plan)
 
 
 def _echo(text: str) -> None:
@@ -173,61 +245,58 @@ def _echo(text: str) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _files(report: Path) -> tuple[Path, Path]:
-    """The HTML and JSON paths. `report` may be either one, or their stem."""
-    if report.suffix.lower() in (".html", ".htm"):
-        return report, report.with_suffix(".json")
-    if report.suffix.lower() == ".json":
-        return report.with_suffix(".html"), report
-    return report.with_name(f"{report.name}.html"), report.with_name(f"{report.name}.json")
-
-
-def _write(report: Path, run: Run) -> Path:
-    """Writes both files, and returns the page's. Raises OSError."""
-    from ftray.chaos.record import encode
-    from ftray.chaos.report.page import render
-
-    page, data = _files(report)
-    data.write_bytes(encode(run) + b"\n")
-    page.write_text(render(run, data.name), encoding="utf-8")
-    return page
-
-
-def _check_writable(report: Path) -> None:
-    """Fails before a long run rather than after it. Raises click.UsageError."""
-    for path in _files(report):
-        there = path.exists()
-        try:
-            with path.open("ab"):
-                pass
-            if not there:
-                path.unlink()
-        except OSError as error:
-            raise click.UsageError(f"--report {report}: {path} can't be written: {error.strerror}") from None
-
-
-def _suite(name: str, started: bool) -> Suite:
-    """`started`: whether the harness starts the cluster. Raises click.UsageError."""
+def _suite(name: str, is_module: bool, started: bool) -> tuple[Suite, bool]:
+    """The suite, and whether it is the default one for a program. `started`: whether the harness starts the cluster.
+    Raises click.UsageError."""
     from ftray.chaos import suites
-    from ftray.chaos.suite import ImpossibleError, read
+    from ftray.chaos.suite import FILE_BYTES_MAX, ImpossibleError, WorkloadSpec, read
     from ftray.wire.user_files import UserFileError, suggest_names
 
     known = suites.names()
-    if name.strip().lower() in known:
-        return suites.read_named(name.strip().lower())
+    if not is_module and name.strip().lower() in known:
+        return suites.read_named(name.strip().lower()), False
     path = Path(name)
-    if path.suffix.lower() not in (".toml", ".py"):
+    if not is_module and path.suffix.lower() not in (".toml", ".py"):
         more = "; a file of your own ends in .toml, a program in .py"
         raise click.UsageError(f"there is no suite {name!r}{suggest_names(name, known)}{more}")
     try:
-        if path.suffix.lower() == ".py":
-            path.read_bytes()
-            return suites.of_script(str(path.resolve()), started)
-        return _found_from(path, read(path.read_bytes()))
+        if is_module:
+            return suites.of_program(WorkloadSpec(module=name or "?"), started), True
+        with path.open("rb") as file:
+            if path.suffix.lower() == ".py":
+                return suites.of_program(WorkloadSpec(script=str(path.resolve())), started), True
+            return _found_from(path, read(file.read(FILE_BYTES_MAX + 1))), False
     except (UserFileError, ImpossibleError) as error:
         raise click.UsageError(f"{name}: {error}") from None
     except OSError as error:
         raise click.UsageError(f"{name}: {error.strerror}") from None
+
+
+def _with_program_options(
+    suite: Suite, arguments: Sequence[str], compare: Sequence[str], ignore: Sequence[str], as_ray: bool,
+    timeout: float | None,
+) -> Suite:  # fmt: skip
+    from msgspec.structs import replace
+
+    from ftray.chaos.suite import ImpossibleError, checked
+
+    old = suite.workload
+    if not old.is_users and (arguments or compare or ignore or as_ray or timeout is not None):
+        raise click.UsageError("arguments, --compare, --ignore, --as-ray and --timeout are for programs of your own")
+    new = replace(
+        old, arguments=[*old.arguments, *arguments], compare=[*old.compare, *compare], ignore=[*old.ignore, *ignore],
+        as_ray=old.as_ray or as_ray,
+    )  # fmt: skip
+    if timeout is not None:
+        new = replace(new, round_s=timeout, hang_s=timeout)
+    for pattern in new.compare:
+        if pattern and Path.cwd().is_relative_to(os.path.realpath(pattern)):
+            raise click.UsageError(f"--compare {pattern} holds the working directory: name the program's own files")
+    try:
+        return checked(replace(suite, workload=new))
+    except ImpossibleError as error:
+        option = "--timeout" if error.path[-1] == "round_s" else f"--{error.path[1]}"
+        raise click.UsageError(f"{option}: {error}") from None
 
 
 def _found_from(path: Path, suite: Suite) -> Suite:

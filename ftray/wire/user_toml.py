@@ -23,6 +23,17 @@ _LINE = re.compile(
     r"""^[ \t]*(?:(\[\[?)[ \t]*([^\]\n]+?)[ \t]*\]\]?|((?:[\w.-]|"[^"\n]*"|'[^'\n]*')+)[ \t]*=)""", re.MULTILINE
 )
 _INNER = re.compile(r"""[{,]\s*([\w-]+|"[^"\n]*"|'[^'\n]*')\s*=""")
+_SKIPPED = r"""'''.*?(?:'''|\Z)|"{3}(?:[^\\]|\\.)*?(?:"{3}|\Z)|#[^\n]*+"""
+_STRING = r""""(?:[^"\\\n]|\\.)*+"?|'[^'\n]*+'?"""
+_PART = rf"(?:[\w-]++|{_STRING})"
+_EXCESSES = [
+    (re.compile(rf"{_SKIPPED}|(?P<excess>{excess})|{_PART}", re.DOTALL), reason)
+    for excess, reason in (
+        (r"-?(?:0x[\w]{61}|(?:0[ob])?[\d_]{101})", "this number has too many digits"),
+        (rf"(?:{_PART}[ \t]*+\.[ \t]*+){{32}}", "this key has more than 32 parts"),
+    )
+]
+"""What the parser or a conversion would choke on. Strings and comments match too, so that they are skipped."""
 
 
 class TomlDocument(Document):
@@ -33,6 +44,10 @@ class TomlDocument(Document):
     def __init__(self, data: bytes) -> None:
         self._text = text_of(data)
         self.value: Any = None
+        for pattern, reason in _EXCESSES:
+            for match in pattern.finditer(self._text):
+                if match["excess"]:
+                    raise self._error_at(match.start(), reason)
         try:
             self.value = tomllib.loads(self._text)
         except tomllib.TOMLDecodeError as error:

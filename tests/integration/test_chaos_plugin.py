@@ -51,6 +51,22 @@ def test_tasks_survive(ftray_cluster, chaos):
         chaos.kill("driver", within_s=0.1)
     with pytest.raises(ValueError, match="'cut node' needs .*all_faults=True"):
         chaos.hit("cut", "node")
+
+
+@pytest.mark.ftray_cluster(nodes=1)
+def test_the_program_calls_init(ftray_cluster, chaos):
+    before = ftray.put(1)
+    ftray.init(num_cpus=1)
+    assert ftray.get(before) == 1
+    with pytest.raises(ftray.exceptions.AlreadyInitializedError):
+        ftray.init()
+    ftray.shutdown()
+    with ftray.init(resources={"db": 1}, namespace="team"):
+        assert ftray.get_runtime_context().namespace == "team"
+        once = ftray.remote(max_retries=0, resources={"db": 1})(lambda: time.sleep(600)).remote()
+        chaos.kill("worker")
+        with pytest.raises(ftray.exceptions.WorkerCrashedError, match="chaos harness"):
+            ftray.get(once)
 """
 
 
@@ -71,7 +87,7 @@ def run_pytest(folder: Path, *arguments: str) -> str:
 def test_a_test_of_a_user_kills_workers_and_nodes(tmp_path: Path) -> None:
     (tmp_path / "test_mine.py").write_text(CODE)
     said = run_pytest(tmp_path, "-p", PLUGIN)
-    assert "2 passed" in said, said
+    assert "3 passed" in said, said
 
 
 @pytest.mark.slow

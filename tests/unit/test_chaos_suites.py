@@ -134,3 +134,25 @@ def test_only_workloads_that_say_who_owns_have_owners_to_kill() -> None:
 def test_an_empty_suite_does_not_pass_for_one_that_held(data: bytes) -> None:
     with pytest.raises(UserFileError, match="empty"):
         read(data)
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("[cluster]\nnodes = " + "9" * 5000, "too many digits"),
+        ("duration_s = 0x" + "f" * 400, "too many digits"),
+        ("[cluster]\nnodes = " + "9" * 99, "not in the range"),
+        ("a." * 100_000 + "a = 1", "more than 32 parts"),
+        ("#" * (1 << 20) + "\n", "at most 1 MiB"),
+        ("duration_s = 1000\n" + '[[fault]]\nkind = "drain"\nevery_s = 0.01\n' * 11, "faults in all"),
+        ('[workload]\nscript = "a.py"\nignore = ["("]', "not a regular expression"),
+    ],
+    ids=lambda value: value[:20],
+)
+def test_a_suite_beyond_the_limits_is_refused(text: str, reason: str) -> None:
+    with pytest.raises(UserFileError, match=reason):
+        read(text.encode())
+
+
+def test_strings_and_comments_may_hold_long_numbers() -> None:
+    assert read(f'about = "{"9" * 500}"  # {"a." * 500}'.encode()).about == "9" * 500

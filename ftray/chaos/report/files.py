@@ -49,6 +49,8 @@ def paths_of(report: Path) -> tuple[Path, Path]:
     stem = str(report.with_suffix("") if suffix in (".html", ".htm", ".json") else report)
     page = report if suffix in (".html", ".htm") else Path(f"{stem}.html")
     data = report if suffix == ".json" else Path(f"{stem}.json")
+    if data.is_dir():
+        raise ReportError(f"{data} can't be written: it is a directory")
     if suffix != ".json" and not _is_free(data):
         data = Path(f"{stem}.report.json")
     for path in (page, data):

@@ -1,0 +1,121 @@
+"""The default plan for a program: one fault in each run, aimed at a call that the undisturbed runs have shown.
+
+Role: pure.
+
+Rules
+- One fault costs each task and actor at most one retry or restart, so no positive limit is ever exceeded, however long
+  a task is.
+- A task without a retry to spend is spared. An actor that cannot restart is not: that is the default, and so rarely a
+  decision.
+- The faults that find most come first, because a long program has time for only a few.
+
+Rejected: faults by the clock (they miss short calls, and hit a long one until its retries are spent).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+
+from ftray.chaos.verdicts.diagnosis import Callee
+
+if TYPE_CHECKING:
+    from random import Random
+
+HALVED_MS_MIN = 10.0
+"""A shorter call cannot be hit in its middle."""
+
+Target = Literal["worker", "actor", "node", "leader"]
+Moment = Literal["middle", "end", "after"]
+"""While the call runs; when it has run and not replied; when it has replied."""
+
+
+class Site(msgspec.Struct, frozen=True):
+    """A function, or a method of an actor class, as an undisturbed run used it."""
+
+    name: str
+    callee: Callee
+    calls: int
+    took_ms: float = 0.0
+    attempts: int = 0
+    """The most retries that a call needed without faults."""
+
+    @property
+    def spared(self) -> bool:
+        return not self.callee.actor and 0 <= self.callee.retries <= self.attempts
+
+
+class Aim(msgspec.Struct, frozen=True):
+    """A fault that is tied to a call."""
+
+    target: Target
+    site: Site
+    call: int
+    """From 1, in the order in which the site's calls start."""
+    moment: Moment
+    after_ms: float = 0.0
+    """For `middle`: since the start of the call."""
+
+    def described(self, moment: Moment) -> str:
+        """`moment` is when it struck: a call may end sooner than expected."""
+        call = f"call {self.call} of {self.site.name}"
+        when = {
+            "middle": f"while {call} ran",
+            "end": f"after {call} had run and before it replied",
+            "after": f"just after {call}",
+        }
+        victim = {"worker": "a worker", "actor": "an actor", "node": "a node", "leader": "the leading head"}
+        return f"{victim[self.target]} was killed {when[moment]}"
+
+
+def aims(sites: Sequence[Site], rng: Random) -> Iterator[Aim]:
+    """Endless, unless nothing may be hit. `sites` are in the order of their first calls."""
+    able = [site for site in sites if not site.spared]
+    machines = len(able) == len(sites)  # a node or head may be running a spared task
+
+    def aim(site: Site, moment: Moment, target: Target | None = None, low: float = 0.5, high: float = 0.9) -> Aim:
+        call = min(site.calls, 1 + int(site.calls * rng.uniform(low, high)))
+        after_ms = site.took_ms * (rng.uniform(0.4, 0.6) if low else rng.random())
+        return Aim(target or ("actor" if site.callee.actor else "worker"), site, call, moment, after_ms)
+
+    # An actor has most to forget late. Side effects are usually in the last stage of a pipeline.
+    busiest = {site.callee: site for site in sorted(able, key=lambda site: site.calls)}
+    first = sorted(
+        (site for site in reversed(able) if busiest[site.callee] is site),
+        key=lambda site: 2 if site.callee.durable else 0 if site.callee.actor else 1,
+    )
+    ends = [aim(site, "end") for site in (*first, *(site for site in able if site not in first))]
+    long = sorted((site for site in able if site.took_ms >= HALVED_MS_MIN), key=lambda site: site.callee.actor)
+    middles = [aim(site, "middle", low=0.2, high=0.7) for site in long]
+    # Objects are made early and read later.
+    nodes = [aim(site, "after", "node", 0.6, 1.0) for site in able if machines]
+    leader = [aim(site, "middle", "leader") for site in able[:1] if machines]
+    yield from (*ends[:3], *nodes[:1], *middles[:1], *ends[3:5], *middles[1:2], *nodes[1:2], *leader)
+    yield from (*ends[5:], *middles[2:], *nodes[2:])
+    while able:
+        site = rng.choice(able)
+        moments: list[Moment] = ["end", "middle", "after"]
+        if machines and rng.random() < 0.3:
+            yield aim(site, rng.choice(moments), "node", 0, 1)
+        else:
+            yield aim(site, rng.choice(moments if site.callee.actor else moments[:2]), None, 0, 1)
+
+
+def gaps(sites: Sequence[Site], struck: Sequence[Aim]) -> list[str]:
+    """What the faults have left out, each to follow "not checked:"."""
+    found = []
+    if spared := sorted({site.name for site in sites if site.spared}):
+        found.append(
+            f"the death of {_listed(spared)}, which has no retry to spend (max_retries), and of nodes and heads: "
+            "such a death fails the call"
+        )
+    hit = {aim.site.callee.name for aim in struck if aim.target in ("worker", "actor")}
+    if missed := sorted({site.callee.name for site in sites if not site.spared} - hit):
+        found.append(f"the death of {_listed(missed)}, which no fault struck: raise --duration")
+    return found
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:5]) + f" and {len(names) - 5:,} more" * (len(names) > 5)

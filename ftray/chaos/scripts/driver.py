@@ -1,0 +1,158 @@
+"""Runs a user's program, one process for each round, and observes each run.
+
+Role: shell. Nothing blocks: `read_events` moves a run on, from the program to its check and to its observation.
+
+Rule: the program dies with the harness, and its process group ends with its run.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from ftray.chaos import compared_files
+from ftray.chaos.program import Driver
+from ftray.chaos.scripts.launcher import CODE, Launch
+from ftray.chaos.suite import WorkloadSpec
+from ftray.chaos.trace import clock_ms
+from ftray.chaos.verdicts.judge import ERROR_LINES
+from ftray.chaos.verdicts.observation import Observation, content_of
+from ftray.compat import child_variables
+from ftray.session import signals
+
+ERRORS_BYTES = 16 << 10
+
+
+class Round(NamedTuple):
+    """A finished run. Times are those of `trace.clock_ms`."""
+
+    observation: Observation
+    begin_ms: float
+    end_ms: float
+
+
+class ScriptDriver(Driver):
+    """Runs `workload` when `start` is called. Its files go into `folder`. `inside` gives the context in which
+    processes start, and `aliases` the names that are particular to the cluster."""
+
+    def __init__(
+        self, number: int, workload: WorkloadSpec, launch: Launch, environ: Mapping[str, str], folder: str,
+        inside: Callable[[], AbstractContextManager[None]] = nullcontext, aliases: Callable[[], Sequence[str]] = tuple,
+    ) -> None:  # fmt: skip
+        super().__init__(number)
+        self._workload = workload
+        self._out, self._errors, self._printed = (
+            Path(folder, f"driver-{number}.{name}") for name in ("out", "errors", "printed")
+        )
+        printed = "" if workload.check else str(self._printed)
+        self._launch = msgspec.structs.replace(launch, module=bool(workload.module), printed=printed)
+        self._environ = {**os.environ, **environ}
+        if workload.as_ray:
+            self._environ |= child_variables(self._environ)
+        self._inside, self._aliases = inside, aliases
+        self.ends_ms.append(clock_ms())
+        self.running = False
+        self.begin_ms = 0.0
+        self._end_ms: float | None = None
+        """When the program ended, while its check runs."""
+        self._hang: tuple[str, ...] = ()
+        self.finished: list[Round] = []
+        """For the engine to take."""
+
+    @property
+    def is_idle(self) -> bool:
+        return not self.running
+
+    @property
+    def is_gone(self) -> bool:
+        return not self.running
+
+    @property
+    def in_program(self) -> bool:
+        """Whether a fault could strike the program now."""
+        return self.running and self._end_ms is None and self.process.poll() is None
+
+    def start(self) -> None:
+        """Starts a run."""
+        workload = self._workload
+        self._printed.write_bytes(b"")
+        self.begin_ms, self._end_ms, self._hang = clock_ms(), None, ()
+        launcher = ["-c", CODE, msgspec.json.encode(self._launch).decode()]
+        self._spawn([*launcher, workload.module or workload.script, *workload.arguments], os.devnull, self._out)
+        self.running = self.ready = True
+
+    def _spawn(self, words: Sequence[str], given: str | Path, output: Path) -> None:
+        with open(given, "rb") as stdin, output.open("wb") as out, self._errors.open("wb") as errors, self._inside():
+            self.process = subprocess.Popen(
+                [sys.executable, *words], stdin=stdin, stdout=out, stderr=out if output == self._errors else errors,
+                env=self._environ, process_group=0, preexec_fn=signals.tied(signal.SIGKILL),
+            )  # fmt: skip
+
+    def give_up(self, hang: Sequence[str]) -> None:
+        """Ends a run that hangs as described."""
+        self._hang = tuple(hang)
+        self._kill()
+
+    def read_events(self) -> None:
+        if not self.running or (code := self.process.poll()) is None:
+            return
+        self._kill()
+        if self.killed:
+            self.running, self.over = False, True
+            return
+        if self._end_ms is None and self._workload.check and not code:
+            self._end_ms = clock_ms()
+            self._spawn([self._workload.check], self._out, self._errors)
+            return
+        end_ms = self._end_ms or clock_ms()
+        objection: tuple[str, ...] = ()
+        if self._end_ms is not None and code:
+            text = f"{os.path.basename(self._workload.check)} ended with exit code {code}"
+            code, objection = 0, (text, *self.log_tail())
+        ignore, aliases = self._workload.ignore, self._aliases()
+        chunks = itertools.chain(_chunks(self._out), _chunks(self._printed))
+        observation = Observation(
+            code, content_of(chunks, ignore=ignore, aliases=aliases), self._read_errors(),
+            compared_files.read(self._workload.compare, os.getcwd(), ignore, aliases),
+            (end_ms - self.begin_ms) / 1000, self._hang, objection=objection,
+        )  # fmt: skip
+        self.finished.append(Round(observation, self.begin_ms, end_ms))
+        self.running = False
+
+    def _read_errors(self) -> str:
+        with self._errors.open("rb") as file:
+            file.seek(max(0, self._errors.stat().st_size - ERRORS_BYTES))
+            return file.read().decode("utf-8", "replace")
+
+    def log_tail(self) -> list[str]:
+        return self._read_errors().splitlines()[-ERROR_LINES:]
+
+    def _kill(self) -> None:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+
+    def close(self) -> None:
+        if self.running:
+            self._kill()
+            self.process.wait()
+            self.running = False
+
+
+def _chunks(path: Path) -> Iterator[bytes]:
+    """The file's content, and a newline if its last line lacks one."""
+    chunk = b"\n"
+    with path.open("rb") as file:
+        for chunk in iter(functools.partial(file.read, compared_files.CHUNK_BYTES), b""):
+            yield chunk
+    if not chunk.endswith(b"\n"):
+        yield b"\n"

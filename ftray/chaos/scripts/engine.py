@@ -1,0 +1,417 @@
+"""Runs a user's program without faults and with them, and judges it.
+
+Role: shell. `ScriptEngine` injects the faults of a suite by the clock, while the program runs repeatedly.
+`AimedEngine` has no suite: it builds the cluster that the program's `init` asks for, and aims one fault at each run.
+
+Rule: a difference is confirmed before it is reported. Further undisturbed runs get the chance to show that it occurs
+without faults too.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+import os
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ftray.chaos import compared_files, final_checks, judging, nemeses, task_marks
+from ftray.chaos.campaign import Campaign
+from ftray.chaos.engine import STEP_S, Engine, InvalidRunError
+from ftray.chaos.injector import Injection
+from ftray.chaos.record import NOT_CHECKED, RESULTS, Check, Diagnosis, Fault
+from ftray.chaos.scripts import aiming, hangs, tripwires
+from ftray.chaos.scripts.aiming import Aim, Moment, Site
+from ftray.chaos.scripts.driver import Round, ScriptDriver
+from ftray.chaos.scripts.launcher import Launch, NodeWish
+from ftray.chaos.scripts.tripwires import Call, Trip, Watch
+from ftray.chaos.target import FaultContext
+from ftray.chaos.trace import clock_ms
+from ftray.chaos.verdicts.diagnosis import Strike
+from ftray.chaos.verdicts.judge import Judge, Trial, failure_of
+from ftray.chaos.verdicts.observation import Observation
+from ftray.cluster_utils import Cluster
+from ftray.session import scratch
+from ftray.session.machine import usable_cpus
+
+REFERENCES = 3
+SLOWED_S, SLOWED_S_MIN, SLOWED_SITES_MAX = 1.2, 0.3, 8
+"""A slowed run takes so much longer, which changes even a timing in whole seconds. The delay is divided among sites."""
+HANG_FACTOR, HANG_S = 2, 10.0
+"""A run hangs after so many times the longest undisturbed run, plus these seconds, without a fault or progress."""
+LOOK_MS = 250.0
+EXIT_S = 2.0
+REPLIED_MS = 20.0
+"""The time that a reply gets to leave its worker."""
+
+
+class ScriptEngine(Engine):
+    """A run of a suite whose workload is a user's program. With `spaced`, at most one fault strikes each run."""
+
+    def __init__(self, *arguments: Any, spaced: bool = False, **more: Any) -> None:
+        super().__init__(*arguments, **more)
+        self._spaced = spaced
+        self._judge = Judge(users_check=bool(self.suite.workload.check))
+        self._root = ""
+        self._watch: Watch
+        self._snapshot: compared_files.Snapshot
+        self._scripts: list[ScriptDriver] = []
+        self._sites: list[Site] = []
+        self._names: dict[int, str] = {}
+        """Of all nodes so far, by pid."""
+        self._rounds: list[Round] = []
+        self._repeating = False
+        """Whether each driver starts a new run as soon as one has ended."""
+        self._unstruck: Check | None = None
+        """The failure of a run that no fault struck."""
+        self._usual_calls = self._started = 0
+        self._progress_ms = self._looked_ms = 0.0
+
+    # --- hooks of the engine ------------------------------------------------------------------------------------------
+
+    def _with_cluster(self) -> None:
+        with scratch.folder() as self._root:
+            self._snapshot = compared_files.Snapshot(self.suite.workload.compare, os.getcwd(), self._root)
+            self._watch = Watch(self._root)
+            try:
+                super()._with_cluster()
+            finally:
+                self._snapshot.restore()
+
+    def _hooks_of(self, name: str, trace: str) -> list[tuple[str, str]]:
+        return [*super()._hooks_of(name, trace), (tripwires.HOOK, f"{name}:{self._root}")]
+
+    def _driver(self, context: FaultContext, number: int) -> ScriptDriver:
+        home, own = context.home, (task_marks.HOOK, tripwires.HOOK)
+        hooks = [hook for hook in context.cluster.hooks_of(home.name) if hook[0] not in own]
+        driver = ScriptDriver(
+            number, self.suite.workload, Launch(hooks=hooks, watched=self._root), self._environ(context), self._root,
+            functools.partial(context.cluster.inside, home.name),
+            lambda: [node[:length] for node in self._node_pids for length in (len(node), 12, 8)],
+        )  # fmt: skip
+        self._scripts.append(driver)
+        return driver
+
+    def _finished_count(self) -> int:
+        return len(self._rounds)
+
+    def _rounds_ms(self) -> list[tuple[float, float]]:
+        return [(each.begin_ms - self._zero_ms, each.end_ms - self._zero_ms) for each in self._rounds]
+
+    def _measured(self, context: FaultContext) -> dict[int, str]:
+        return {node.pid: node.name for node in context.cluster.list_all_nodes()}
+
+    def _may_inject(self) -> bool:
+        first = self._scripts[0]
+        return not self._spaced or (first.in_program and not self._overlapping(first.begin_ms, math.inf))
+
+    # --- single runs --------------------------------------------------------------------------------------------------
+
+    def _step(self, context: FaultContext) -> None:
+        super()._step(context)
+        self._names |= self._measured(context)
+        self._watch.read()
+        for driver in self._scripts:
+            if driver.running:
+                self._end_if_hung(context, driver)
+            elif self._repeating and not driver.over:
+                while driver.finished:
+                    self._take(driver, driver.finished.pop())
+                if driver.problem is None:
+                    self._start(driver)
+
+    def _start(self, driver: ScriptDriver) -> None:
+        self._snapshot.restore()
+        self._started = self._watch.started()
+        driver.start()
+
+    def _run_once(
+        self, context: FaultContext, trips: Sequence[Trip] = (), meanwhile: Callable[[], None] = lambda: None
+    ) -> Round:
+        driver = self._scripts[0]
+        self._watch = Watch(self._root, trips)
+        self._start(driver)
+        return self._await(context, driver, meanwhile)
+
+    def _await(self, context: FaultContext, driver: ScriptDriver, meanwhile: Callable[[], None]) -> Round:
+        while driver.running:
+            self._step(context)
+            meanwhile()
+        return driver.finished.pop()
+
+    def _end_if_hung(self, context: FaultContext, driver: ScriptDriver) -> None:
+        now_ms, workload = clock_ms(), self.suite.workload
+        if now_ms - self._looked_ms > LOOK_MS:
+            self._looked_ms, started = now_ms, self._watch.started()
+            if started != self._started and (self._repeating or started <= 2 * self._usual_calls):  # not polling
+                self._progress_ms = now_ms
+            self._started = started
+        since_ms, limit_s = driver.begin_ms, workload.round_s
+        if self._campaign is not None:
+            faults = self._overlapping(driver.begin_ms, now_ms)
+            ends_ms = [now_ms if each.until_ms is None else self._zero_ms + each.until_ms for each in faults]
+            since_ms = max(since_ms, self._progress_ms, *ends_ms)
+            longest_s = max(each.duration_s for each in self._judge.references)
+            limit_s = workload.hang_s or self._patience_s(longest_s)
+        if now_ms - since_ms > limit_s * 1000 or (
+            self._repeating and now_ms - driver.begin_ms > 4000 * workload.round_s
+        ):
+            pending, stacks = (
+                [
+                    row
+                    for node in context.cluster.list_all_nodes()
+                    for row in (context.ask(node, what) or {}).get("processes", ())
+                ]
+                for what in ("pending", "stack")
+            )
+            lines = hangs.describe(driver.process.pid, (now_ms - driver.begin_ms) / 1000, pending, stacks)
+            if driver.process.poll() is None:
+                driver.give_up([*lines, "If it only needs longer, raise --timeout."])
+
+    def _patience_s(self, longest_s: float) -> float:
+        """A suite's faults, such as a vanished machine, can take long to be noticed."""
+        return self._converge_s + HANG_FACTOR * longest_s
+
+    def _learn(self, context: FaultContext, trips: Sequence[Trip] = ()) -> Observation:
+        """Makes an undisturbed run, slowed by the trips."""
+        done = self._run_once(context, trips)
+        self._judge.learn(msgspec.structs.replace(done.observation, slowed=bool(trips)))
+        if not trips and self._campaign is None:
+            self._rounds.append(done)
+        return done.observation
+
+    def _calibrate(self, context: FaultContext) -> None:
+        self._phase("calibrate")
+        workload = self.suite.workload
+        for number in itertools.count():
+            if len(self._judge.references) >= (1 if workload.check and not workload.compare else REFERENCES):
+                break
+            if number == REFERENCES - 1 and self._sites:
+                sites = sorted(self._sites, key=lambda site: -site.calls)[:SLOWED_SITES_MAX]
+                delay_s = max(SLOWED_S_MIN, SLOWED_S / len(sites))
+                self._learn(context, [Trip(site.name, 1, delay_s=delay_s) for site in sites])
+                continue
+            if failure := failure_of(self._learn(context)):
+                again = ["Its first run succeeded: each run must be able to start from what the last one left."]
+                text = f"the workload fails without any fault: {failure.text}"
+                raise InvalidRunError(text, [*failure.details, *again * (number > 0)])
+            self._sites, self._usual_calls = self._watch.sites(), self._watch.started()
+        if workload.compare and not any(each.files for each in self._judge.references):
+            raise InvalidRunError(f"the program has written no file that matches {', '.join(workload.compare)}")
+
+    # --- faults by the clock ------------------------------------------------------------------------------------------
+
+    def _inject_faults(self, context: FaultContext) -> None:
+        self._watch, self._repeating = Watch(self._root), True
+        for driver in self._scripts:
+            self._start(driver)
+        try:
+            super()._inject_faults(context)
+        finally:
+            self._repeating = False
+
+    def _overlapping(self, begin_ms: float, end_ms: float) -> list[Fault]:
+        return [
+            fault for fault in self.run.faults
+            if fault.at_ms is not None and self._zero_ms + fault.at_ms <= end_ms
+            and (fault.until_ms is None or self._zero_ms + fault.until_ms >= begin_ms)
+        ]  # fmt: skip
+
+    def _strike(self, fault: Fault, text: str, begin_ms: float) -> Strike:
+        nodes = {self._names[pid] for pid in fault.pids if pid in self._names}
+        last = {
+            call.pid: call
+            for call in self._watch.calls
+            if begin_ms <= call.at_ms <= self._zero_ms + (fault.at_ms or 0)
+            and (call.pid in fault.pids or call.node in nodes)
+        }
+        calls = sorted(last.values(), key=lambda call: (not call.tripped, -call.at_ms))
+        return Strike(text, tuple(dict.fromkeys(call.callee for call in calls)), bool(nodes))
+
+    def _take(self, driver: ScriptDriver, done: Round, text: str = "") -> None:
+        """Hands a run of the fault phase to the judge. `text` describes its only fault."""
+        self._rounds.append(done)
+        driver.ends_ms.append(done.end_ms)
+        strikes = tuple(
+            self._strike(fault, text or f"{fault.kind} {fault.target} ({fault.victim})", done.begin_ms)
+            for fault in self._overlapping(done.begin_ms, done.end_ms)
+        )
+        label = f"run {len(self._judge.trials) + 1}"
+        self._judge.add(Trial(done.observation, strikes, label))
+        if failure := failure_of(done.observation, struck=True):
+            driver.fail(failure.text)
+            if not strikes:
+                details = [f"{label}, which no fault struck", *failure.details]
+                self._unstruck = self._unstruck or Check(RESULTS, "failed", failure.text, details)
+
+    def _converge(self, context: FaultContext) -> None:
+        """Lets the runs end. One more must succeed on the recovered cluster."""
+        self._phase("converge")
+        self._settle(context)
+        for driver in self._scripts:
+            while driver.running:
+                self._step(context)
+            while driver.finished:
+                self._take(driver, driver.finished.pop())
+        if not any(driver.problem for driver in self._scripts):
+            self._take(self._scripts[0], self._run_once(context))
+            self._confirm(context, [Trip(site.name, 1, delay_s=SLOWED_S) for site in self._sites[:1]])
+
+    def _confirm(self, context: FaultContext, trips: Sequence[Trip]) -> bool:
+        """Whether a failure stands after a run slowed by the trips, and a plain one."""
+        for each in (trips, ()):
+            found = next(self._judge.failures(), None)
+            if found is None or failure_of(found[0].observation):
+                return found is not None
+            if each is trips:
+                self._note(f"{found[0].label} differs: checking whether that happens without faults too")
+            self._learn(context, each)
+        return any(self._judge.failures())
+
+    # --- checks -------------------------------------------------------------------------------------------------------
+
+    def _results(self, context: FaultContext) -> Iterator[Check]:
+        if not self._against:
+            final_checks.remove_detached(context)
+        check = self._judge.check()
+        self.run.diagnosis = self._judge.diagnosis()
+        if check.verdict != "failed" and self._unstruck is not None:
+            check, self.run.diagnosis = self._unstruck, Diagnosis(RESULTS, self._unstruck.text, "none struck that run")
+        yield check
+
+
+class AimedEngine(ScriptEngine):
+    """The default plan. It makes at least `runs_min` runs under faults, and more while they fit into the duration."""
+
+    def __init__(self, *arguments: Any, runs_min: int, **more: Any) -> None:
+        super().__init__(*arguments, **more)
+        self._runs_min = runs_min
+        self._struck: list[Aim] = []
+
+    def _wish(self) -> NodeWish:
+        """Runs the program up to its `init`."""
+        asked = Path(self._root, "wish")
+        workload = msgspec.structs.replace(self.suite.workload, check="", compare=[])
+        driver = ScriptDriver(0, workload, Launch(asked=str(asked)), {}, self._root)
+        driver.start()
+        try:
+            deadline = time.monotonic() + workload.round_s
+            while driver.process.poll() is None and not asked.exists():
+                if time.monotonic() > deadline:
+                    raise InvalidRunError(f"the program has not used ftray within {workload.round_s:g} s (--timeout)")
+                time.sleep(STEP_S)
+            with suppress(subprocess.TimeoutExpired):
+                driver.process.wait(EXIT_S)  # its threads may keep it from ending
+        finally:
+            driver.close()
+        return msgspec.json.decode(asked.read_bytes(), type=NodeWish) if asked.exists() else NodeWish()
+
+    @contextmanager
+    def _cluster(self, trace: str) -> Iterator[Cluster]:
+        """The driver's node has no resources, so that all work can be hit. Resources that the program declares exist
+        once, because they may limit its concurrency."""
+        wish, spec = self._wish(), self.suite.cluster
+        declared = any(wish.node.get(name) is not None for name in ("num_cpus", "num_gpus", "resources"))
+        node = {"num_cpus": max(spec.cpus * (2 if declared else 1), usable_cpus()), **wish.node}
+        count = 1 if declared else spec.nodes
+        amounts = {"CPU": node["num_cpus"], "GPU": node.get("num_gpus"), **node.get("resources", {})}
+        has = ", ".join(f"{amount:g} {name}" for name, amount in amounts.items() if amount)
+        self.run.cluster = f"{spec.heads} heads, the driver's node, and {count} node{'s' * (count > 1)} with {has}"
+        if declared:
+            self._note(f"resources from the program's init(): {has}")
+        with Cluster(
+            spec.heads, 0, config=wish.config, fsync=False, hooks=lambda name: self._hooks_of(name, trace),
+            object_store_bytes=int(node.get("object_store_memory") or spec.object_store_mb << 20), node_args=node,
+        ) as cluster:  # fmt: skip
+            cluster.add_node(0, wait=False, num_gpus=0, resources={}, labels={})
+            for _ in range(count):
+                cluster.add_node(wait=False)
+            cluster.wait_for_nodes()
+            yield cluster
+
+    def _patience_s(self, longest_s: float) -> float:
+        return HANG_S + HANG_FACTOR * longest_s
+
+    def _await(self, context: FaultContext, driver: ScriptDriver, meanwhile: Callable[[], None]) -> Round:
+        done = super()._await(context, driver, meanwhile)
+        final_checks.remove_detached(context)  # each run starts afresh
+        return done
+
+    def _inject_faults(self, context: FaultContext) -> None:
+        self._phase("faults")
+        begin_ms = clock_ms()
+        self._campaign = campaign = Campaign(context, [], self._zero_ms, begin_ms, self._on_fault)
+        self.run.faults = campaign.faults
+        for number, aim in enumerate(aiming.aims(self._sites, self._rng), 1):
+            trip = Trip(aim.site.name, aim.call, hold=aim.moment != "after" and aim.target != "leader")
+            if aim.target == "node":
+                trip = msgspec.structs.replace(trip, nodes=[node.name for node in context.cluster.nodes[1:]])
+            fault = campaign.add("kill", aim.target, clock_ms() - begin_ms)
+            fault.why_not = f"the run did not reach call {aim.call} of {aim.site.name} where it could be hit"
+            done = self._run_once(context, [trip], functools.partial(self._fire, context, aim, fault))
+            self._take(self._scripts[0], done, fault.victim)
+            self._settle(context)
+            if fault.at_ms is not None:
+                self._struck.append(aim)
+            if self._unstruck or self._confirm(context, [Trip(trip.site, trip.call, delay_s=SLOWED_S)]):
+                break
+            spent_ms = clock_ms() - begin_ms
+            if number >= self._runs_min and spent_ms * (number + 1) / number > self.suite.duration_s * 1000:
+                break
+
+    def _fire(self, context: FaultContext, aim: Aim, fault: Fault) -> None:
+        """Injects the fault if its moment has come."""
+        if not self._watch.tripped or not self._scripts[0].in_program:
+            return
+        call = self._watch.tripped[-1]
+        moment: Moment = "middle" if call.event == "start" else "after" if aim.moment == "after" else "end"
+        wait_ms = {"middle": aim.after_ms if aim.moment == "middle" else math.inf, "end": 0, "after": REPLIED_MS}
+        if fault.at_ms is None and clock_ms() >= call.at_ms + wait_ms[moment]:
+            assert self._campaign is not None
+            self._campaign.inject(fault.number, functools.partial(_kill, aim=aim, call=call, moment=moment))
+            if fault.at_ms is None and moment != "middle":
+                self._watch.release()
+                self._watch.tripped.clear()
+
+    def _converge(self, context: FaultContext) -> None:
+        self._phase("converge")
+        self._settle(context)
+
+    def _hits(self) -> Check:
+        count = sum(fault.at_ms is not None for fault in self.run.faults)
+        gaps = [] if any(self._judge.failures()) else aiming.gaps(self._sites, self._struck)
+        if not self._sites:
+            gaps = ["the program ran no task and called no actor"]
+        text = f"{count} of {len(self.run.faults)} planned faults were injected, one in each run"
+        if gaps or not count:
+            return Check("faults", "undecided", NOT_CHECKED + ("; ".join(gaps) or "no fault struck"), [text])
+        return Check("faults", "held", text)
+
+    def _recoveries(self) -> Check | None:
+        """Without budgets: they are ftray's promises, not the program's."""
+        timed = any(fault.recovery_ms is not None for fault in self.run.faults)
+        return judging.recoveries(self.suite, self.run) if timed else None
+
+
+def _kill(context: FaultContext, aim: Aim, call: Call, moment: Moment) -> Injection | str:
+    node = next((node for node in context.cluster.list_all_nodes() if node.name == call.node), None)
+    if aim.target == "leader":
+        made = nemeses.NEMESES["kill", "leader"](context)
+    elif node is None:
+        return "the victim had just exited"
+    elif aim.target == "node":
+        made = nemeses.kill_node(context, node, [call.pid])
+    else:
+        made = nemeses.kill_worker(context, node, {"pid": call.pid, "actor_id": call.actor_id})
+    if not isinstance(made, str):
+        made.victim = aim.described(moment)
+        if (look := made.recovered) is not None and aim.target in ("worker", "node"):
+            made.recovered = lambda: (found := look()) and (found[0], "the interrupted task restarted")
+    return made

@@ -1,0 +1,46 @@
+"""Describes a program that does not end: what it waits for, and the stacks of its processes.
+
+Role: pure. Takes the nodes' answers to the queries `pending` and `stack`.
+"""
+
+from __future__ import annotations
+
+import sysconfig
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import PurePath
+from typing import Any
+
+PROCESSES_MAX, THREADS_MAX, FRAMES_MAX, CALLS_MAX = 12, 4, 8, 5
+_OURS = str(PurePath(__file__).parents[2]) + "/"
+_LIBRARIES = (_OURS, sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<")
+
+Row = Mapping[str, Any]
+
+
+def describe(pid: int, waited_s: float, pending: Sequence[Row], stacks: Sequence[Row]) -> list[str]:
+    """`pending` and `stacks` have a row for each process of the cluster; `pid` is the driver's. The first line is the
+    summary."""
+    work = {row["pid"]: row["answer"] or {} for row in pending}
+    lines, where = [], ""
+    rows = sorted(stacks, key=lambda row: (row["pid"] != pid, row["kind"] != "worker"))
+    shown = [(row, list(_threads(row))) for row in rows]
+    for row, threads in [each for each in shown if each[1] or each[0]["pid"] == pid or each[0]["dump"]][:PROCESSES_MAX]:
+        lines.append(" ".join(filter(None, (row["kind"], row["running"], f"(process {row['pid']})"))))
+        own = work.get(row["pid"], {})
+        lines += [f"  waits in {each['call']} for {wait}" for each in own.get("blocked", ()) for wait in each["waits"]]
+        lines += [f"  unfinished: {call['name']}, {call['waits']}" for call in own.get("rows", ())[:CALLS_MAX]]
+        for name, frames in threads[:THREADS_MAX]:
+            lines += [f"  {name}, innermost first:", *(f"    {frame}" for frame in frames[:FRAMES_MAX])]
+            if row["pid"] == pid and not where:
+                where = f" at {next(each for each in frames if not each.startswith(_LIBRARIES)).rpartition('/')[2]}"
+        lines += [f"  {line}" for line in row["dump"].splitlines()[: FRAMES_MAX * 2]]
+    names = list(dict.fromkeys(call["name"] for call in work.get(pid, {}).get("rows", ())))
+    waits = f"waits for {', '.join(names[:3])}" if names else "is still running"
+    return [f"after {waited_s:.0f} s it {waits}{where}", *lines]
+
+
+def _threads(row: Row) -> Iterator[tuple[str, list[str]]]:
+    """The threads and coroutines that are in the user's code, without ftray's frames."""
+    for thread in (row["answer"] or {}).get("threads", ()):
+        if any(not frame.startswith(_LIBRARIES) for frame in thread["frames"]):
+            yield thread["thread"], [frame for frame in thread["frames"] if not frame.startswith((_OURS, "<"))]

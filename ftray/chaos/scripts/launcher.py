@@ -1,0 +1,93 @@
+"""Runs a user's script or module as `python` would, after preparing its process for the harness.
+
+Role: shell, in the program's process.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import sys
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+CODE = f"__import__('importlib').import_module({__name__!r}).launch()"
+
+
+class Launch(msgspec.Struct, frozen=True, kw_only=True):
+    """The launcher's first argument. The others are the program and its arguments."""
+
+    module: bool = False
+    hooks: list[tuple[str, str]] = []
+    """Those of the driver's node. Without them it could reach workers that are cut off."""
+    watched: str = ""
+    """The directory of `tripwires.py`."""
+    printed: str = ""
+    """A file for the stdout of tasks and actors, whose lines could otherwise split one of the driver's."""
+    asked: str = ""
+    """A file for the arguments of `init`, as a `NodeWish`. The program ends there."""
+
+
+class NodeWish(msgspec.Struct, frozen=True):
+    """The node and the settings that a program's `init` asks for."""
+
+    node: dict[str, Any] = {}
+    config: dict[str, Any] = {}
+
+
+def _end_at_init(path: str) -> None:
+    from ftray.api import lifecycle
+    from ftray.api.init_arguments import check_new_node
+
+    def tell(new_node: Mapping[str, Any], others: Mapping[str, Any]) -> bool:
+        check_new_node(new_node)
+        node = {name: value for name, value in new_node.items() if value is not None}
+        wish = NodeWish(node, dict(others["_system_config"] or {}))
+        with open(path, "wb") as file:
+            file.write(msgspec.json.encode(wish, enc_hook=lambda x: dict(x) if isinstance(x, Mapping) else float(x)))
+        raise SystemExit(0)
+
+    lifecycle.before_init.append(tell)
+
+
+def _divert_prints(path: str) -> None:
+    from ftray.api import output
+
+    write = output.write
+
+    def diverted(lines: Iterable[Any], *more: Any) -> None:
+        lines = list(lines)
+        with open(path, "a", encoding="utf-8", errors="backslashreplace") as file:
+            file.writelines(f"({line.name} pid=0) {line.text}\n" for line in lines if line.stream == 1)
+        write([line for line in lines if abs(line.stream) != 1], *more)
+
+    output.write = diverted  # type: ignore[assignment]
+
+
+def launch() -> None:
+    """The main function of the process."""
+    from ftray.chaos.scripts.tripwires import watch_submissions
+    from ftray.session.spec import run_hooks
+
+    spec = msgspec.json.decode(sys.argv[1], type=Launch)
+    run_hooks(spec.hooks)
+    if spec.watched:
+        watch_submissions(spec.watched)
+    if spec.printed:
+        _divert_prints(spec.printed)
+    if spec.asked:
+        _end_at_init(spec.asked)
+    del sys.argv[:2]
+    path = sys.argv[0]
+    if sys.path[0] == "":
+        sys.path[0] = os.getcwd() if spec.module else os.path.dirname(path)
+    if spec.module:
+        runpy.run_module(path, run_name="__main__", alter_sys=True)
+        return
+    names = vars(sys.modules["__main__"])
+    names["__file__"] = path
+    with open(path, "rb") as file:
+        code = compile(file.read(), path, "exec", dont_inherit=True)
+    exec(code, names)

@@ -1,0 +1,254 @@
+"""Watches the calls of a program inside its workers, and stops a chosen call where a fault is to hit it.
+
+Role: shell. Nodes call `install` (`NodeSpec.hooks`) and workers inherit it. They talk to the harness's `Watch` through
+the files of a directory, which is new for each run.
+
+Rule: a call costs one write of a byte, which numbers it. Only a worker's first calls of each function are logged.
+
+Rejected: polling the nodes for running tasks (it misses short ones, and the moment between a side effect and its
+reply).
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+import statistics
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from types import GeneratorType
+from typing import Any, Literal
+
+import msgspec
+
+from ftray.chaos.scripts.aiming import Site
+from ftray.chaos.trace import clock_ms
+from ftray.chaos.verdicts.diagnosis import Callee
+
+HOOK = "ftray.chaos.scripts.tripwires:install"
+CURRENT = "calls"
+"""The link to the directory of the current run."""
+LOGGED_MAX = 20
+HOLD_S, POLL_S = 20.0, 0.01
+
+
+class Trip(msgspec.Struct, frozen=True):
+    """Fires once: at the first attempt of this call of a site, or of a later one."""
+
+    site: str
+    call: int
+    hold: bool = False
+    """Before it replies, the call waits to be killed."""
+    delay_s: float = 0.0
+    """Or it sleeps there."""
+    nodes: list[str] | None = None
+    """Only on these."""
+
+
+class Call(msgspec.Struct, frozen=True):
+    """A line of the log."""
+
+    event: Literal["start", "end"]
+    site: str
+    callee: Callee
+    pid: int
+    node: str
+    actor_id: str
+    attempt: int
+    at_ms: float
+    took_ms: float = 0.0
+    tripped: bool = False
+
+
+def _append(path: Path, value: Any) -> None:
+    with suppress(OSError), path.open("ab", buffering=0) as file:
+        file.write(msgspec.json.encode(value) + b"\n")
+
+
+def _counter_of(folder: Path, site: str) -> Path:
+    return folder / f"count-{hashlib.sha256(site.encode()).hexdigest()[:16]}"
+
+
+def _before(owner: type, name: str, call: Callable[..., object]) -> None:
+    """Makes a method first pass its arguments to `call`."""
+    method = getattr(owner, name)
+
+    @functools.wraps(method)
+    def wrapped(self: Any, *args: Any, **kwargs: Any) -> Any:
+        call(*args)
+        return method(self, *args, **kwargs)
+
+    setattr(owner, name, wrapped)
+
+
+def watch_submissions(root: str) -> None:
+    """Makes this process record the name and retry limit of each function that it submits, which workers lack."""
+    from ftray.worker.submission.task_submitter import TaskSubmitter
+
+    known: set[tuple[bytes, int]] = set()
+
+    def submitted(task: Any, *_: Any) -> None:
+        if (key := (task.function.function_id, task.retries_left)) not in known:
+            name = task.function.name.rpartition("<locals>.")[2]
+            _append(Path(root, CURRENT, f"function-{key[0].hex()}"), Callee(name, retries=key[1]))
+            known.add(key)
+
+    _before(TaskSubmitter, "submit", submitted)
+
+
+class _Worker:
+    """The worker's side. A worker serves one job, and so one run."""
+
+    def __init__(self, root: str, node: str) -> None:
+        self._folder = Path(root, CURRENT).resolve()
+        self._node = node
+        self._trips = dict(enumerate(msgspec.json.decode((self._folder / "trips").read_bytes(), type=list[Trip])))
+        self._functions: dict[bytes, Callee] = {}
+        self._counters: dict[str, int] = {}
+        self._logged: Counter[tuple[str, int]] = Counter()
+        self._running: dict[bytes, tuple[Call, Trip | None]] = {}
+
+    def start_task(self, message: Any) -> None:
+        if message.function_id not in self._functions:
+            try:
+                first = (self._folder / f"function-{message.function_id.hex()}").read_bytes().partition(b"\n")[0]
+                self._functions[message.function_id] = msgspec.json.decode(first, type=Callee)
+            except (OSError, msgspec.DecodeError):
+                return  # its submitter is not watched, so its limits are unknown
+        callee = self._functions[message.function_id]
+        self.start(message, callee.name, callee, "")
+
+    def start(self, message: Any, site: str, callee: Callee, actor_id: str) -> None:
+        if site not in self._counters:
+            flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
+            self._counters[site] = os.open(_counter_of(self._folder, site), flags, 0o600)
+        os.write(self._counters[site], b".")
+        trip = self._claim(site) if self._trips and not message.attempt else None
+        self._logged[site, message.attempt] += 1
+        if trip is not None or self._logged[site, message.attempt] <= LOGGED_MAX:
+            call = Call(
+                "start", site, callee, os.getpid(), self._node, actor_id, message.attempt, clock_ms(),
+                tripped=trip is not None,
+            )  # fmt: skip
+            self._running[message.task_id] = call, trip
+            _append(self._folder / "log", call)
+
+    def _claim(self, site: str) -> Trip | None:
+        for index, trip in list(self._trips.items()):
+            here = trip.site == site and (trip.nodes is None or self._node in trip.nodes)
+            if here and os.lseek(self._counters[site], 0, os.SEEK_CUR) >= trip.call:
+                self._trips.pop(index, None)
+                with suppress(FileExistsError):
+                    (self._folder / f"claimed-{index}").touch(exist_ok=False)
+                    return trip
+        return None
+
+    def end(self, message: Any) -> None:
+        call, trip = self._running.pop(message.task_id, (None, None))
+        if call is not None:
+            now_ms = clock_ms()
+            ended = msgspec.structs.replace(call, event="end", at_ms=now_ms, took_ms=now_ms - call.at_ms)
+            _append(self._folder / "log", ended)
+        if trip is not None:
+            time.sleep(trip.delay_s)
+            deadline = time.monotonic() + HOLD_S
+            while trip.hold and time.monotonic() < deadline and not (self._folder / "released").exists():
+                time.sleep(POLL_S)
+
+
+def install(text: str) -> None:
+    """Watches the calls of this node's workers. `text` is the node's name, a colon, and the harness's directory."""
+    from ftray.worker.actor_host.durable.outcomes import OutcomePacker
+    from ftray.worker.actor_host.modes import ActorMethods
+    from ftray.worker.execution.executor import task_hooks
+    from ftray.worker.execution.results import ResultWriter
+
+    node, _, root = text.partition(":")
+    worker = functools.cache(lambda: _Worker(root, node))  # first called in the worker
+    actors: list[Callee] = []
+
+    def hosted(spec: Any, *_: Any) -> None:
+        actors[:] = [Callee(spec.class_name, True, spec.max_task_retries, spec.max_restarts, spec.durable)]
+
+    def called(message: Any) -> None:
+        if not message.method.startswith(("__ftray", "__ray")):
+            worker().start(message, f"{actors[0].name}.{message.method}", actors[0], message.actor_id.hex())
+
+    def items(generator: Iterator[Any], message: Any) -> Iterator[Any]:
+        yield from generator
+        worker().end(message)
+
+    succeed = ResultWriter.succeed
+
+    def returned(self: ResultWriter, link: Any, message: Any, result: Any, *more: Any) -> None:
+        if message.num_returns < 0 and type(result) is GeneratorType:
+            result = items(result, message)
+        else:
+            worker().end(message)
+        succeed(self, link, message, result, *more)
+
+    watch_submissions(root)
+    task_hooks.append(lambda message: None if message is None else worker().start_task(message))
+    _before(ActorMethods, "__init__", hosted)
+    _before(ActorMethods, "method", called)
+    ResultWriter.succeed = returned  # type: ignore[method-assign,assignment]
+    _before(ResultWriter, "fail", lambda link, message, *_: worker().end(message))
+    for name in ("succeed", "fail"):
+        _before(OutcomePacker, name, lambda call, *_: worker().end(call.message))
+
+
+class Watch:
+    """The harness's side, for the run that starts next. `root` is the directory that `install` was given."""
+
+    def __init__(self, root: str, trips: Sequence[Trip] = ()) -> None:
+        self._folder = Path(root, f"{CURRENT}-{os.urandom(6).hex()}")
+        self._folder.mkdir()
+        (self._folder / "trips").write_bytes(msgspec.json.encode(trips))
+        (self._folder / "log").touch()
+        (self._folder / "link").symlink_to(self._folder)
+        (self._folder / "link").replace(Path(root, CURRENT))
+        self._offset = 0
+        self.calls: list[Call] = []
+        self.tripped: list[Call] = []
+
+    def read(self) -> None:
+        """Adds the new lines of the log."""
+        with (self._folder / "log").open("rb") as file:
+            file.seek(self._offset)
+            lines = file.read().split(b"\n")[:-1]
+        self._offset += sum(len(line) + 1 for line in lines)
+        calls = [msgspec.json.decode(line, type=Call) for line in lines]
+        self.calls += calls
+        self.tripped += [call for call in calls if call.tripped]
+
+    def release(self) -> None:
+        """Lets a held call reply."""
+        (self._folder / "released").touch()
+
+    def started(self) -> int:
+        """The number of calls so far."""
+        return sum(path.stat().st_size for path in self._folder.glob("count-*"))
+
+    def sites(self) -> list[Site]:
+        """The functions and methods that were called, in the order of their first calls."""
+        self.read()
+        limits: dict[str, list[Callee]] = {}
+        for path in self._folder.glob("function-*"):
+            for callee in msgspec.json.Decoder(Callee).decode_lines(path.read_bytes()):
+                limits.setdefault(callee.name, []).append(callee)
+        by_site: dict[str, list[Call]] = {}
+        for call in self.calls:
+            by_site.setdefault(call.site, []).append(call)
+        return [
+            Site(
+                name, min(limits.get(name, [calls[0].callee]), key=lambda each: (each.retries < 0, each.retries)),
+                _counter_of(self._folder, name).stat().st_size,
+                statistics.median([call.took_ms for call in calls if call.event == "end"] or [0.0]),
+                max(call.attempt for call in calls),
+            )
+            for name, calls in by_site.items()
+        ]  # fmt: skip
