@@ -53,6 +53,12 @@ def test_tasks_survive(ftray_cluster, chaos):
         chaos.hit("cut", "node")
 
 
+@ftray.remote(max_retries=0, resources={"db": 1})
+def pay():
+    yield
+    time.sleep(600)
+
+
 @pytest.mark.ftray_cluster(nodes=1)
 def test_the_program_calls_init(ftray_cluster, chaos):
     before = ftray.put(1)
@@ -63,10 +69,12 @@ def test_the_program_calls_init(ftray_cluster, chaos):
     ftray.shutdown()
     with ftray.init(resources={"db": 1}, namespace="team"):
         assert ftray.get_runtime_context().namespace == "team"
-        once = ftray.remote(max_retries=0, resources={"db": 1})(lambda: time.sleep(600)).remote()
+        once = pay.remote()
+        ftray.get(next(once))  # it has started
         chaos.kill("worker")
-        with pytest.raises(ftray.exceptions.WorkerCrashedError, match="chaos harness"):
-            ftray.get(once)
+        with pytest.raises(ftray.exceptions.WorkerCrashedError) as raised:
+            ftray.get(next(once))
+        assert "kernel" not in str(raised.value)
 """
 
 
@@ -86,8 +94,15 @@ def run_pytest(folder: Path, *arguments: str) -> str:
 @pytest.mark.slow
 def test_a_test_of_a_user_kills_workers_and_nodes(tmp_path: Path) -> None:
     (tmp_path / "test_mine.py").write_text(CODE)
-    said = run_pytest(tmp_path, "-p", PLUGIN)
-    assert "3 passed" in said, said
+    said = run_pytest(tmp_path, "-p", PLUGIN, "-k", "not init")
+    assert "2 passed" in said, said
+
+
+@pytest.mark.slow
+def test_the_program_under_test_may_call_init(tmp_path: Path) -> None:
+    (tmp_path / "test_mine.py").write_text(CODE)
+    said = run_pytest(tmp_path, "-p", PLUGIN, "-k", "init")
+    assert "1 passed" in said, said
 
 
 @pytest.mark.slow

@@ -109,7 +109,7 @@ ftray.get(model.predict.remote())
 """
     _, printed = chaos(tmp_path, program, "job.py")
     assert "ActorDiedError" in last_line(printed) and "Model cannot restart" in last_line(printed), printed
-    assert "out-of-memory" not in printed and "chaos harness" in printed
+    assert "out-of-memory" not in printed
 
 
 def test_a_task_without_retries_is_spared_and_silence_is_not_checked(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""docs/chaos.md is true: its tables have all keys of suite files, and what its tutorial shows can be run."""
+"""docs/chaos.md is true: its tables have all keys of suite files, and its example can be run."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_each_table_of_a_suite_has_a_heading() -> None:
             assert re.search(rf"^### `\[+{field.name}\]+`$", TEXT, re.MULTILINE), field.name
 
 
-def test_the_suite_of_the_tutorial_can_be_run() -> None:
+def test_the_suite_of_the_example_can_be_run() -> None:
     (shown,) = re.findall(r"^```toml\n(.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
     suite = read(shown.encode())
     assert (suite.workload.script, suite.workload.check) == ("sales.py", "check.py")

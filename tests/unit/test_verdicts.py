@@ -13,6 +13,7 @@ from ftray.chaos.report import files
 from ftray.chaos.verdicts.diagnosis import Callee, Finding, Strike, diagnose
 from ftray.chaos.verdicts.judge import Judge, Trial
 from ftray.chaos.verdicts.observation import KEPT_LINES, Observation, content_of
+from ftray.exceptions import CHAOS_VARIABLE, DeathCause
 
 STRIKE = Strike("a worker was killed", (Callee("add"),))
 
@@ -153,6 +154,12 @@ def test_the_diagnosis_names_culprit_and_remedy(
     found = diagnose(finding, [Strike("node 2 died", tuple(callees))])
     assert (found.fault, found.culprit) == ("node 2 died", culprit)
     assert remedy in found.remedy
+
+
+def test_the_kernel_is_not_blamed_for_a_kill_of_the_harness(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "kernel" in DeathCause(signal=9).advice()
+    monkeypatch.setenv(CHAOS_VARIABLE, "1")
+    assert "kernel" not in DeathCause(signal=9).advice()
 
 
 def test_a_report_replaces_only_reports(tmp_path: Path) -> None:
