@@ -6,6 +6,8 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import sysconfig
+import venv
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -83,6 +85,16 @@ def three_nodes(cluster_class: Any = Cluster) -> Iterator[Any]:
         yield cluster
     finally:
         cluster.shutdown()
+
+
+def python_without_ray(folder: Path) -> str:
+    """Makes an environment with all packages of this one but Ray. Returns its interpreter."""
+    venv.create(folder, symlinks=True)
+    packages = Path(sysconfig.get_path("purelib"))
+    for entry in packages.iterdir():
+        if entry.name != "ray" and not entry.name.startswith("ray-"):
+            (folder / packages.relative_to(sys.prefix) / entry.name).symlink_to(entry)
+    return str(folder / "bin" / "python")
 
 
 def environment_of(cluster: Any) -> dict[str, str]:

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
-from libraries.harness import NODE, WORKLOADS, environment_of, running, three_nodes
+from libraries.harness import FTRAY_RUN, NODE, WORKLOADS, environment_of, python_without_ray, running, three_nodes
 
 ONCE = [name for name in WORKLOADS if name != "xgboost-elastic"]
 """Elastic training differs only after a failure."""
 
 
+@pytest.fixture(scope="module")
+def without_ray(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    python = python_without_ray(tmp_path_factory.mktemp("environment"))
+    assert subprocess.run([python, "-c", "import ray"], capture_output=True).returncode == 1
+    return [python, *FTRAY_RUN[1:]]
+
+
 @pytest.mark.parametrize("name", ONCE)
-def test_in_a_session_that_the_library_starts(name: str, tmp_path: Path) -> None:
-    with running(name, tmp_path, {}) as run:
+def test_without_ray_in_a_session_that_the_library_starts(name: str, tmp_path: Path, without_ray: list[str]) -> None:
+    with running(name, tmp_path, {}, launcher=without_ray) as run:
         run.finish()
     assert len(run.visited) == 1
 
