@@ -165,6 +165,7 @@ class FtrayExecutor(BaseExecutor):
         import ftray
 
         engine = self._ftray_engine
+        engine.abandoned = True  # A call that its worker refuses is not dispatched again.
         engine.close(cancel_futures=True)
         cancel = getattr(ftray, "cancel", None)
         if cancel is not None:

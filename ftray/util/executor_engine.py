@@ -12,8 +12,8 @@ expected run time, measured per function: one long or unmeasured call per worker
 Rules:
 - The engine's lock is held briefly, never while running user code, pickling or waiting.
 - One thread at a time dispatches, in submission order.
-- With a single worker nothing is dispatched ahead. Programs rely on its order, and tasks are unordered (those behind a
-  blocked task are recalled and may be overtaken).
+- Programs rely on the order of a single worker, which `executor_turns.py` keeps. With options that it cannot serve,
+  nothing is dispatched ahead.
 - The engine's thread completes futures outside all locks, so done-callbacks may submit.
 
 Rejected: a thread per future; batching calls into one task (a finished call would wait for its neighbour, which may be
@@ -39,7 +39,7 @@ from typing import Any
 
 from ftray.api.objects import put
 from ftray.api.remote_function import RemoteFunction
-from ftray.exceptions import TaskError, WorkerCrashedError
+from ftray.exceptions import TaskCancelledError, TaskError, WorkerCrashedError
 from ftray.ownership.dispatch import ClassQueue
 from ftray.serialization.codec import serialize, serialize_function
 from ftray.util.arrivals import Arrivals
@@ -52,6 +52,7 @@ from ftray.util.executor_calls import (
     call_initialized,
     name_of,
 )
+from ftray.util.executor_turns import Turns, in_turn, is_refusal
 from ftray.wire.threads import start_thread
 from ftray.worker.core import Core, core_or_none
 from ftray.worker.objects.refs import ObjectRef
@@ -132,7 +133,7 @@ class Target:
 class Call:
     """One submitted call, from the queue to its result; `chunked`: a list of calls of one function."""
 
-    __slots__ = ("args", "chunked", "cost_us", "function", "future", "kwargs", "ref")
+    __slots__ = ("args", "chunked", "cost_us", "function", "future", "kwargs", "number", "outcome", "ref", "ticket")
 
     def __init__(
         self, future: Future[Any], function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any],
@@ -145,6 +146,11 @@ class Call:
         self.kwargs = kwargs
         self.cost_us = 0
         self.ref: ObjectRef[Any] | None = None
+        self.ticket = 0
+        """Positive if the worker may refuse it."""
+        self.number = 0
+        """Its first ticket, which gives the order of submission."""
+        self.outcome: tuple[Any, BaseException | None] | None = None
 
 
 # --- the engine -------------------------------------------------------------------------------------------------------
@@ -184,7 +190,14 @@ class Engine:
         self.prefix: tuple[Any, ...] = ()
         self.initializer = (initializer, tuple(initargs)) if initializer is not None else None
         in_worker = (call, call_chunk) if initializer is None else (call_initialized, call_chunk_initialized)
-        self.remotes: list[RemoteFunction[Any]] = [RemoteFunction(each, options) for each in in_worker]
+        self.turns = Turns() if max_workers == 1 and _may_take_turns(core, options) else None
+        self.one_by_one = max_workers == 1 and self.turns is None
+        self.refused: list[Call] = []
+        """Calls to dispatch again, the next one last. They count as running only for their futures."""
+        self.abandoned = False
+        self.remotes: list[RemoteFunction[Any]] = [
+            RemoteFunction(each if self.turns is None else in_turn(each), options) for each in in_worker
+        ]
         self.own_class: tuple[Any, ClassQueue] | None = None
         self.context = contextvars.copy_context()
         """The creator's context, so that inside a task the calls are that task's children."""
@@ -261,7 +274,7 @@ class Engine:
     def dispatch(self, at_most: int) -> None:
         """Dispatches queued calls while there is capacity. Returns at once if another thread is dispatching."""
         with self.lock:
-            if self.dispatching or not self.queue:
+            if self.dispatching or not (self.queue or self.refused) or not self.has_capacity():
                 return
             self.dispatching = True
         launched: list[bytes] = []
@@ -277,7 +290,7 @@ class Engine:
                     self.arrivals.add(watched)
                 if next_call is None:
                     with self.lock:
-                        if not self.queue or not self.has_capacity():
+                        if not (self.queue or self.refused) or not self.has_capacity():
                             self.dispatching = False
                             return
         except BaseException:
@@ -296,18 +309,26 @@ class Engine:
         self.wake()
 
     def has_capacity(self) -> bool:
+        if self.turns is not None and self.running >= self.turns.window:
+            return False
         return self.load_us < self.max_workers * AHEAD_US
 
     def next_call(self) -> Call | None:
         """Takes the first uncancelled call and counts it as running. Returns None if there is no capacity."""
         with self.lock:
-            while self.queue and self.has_capacity():
-                taken = self.queue.popleft()
-                try:
-                    if not taken.future.set_running_or_notify_cancel():
-                        continue
-                except (RuntimeError, InvalidStateError):
-                    continue  # already completed elsewhere
+            while (self.queue or self.refused) and self.has_capacity():
+                if self.refused:
+                    taken = self.refused.pop()
+                else:
+                    taken = self.queue.popleft()
+                    try:
+                        if not taken.future.set_running_or_notify_cancel():
+                            continue
+                    except (RuntimeError, InvalidStateError):
+                        continue  # already completed elsewhere
+                if self.turns is not None:
+                    taken.ticket = self.turns.ticket(first=not self.running)
+                    taken.number = taken.number or abs(taken.ticket)
                 self.running += 1
                 taken.cost_us = AHEAD_US  # until its function is known
                 self.load_us += AHEAD_US
@@ -322,8 +343,11 @@ class Engine:
             if core_or_none() is not self.core:
                 self.mark_broken("its ftray session has ended: ftray.shutdown() was called", None)
                 raise self.broken_error()
+            if self.abandoned:
+                raise TaskCancelledError()
             target = self.target(taken.function, taken.chunked)
-            ref: ObjectRef[Any] = target.remote.remote(*self.prefix, target.sent, *taken.args, **taken.kwargs)
+            prefix = (taken.ticket, *self.prefix) if taken.ticket else self.prefix
+            ref: ObjectRef[Any] = target.remote.remote(*prefix, target.sent, *taken.args, **taken.kwargs)
         except BaseException as error:
             self.count_down((taken,))
             _complete(taken.future, None, error)
@@ -331,11 +355,11 @@ class Engine:
                 raise
             return False
         taken.ref = ref
-        # The task now holds the user's objects.
-        taken.function = taken.args = taken.kwargs = None  # type: ignore[assignment]
+        if taken.ticket <= 0:  # The task now holds the user's objects.
+            taken.function = taken.args = taken.kwargs = None  # type: ignore[assignment]
         with self.lock:
             self.in_flight[ref._id] = taken
-            cost_us = target.cost_us() if self.max_workers > 1 else AHEAD_US
+            cost_us = AHEAD_US if self.one_by_one else target.cost_us()
             self.load_us += cost_us - taken.cost_us
             taken.cost_us = cost_us
         return True
@@ -357,7 +381,7 @@ class Engine:
         except BaseException as error:  # an internal error: leave no future pending
             log.exception("the thread of an executor failed")
             self.mark_broken(f"its thread failed with {type(error).__name__}: {error}", error)
-            for each in list(self.in_flight.values()):
+            for each in [*self.in_flight.values(), *self.refused]:
                 _complete(each.future, None, self.broken_error())
 
     def serve(self) -> None:
@@ -367,7 +391,7 @@ class Engine:
                 self.take()
                 continue
             with self.lock:
-                if not self.running and not self.queue:
+                if not (self.running or self.queue or self.refused):
                     if self.closing or _exiting:
                         return
                     self.sleeping = True
@@ -392,31 +416,51 @@ class Engine:
         done: list[Call] = []
         while arrived and len(done) < DISPATCH_MAX:
             done.append(self.in_flight.pop(arrived.popleft()))
-        self.count_down(done)
-        if self.queue:
+        if self.turns is None:
+            self.count_down(done)
+        else:
+            done = self.end_turns(self.turns, done)
+        if self.queue or self.refused:
             self.dispatch(sys.maxsize)  # limited by capacity
         done.reverse()
         while done:
             self.complete(done.pop())
 
+    def end_turns(self, turns: Turns, arrived: list[Call]) -> list[Call]:
+        """Counts calls down, and queues the refused ones before anything else can be dispatched. Returns the others."""
+        done, refused = [], []
+        for each in arrived:
+            if each.ticket > 0:
+                each.outcome = self.outcome_of(each)
+                if is_refusal(each.outcome[0]):
+                    each.outcome = None
+                    refused.append(each)
+                    continue
+                each.function = each.args = each.kwargs = None  # type: ignore[assignment]
+            done.append(each)
+        with self.lock:
+            self.count_down(arrived)
+            if refused:
+                self.refused += refused
+                self.refused.sort(key=lambda each: -each.number)
+            turns.on_results(len(done), bool(refused), self.running, bool(self.queue or self.refused))
+        return done
+
     def complete(self, done: Call) -> None:
-        ref, future = done.ref, done.future
-        done.ref = None
+        outcome, done.outcome = done.outcome or self.outcome_of(done), None
+        _complete(done.future, *outcome)
+
+    def outcome_of(self, done: Call) -> tuple[Any, BaseException | None]:
+        """The value or error of a call whose result has arrived. Drops its reference."""
         try:
-            value = self.core.objects.get((ref,), None)[0]
+            return self.core.objects.get_one(done.ref, None), None
         except BaseException as error:
-            ref = None
             if isinstance(error, TaskError) and isinstance(error.cause, InitializerFailed):
                 self.initializer_failed(error)
-                error = self.broken_error()
-            else:
-                error = own_error(error)
-            _complete(future, None, error)
-            del error
-        else:
-            ref = None
-            _complete(future, value, None)
-            del value
+                return None, self.broken_error()
+            return None, own_error(error)
+        finally:
+            done.ref = None
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
@@ -478,6 +522,16 @@ class Engine:
         thread = self.thread
         if thread is not None and thread is not threading.current_thread() and self.pid == os.getpid():
             thread.join()
+
+
+def _may_take_turns(core: Core, options: dict[str, Any]) -> bool:
+    """Not if a retry after an exception would come too late, if calls go to a worker one by one anyway, or if the
+    arguments name checkpoints."""
+    if core.checkpoints is not None or options.get("max_retries") == 0:
+        return False
+    return not any(
+        options.get(name) for name in ("retry_exceptions", "speculative", "max_calls", "timeout_s", "checkpoint")
+    )
 
 
 def _timing_key(function: Callable[..., Any]) -> Any:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from integration.harness import meet, overlap_max, wait_for_file
+from integration.harness import meet, overlap_max, wait_for_file, wait_until
 
 import ftray
 from ftray.exceptions import SerializationError, TaskError, WorkerCrashedError
@@ -236,6 +236,52 @@ def test_calls_for_one_worker_do_not_overtake_those_behind_one_that_waits() -> N
         executor.submit(begun).result()
         first, second = executor.submit(begun, slowly.remote(0.05)), executor.submit(begun)
         assert first.result() < second.result()
+
+
+def test_one_worker_gets_short_calls_ahead_but_none_behind_a_first_call(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ftray.util.executor_engine.Target.cost_us", lambda self: 20)  # whatever the machine's load
+
+    def step(folder: Path | None) -> None:
+        if folder is not None:
+            touch_and_wait(folder / "held", folder / "go")
+
+    first, later = tmp_path / "first", tmp_path / "later"
+    first.mkdir()
+    later.mkdir()
+    with FtrayExecutor(1) as executor:
+        list(executor.map(step, [None] * 10))
+        futures = [executor.submit(step, each) for each in [first, None, *[None] * 20, later, *[None] * 20]]
+        assert futures[1].cancel()
+        (first / "go").touch()
+        wait_until(futures[25].running, what="calls are dispatched behind the one that waits")
+        (later / "go").touch()
+
+
+def test_one_worker_keeps_the_order_through_waits_errors_and_a_crash(tmp_path: Path) -> None:
+    def step(log: Path, i: int, _: Any) -> int:
+        if i == 150 and not log.with_suffix(".died").exists():
+            log.with_suffix(".died").touch()
+            os._exit(1)
+        with log.open("a") as file:
+            file.write(f"{i} ")
+        return 1 // (i % 40) and i
+
+    slowly, log = ftray.remote(num_cpus=0)(time.sleep), tmp_path / "log"
+    special = {
+        70: slowly.remote(0.3),
+        71: bytes(200_000),
+        110: threading.Lock(),
+        260: ftray.remote(lambda: int("x")).remote(),
+    }
+    with FtrayExecutor(1) as executor:
+        futures = [executor.submit(step, log, i, special.get(i)) for i in range(300)]
+    failed = [i for i, future in enumerate(futures) if future.exception() is not None]
+    assert failed == sorted([*range(0, 300, 40), 110, 260])
+    ran = [int(word) for word in log.read_text().split()]
+    assert list(dict.fromkeys(ran)) == [i for i in range(300) if i not in (110, 260)]
+    assert ran[ran.index(150) :] == [i for i in range(150, 300) if i != 260]
 
 
 def test_two_executors_have_workers_of_their_own(tmp_path: Path) -> None:
