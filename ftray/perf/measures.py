@@ -9,6 +9,7 @@ arguments and settling are not timed. Sizes and shapes follow Ray's microbenchma
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import heapq
 import importlib
@@ -18,6 +19,7 @@ import random
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any
@@ -44,6 +46,7 @@ OBJECTS = 10_000
 ARRAY_ITEMS = 40
 REFS = 100_000
 ACTORS = 20
+THREADS = 1_000
 LONG_TASKS, SHORT_TASKS = 6, 2_000
 LONG_S, SHORT_S = 1.0, 0.001
 SETTLE_S = 0.1
@@ -184,6 +187,54 @@ def tasks_sync(system: Any) -> Samples:
 def tasks_in_flight(system: Any) -> Samples:
     task, get = system.remote(remote.nothing), system.get
     yield from rates(lambda: get([task.remote() for _ in range(IN_FLIGHT)]), IN_FLIGHT)
+
+
+def executor_of_one(system: Any) -> Samples:
+    with importlib.import_module("ftray.util.executor").FtrayExecutor(1) as executor:
+        yield from calls_of_executor(executor)
+
+
+def calls_of_executor(executor: Any) -> Samples:
+    def batch() -> None:
+        for future in [executor.submit(remote.nothing) for _ in range(IN_FLIGHT)]:
+            future.result()
+
+    yield from rates(batch, IN_FLIGHT)
+
+
+def waiting_threads(system: Any) -> Samples:
+    """CPU use of a driver whose threads wait in `get` for one running task, in percent of a core."""
+    ref = system.remote(remote.sleep_for).remote(3_600)
+    started = threading.Barrier(THREADS + 1)
+
+    def wait() -> None:
+        started.wait()
+        with contextlib.suppress(Exception):
+            system.get(ref)
+
+    threads = [threading.Thread(target=wait, daemon=True) for _ in range(THREADS)]
+    for thread in threads:
+        thread.start()
+    try:
+        started.wait()
+        time.sleep(IDLE_AFTER_S)
+        while True:
+            before_s, used_s = time.perf_counter(), time.process_time()
+            time.sleep(IDLE_S)
+            yield (time.process_time() - used_s) / (time.perf_counter() - before_s) * 100
+    finally:
+        system.cancel(ref, force=True)
+        for thread in threads:
+            thread.join()
+
+
+def tensor_argument(system: Any) -> Samples:
+    """Milliseconds of a task that gets a tensor by value, and reads from each of its pages."""
+    tensor = importlib.import_module("torch").ones(GET_BYTES // 4)
+    task = system.remote(remote.sample_sum)
+    for _ in range(3):  # Workers import torch, and the store's memory is touched.
+        system.get(task.remote(tensor))
+    yield from durations_ms(lambda: system.get(task.remote(tensor)))
 
 
 def tasks_of_actors(system: Any) -> Samples:

@@ -67,6 +67,9 @@ def main(
         if list_only:
             _list(out, chosen, grown, as_json)
             return 0
+        for absent in [x for x in chosen if x.needs and x.name not in names and not find_spec(x.needs)]:
+            echo(f"{absent.name} is skipped: it needs {absent.needs}, which is not installed")
+            chosen.remove(absent)
         if update_only and (page is None or not page.is_file() or grown):
             raise ValueError("--update needs --write with an existing page, and benchmark names other than growth-*")
         other = {} if against is None else {against: interpreter_of(against, echo)}
@@ -138,7 +141,7 @@ def select(names: Sequence[str]) -> tuple[list[Benchmark], list[Growth]]:
     def wanted(each: str) -> bool:
         return not names or any(each == name if name in everything else each.startswith(name) for name in names)
 
-    there = [each for each in BENCHMARKS if names or not each.needs or find_spec(each.needs) is not None]
+    there = list(BENCHMARKS)
     if not names and machines.why_not():
         there = [each for each in there if not each.namespaces]
     return [each for each in there if wanted(each.name)], [each for each in GROWTH if wanted(each.name)]

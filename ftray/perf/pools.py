@@ -17,7 +17,7 @@ from concurrent.futures import ProcessPoolExecutor
 from ftray.perf import checkpoints, machines, nodes
 from ftray.perf.broadcasts import copies
 from ftray.perf.definitions import COPIES, EXECUTOR, MEMCPY, POOL, SOCKET
-from ftray.perf.measures import IN_FLIGHT, PUT_BYTES, SETTLE_S, Samples, rates
+from ftray.perf.measures import IN_FLIGHT, PUT_BYTES, SETTLE_S, Samples, calls_of_executor, rates
 from ftray.perf.remote import make_block, nothing
 from ftray.store.arena import memory_file
 
@@ -29,14 +29,9 @@ def executor_sync() -> Samples:
         yield from rates(lambda: pool.submit(nothing).result())
 
 
-def executor_in_flight() -> Samples:
-    with ProcessPoolExecutor(PROCESSES) as pool:
-
-        def batch() -> None:
-            for future in [pool.submit(nothing) for _ in range(IN_FLIGHT)]:
-                future.result()
-
-        yield from rates(batch, IN_FLIGHT)
+def executor_in_flight(processes: int = PROCESSES) -> Samples:
+    with ProcessPoolExecutor(processes) as pool:
+        yield from calls_of_executor(pool)
 
 
 def pool_sync() -> Samples:
@@ -70,7 +65,11 @@ def copy_warm() -> Samples:
 
 
 PEERS: Mapping[str, Mapping[str, Callable[[], Samples]]] = {
-    EXECUTOR: {"tasks-sync": executor_sync, "tasks-1000": executor_in_flight},
+    EXECUTOR: {
+        "tasks-sync": executor_sync,
+        "tasks-1000": executor_in_flight,
+        "executor-1": lambda: executor_in_flight(1),
+    },
     POOL: {"tasks-sync": pool_sync, "tasks-1000": pool_in_flight},
     MEMCPY: {"put-100mb": copy_warm},
     SOCKET: {"nodes-transfer": nodes.bare_socket, "machines-transfer": machines.bare_socket},

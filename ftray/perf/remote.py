@@ -29,6 +29,10 @@ def plus_one(array: Any) -> Any:
     return array + 1
 
 
+def sample_sum(tensor: Any) -> float:
+    return float(tensor[::1024].sum())
+
+
 class Counter:
     """An actor."""
 
