@@ -10,6 +10,7 @@ Rejected: Python's `mmap` (before 3.13 each map takes a descriptor, and a model 
 from __future__ import annotations
 
 import errno
+import logging
 import mmap
 import os
 import sys
@@ -20,6 +21,8 @@ from typing import Any, Final
 MADV_POPULATE_WRITE: Final = 23
 """Missing in a Python that was built with an old C library."""
 PRIVATE_MAPS_MAX: Final = 16_384
+
+log = logging.getLogger("ftray.store")
 
 _maps: dict[int, weakref.ref[PrivateMap]] = {}
 
@@ -54,7 +57,11 @@ class PrivateMap:
             return
         if _libc().madvise(self._base, self._size, MADV_POPULATE_WRITE):
             if (code := ctypes.get_errno()) != errno.EINVAL:
-                raise OSError(code, f"a value of {self._size:,} bytes cannot be copied out of the object store")
+                log.warning(
+                    "a tensor or column of %d bytes cannot be copied out of the object store (%s), and may change when "
+                    "the store reuses its memory", self._size, os.strerror(code),
+                )  # fmt: skip
+                return
             pages = memoryview((ctypes.c_char * self._size).from_address(self._base)).cast("B")[:: mmap.PAGESIZE]
             pages[:] = pages.tobytes()  # before Linux 5.14
         self._pin = None
