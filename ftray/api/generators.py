@@ -10,6 +10,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
+from ftray import system
 from ftray.ids import return_id
 from ftray.wire.messages import DYNAMIC
 from ftray.worker.core import Core
@@ -44,13 +45,16 @@ class ObjectRefGenerator(Generic[R]):
     Dropping it stops the task, unless `completed()` is held. It cannot leave the calling process.
     """
 
-    __slots__ = ("__weakref__", "_core", "_ftray_completion_ref", "_ftray_handle_id", "_record")
+    __slots__ = ("__weakref__", "_core", "_ftray_completion_ref", "_ftray_handle_id", "_record", "_turn")
 
     def __init__(self, core: Core, task_id: bytes) -> None:
         self._core = core
         self._ftray_handle_id = return_id(task_id, HANDLE_INDEX)
         self._ftray_completion_ref: ObjectRef[None] = ObjectRef(return_id(task_id, COMPLETION_INDEX), core.objects)
         self._record: StreamRecord = core.streams.records[task_id]
+        self._turn = system.RLock()
+        """Held by the thread that waits for the next item. Others queue here, so that an item does not wake them
+        all."""
 
     def __del__(self) -> None:
         try:
@@ -79,7 +83,15 @@ class ObjectRefGenerator(Generic[R]):
                 return ref  # type: ignore[no-any-return]
             if waiter is None:
                 raise StopIteration
-            self._wait(waiter, head_id)
+            if self._turn.acquire(blocking=False):
+                try:
+                    self._wait(waiter, head_id)
+                finally:
+                    self._turn.release()
+            else:
+                core.objects.remove_waiter([head_id], waiter)
+                with self._turn:
+                    return next(self)
 
     def _wait(self, waiter: Waiter, head_id: bytes) -> None:
         check_current(self._ftray_completion_ref)

@@ -128,6 +128,8 @@ class Poller:
             finally:
                 self._polling = False
                 reactor.reader.release()
+                if reactor.followers:
+                    reactor.wake_follower()
         elif reactor.next_timer_s() == 0.0:
             with reactor.lock:
                 reactor.run_timers()

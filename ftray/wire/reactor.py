@@ -73,6 +73,14 @@ class Handler(Protocol):
     def on_closed(self, link: Link, reason: str) -> None: ...
 
 
+def wake(lock: system.Lock) -> None:
+    """Wakes the thread that sleeps on a lock, or ends its next sleep."""
+    try:
+        lock.release()
+    except RuntimeError:
+        pass  # It has been woken already.
+
+
 class Timer:
     """A pending `call_later`; `cancel` is idempotent."""
 
@@ -241,6 +249,8 @@ class Reactor:
         self.name = name
         self.lock = lock if lock is not None else system.RLock()
         self.reader = system.Lock()
+        self.followers: dict[int, system.Lock] = {}
+        """The locks on which threads sleep that would read, by thread. Whoever releases `reader` wakes one."""
         self.links: dict[int, Link] = {}
         self.connecting: dict[Link, tuple[Connector, Timer]] = {}
         """Links that wait for their TCP connection."""
@@ -282,6 +292,14 @@ class Reactor:
     def open_gate(self) -> None:
         if not self.closed:
             self._gate.modify(self._epoll.fileno(), EPOLLIN)
+
+    def wake_follower(self) -> None:
+        """Lets the latest follower try to become the reader. Needs no lock."""
+        try:
+            _, lock = self.followers.popitem()
+        except KeyError:
+            return
+        wake(lock)
 
     def poll(self, timeout_s: float) -> bool:
         """Waits for events, handles them, runs due timers. The caller holds `reader` and not `lock`.
@@ -836,5 +854,7 @@ class Reactor:
         self._callbacks.clear()
         self._timers.clear()
         self.closed = True
+        while self.followers:
+            self.wake_follower()
         self._gate.close()
         self._epoll.close()

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import errno
+import threading
 
 import pytest
+from integration.harness import wait_until
 from wire_hosts import make_reactor
 
+from ftray.wire.wakeup import Wakeup
 from ftray.worker.runtime.waiting import Waiter, block
 
 
@@ -37,3 +40,29 @@ def test_other_errors_of_a_waiting_thread_are_told() -> None:
     with pytest.raises(OSError, match="Invalid"):
         block(reactor, Waiter(1), None)
     reactor.close()
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_followers_take_over_from_the_reader_or_end_with_the_reactor(closes: bool) -> None:
+    """There is no background loop here that could read instead."""
+    reactor, waiters = make_reactor(name="followers"), [Waiter(1) for _ in range(3)]
+    threads = [threading.Thread(target=block, args=(reactor, waiter, None), daemon=True) for waiter in waiters]
+    with reactor.reader:
+        for thread in threads:
+            thread.start()
+        wait_until(lambda: len(reactor.followers) == 3)
+        if closes:
+            reactor.close()
+            wait_until(lambda: not any(thread.is_alive() for thread in threads))
+            return
+
+    def finish_the_reader() -> None:
+        next(waiter for waiter, thread in zip(waiters, threads) if thread is threading.current_thread()).remaining = 0
+
+    always = Wakeup()
+    always.set()
+    reactor.watch(always.fileno(), finish_the_reader)
+    reactor.wake_follower()
+    wait_until(lambda: not any(thread.is_alive() for thread in threads))
+    reactor.close()
+    always.close()

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from ftray import system
 from ftray.ownership.objects import PENDING
 from ftray.wire.messages import PeerPing, PeerPong, RecallTasks, TasksReturned, WorkerBlocked, WorkerUnblocked
-from ftray.wire.reactor import Link
+from ftray.wire.reactor import Link, wake
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution.task_events import TaskEvents
@@ -42,7 +42,7 @@ class _Probe:
 
     @property
     def lock(self) -> system.Lock:
-        return self.waiter.lock  # a thread that is not the reader sees the answer within 50 ms
+        return self.waiter.lock
 
     @property
     def remaining(self) -> int:
@@ -170,6 +170,8 @@ class CpuRelease:
             requested = probe.pings.pop(message.number)
             pending = any((entry := entries.get(x)) is not None and entry.state is PENDING for x in requested)
             probe.unfinished = pending or not probe.pings
+            if probe.unfinished:
+                wake(probe.lock)
 
 
 def _left(deadline: float | None) -> float | None:

@@ -33,7 +33,7 @@ from ftray.exceptions import UsageError
 from ftray.ownership.streams import Window, item_id
 from ftray.serialization.codec import serialize
 from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
-from ftray.wire.reactor import Link
+from ftray.wire.reactor import Link, wake
 from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.cpu_release import CpuRelease
 from ftray.worker.execution.receiver import TaskReceiver
@@ -421,10 +421,7 @@ def close_quietly(iterator: Any) -> None:
 def _release(waiter: Waiter) -> None:
     """Ends a thread's wait. Two threads may call this at once."""
     waiter.remaining = 0
-    try:
-        waiter.lock.release()
-    except RuntimeError:
-        pass
+    wake(waiter.lock)
 
 
 def _primitives() -> tuple[Callable[[], Any], Callable[[GeneratorRun], Any]]:

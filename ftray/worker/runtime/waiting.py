@@ -1,7 +1,10 @@
 """Waiters for objects (threads, tasks and peers), and the blocking wait of a user thread.
 
 Role: shell. A waiter is registered on reference entries and notified as each becomes ready. In `block`, the thread
-drives the reactor itself unless another one does (see "Threads" in docs/internals/processes.md).
+drives the reactor itself unless another one does (see "Threads" in docs/internals/processes.md). The others are
+*followers*: each sleeps on its waiter's lock until that is done, its time is up, or it is chosen to be the next reader.
+
+Rejected: followers that poll for the reader's place (a thousand of them keep a core busy).
 """
 
 from __future__ import annotations
@@ -11,10 +14,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from ftray import system
 from ftray.ownership.objects import FAILED
+from ftray.wire.reactor import Reactor, wake
 
 if TYPE_CHECKING:
     from ftray.ownership.references import Entry
-    from ftray.wire.reactor import Reactor
+
+SLEEP_MAX_S = 86_400.0
+"""Longer timeouts overflow in the system's calls."""
 
 
 class Waiter:
@@ -30,7 +36,7 @@ class Waiter:
     def ready(self, object_id: bytes, entry: Entry) -> None:
         self.remaining -= 1
         if self.remaining == 0:
-            self.lock.release()
+            wake(self.lock)
 
 
 class GetWaiter(Waiter):
@@ -51,7 +57,7 @@ class GetWaiter(Waiter):
             self.remaining = 1
         self.remaining -= 1  # below 0, the thread has already been released
         if self.remaining == 0:
-            self.lock.release()
+            wake(self.lock)
 
 
 class Answer:
@@ -94,7 +100,7 @@ def wait_lock(lock: system.Lock, timeout_s: float) -> bool:
 
 
 class Waits(Protocol):
-    """A waiter for `block`: done when nothing remains. The lock is released then, or another thread rechecks."""
+    """A waiter for `block`: done when nothing remains. Whoever makes it so must `wake` its lock."""
 
     @property
     def lock(self) -> system.Lock: ...
@@ -110,17 +116,11 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
     """
     deadline = None if timeout_s is None else system.monotonic() + timeout_s
     reader = reactor.reader
-    while waiter.remaining > 0:
-        if not reader.acquire(blocking=False):
-            left = 0.05 if deadline is None else min(0.05, deadline - system.monotonic())
-            # Bounded, so that this thread takes over when the current reader leaves.
-            if left <= 0 or (wait_lock(waiter.lock, left) and waiter.remaining <= 0):
-                break
-            continue
+    if waiter.remaining > 0 and (reader.acquire(blocking=False) or _follow(reactor, waiter, deadline)):
         try:
             reactor.close_gate()
             while waiter.remaining > 0:
-                left = -1.0 if deadline is None else deadline - system.monotonic()
+                left = -1.0 if deadline is None else min(deadline - system.monotonic(), SLEEP_MAX_S)
                 if deadline is not None and left <= 0:
                     break
                 timer = reactor.next_timer_s()
@@ -137,5 +137,28 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
         finally:
             reactor.open_gate()
             reader.release()
-        break
+            if reactor.followers:
+                reactor.wake_follower()
     return waiter.remaining <= 0
+
+
+def _follow(reactor: Reactor, waiter: Waits, deadline: float | None) -> bool:
+    """Sleeps while another thread reads. True if this one has become the reader; False if its wait is over."""
+    followers, lock, thread = reactor.followers, waiter.lock, system.get_ident()
+    try:
+        while waiter.remaining > 0:
+            followers[thread] = lock  # first, so that a reader who leaves from now on finds it
+            if reactor.closed:
+                break
+            if reactor.reader.acquire(blocking=False):
+                return True
+            left = -1.0 if deadline is None else min(deadline - system.monotonic(), SLEEP_MAX_S)
+            if deadline is not None and left <= 0:
+                break
+            wait_lock(lock, left)
+        wake(lock)  # Another thread may share the waiter.
+        return False
+    finally:
+        followers.pop(thread, None)
+        if followers and not reactor.reader.locked():  # This thread may have been chosen.
+            reactor.wake_follower()
