@@ -21,23 +21,18 @@ _REDUCERS = (
 """A class's module and name, and its reducer's."""
 
 _found: dict[type, tuple[str, str]] = {}
-_classes: tuple[type, ...] = ()
-_missing = [row[0] for row in _REDUCERS]
+_missing = {row[0] for row in _REDUCERS}
 
 
 def data_classes() -> tuple[type, ...]:
     """The loaded classes that have a reducer here, as do their subclasses."""
-    global _classes, _missing
     if not sys.modules.keys().isdisjoint(_missing):
-        missing = []
         for module, name, home, reducer in _REDUCERS:
             kind = getattr(sys.modules.get(module), name, None)
             if isinstance(kind, type):
                 _found[kind] = home, reducer
-            else:
-                missing.append(module)
-        _classes, _missing = tuple(_found), missing
-    return _classes
+                _missing.discard(module)
+    return tuple(_found)
 
 
 def reduce_data(value: Any, out_of_band: bool) -> Any:
