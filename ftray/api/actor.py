@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Union, overload
 
 import msgspec
 
+from ftray import system
 from ftray.api.actor_facts import (
     ClassFacts,
     HandleFacts,
@@ -30,7 +31,7 @@ from ftray.api.actor_handles import ActorHandle as ActorHandle
 from ftray.api.actor_handles import ActorMethod as ActorMethod
 from ftray.api.actor_handles import _load_handle as _load_handle  # pickled handles use this path
 from ftray.api.arguments import pack
-from ftray.api.entry import get_core, running_core
+from ftray.api.entry import OWN_THREADS, get_core, running_core
 from ftray.api.fostering import foster
 from ftray.api.job_config import default_lifetime
 from ftray.api.options import ACTOR_OPTIONS, METHOD_OPTIONS, check_options, check_text, missing, resource_needs
@@ -48,6 +49,7 @@ from ftray.wire.placement import Where
 from ftray.worker.core import Core, core_or_none
 from ftray.worker.objects.refs import ObjectRef, check_current
 from ftray.worker.rpc.gcs_access import HANDLES
+from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_creation import NONE_PICKLED
 from ftray.worker.submission.task_submitter import INDEX0
@@ -509,10 +511,13 @@ def kill(actor: ActorHandle, *, no_restart: bool = True) -> None:
 def exit_actor() -> None:
     """Exits the calling actor immediately, without a restart. Its pending calls fail with ActorDiedError.
 
-    In an async actor any coroutine may call this, including a background task. Raises RuntimeError outside an actor.
+    Any thread or coroutine of the actor may call this, also in the background. Raises RuntimeError outside an actor.
     """
     worker = running_core().worker_state
     if worker is None or worker.actor is None:
         raise RuntimeError("exit_actor is for methods of actors")
     worker.request_exit("exit_actor was called")
+    thread = system.current_thread()
+    if current_task.get() is None and thread is not system.main_thread() and not thread.name.startswith(OWN_THREADS):
+        raise SystemExit  # any other exception would be reported as a failure of the user's thread
     raise ActorExit

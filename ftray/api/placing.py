@@ -105,7 +105,11 @@ def _in_group(strategy: PlacementGroupSchedulingStrategy, needs: Mapping[str, fl
 
 def is_placed(options: Mapping[str, Any]) -> bool:
     """Whether the options set a placement, even the default one. If so, no placement group captures the call."""
-    return not _is_unset(options.get("scheduling_strategy")) or options.get("placement_group", "default") != "default"
+    return (
+        not _is_unset(options.get("scheduling_strategy"))
+        or options.get("placement_group", "default") != "default"
+        or bool(options.get("label_selector"))
+    )
 
 
 def _is_unset(strategy: Any) -> bool:

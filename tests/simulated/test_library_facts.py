@@ -160,3 +160,35 @@ def test_retry_exceptions_applies_to_the_cause_of_a_user_code_exception(cluster)
     ftray.get(fail_once.remote(KeyError()))
     with pytest.raises(UserCodeException):
         ftray.get(fail_once.remote(ValueError()))
+
+
+@simulated()
+def test_a_label_selector_keeps_a_child_out_of_a_capturing_placement_group(cluster):
+    @ftray.remote(num_cpus=0)
+    def group_id():
+        return ftray.get_runtime_context().get_placement_group_id()
+
+    @ftray.remote
+    def parent():
+        here = {"ray.io/node-id": ftray.get_runtime_context().get_node_id()}
+        return ftray.get([group_id.remote(), group_id.options(label_selector=here).remote()])
+
+    group = placement_group([{"CPU": 1}])
+    inside = parent.options(placement_group=group, placement_group_capture_child_tasks=True)
+    assert ftray.get(inside.remote()) == [group.id.hex(), None]
+    remove_placement_group(group)
+
+
+@simulated()
+def test_a_background_thread_ends_its_actor_without_an_error(cluster, tmp_path):
+    def leave():
+        try:
+            ftray.exit_actor()
+        except SystemExit:  # the only exception that a thread does not report
+            (tmp_path / "quiet").touch()
+
+    actor = Padder.options(max_restarts=0).remote(b"")
+    actor.__ray_call__.remote(lambda self: [thread := system.Thread(target=leave), thread.start(), thread.join()][1])
+    wait_for_file(tmp_path / "quiet", TIMEOUT_S)
+    with pytest.raises(ActorDiedError):
+        ftray.get(actor.pad.remote(b""))
