@@ -14,6 +14,7 @@ _RESOURCES = "say what tasks and actors need (`num_cpus`, `resources={...}`) and
 _CLIENT = "`ftray.init(address=...)` joins a cluster from any machine, and `ftray job submit` runs a program on it"
 _CALLS = "pass the references that `.remote()` returns on as arguments of other calls"
 _LIBRARY = "it is a library on top of Ray Core, and ftray is in the place of Ray Core alone"
+_UNDER_ALIAS = "a program that imports it from an installed Ray runs on ftray with `ftray run`"
 
 ABSENT = {
     "ftray.util.collective": "use torch.distributed or MPI between your actors",
@@ -26,12 +27,12 @@ ABSENT = {
     "ftray.workflow": f"{_CALLS}, and keep results that must last in files",
     "ftray.experimental.channel": "pass references between actors, or use `ftray.util.queue`",
     "ftray.experimental.collective": "use torch.distributed or MPI between your actors",
-    "ftray.data": f"{_LIBRARY}; `ftray.util.dask` runs Dask's data frames and arrays",
-    "ftray.train": f"{_LIBRARY}; run the loop of your training in actors, with torch.distributed between them",
-    "ftray.tune": f"{_LIBRARY}; run trials as tasks, and let a library such as Optuna choose their parameters",
+    "ftray.data": f"{_LIBRARY}; {_UNDER_ALIAS}, and `ftray.util.dask` runs Dask's data frames and arrays",
+    "ftray.train": f"{_LIBRARY}; {_UNDER_ALIAS}",
+    "ftray.tune": f"{_LIBRARY}; {_UNDER_ALIAS}",
     "ftray.serve": f"{_LIBRARY}; put a web framework such as FastAPI in front of actors",
     "ftray.rllib": _LIBRARY,
-    "ftray.air": _LIBRARY,
+    "ftray.air": f"{_LIBRARY}; {_UNDER_ALIAS}",
     "ftray.llm": _LIBRARY,
 }
 """Module name -> suggested alternative."""

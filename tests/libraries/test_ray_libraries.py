@@ -19,7 +19,7 @@ PROGRAMS = Path(__file__).parent / "ray_libraries"
 def test_cases(library: str, faults: bool, tmp_path: Path) -> None:
     program = PROGRAMS / f"{library}_cases.py"
     names = re.findall(r"^def case_(\w+)", program.read_text(), re.MULTILINE)
-    cases = [name for name in names if name.startswith(("killed_", "drained_")) == faults]
+    cases = [name for name in names if name.startswith("killed_") == faults]
     assert cases
     done = subprocess.run(
         [*FTRAY_RUN, str(program), *cases],

@@ -79,4 +79,4 @@ def fits_a_bundle(needs: Mapping[str, float], bundles: Iterable[Mapping[str, flo
 
 def refuse_memory_info(*args: Any, **kwargs: Any) -> NoReturn:
     """Data asks after each execution, and leaves spilling out of its statistics if that fails."""
-    raise NotImplementedError("this would query every node: use `ftray status` or `ftray memory` instead")
+    raise NotImplementedError("this would query every node: use `ftray memory` instead")

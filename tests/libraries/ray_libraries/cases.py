@@ -12,7 +12,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+import traceback
+from collections.abc import Iterator
 from pathlib import Path
 
 import ray
@@ -40,7 +41,7 @@ class Nodes:
         self.add()
 
     @contextlib.contextmanager
-    def on_request(self, marker: Path, act: Callable[[str], None] | None = None) -> Iterator[None]:
+    def on_request(self, marker: Path) -> Iterator[None]:
         """Replaces the node of the first worker that calls `request_fault(marker)` during the block."""
         ended, struck = threading.Event(), []
 
@@ -48,7 +49,7 @@ class Nodes:
             while not ended.wait(0.02):
                 if marker.exists():
                     node_id = marker.read_text()
-                    (act or self.replace)(node_id)
+                    self.replace(node_id)
                     struck.append(node_id)
                     return
 
@@ -89,16 +90,22 @@ def crash_once(marker: Path) -> None:
 
 def main(program: dict[str, object]) -> None:
     cases = {name.removeprefix("case_"): case for name, case in program.items() if name.startswith("case_")}
-    nodes = Nodes()
+    nodes, failures = Nodes(), []
     try:
         ray.init(address=nodes.cluster.address)
         for name in sys.argv[1:] or cases:
             with tempfile.TemporaryDirectory() as folder:
                 began = time.monotonic()
-                cases[name](nodes, Path(folder))
-                print(f"\npassed {name} in {time.monotonic() - began:.1f} s", flush=True)
+                try:
+                    cases[name](nodes, Path(folder))
+                except Exception:
+                    failures.append(f"case {name} failed: {traceback.format_exc()}")
+                    print(failures[-1], flush=True)
+                print(f"\ncase {name} took {time.monotonic() - began:.1f} s", flush=True)
     finally:
         ray.shutdown()
         nodes.cluster.shutdown()
+    if failures:
+        sys.exit("\n".join(failures))
     if ray.__name__ == "ftray":
         assert "ray/_raylet.so" not in Path("/proc/self/maps").read_text()
