@@ -66,6 +66,10 @@ class tqdm(_Bar):  # type: ignore[misc]
             options["leave"] = False
         super().__init__(*args, **{name: value for name, value in options.items() if value is not None})
 
+    def __bool__(self) -> bool:
+        """Ray Data tests whether it has a bar. tqdm's own answer depends on the total, and raises without one."""
+        return True
+
     def display(self, msg: str | None = None, pos: int | None = None) -> bool:
         """tqdm calls this to draw the bar, or with an empty `msg` to erase it. Returns whether the cursor has moved."""
         if self._next_line_s is None:
