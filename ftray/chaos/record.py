@@ -181,6 +181,8 @@ class Run(msgspec.Struct, kw_only=True):
         """The verdict in one line."""
         if self.outcome == "failed" and self.diagnosis is not None:
             return f"Checks failed. {self.diagnosis.line}"
+        if self.outcome == "broken" and self.error:
+            return f"{ENDS['broken']}: {self.error.splitlines()[0].rstrip('.')}"
         left_out = [f". Not checked: {'; '.join(self.left_out)}"] if self.left_out else []
         return "".join([self.undecided or ENDS[self.outcome or "broken"], *left_out])
 

@@ -83,18 +83,25 @@ ray.get([charge.remote(order) for order in range(20)])
 
 def test_a_hang_shows_stacks_and_what_is_waited_for(tmp_path: Path) -> None:
     program = """
-@ftray.remote
-def work():
-    while os.path.exists(lock):  # left by an attempt that was killed
-        time.sleep(0.1)
-    open(lock, "w").close()
+@ftray.remote(durable=True)
+class Lock:
+    free = True
+    def set(self, free):
+        was, self.free = self.free, free
+        return was
 
-lock = f"lock-{os.getpid()}"
-ftray.get(work.remote())
+@ftray.remote
+def work(lock):
+    while not ftray.get(lock.set.remote(False)):
+        time.sleep(0.1)
+    ftray.get(lock.set.remote(True))
+
+ftray.get(work.remote(Lock.remote()))
 """
     _, printed = chaos(tmp_path, program, "job.py")
-    assert "the program hangs" in last_line(printed) and "waits for work at job.py:10" in last_line(printed), printed
-    assert "job.py:6 work" in printed
+    for words in ("the program hangs", "waits for work at job.py:16", "before it called Lock.set", "task work"):
+        assert words in last_line(printed), printed
+    assert "job.py:12 work" in printed or "job.py:13 work" in printed
 
 
 def test_an_actor_that_cannot_restart_is_killed_and_the_kernel_is_not_blamed(tmp_path: Path) -> None:

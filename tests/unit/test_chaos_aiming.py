@@ -16,7 +16,7 @@ FETCH, WRITE = Site("fetch", Callee("fetch"), 10, 200), Site("write", Callee("wr
 def test_the_first_faults_reach_each_function_and_actor_late_in_its_calls() -> None:
     first = list(islice(aims([FETCH, ADD, READ, WRITE], Random(1)), 5))
     assert [(aim.target, aim.site, aim.moment) for aim in first] == [
-        ("actor", ADD, "end"), ("worker", WRITE, "end"), ("worker", FETCH, "end"), ("node", FETCH, "after"),
+        ("actor", ADD, "end"), ("worker", WRITE, "end"), ("worker", FETCH, "end"), ("node", ADD, "end"),
         ("worker", FETCH, "middle"),
     ]  # fmt: skip
     assert first[0].call > 15

@@ -117,7 +117,10 @@ def test_a_slowed_run_acquits_a_bare_timing_but_not_a_lost_result() -> None:
     assert judge.check().verdict == "held"
     judge = judged(["30"], "27")
     judge.learn(ran("28", slowed=True))
-    assert judge.check().verdict == "failed"
+    assert "only delayed" in judge.diagnosis().remedy
+    judge = judged(["job 9: 9\njob 2: 11\njob 3: 14\nall 14"], "job 9: 9\njob 3: 12\njob 2: 14\nall 14")
+    judge.learn(ran("job 2: 2\njob 3: 5\njob 9: 14\nall 14", slowed=True))
+    assert judge.check().verdict == "held"
 
 
 def test_runs_that_no_fault_struck_prove_nothing() -> None:

@@ -28,8 +28,8 @@ HALVED_MS_MIN = 10.0
 """A shorter call cannot be hit in its middle."""
 
 Target = Literal["worker", "actor", "node", "leader"]
-Moment = Literal["middle", "end", "after"]
-"""While the call runs; when it has run and not replied; when it has replied."""
+Moment = Literal["middle", "between", "end", "after"]
+"""While the call runs; before its own last call of an actor; when it has run and not replied; when it has replied."""
 
 
 class Site(msgspec.Struct, frozen=True):
@@ -41,6 +41,8 @@ class Site(msgspec.Struct, frozen=True):
     took_ms: float = 0.0
     attempts: int = 0
     """The most retries that a call needed without faults."""
+    last_call: str = ""
+    """If it calls actors several times: the last method, which typically releases or acknowledges something."""
 
     @property
     def spared(self) -> bool:
@@ -63,6 +65,7 @@ class Aim(msgspec.Struct, frozen=True):
         call = f"call {self.call} of {self.site.name}"
         when = {
             "middle": f"while {call} ran",
+            "between": f"while {call} ran and before it called {self.site.last_call}",
             "end": f"after {call} had run and before it replied",
             "after": f"just after {call}",
         }
@@ -89,11 +92,13 @@ def aims(sites: Sequence[Site], rng: Random) -> Iterator[Aim]:
     ends = [aim(site, "end") for site in (*first, *(site for site in able if site not in first))]
     long = sorted((site for site in able if site.took_ms >= HALVED_MS_MIN), key=lambda site: site.callee.actor)
     middles = [aim(site, "middle", low=0.2, high=0.7) for site in long]
-    # Objects are made early and read later.
-    nodes = [aim(site, "after", "node", 0.6, 1.0) for site in able if machines]
+    betweens = [aim(site, "between", low=0.2, high=0.7) for site in able if site.last_call]
+    # Objects are made early and read later. A reader that dies with their node needs them again.
+    nodes = [aim(site, "end", "node") for site in able[1:] if machines]
+    nodes[1:1] = [aim(site, "after", "node", 0.6, 1.0) for site in able[:1] if machines]
     leader = [aim(site, "middle", "leader") for site in able[:1] if machines]
-    yield from (*ends[:3], *nodes[:1], *middles[:1], *ends[3:5], *middles[1:2], *nodes[1:2], *leader)
-    yield from (*ends[5:], *middles[2:], *nodes[2:])
+    yield from (*ends[:2], *betweens[:1], *ends[2:3], *nodes[:1], *middles[:1], *ends[3:5], *betweens[1:2])
+    yield from (*middles[1:2], *nodes[1:2], *leader, *ends[5:], *betweens[2:], *middles[2:], *nodes[2:])
     while able:
         site = rng.choice(able)
         moments: list[Moment] = ["end", "middle", "after"]

@@ -233,7 +233,8 @@ class ScriptEngine(Engine):
             and (call.pid in fault.pids or call.node in nodes)
         }
         calls = sorted(last.values(), key=lambda call: (not call.tripped, -call.at_ms))
-        return Strike(text, tuple(dict.fromkeys(call.callee for call in calls)), bool(nodes))
+        halfway = bool(calls) and calls[0].event != "end"
+        return Strike(text, tuple(dict.fromkeys(call.callee for call in calls)), bool(nodes), halfway)
 
     def _take(self, driver: ScriptDriver, done: Round, text: str = "") -> None:
         """Hands a run of the fault phase to the judge. `text` describes its only fault."""
@@ -351,10 +352,12 @@ class AimedEngine(ScriptEngine):
         self.run.faults = campaign.faults
         for number, aim in enumerate(aiming.aims(self._sites, self._rng), 1):
             trip = Trip(aim.site.name, aim.call, hold=aim.moment != "after" and aim.target != "leader")
+            if aim.moment == "between":
+                trip = msgspec.structs.replace(trip, before=aim.site.last_call)
             if aim.target == "node":
                 trip = msgspec.structs.replace(trip, nodes=[node.name for node in context.cluster.nodes[1:]])
             fault = campaign.add("kill", aim.target, clock_ms() - begin_ms)
-            fault.why_not = f"the run did not reach call {aim.call} of {aim.site.name} where it could be hit"
+            fault.why_not = f"call {aim.call} of {aim.site.name} was not reached"
             done = self._run_once(context, [trip], functools.partial(self._fire, context, aim, fault))
             self._take(self._scripts[0], done, fault.victim)
             self._settle(context)
@@ -371,9 +374,9 @@ class AimedEngine(ScriptEngine):
         if not self._watch.tripped or not self._scripts[0].in_program:
             return
         call = self._watch.tripped[-1]
-        moment: Moment = "middle" if call.event == "start" else "after" if aim.moment == "after" else "end"
-        wait_ms = {"middle": aim.after_ms if aim.moment == "middle" else math.inf, "end": 0, "after": REPLIED_MS}
-        if fault.at_ms is None and clock_ms() >= call.at_ms + wait_ms[moment]:
+        moment: Moment = "middle" if call.event == "start" else "after" if aim.moment == "after" else call.event
+        wait_ms = {"middle": aim.after_ms if aim.moment == "middle" else math.inf, "after": REPLIED_MS}
+        if fault.at_ms is None and clock_ms() >= call.at_ms + wait_ms.get(moment, 0):
             assert self._campaign is not None
             self._campaign.inject(fault.number, functools.partial(_kill, aim=aim, call=call, moment=moment))
             if fault.at_ms is None and moment != "middle":

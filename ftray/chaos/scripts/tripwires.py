@@ -47,12 +47,14 @@ class Trip(msgspec.Struct, frozen=True):
     """Or it sleeps there."""
     nodes: list[str] | None = None
     """Only on these."""
+    before: str = ""
+    """It holds earlier, if it calls this method after another call of an actor."""
 
 
 class Call(msgspec.Struct, frozen=True):
     """A line of the log."""
 
-    event: Literal["start", "end"]
+    event: Literal["start", "between", "end"]
     site: str
     callee: Callee
     pid: int
@@ -62,6 +64,8 @@ class Call(msgspec.Struct, frozen=True):
     at_ms: float
     took_ms: float = 0.0
     tripped: bool = False
+    last_call: str = ""
+    """See `Site`."""
 
 
 def _append(path: Path, value: Any) -> None:
@@ -111,6 +115,8 @@ class _Worker:
         self._counters: dict[str, int] = {}
         self._logged: Counter[tuple[str, int]] = Counter()
         self._running: dict[bytes, tuple[Call, Trip | None]] = {}
+        self._called: dict[bytes, str] = {}
+        """The `last_call` of the running calls that have called an actor."""
 
     def start_task(self, message: Any) -> None:
         if message.function_id not in self._functions:
@@ -147,12 +153,21 @@ class _Worker:
                     return trip
         return None
 
+    def calls_actor(self, task_id: bytes, method: str) -> None:
+        if task_id in self._running:
+            call, trip = self._running[task_id]
+            self._called[task_id] = method if task_id in self._called else ""
+            if trip is not None and trip.before == method == self._called[task_id]:
+                self._reach(call, trip, "between")
+
     def end(self, message: Any) -> None:
-        call, trip = self._running.pop(message.task_id, (None, None))
-        if call is not None:
-            now_ms = clock_ms()
-            ended = msgspec.structs.replace(call, event="end", at_ms=now_ms, took_ms=now_ms - call.at_ms)
-            _append(self._folder / "log", ended)
+        if message.task_id in self._running:
+            self._reach(*self._running.pop(message.task_id), "end", self._called.pop(message.task_id, ""))
+
+    def _reach(self, call: Call, trip: Trip | None, event: str, last_call: str = "") -> None:
+        now_ms = clock_ms()
+        changes = {"event": event, "at_ms": now_ms, "took_ms": now_ms - call.at_ms, "last_call": last_call}
+        _append(self._folder / "log", msgspec.structs.replace(call, **changes))
         if trip is not None:
             time.sleep(trip.delay_s)
             deadline = time.monotonic() + HOLD_S
@@ -166,6 +181,8 @@ def install(text: str) -> None:
     from ftray.worker.actor_host.modes import ActorMethods
     from ftray.worker.execution.executor import task_hooks
     from ftray.worker.execution.results import ResultWriter
+    from ftray.worker.runtime.context import current_task
+    from ftray.worker.submission.actor_submitter import ActorSubmitter
 
     node, _, root = text.partition(":")
     worker = functools.cache(lambda: _Worker(root, node))  # first called in the worker
@@ -177,6 +194,10 @@ def install(text: str) -> None:
     def called(message: Any) -> None:
         if not message.method.startswith(("__ftray", "__ray")):
             worker().start(message, f"{actors[0].name}.{message.method}", actors[0], message.actor_id.hex())
+
+    def calling(calls: Any, task: Any, *_: Any) -> None:
+        if (context := current_task.get()) is not None:
+            worker().calls_actor(context.task_id, f"{calls.name}.{task.method}")
 
     def items(generator: Iterator[Any], message: Any) -> Iterator[Any]:
         yield from generator
@@ -195,6 +216,7 @@ def install(text: str) -> None:
     task_hooks.append(lambda message: None if message is None else worker().start_task(message))
     _before(ActorMethods, "__init__", hosted)
     _before(ActorMethods, "method", called)
+    _before(ActorSubmitter, "submit", calling)
     ResultWriter.succeed = returned  # type: ignore[method-assign,assignment]
     _before(ResultWriter, "fail", lambda link, message, *_: worker().end(message))
     for name in ("succeed", "fail"):
@@ -249,6 +271,7 @@ class Watch:
                 _counter_of(self._folder, name).stat().st_size,
                 statistics.median([call.took_ms for call in calls if call.event == "end"] or [0.0]),
                 max(call.attempt for call in calls),
+                statistics.mode([call.last_call for call in calls if call.last_call] or [""]),
             )
             for name, calls in by_site.items()
         ]  # fmt: skip

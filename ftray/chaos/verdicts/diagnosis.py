@@ -14,6 +14,10 @@ import msgspec
 from ftray.chaos.record import RESULTS, Diagnosis
 
 IDEMPOTENT = "make its write idempotent (write under a key or file name of the call, and replace instead of appending)"
+DELAYED = (
+    "the result also changes if a call is only delayed, and every retry is a delay: wait for all results without a "
+    "timeout, and do not depend on their order"
+)
 
 
 class Callee(msgspec.Struct, frozen=True):
@@ -38,6 +42,8 @@ class Strike(msgspec.Struct, frozen=True):
     """What ran or lived on the victim."""
     node: bool = False
     """A whole node was hit."""
+    halfway: bool = False
+    """The call that it hit had not run to its end."""
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -55,7 +61,7 @@ def diagnose(finding: Finding, strikes: Sequence[Strike]) -> Diagnosis:
     if not suspects:
         return Diagnosis(RESULTS, finding.text, strikes[-1].text if strikes else "", "", _remedy(finding, None))
     strike, callee = max(suspects, key=lambda suspect: _suspicion(finding, suspect[1]))
-    return Diagnosis(RESULTS, finding.text, strike.text, callee.described(), _remedy(finding, callee))
+    return Diagnosis(RESULTS, finding.text, strike.text, callee.described(), _remedy(finding, callee, strike.halfway))
 
 
 def _suspicion(finding: Finding, callee: Callee) -> tuple[bool, int]:
@@ -65,7 +71,7 @@ def _suspicion(finding: Finding, callee: Callee) -> tuple[bool, int]:
     return named, 0 if callee.durable else 2
 
 
-def _remedy(finding: Finding, callee: Callee | None) -> str:
+def _remedy(finding: Finding, callee: Callee | None, halfway: bool = False) -> str:
     error = finding.text if finding.kind == "error" else ""
     name = callee.name if callee is not None else "the task"
     if re.search(r"OwnerDiedError|ObjectLostError|ObjectReconstruction", error):
@@ -102,4 +108,9 @@ def _remedy(finding: Finding, callee: Callee | None) -> str:
         return f"{name} keeps its state, but what a repeated call does outside it happens twice: {IDEMPOTENT}"
     if not callee.retries:
         return f"{name} has max_retries=0, so its work was lost: allow retries, and {IDEMPOTENT}"
+    if halfway:
+        return (
+            f"{name} died halfway and ran again, so its first side effects happened twice, and what it had taken may "
+            f"be lost: {IDEMPOTENT}, and remove an item of work only when it is done"
+        )
     return f"{name} ran again, so its side effects (files, calls of actors) happened twice: {IDEMPOTENT}"

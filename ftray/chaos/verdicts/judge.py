@@ -16,14 +16,19 @@ import msgspec
 
 from ftray.chaos.record import RESULTS, Check, Diagnosis
 from ftray.chaos.verdicts.comparison import Expectation
-from ftray.chaos.verdicts.diagnosis import Finding, Strike, diagnose
+from ftray.chaos.verdicts.diagnosis import DELAYED, Finding, Strike, diagnose
 from ftray.chaos.verdicts.lines import row_of
 from ftray.chaos.verdicts.observation import Content, Observation
 from ftray.chaos.verdicts.template import Template
 
 ERROR_LINES, ERROR_CHARS = 15, 200
+TOTALS_MAX = 2
+"""If a delay changes more lines than this, they follow the order of completion, like a running total."""
 OUTPUT = "the output"
 _EXCEPTION = re.compile(r"(?:[\w.]+\.)?(\w*(?:Error|Exception|Interrupt|Exit|Empty|Full)\b(?:\(\w+\))?(?::.*)?)")
+_OUR_FRAME = re.compile(
+    r'^  File "(?:.*/ftray/(?:api|worker|chaos|sim)/.*|<string>|<frozen runpy>)", .*\n(?:    .*\n)*', re.M
+)
 _KERNEL = "SIGKILL comes from outside"
 """The start of ftray's guess at the cause of a SIGKILL, which is wrong for an injected one."""
 
@@ -44,7 +49,7 @@ def failure_of(observation: Observation, struck: bool = False) -> Finding | None
     if observation.exit_code:
         code = observation.exit_code
         text = f"the program ended with {f'exit code {code}' if code > 0 else f'signal {-code}'}"
-        lines = observation.errors.strip().splitlines() or list(observation.output.lines)
+        lines = _OUR_FRAME.sub("", observation.errors).strip().splitlines() or list(observation.output.lines)
         lines = [line for line in lines if not (struck and _KERNEL in line)]
         raised = next((found[1] for line in reversed(lines) if (found := _EXCEPTION.fullmatch(line))), "")
         cause = raised.partition(". ")[0][:ERROR_CHARS]
@@ -59,13 +64,18 @@ class Judge:
 
     def __init__(self, users_check: bool = False) -> None:
         self._users_check = users_check
+        self._drops_late = False
         self.references: list[Observation] = []
         self.trials: list[Trial] = []
         self._expectations: dict[str, Expectation] | None = None
 
     def learn(self, observation: Observation) -> None:
         """Takes an undisturbed run. One that has failed teaches nothing."""
-        if failure_of(observation) is None and not (observation.slowed and self._has_lost(observation)):
+        if failure_of(observation) is not None:
+            return
+        if observation.slowed and self._has_lost(observation):
+            self._drops_late = True
+        else:
             self.references.append(observation)
             self._expectations = None
 
@@ -99,7 +109,8 @@ class Judge:
         for name, content in self._contents(slowed).items():
             if name in self._expected and self._expected[name].compare(content)[0] and not content.binary:
                 found = Template([run[name].lines for run in plain], slowed.duration_s).compare(content.lines)
-                if len(found.unexpected) < len(found.missing) or _sum(found.unexpected) < _sum(found.missing):
+                smaller = len(found.missing) <= TOTALS_MAX and _sum(found.unexpected) < _sum(found.missing)
+                if len(found.unexpected) < len(found.missing) or smaller:
                     return True
         return False
 
@@ -135,7 +146,12 @@ class Judge:
 
     def diagnosis(self) -> Diagnosis | None:
         """Of the first failed trial."""
-        return next((diagnose(finding, trial.strikes) for trial, finding in self.failures()), None)
+        for trial, finding in self.failures():
+            found = diagnose(finding, trial.strikes)
+            if self._drops_late and finding.kind in ("output", "file"):
+                found.remedy = DELAYED
+            return found
+        return None
 
     def unchecked(self) -> list[str]:
         """The parts of the output and the files that are not compared, each to follow "not checked:"."""

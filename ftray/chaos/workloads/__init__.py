@@ -68,7 +68,9 @@ WORKLOADS: dict[str, WorkloadInfo] = {
         tasks=False,
     ),
     "groups": WorkloadInfo("ftray.chaos.workloads.groups", "tasks and an actor in a placement group", actors=True),
-    "mixed": WorkloadInfo("ftray.chaos.workloads.mixed", "the above and random programs, in turn", actors=True, sized=True,),
+    "mixed": WorkloadInfo(
+        "ftray.chaos.workloads.mixed", "all of the above and random programs, in turn", actors=True, sized=True
+    ),
     "random": WorkloadInfo(
         "ftray.chaos.workloads.random_programs", "random programs, judged by the faults that hit each", actors=True,
         traced=False, kinds=("kill", "freeze", "drain", "restart", "power"),
