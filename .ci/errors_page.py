@@ -17,7 +17,7 @@ sys.path.insert(0, str(ROOT))
 
 from ftray import exceptions  # noqa: E402
 
-NEVER = frozenset(("CrossLanguageError", "ObjectFetchTimedOutError", "ReferenceCountingAssertionError"))
+NEVER = frozenset(("CrossLanguageError", "RayOnlyError", "ObjectFetchTimedOutError", "ReferenceCountingAssertionError"))
 
 HEAD = """\
 # Errors
@@ -72,6 +72,12 @@ The worker ... (pid ...) on node ... was killed by SIGSEGV while running crash..
 SIGSEGV
 ```
 
+A call whose argument has failed raises the argument's error, always as a `TaskError` too. That tells the death of
+an actor that was to produce an argument from the death of the actor that was called.
+
+Invalid arguments and options raise built-in errors. Where Ray raises another type, such as `ValueError` for an unknown
+option, the error is an instance of both.
+
 ## Reference
 """
 
@@ -94,7 +100,10 @@ def aliases() -> list[tuple[str, str]]:
     return [
         (name, each.__name__)
         for name, each in vars(exceptions).items()
-        if isinstance(each, type) and issubclass(each, BaseException) and each.__name__ != name
+        if isinstance(each, type)
+        and issubclass(each, BaseException)
+        and each.__name__ != name
+        and each.__module__ == exceptions.__name__
     ]
 
 

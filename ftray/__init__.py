@@ -57,6 +57,7 @@ _WHERE = {
     "cluster_resources": "ftray.api.context",
     "available_resources": "ftray.api.context",
     "timeline": "ftray.api.timeline",
+    "LoggingConfig": "ftray.api.logging_config",
     "ObjectID": "ftray.api.objects",
     "JobID": "ftray.ids",
     "NodeID": "ftray.ids",
@@ -74,6 +75,7 @@ _MODULES = (
     "autoscaler",
     "cloudpickle",
     "compat",
+    "dag",
     "experimental",
     "job_config",
     "remote_function",
@@ -160,6 +162,7 @@ if TYPE_CHECKING:
     from ftray.api.lifecycle import init as init
     from ftray.api.lifecycle import is_initialized as is_initialized
     from ftray.api.lifecycle import shutdown as shutdown
+    from ftray.api.logging_config import LoggingConfig as LoggingConfig
     from ftray.api.objects import ObjectID as ObjectID
     from ftray.api.objects import ObjectRef as ObjectRef
     from ftray.api.objects import get as get

@@ -7,4 +7,15 @@ from ftray.api.actor import ActorClass, ActorHandle, ActorMethod, exit_actor, me
 ActorProxy = ActorHandle
 """In annotations: `ActorProxy[Class]`."""
 
-__all__ = ["ActorClass", "ActorHandle", "ActorMethod", "ActorProxy", "exit_actor", "method"]
+ActorClassInheritanceException = TypeError
+"""Ray's name for the error of inheriting from a remote class."""
+
+__all__ = [
+    "ActorClass",
+    "ActorClassInheritanceException",
+    "ActorHandle",
+    "ActorMethod",
+    "ActorProxy",
+    "exit_actor",
+    "method",
+]

@@ -17,7 +17,7 @@ import types
 from collections.abc import Sequence
 from dataclasses import dataclass
 from signal import Signals
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar, TypeVar, cast
 from weakref import WeakValueDictionary
 
 CHAOS_VARIABLE = "FTRAY_CHAOS_RUN"
@@ -56,8 +56,9 @@ class FtrayError(Exception):
         doc = cls.__dict__.get("__doc__") or cls.__name__  # no docstrings under `python -OO`
         cls.says = " ".join(doc.partition("\n\n")[0].split())
 
-    def __init__(self, message: str = "") -> None:
-        super().__init__(message or self.says)
+    def __init__(self, message: str = "", *, error_message: str | None = None) -> None:
+        """`error_message` is Ray's name for `message`."""
+        super().__init__(message or error_message or self.says)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _rebuild, (type(self), self.args, self.__dict__)
@@ -182,7 +183,13 @@ class TaskError(FtrayError):
         cause: BaseException | None = None,
         pid: int = 0,
         node_id: str = "",
+        *,
+        proctitle: str | None = None,
+        ip: str | None = None,
+        actor_repr: str | None = None,
+        actor_id: str | None = None,
     ) -> None:
+        """The keyword-only arguments are Ray's, and are not kept."""
         super().__init__(f"{function_name or 'a task'} failed")
         self.function_name, self.traceback_str, self.cause = function_name, traceback_str, cause
         self.pid, self.node_id = pid, node_id
@@ -378,10 +385,11 @@ class TaskCancelledError(FtrayError):
     Attributes: `task_id` (hex), `name` of the function.
     """
 
-    def __init__(self, task_id: str = "", name: str = "") -> None:
+    def __init__(self, task_id: str = "", name: str = "", *, error_message: str | None = None) -> None:
         self.task_id, self.name = task_id, name
         what = f"task {name} " if name else "the task "
-        super().__init__(what + (f"({_short(task_id)}) " if task_id else "") + "was cancelled")
+        what += (f"({_short(task_id)}) " if task_id else "") + "was cancelled"
+        super().__init__(f"{what}: {error_message}" if error_message else what)
 
 
 class TaskTimeoutError(FtrayError, TimeoutError):
@@ -431,7 +439,11 @@ class ActorError(FtrayError):
     error_msg = property(str)
     preempted = False
 
-    def __init__(self, reason: str = "", actor_id: str | bytes | None = "", class_name: str = "") -> None:
+    def __init__(
+        self, reason: str = "", actor_id: str | bytes | None = "", class_name: str = "", *, error_msg: str = "",
+        error_message: str = "", preempted: bool = False,
+    ) -> None:  # fmt: skip
+        reason, self.preempted = reason or error_msg or error_message, preempted
         actor_id = actor_id.hex() if isinstance(actor_id, bytes) else actor_id or ""
         self.reason, self.actor_id, self.class_name = reason, actor_id, class_name
         text = ": ".join(part for part in (self.who() if actor_id or class_name else "", reason) if part)
@@ -451,7 +463,8 @@ class ActorError(FtrayError):
 class ActorDiedError(ActorError):
     """The actor is dead. Set `max_restarts` to restart an actor, and `max_task_retries` to retry its calls.
 
-    Attributes: `death` (DeathCause) when its process died, `init_error` (TaskError) when its constructor raised.
+    Attributes: `death` (DeathCause) when its process died, `init_error` or `cause` (TaskError) when its constructor
+    raised.
     """
 
     def __init__(
@@ -460,6 +473,8 @@ class ActorDiedError(ActorError):
         super().__init__(cause if isinstance(cause, str) else "", actor_id=actor_id, class_name=class_name)
         self.death = cause if isinstance(cause, DeathCause) else None
         self.init_error = cause if isinstance(cause, TaskError) else None
+        self.cause = self.init_error
+        """Ray's name for `init_error`."""
         if self.death is not None:
             lines = [f"The {self.who()} is dead. Its {self.death.describe()}", self.death.advice(), self.says]
             self.args = ("\n".join(line for line in lines if line),)
@@ -513,6 +528,7 @@ class ObjectLostError(FtrayError):
         self,
         object_id: str = "",
         reason: str = "",
+        call_site: str = "",
         *,
         owner: str = "",
         node_id: str = "",
@@ -520,6 +536,7 @@ class ObjectLostError(FtrayError):
     ) -> None:
         self.object_id, self.reason, self.owner, self.node_id, self.death = object_id, reason, owner, node_id, death
         places = [f"owner {_short(owner)}"] if owner else []
+        places += [f"created at {call_site}"] if call_site else []
         places += [f"node {_short(node_id)}"] if node_id else []
         what = f"object {object_id}".strip() + (f" ({', '.join(places)})" if places else "")
         lines = [_sentence(": ".join(part for part in (what if what != "object" else "", reason) if part))]
@@ -589,6 +606,10 @@ class CrossLanguageError(FtrayError):
     """Code in another language failed. Programs written for Ray name it; tasks and actors of ftray are Python."""
 
 
+class RayOnlyError(FtrayError):
+    """A part of Ray that ftray does not have has failed, such as a channel. Programs written for Ray name it."""
+
+
 class SerializationError(FtrayError, TypeError):
     """The value can't be pickled, or its bytes can't be read back. Leave out or replace the part that is named.
 
@@ -601,13 +622,6 @@ class SerializationError(FtrayError, TypeError):
         self.path = path
 
 
-class UsageError(FtrayError, TypeError, ValueError):
-    """A call or an option is invalid. Correct what the message names.
-
-    It is both a TypeError and a ValueError: Ray and ftray often differ in which of them a mistake is.
-    """
-
-
 # --- life cycle and connections -------------------------------------------------------------------------------------
 
 
@@ -617,13 +631,17 @@ class ReentrantCallError(FtrayError, RuntimeError):
     """
 
 
-class InternalError(FtrayError):
-    """An internal invariant failed: a bug in ftray. Please report it with this message."""
+class SystemFailure(FtrayError):
+    """Base of the errors for which Ray raises `RaySystemError`. Read the reason in the message."""
 
     client_exc = property(str)
 
 
-class NotInitializedError(FtrayError, RuntimeError):
+class InternalError(SystemFailure):
+    """An internal invariant failed: a bug in ftray. Please report it with this message."""
+
+
+class NotInitializedError(SystemFailure, RuntimeError):
     """No session runs in this process, and this call does not start one. Call `ftray.init()` first."""
 
 
@@ -667,14 +685,47 @@ class UserCodeException(FtrayError):
     """For libraries to raise `from` an error of their user's code. `retry_exceptions` also applies to that cause."""
 
 
+# --- misuse ---------------------------------------------------------------------------------------------------------
+
+E = TypeVar("E", bound=Exception)
+_combined: dict[tuple[type, ...], Any] = {}
+
+
+def also(kind: type[E], *others: type[Exception]) -> type[E]:
+    """A subclass of `kind` that `except` clauses for the `others` catch too: for mistakes that Ray reports as another
+    type than ftray. It has the name of `kind`, so tracebacks show the type that is documented."""
+    kinds = (kind, *others)
+    if kinds not in _combined:
+        namespace = {"__module__": kind.__module__, "__doc__": kind.__doc__, "__reduce__": _reduce_combined}
+        _combined[kinds] = type(kind.__name__, kinds, namespace)
+    return cast(type[E], _combined[kinds])
+
+
+def _reduce_combined(error: BaseException) -> tuple[Any, ...]:
+    return _rebuild_combined, (type(error).__bases__, error.args, error.__dict__)
+
+
+def _rebuild_combined(kinds: tuple[Any, ...], args: tuple[Any, ...], state: dict[str, Any]) -> BaseException:
+    return _rebuild(also(*kinds), args, state)
+
+
+UsageTypeError = also(TypeError, ValueError)
+UsageValueError = also(ValueError, TypeError)
+"""For invalid arguments and options: Ray and ftray often differ in which of the two a mistake is."""
+
+
 # --- Ray aliases ----------------------------------------------------------------------------------------------------
 
 RayError = FtrayError
 RayTaskError = TaskError
 RayActorError = ActorError
-RaySystemError = InternalError
+RaySystemError = SystemFailure
 AsyncioActorExit = ActorExit
 ActorAlreadyExistsError = ActorExistsError
 ActorHandleNotFoundError = ForeignRefError
 RpcError = GcsUnavailableError
 PlasmaObjectNotAvailable = GetTimeoutError
+RayChannelTimeoutError = GetTimeoutError
+RayChannelError = RayCgraphCapacityExceeded = RayDirectTransportError = RayOnlyError
+ObjectRefStreamEndOfStreamError = StreamingGeneratorReplayInconsistentError = RayOnlyError
+OufOfBandObjectRefSerializationException = RayOnlyError

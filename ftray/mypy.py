@@ -43,7 +43,7 @@ REFERENCE = "ftray.worker.objects.refs.ObjectRef"
 
 MARK = "ftray"
 """Key in the metadata of a decorated class."""
-ADDED = ("remote", "options", "__wrapped__")
+ADDED = ("remote", "options", "bind", "__wrapped__")
 EVERY_ACTORS = ("__ftray_", "__ray_")
 """Prefixes of the methods that every actor has."""
 
@@ -94,6 +94,8 @@ class FtrayPlugin(Plugin):
         actor = plain.items[0].ret_type
         if name == "remote":
             return self._function(context, name, parameters, self._named(HANDLE, [actor]))
+        if name == "bind":
+            return _any()
         options = Parameters([_any()], [ARG_STAR2], ["options"])
         return self._function(context, name, options, self._named(CLASS, [actor, parameters]), references=False)
 

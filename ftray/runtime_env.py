@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from types import ModuleType
 from typing import Any
 
-from ftray.exceptions import RuntimeEnvSetupError
+from ftray.exceptions import RuntimeEnvSetupError, UsageTypeError
 from ftray.ids import content_hash
 from ftray.requirements import HIDDEN, SECRET_NAME, TOOLS, VARIABLE, hide_credentials, normal_form, variables_in
 
@@ -60,14 +60,24 @@ class RuntimeEnvConfig(dict[str, Any]):
     Raises TypeError or ValueError.
     """
 
-    def __init__(self, setup_timeout_seconds: int = SETUP_TIMEOUT_S, eager_install: bool = True) -> None:
+    def __init__(
+        self,
+        setup_timeout_seconds: int = SETUP_TIMEOUT_S,
+        eager_install: bool = True,
+        log_files: Sequence[str] | None = None,
+    ) -> None:
+        if log_files:
+            raise ValueError("ftray has no log_files: the error of a failed setup has the installer's output")
         if isinstance(setup_timeout_seconds, bool) or not isinstance(setup_timeout_seconds, int):
-            raise TypeError(f"setup_timeout_seconds must be an integer, not {setup_timeout_seconds!r}")
+            raise UsageTypeError(f"setup_timeout_seconds must be an integer, not {setup_timeout_seconds!r}")
         if setup_timeout_seconds < 1 and setup_timeout_seconds != -1:
             raise ValueError(f"setup_timeout_seconds must be 1 or more, or -1, not {setup_timeout_seconds}")
         if not isinstance(eager_install, bool):
-            raise TypeError(f"eager_install must be a bool, not {eager_install!r}")
+            raise UsageTypeError(f"eager_install must be a bool, not {eager_install!r}")
         super().__init__(setup_timeout_seconds=setup_timeout_seconds, eager_install=eager_install)
+
+    def to_dict(self) -> dict[str, Any]:
+        return dict(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return RuntimeEnvConfig, (self["setup_timeout_seconds"], self["eager_install"])
@@ -124,10 +134,10 @@ class RuntimeEnv(dict[str, Any]):
     def of(cls, value: Mapping[str, Any]) -> RuntimeEnv:
         """A validated copy of a user's mapping. Raises like the constructor."""
         if not isinstance(value, Mapping):
-            raise TypeError(f"runtime_env must be a dict or a RuntimeEnv, not {hide_credentials(repr(value))}")
+            raise UsageTypeError(f"runtime_env must be a dict or a RuntimeEnv, not {hide_credentials(repr(value))}")
         for name in value:
             if not isinstance(name, str):
-                raise TypeError(f"runtime_env keys must be strings, not {name!r}")
+                raise UsageTypeError(f"runtime_env keys must be strings, not {name!r}")
         return cls(**value)
 
     @property
@@ -175,6 +185,24 @@ class RuntimeEnv(dict[str, Any]):
 
     def py_modules(self) -> list[Any]:
         return list(self.get("py_modules", ()))
+
+    def working_dir_uri(self) -> str | None:
+        return self.get("working_dir")
+
+    def py_modules_uris(self) -> list[Any]:
+        return self.py_modules()
+
+    def set(self, name: str, value: Any) -> None:
+        """Sets a field, or removes it for None. Raises like the constructor."""
+        checked = RuntimeEnv.of({**self, name: value})
+        self.clear()
+        self.update(checked)
+
+    def has_conda(self) -> bool:
+        return False
+
+    def has_py_container(self) -> bool:
+        return False
 
     def has_pip(self) -> bool:
         return "pip" in self
@@ -281,15 +309,15 @@ def _refuse(others: Mapping[str, Any]) -> None:
 
         near = get_close_matches(name, FIELDS, 1)
         hint = f"; did you mean {near[0]!r}?" if near else "."
-        raise TypeError(f"unknown field {name!r} of runtime_env{hint} Valid fields: {', '.join(FIELDS)}")
+        raise UsageTypeError(f"unknown field {name!r} of runtime_env{hint} Valid fields: {', '.join(FIELDS)}")
 
 
 def _variables(value: Any) -> dict[str, str]:
     if not isinstance(value, Mapping):
-        raise TypeError(f"env_vars must be a dict[str, str], not {value!r}")
+        raise UsageTypeError(f"env_vars must be a dict[str, str], not {value!r}")
     for name, text in value.items():
         if not isinstance(name, str) or not isinstance(text, str):
-            raise TypeError(
+            raise UsageTypeError(
                 f"env_vars values must be strings: {name!r} is {text!r}, of type {type(text).__name__}"
                 if isinstance(name, str)
                 else f"env_vars keys must be strings, not {name!r}"
@@ -309,7 +337,7 @@ def _path(field: str, value: Any) -> str:
     if hasattr(value, "__fspath__"):
         value = value.__fspath__()
     if not isinstance(value, str):
-        raise TypeError(f"{field} must be a path as a string, not {value!r}")
+        raise UsageTypeError(f"{field} must be a path as a string, not {value!r}")
     if not value or "\0" in value:
         raise ValueError(f"{field}: {value!r} is not a path; use '.' for the current directory")
     scheme, separator, _ = value.partition("://")
@@ -327,16 +355,16 @@ def _path(field: str, value: Any) -> str:
 
 def _modules(value: Any) -> list[Any]:
     if isinstance(value, str | bytes | Mapping) or not isinstance(value, Sequence):
-        raise TypeError(f"py_modules must be a list of paths and modules, not {value!r}")
+        raise UsageTypeError(f"py_modules must be a list of paths and modules, not {value!r}")
     return [each if isinstance(each, ModuleType) else _path("py_modules", each) for each in value]
 
 
 def _patterns(value: Any) -> list[str]:
     if isinstance(value, str | bytes) or not isinstance(value, Sequence):
-        raise TypeError(f"excludes must be a list of patterns, not {value!r}")
+        raise UsageTypeError(f"excludes must be a list of patterns, not {value!r}")
     for pattern in value:
         if not isinstance(pattern, str):
-            raise TypeError(f"excludes must be a list of patterns as strings: {pattern!r} is not one")
+            raise UsageTypeError(f"excludes must be a list of patterns as strings: {pattern!r} is not one")
     return list(value)
 
 
@@ -350,9 +378,9 @@ def _hook(value: Any) -> Any:
             raise ValueError(f"{what}: {value!r} does not name a function as 'module.function'")
         return value
     if not callable(value):
-        raise TypeError(f"{what} must be a function or 'module.function', not {value!r}")
+        raise UsageTypeError(f"{what} must be a function or 'module.function', not {value!r}")
     if inspect.iscoroutinefunction(value):
-        raise TypeError(f"{what} must be a plain function, not a coroutine function: nothing would await it")
+        raise UsageTypeError(f"{what} must be a plain function, not a coroutine function: nothing would await it")
     try:
         signature = inspect.signature(value)
     except Exception:  # written in C, or with annotations that can't be evaluated, which Python 3.14 does here
@@ -361,19 +389,21 @@ def _hook(value: Any) -> Any:
         signature.bind()
     except TypeError as error:
         name = getattr(value, "__qualname__", None) or repr(value)
-        raise TypeError(f"{what}: {name}{signature} is called without arguments ({error})") from None
+        raise UsageTypeError(f"{what}: {name}{signature} is called without arguments ({error})") from None
     return value
 
 
 def _config(value: Any) -> RuntimeEnvConfig:
     if not isinstance(value, Mapping):
-        raise TypeError(f"config of runtime_env must be a dict or a RuntimeEnvConfig, not {value!r}")
+        raise UsageTypeError(f"config of runtime_env must be a dict or a RuntimeEnvConfig, not {value!r}")
     known = ("setup_timeout_seconds", "eager_install")
     for name in value:
-        if name not in known:
+        if name not in (*known, "log_files"):
             from difflib import get_close_matches
 
             near = get_close_matches(str(name), known, 1)
             hint = f"; did you mean {near[0]!r}?" if near else "."
-            raise TypeError(f"unknown field {name!r} of runtime_env's config{hint} Valid fields: {', '.join(known)}")
+            raise UsageTypeError(
+                f"unknown field {name!r} of runtime_env's config{hint} Valid fields: {', '.join(known)}"
+            )
     return RuntimeEnvConfig(**value)

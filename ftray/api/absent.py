@@ -12,19 +12,21 @@ from typing import Any, NoReturn
 
 _RESOURCES = "say what tasks and actors need (`num_cpus`, `resources={...}`) and let ftray place them"
 _CLIENT = "`ftray.init(address=...)` joins a cluster from any machine, and `ftray job submit` runs a program on it"
-_CALLS = "pass the references that `.remote()` returns on as arguments of other calls"
+_DEBUGGER = "`breakpoint()` works in tasks and actors, and `ftray debug` attaches to it"
 _LIBRARY = "it is a library on top of Ray Core, and ftray is in the place of Ray Core alone"
 _UNDER_ALIAS = "a program that imports it from an installed Ray runs on ftray with `ftray run`"
 
 ABSENT = {
     "ftray.util.collective": "use torch.distributed or MPI between your actors",
     "ftray.util.tracing": "`ftray timeline` shows what ran when",
-    "ftray.util.rpdb": "`breakpoint()` works in tasks and actors, and `ftray debug` attaches to it",
+    "ftray.util.rpdb": _DEBUGGER,
     "ftray.util.iter": "use a generator task, which yields its references one by one",
     "ftray.util.client": _CLIENT,
     "ftray.client": _CLIENT,
-    "ftray.dag": _CALLS,
-    "ftray.workflow": f"{_CALLS}, and keep results that must last in files",
+    "ftray.util.pdb": _DEBUGGER,
+    "ftray.util.ray_debugpy": _DEBUGGER,
+    "ftray.internal": "an object is freed with its last reference, and `ftray memory` lists those that remain",
+    "ftray.workflow": "run a graph of `ftray.dag`, with `checkpoint=True` for the results that must last",
     "ftray.experimental.channel": "pass references between actors, or use `ftray.util.queue`",
     "ftray.experimental.collective": "use torch.distributed or MPI between your actors",
     "ftray.data": f"{_LIBRARY}; {_UNDER_ALIAS}, and `ftray.util.dask` runs Dask's data frames and arrays",
@@ -36,6 +38,23 @@ ABSENT = {
     "ftray.llm": _LIBRARY,
 }
 """Module name -> suggested alternative."""
+
+
+_LANGUAGES = "tasks and actors are Python; call other languages from them"
+_TENSORS = "tensors travel through the object store; use torch.distributed to send them between GPUs"
+_DIRECT_TRANSPORT = (
+    "RDTManager", "TensorTransportManager", "TensorTransportMetadata", "CommunicatorMetadata", "wait_tensor_freed",
+    "register_tensor_transport", "register_nixl_memory", "deregister_nixl_memory", "register_nixl_memory_pool",
+    "set_nixl_cuda_stream", "set_target_for_ref", "set_target_device_for_ref",
+)  # fmt: skip
+ABSENT_NAMES = {
+    **dict.fromkeys(("ftray.ClientBuilder", "ftray.util.connect", "ftray.util.disconnect"), _CLIENT),
+    **{f"ftray.{name}": _LANGUAGES for name in ("Language", "java_function", "java_actor_class", "cpp_function")},
+    **{f"ftray.experimental.{name}": _TENSORS for name in _DIRECT_TRANSPORT},
+    "ftray.experimental.set_resource": "a node's resources are fixed at its start; reserve some in a placement group",
+    "ftray.util.get_node_instance_id": "give nodes `labels`, and read them with `get_node_labels()` of the context",
+}
+"""The same for functions and classes."""
 
 
 def find(name: str) -> None:
@@ -55,6 +74,8 @@ def attribute(package: str, name: str) -> Any:
             return importlib.import_module(f"{package}.{name}")
         except ImportError as error:
             _refuse(str(error))
+    if (advice := ABSENT_NAMES.get(f"{package}.{name}")) is not None:
+        _refuse(f"{package} has no {name!r}: {advice}")
     _refuse(f"module {package!r} has no attribute {name!r}")
 
 

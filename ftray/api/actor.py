@@ -32,12 +32,13 @@ from ftray.api.actor_handles import ActorMethod as ActorMethod
 from ftray.api.actor_handles import _load_handle as _load_handle  # pickled handles use this path
 from ftray.api.arguments import pack
 from ftray.api.entry import OWN_THREADS, get_core, running_core
+from ftray.api.fallbacks import with_fallback
 from ftray.api.fostering import foster
 from ftray.api.job_config import default_lifetime
-from ftray.api.options import ACTOR_OPTIONS, METHOD_OPTIONS, check_options, check_text, missing, resource_needs
+from ftray.api.options import ACTOR_OPTIONS, METHOD_OPTIONS, check_options, check_text, resource_needs
 from ftray.api.placing import captured, is_placed, placing_of
 from ftray.api.typed import Makes, P, T, remote_attribute
-from ftray.exceptions import ActorDiedError, ActorExit, GetTimeoutError
+from ftray.exceptions import ActorDiedError, ActorExit, GetTimeoutError, UsageTypeError, UsageValueError, also
 from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterActorWhere
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import GROUP_ID_BYTES
@@ -55,6 +56,7 @@ from ftray.worker.submission.actor_creation import NONE_PICKLED
 from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
+    from ftray.api.graphs import ClassNode
     from ftray.api.typed import F
 
 HELD_WAIT_S = 1.0
@@ -71,8 +73,13 @@ def method(*functions: Any, **options: Any) -> Any:
     if len(functions) == 1 and callable(functions[0]) and not options:
         return functions[0]
     if functions:
-        raise TypeError("use @ftray.method(option=value, ...) above a method of an actor's class: options are keywords")
-    check_options(options, METHOD_OPTIONS, "an actor method")
+        raise also(TypeError, AssertionError)(
+            "use @ftray.method(option=value, ...) above a method of an actor's class: options are keywords"
+        )
+    try:
+        check_options(options, METHOD_OPTIONS, "an actor method")
+    except UsageTypeError as error:
+        raise also(TypeError, ValueError, AssertionError)(*error.args) from None
 
     def mark(function: Any) -> Any:
         getattr(function, "__func__", function).__ftray_method_options__ = options
@@ -148,6 +155,16 @@ class ActorClass(Makes[T, P]):
     def options(self, **options: Any) -> ActorClass[T, P]:
         """Returns a copy of this class that creates actors with the given options."""
         return ActorClass(self.__wrapped__, {**self._ftray_options, **options}, self._ftray_definition)
+
+    def bind(self, /, *args: Any, **kwargs: Any) -> ClassNode:
+        """Describes an actor without creating it, as a node of a graph (`ftray.dag`). Arguments may be other nodes."""
+        from ftray.api.graphs import ClassNode
+
+        cls = self.__wrapped__
+        own = defined_as(cls, "bind")
+        if own is not None and (not isinstance(own, FunctionType) or (args and isinstance(args[0], cls))):
+            return cls.bind(*args, **kwargs)  # type: ignore[no-any-return]  # a local call of the class's own `bind`
+        return ClassNode(self, args, kwargs)
 
     def _remote(self, args: Any = (), kwargs: Any = None, **options: Any) -> Any:
         """Ray's legacy way to create an actor with options."""
@@ -242,7 +259,9 @@ class ActorClass(Makes[T, P]):
             from ftray.api.packaging import environment_of
 
             environment = environment_of(core, options["runtime_env"])
-        placing = placing_of(options, resource_needs(options, 0.0), f"the remote class {facts.class_name}")
+        placing = placing_of(
+            with_fallback(options, 0.0), resource_needs(options, 0.0), f"the remote class {facts.class_name}"
+        )
         creation = ActorCreation(
             task_id=actor_id,
             class_id=info.function_id,
@@ -291,10 +310,7 @@ class ActorClass(Makes[T, P]):
             raise AttributeError(name)  # created without `__init__`
         if name == "__mro__":
             raise AttributeError(f"{cls.__name__} is a remote class: put other decorators of it below @ftray.remote")
-        try:
-            member = getattr(cls, name)
-        except AttributeError as error:
-            raise missing(name, f"{cls.__name__}.remote(...)") or error from None
+        member = getattr(cls, name)
         if not hasattr(type(member), "__get__") or not needs_instance(defined_as(cls, name), member):
             return member
         return _of_instances(cls, member)
@@ -389,7 +405,9 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     """Returns the handle of a named actor. Raises ValueError if no live actor has that name."""
     core = get_core()
     if not isinstance(name, str) or not name:
-        raise ValueError("get_actor takes the name of an actor")
+        raise UsageValueError("get_actor takes the name of an actor")
+    if namespace is not None and not isinstance(namespace, str):
+        raise UsageValueError(f"namespace must be a string or None, not {namespace!r:.80}")
     wanted = core.runtime.namespace if namespace is None else namespace
     check_text("the name of an actor", name)
     check_text("namespace", str(wanted))
@@ -503,7 +521,7 @@ def kill(actor: ActorHandle, *, no_restart: bool = True) -> None:
     Raises TypeError if `actor` is not a handle.
     """
     if not isinstance(actor, ActorHandle):
-        raise TypeError(f"ftray.kill takes an actor handle, not {type(actor).__name__}")
+        raise UsageTypeError(f"ftray.kill takes an actor handle, not {type(actor).__name__}")
     check_current(actor._ftray_ref)
     get_core().actors.kill(actor._ftray_ref._id[:16], no_restart)
 
@@ -515,7 +533,7 @@ def exit_actor() -> None:
     """
     worker = running_core().worker_state
     if worker is None or worker.actor is None:
-        raise RuntimeError("exit_actor is for methods of actors")
+        raise also(RuntimeError, TypeError)("exit_actor is for methods of actors")
     worker.request_exit("exit_actor was called")
     thread = system.current_thread()
     if current_task.get() is None and thread is not system.main_thread() and not thread.name.startswith(OWN_THREADS):

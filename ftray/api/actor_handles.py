@@ -20,7 +20,6 @@ from ftray.api.options import (
     backpressure_limit,
     check_options,
     exception_names,
-    missing,
     return_count,
 )
 from ftray.api.signatures import arity_from, text_of
@@ -207,12 +206,19 @@ class ActorMethod(Method[P, R]):
     def __getattr__(self, name: str) -> NoReturn:
         if name in ActorMethod.__slots__:
             raise AttributeError(name)  # created without `__init__`
-        raise missing(name, f"{self._method.name}.remote(...)") or AttributeError(
-            f"{self!r} is a method of an actor, and has no attribute {name!r}"
-        )
+        raise AttributeError(f"{self!r} is a method of an actor, and has no attribute {name!r}")
 
     def __repr__(self) -> str:
         return f"{self._handle!r}.{self._method.name}"
+
+    def bind(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Describes a call without making it, as a node of a graph (`ftray.dag`), or a tuple of nodes if `num_returns`
+        > 1. Arguments may be other nodes. Raises TypeError if they do not match the signature."""
+        from ftray.api.graphs import bind_method
+
+        method = self._method
+        method.arity.check(method.info.name, args, kwargs)
+        return bind_method(self, method.name, method.num_returns, args, kwargs)
 
     def _remote(self, args: Any = (), kwargs: Any = None, **options: Any) -> Any:
         """Ray's legacy way to call with options."""

@@ -17,7 +17,13 @@ from ftray.worker.objects.refs import ObjectRef, check_current
 Cancellable = ObjectRef[Any] | ObjectRefGenerator[Any]
 
 
-def cancel(ref: Cancellable | Iterable[Cancellable], *, force: bool = False, recursive: bool = True) -> None:
+def cancel(
+    ref: Cancellable | Iterable[Cancellable] | None = None,
+    *,
+    force: bool = False,
+    recursive: bool = True,
+    ray_waitable: Cancellable | None = None,
+) -> None:
     """Cancels the task or actor call behind a reference or generator. Returns immediately.
 
     A finished task keeps its value. Any other task fails with TaskCancelledError and is not retried, regardless of its
@@ -27,12 +33,13 @@ def cancel(ref: Cancellable | Iterable[Cancellable], *, force: bool = False, rec
     unless `recursive` is False.
 
     Given a list or another collection, cancels every reference in it. If one cannot be cancelled, the error is raised
-    after the others have been cancelled.
+    after the others have been cancelled. `ray_waitable` is Ray's name for `ref`.
 
     Raises TypeError for a non-reference or an actor handle, ValueError for an object from `put` and for `force` on an
     actor call (ignored if another process made the call), ForeignRefError, NotInitializedError.
     """
-    refs: list[Any] = [ref] if isinstance(ref, ObjectRef | ObjectRefGenerator) or not _is_many(ref) else list(ref)
+    given: Any = ray_waitable if ref is None else ref
+    refs = [given] if isinstance(given, ObjectRef | ObjectRefGenerator) or not _is_many(given) else list(given)
     core = get_core(refs)
     for each in refs:
         if isinstance(each, ActorHandle):

@@ -12,7 +12,7 @@ from typing import Any
 from ftray.api.actor import ActorHandle
 from ftray.api.actor import current_actor as current_actor_of
 from ftray.api.entry import get_core, running_core
-from ftray.exceptions import FtrayError
+from ftray.exceptions import FtrayError, also
 from ftray.gcs.state.commands import KvDelete
 from ftray.ids import (
     BUNDLE,
@@ -35,6 +35,7 @@ from ftray.wire.placement import is_driver_node
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Link
 from ftray.worker.core import Core, core_or_none
+from ftray.worker.execution.gpus import accelerator_ids
 from ftray.worker.execution.gpus import get_gpu_ids as get_gpu_ids
 from ftray.worker.rpc.gcs_access import HANDLES
 from ftray.worker.runtime.waiting import Answer, block
@@ -127,7 +128,9 @@ class RuntimeContext:
         `get`. Raises RuntimeError in a driver, FtrayError if the node does not respond."""
         core = self._core
         if core.worker_state is None:
-            raise RuntimeError("get_assigned_resources is for tasks and actors: a program has no resources of its own")
+            raise also(RuntimeError, AssertionError)(
+                "get_assigned_resources is for tasks and actors: a program has no resources of its own"
+            )
         if own := core.execution and getattr(core.execution.state.running, "resources", None):
             return dict(own)
         worker_id, actor_id = core.runtime.worker_id.hex(), core.worker_state.actor_id.hex()
@@ -142,8 +145,8 @@ class RuntimeContext:
         return self.get_accelerator_ids()
 
     def get_accelerator_ids(self) -> dict[str, list[str]]:
-        """The device ids of the current task or actor, by resource."""
-        return {"GPU": list(map(str, get_gpu_ids()))}
+        """The device ids of the current task or actor, by resource: "GPU", "TPU", "neuron_cores", ..."""
+        return accelerator_ids()
 
     def get_node_labels(self) -> dict[str, str]:
         """The labels of this node. Raises FtrayError if the node does not respond."""

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 WITHOUT_EFFECT = frozenset(
     (
-        "configure_logging", "logging_format", "logging_config", "_redis_username", "_redis_password",
+        "configure_logging", "logging_format", "_redis_username", "_redis_password",
         "_redis_max_memory", "_enable_object_reconstruction", "_skip_env_hook",
     )
 )  # fmt: skip
@@ -95,7 +95,9 @@ def check_names(others: Mapping[str, Any], init: Callable[..., Any]) -> None:
         known = [name for name in inspect.signature(init).parameters if name != "others"]
         near = get_close_matches(unknown[0], known, 1)
         hint = f"; did you mean {near[0]!r}?" if near else ""
-        raise TypeError(f"ftray.init() has no option {unknown[0]!r}{hint}")
+        from ftray.exceptions import also
+
+        raise also(TypeError, RuntimeError)(f"ftray.init() has no option {unknown[0]!r}{hint}")
 
 
 def checkpoint_location(directory: object, environ: Mapping[str, str]) -> str:

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ftray.exceptions import UsageError
+from ftray.exceptions import UsageTypeError
 from ftray.runtime_env import RuntimeEnv, decode
 
 LIFETIME_VARIABLE = "FTRAY_DEFAULT_ACTOR_LIFETIME"
@@ -38,13 +38,14 @@ class JobConfig:
         _py_driver_sys_path: Sequence[str] | None = None,
     ) -> None:
         if jvm_options:
-            raise UsageError("jvm_options are for Java workers, and ftray runs only Python: leave them out")
+            raise ValueError("jvm_options are for Java workers, and ftray runs only Python: leave them out")
         self.jvm_options: list[str] = []
         self.code_search_path = _folders("code_search_path", code_search_path)
         self.driver_sys_path = _folders("_py_driver_sys_path", _py_driver_sys_path)
         if metadata is not None and not isinstance(metadata, Mapping):
-            raise UsageError(f"metadata must be a dict of strings, not {metadata!r:.80}")
+            raise UsageTypeError(f"metadata must be a dict of strings, not {metadata!r:.80}")
         self.metadata = dict(metadata or {})
+        self.py_logging_config: Any = None
         self.set_ray_namespace(ray_namespace)
         self.set_runtime_env(runtime_env)
         self.set_default_actor_lifetime(default_actor_lifetime)
@@ -65,9 +66,13 @@ class JobConfig:
     def set_metadata(self, key: str, value: str) -> None:
         self.metadata[key] = value
 
+    def set_py_logging_config(self, logging_config: Any = None) -> None:
+        """As `init(logging_config=...)`."""
+        self.py_logging_config = logging_config
+
     def set_ray_namespace(self, ray_namespace: str | None) -> None:
         if ray_namespace is not None and not isinstance(ray_namespace, str):
-            raise UsageError(f"ray_namespace must be a string, not {ray_namespace!r:.80}")
+            raise UsageTypeError(f"ray_namespace must be a string, not {ray_namespace!r:.80}")
         self.ray_namespace = ray_namespace
 
     def set_runtime_env(self, runtime_env: Mapping[str, Any] | None, validate: bool = False) -> None:
@@ -77,7 +82,7 @@ class JobConfig:
 
     def set_default_actor_lifetime(self, default_actor_lifetime: str) -> None:
         if default_actor_lifetime not in ("detached", "non_detached"):
-            raise UsageError(
+            raise ValueError(
                 f"default_actor_lifetime must be 'detached' or 'non_detached', not {default_actor_lifetime!r:.80}"
             )
         self.default_actor_lifetime = default_actor_lifetime
@@ -85,7 +90,7 @@ class JobConfig:
 
 def _folders(name: str, given: object) -> list[str]:
     if given is not None and not (isinstance(given, list | tuple) and all(isinstance(each, str) for each in given)):
-        raise UsageError(f"{name} must be a list of folders, not {given!r:.80}")
+        raise UsageTypeError(f"{name} must be a list of folders, not {given!r:.80}")
     return list(given or ())
 
 
@@ -94,7 +99,7 @@ def apply(
 ) -> tuple[str | None, Mapping[str, Any] | None]:
     """Extends the import path, and returns the job's namespace and runtime environment. Raises TypeError."""
     if not isinstance(config, JobConfig):
-        raise UsageError(f"job_config must be an ftray.job_config.JobConfig, not {config!r:.80}")
+        raise UsageTypeError(f"job_config must be an ftray.job_config.JobConfig, not {config!r:.80}")
     folders = map(os.path.abspath, (*config.code_search_path, *config.driver_sys_path))
     sys.path[:0] = [each for each in folders if each not in sys.path]
     runtime_env = runtime_env or config.runtime_env or None

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from ftray.api.job_config import JobConfig
+    from ftray.api.logging_config import LoggingConfig
     from ftray.worker.core import Core
 
 START_TIMEOUT_S = 30.0
@@ -132,6 +133,7 @@ def init(
     dashboard_port: int | None = None,
     checkpoint_dir: str | os.PathLike[str] | None = None,
     job_config: JobConfig | None = None,
+    logging_config: LoggingConfig | None = None,
     _system_config: Mapping[str, Any] | None = None,
     **others: Any,
 ) -> Session:
@@ -150,7 +152,8 @@ def init(
     resources. `object_store_memory` is its object store size in bytes. `log_to_driver=False` sends worker output only
     to files.
 
-    `logging_level` sets the level of this process's "ftray" logger. Ray's log format options are accepted and ignored.
+    `logging_level` sets the level of this process's "ftray" logger. `logging_config` sets the level and format of
+    Python's logging in this program and its workers.
 
     `include_dashboard=True` serves a dashboard beside the new node, on `dashboard_host` (default: loopback) and
     `dashboard_port` (default: 8265, or the next free port). A cluster that is joined keeps the dashboards that it has.
@@ -204,6 +207,11 @@ def init(
         from ftray.api.job_config import apply
 
         namespace, runtime_env = apply(job_config, namespace, runtime_env)
+        logging_config = logging_config or job_config.py_logging_config
+    if logging_config is not None:
+        from ftray.api.logging_config import apply as apply_logging
+
+        runtime_env = apply_logging(logging_config, runtime_env)
     if log_to_driver is None:  # Ray's default
         log_to_driver = True
     new_node = {

@@ -14,6 +14,7 @@ from ftray.api.copies import check_nodes
 from ftray.api.entry import get_core
 from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, wait_mixed
 from ftray.api.options import check_copies
+from ftray.exceptions import UsageTypeError, UsageValueError
 from ftray.serialization.codec import serialize
 from ftray.worker.core import process
 from ftray.worker.objects.refs import ObjectRef as ObjectRef
@@ -38,7 +39,7 @@ class Defaults:
 defaults = system.process_local(Defaults)
 
 
-def put(value: R, *, copies: int | None = None) -> ObjectRef[R]:
+def put(value: R, *, copies: int | None = None, _owner: None = None, _tensor_transport: None = None) -> ObjectRef[R]:
     """Stores a value in the cluster and returns its reference. The stored value is immutable.
 
     With `copies`, it returns when the value is on that many nodes, and lost copies are restored.
@@ -47,7 +48,12 @@ def put(value: R, *, copies: int | None = None) -> ObjectRef[R]:
     TypeError for a reference.
     """
     if isinstance(value, ObjectRef):
-        raise TypeError("ftray.put of an ObjectRef: pass the reference itself, or put a list that contains it")
+        raise UsageTypeError("ftray.put of an ObjectRef: pass the reference itself, or put a list that contains it")
+    if _owner is not None or _tensor_transport is not None:
+        raise UsageTypeError(
+            "ftray.put has no _owner or _tensor_transport. An object outlives the process that put it while others "
+            "hold it, and `copies` keeps it through the loss of a node"
+        )
     core = get_core()
     if copies is None:
         return ObjectRef(core.objects.put(serialize(value)), core.objects)
@@ -85,7 +91,11 @@ def get(
     timeout: float | None = None,
     progress: bool | None = None,
 ) -> list[Any]: ...
-def get(refs: Any, *, timeout: float | None = None, progress: bool | None = None) -> Any:
+@overload
+def get(*, object_refs: Any, timeout: float | None = None, progress: bool | None = None) -> Any: ...
+def get(
+    refs: Any = None, *, timeout: float | None = None, progress: bool | None = None, object_refs: Any = None
+) -> Any:
     """Returns the value of a reference, or the values of a list of references. Blocks until they are available.
 
     A generator is returned unchanged, so `for ref in ftray.get(f.remote())` works for any kind of generator task.
@@ -95,7 +105,10 @@ def get(refs: Any, *, timeout: float | None = None, progress: bool | None = None
     ObjectLostError and its subclasses, ForeignRefError, and TypeError for a non-reference.
 
     `progress=True` shows a progress bar if the call takes over a second; None follows `init(progress=...)`.
+    `object_refs` is Ray's name for `refs`.
     """
+    if refs is None:
+        refs = object_refs
     core = get_core(refs)
     if progress or (defaults.progress and progress is None):
         from ftray.api.progress import tracking
@@ -147,9 +160,19 @@ def wait(
     fetch_local: bool = True,
     progress: bool | None = None,
 ) -> tuple[list[Any], list[Any]]: ...
+@overload
 def wait(
-    refs: Sequence[Any],
     *,
+    ray_waitables: Sequence[Any],
+    num_returns: int = 1,
+    timeout: float | None = None,
+    fetch_local: bool = True,
+    progress: bool | None = None,
+) -> tuple[list[Any], list[Any]]: ...
+def wait(
+    refs: Any = None,
+    *,
+    ray_waitables: Any = None,
     num_returns: int = 1,
     timeout: float | None = None,
     fetch_local: bool = True,
@@ -161,8 +184,11 @@ def wait(
     ready. A generator is ready when its next item is available or it has ended.
     Raises TypeError unless given a list of references, ValueError for duplicates or a `num_returns` out of range.
 
-    `progress` is as in `get`. A loop that passes the not-ready list back in has one bar.
+    `progress` is as in `get`. A loop that passes the not-ready list back in has one bar. `ray_waitables` is Ray's
+    name for `refs`.
     """
+    if refs is None:
+        refs = ray_waitables
     if progress or (defaults.progress and progress is None):
         from ftray.api.progress import tracking
 
@@ -177,7 +203,7 @@ def wait(
     core = get_core(refs)
     check_timeout(timeout)
     if isinstance(refs, ObjectRef):
-        raise TypeError("ftray.wait takes a list of references: use ftray.wait([ref])")
+        raise UsageTypeError("ftray.wait takes a list of references: use ftray.wait([ref])")
     if type(refs) is list and num_returns == 1 and num_returns is not True and core.objects.is_remainder(refs):
         try:
             return core.objects.wait(refs, 1, timeout)
@@ -197,11 +223,13 @@ def wait(
     if not checked:
         return [], []
     if isinstance(num_returns, bool) or not isinstance(num_returns, int):
-        raise TypeError(f"num_returns must be a whole number, not {num_returns!r}")
+        raise UsageTypeError(f"num_returns must be a whole number, not {num_returns!r}")
     if not 1 <= num_returns <= len(checked):
-        raise ValueError(f"num_returns must be from 1 to the number of references ({len(checked)}), not {num_returns}")
+        raise UsageValueError(
+            f"num_returns must be from 1 to the number of references ({len(checked)}), not {num_returns}"
+        )
     if len(ids) != len(checked):
-        raise ValueError("ftray.wait takes each reference once; the list has duplicates")
+        raise UsageValueError("ftray.wait takes each reference once; the list has duplicates")
     if generators:
         return wait_mixed(core, checked, num_returns, timeout)
     return core.objects.wait(checked, num_returns, timeout)
@@ -212,9 +240,9 @@ def check_timeout(timeout: float | None) -> None:
     if timeout is None:
         return
     if isinstance(timeout, bool) or not isinstance(timeout, int | float):
-        raise TypeError(f"timeout must be a number of seconds or None, not {timeout!r}")
+        raise UsageTypeError(f"timeout must be a number of seconds or None, not {timeout!r}")
     if not timeout >= 0:
-        raise ValueError(f"timeout must not be negative, but is {timeout}")
+        raise UsageValueError(f"timeout must not be negative, but is {timeout}")
 
 
 def check_refs(refs: Any, call: str, generators: list[Any] | None = None) -> list[Any]:
@@ -223,11 +251,13 @@ def check_refs(refs: Any, call: str, generators: list[Any] | None = None) -> lis
     If `generators` is given, generators are allowed and are appended to it.
     """
     if isinstance(refs, ObjectRefGenerator):
-        raise TypeError(_no_generator(call))
+        raise UsageTypeError(_no_generator(call))
     if isinstance(refs, ActorHandle):
-        raise TypeError(f"ftray.{call} takes references; an actor handle has none: {call} what a method call returned")
+        raise UsageTypeError(
+            f"ftray.{call} takes references; an actor handle has none: {call} what a method call returned"
+        )
     if isinstance(refs, str | bytes) or not isinstance(refs, list | tuple):
-        raise TypeError(f"ftray.{call} takes an ObjectRef or a list of them, not {type(refs).__name__}")
+        raise UsageTypeError(f"ftray.{call} takes an ObjectRef or a list of them, not {type(refs).__name__}")
     core = get_core(refs)
     for index, ref in enumerate(refs):
         if type(ref) is ObjectRef and ref._objects is core.objects:
@@ -235,14 +265,16 @@ def check_refs(refs: Any, call: str, generators: list[Any] | None = None) -> lis
         if not isinstance(ref, ObjectRef):
             if isinstance(ref, ObjectRefGenerator):
                 if generators is None:
-                    raise TypeError(_no_generator(call))
+                    raise UsageTypeError(_no_generator(call))
                 check_current(ref._ftray_completion_ref)
                 generators.append(ref)
                 continue
             if isinstance(ref, DynamicObjectRefGenerator) and generators is not None and call == "get":
                 generators.append(ref)
                 continue
-            raise TypeError(f"ftray.{call} takes ObjectRefs, but item {index} is {type(ref).__name__}: {ref!r:.80}")
+            raise UsageTypeError(
+                f"ftray.{call} takes ObjectRefs, but item {index} is {type(ref).__name__}: {ref!r:.80}"
+            )
         if ref._objects is not core.objects:
             check_current(ref)
     return list(refs)

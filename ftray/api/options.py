@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from numbers import Real
 from typing import Any
 
+from ftray.exceptions import UsageTypeError, UsageValueError
 from ftray.runtime_env import RuntimeEnv
 from ftray.scheduling.resources import parse_resources
 from ftray.wire.messages import DYNAMIC, STREAMING
@@ -21,7 +22,9 @@ TIMEOUT_MAX_S = 10**12
 
 RESOURCE_OPTIONS = ("num_cpus", "num_gpus", "memory", "resources")
 GROUP_OPTIONS = ("placement_group", "placement_group_bundle_index", "placement_group_capture_child_tasks")
-PLACING_OPTIONS = frozenset(("scheduling_strategy", "label_selector", "accelerator_type", *GROUP_OPTIONS))
+PLACING_OPTIONS = frozenset(
+    ("scheduling_strategy", "label_selector", "fallback_strategy", "accelerator_type", *GROUP_OPTIONS)
+)
 """Validated together by `placing.py`."""
 HINTS = ("enable_task_events", "_labels", "_metadata")
 """Ray's options for its own bookkeeping. They are accepted, and change nothing."""
@@ -64,7 +67,6 @@ TASK_ONLY_OPTIONS = {
 
 _TENSORS = "tensors travel through the object store; use torch.distributed to send them between GPUs"
 UNSUPPORTED: dict[str, tuple[tuple[Any, ...], str]] = {
-    "fallback_strategy": (([],), "use a NodeLabelSchedulingStrategy with `soft` conditions"),
     "object_store_memory": ((0,), "the store is not reserved, and spills to disk when it is full; request `memory`"),
     "tensor_transport": (("object_store", "OBJECT_STORE"), _TENSORS),
     "enable_tensor_transport": ((False,), _TENSORS),
@@ -81,15 +83,15 @@ def check_options(options: Mapping[str, Any], known: frozenset[str], what: str) 
             unset, advice = UNSUPPORTED[name]
             if value is None or value in unset:
                 continue
-            raise TypeError(f"ftray does not have the option {name} (of {what}): {advice}")
+            raise UsageTypeError(f"ftray does not have the option {name} (of {what}): {advice}")
         if name not in known and name in TASK_ONLY_OPTIONS:
-            raise TypeError(f"{name} is an option of tasks, not of {what}: {TASK_ONLY_OPTIONS[name]}")
+            raise UsageTypeError(f"{name} is an option of tasks, not of {what}: {TASK_ONLY_OPTIONS[name]}")
         if name not in known:
             from difflib import get_close_matches
 
             near = get_close_matches(name, known, 1)
             hint = f"; did you mean {near[0]!r}?" if near else "."
-            raise TypeError(f"unknown option {name!r} of {what}{hint} Known are: {', '.join(sorted(known))}")
+            raise UsageTypeError(f"unknown option {name!r} of {what}{hint} Known are: {', '.join(sorted(known))}")
         _check_value(name, value, what)
     resources = {name: options[name] for name in RESOURCE_OPTIONS if options.get(name) is not None}
     if resources:
@@ -118,11 +120,11 @@ def _check_value(name: str, value: Any, what: str) -> None:
         _groups(value, what)
     elif name == "concurrency_group":
         if not isinstance(value, str) or not value:
-            raise TypeError(f"{name} of {what} must be the name of a group, not {value!r}")
+            raise UsageTypeError(f"{name} of {what} must be the name of a group, not {value!r}")
     elif name == "num_returns":
         if isinstance(value, str):
             if value not in NUM_RETURNS_KEYWORDS:
-                raise ValueError(
+                raise UsageValueError(
                     f'num_returns of {what} must be a whole number from 0, "streaming" or "dynamic", not {value!r}'
                 )
         else:
@@ -136,14 +138,16 @@ def _check_value(name: str, value: Any, what: str) -> None:
         if not isinstance(value, list | tuple) or not all(
             isinstance(item, type) and issubclass(item, BaseException) for item in value
         ):
-            raise TypeError(f"retry_exceptions of {what} must be a bool or a list of exception types, not {value!r}")
+            raise UsageTypeError(
+                f"retry_exceptions of {what} must be a bool or a list of exception types, not {value!r}"
+            )
     elif name in ("name", "namespace"):
         if not isinstance(value, str) or not value:
-            raise TypeError(f"{name} of {what} must be a non-empty string, not {value!r}")
+            raise UsageTypeError(f"{name} of {what} must be a non-empty string, not {value!r}")
         check_text(f"{name} of {what}", value)
     elif name == "lifetime":
         if value not in ("detached", "non_detached"):
-            raise ValueError(f"lifetime of {what} must be 'detached' or None, not {value!r}")
+            raise UsageValueError(f"lifetime of {what} must be 'detached' or None, not {value!r}")
     elif name in (
         "get_if_exists",
         "allow_out_of_order_execution",
@@ -153,12 +157,12 @@ def _check_value(name: str, value: Any, what: str) -> None:
         "enable_task_events",
     ):
         if not isinstance(value, bool):
-            raise TypeError(f"{name} of {what} must be a bool, not {value!r}")
+            raise UsageTypeError(f"{name} of {what} must be a bool, not {value!r}")
     elif name in ("_labels", "_metadata"):
         if not isinstance(value, Mapping):
-            raise TypeError(f"{name} of {what} must be a dict, not {value!r}")
+            raise UsageTypeError(f"{name} of {what} must be a dict, not {value!r}")
     elif name == "event_loop" and value not in ("asyncio", "trio"):
-        raise ValueError(f"event_loop of {what} must be 'asyncio' or 'trio', not {value!r}")
+        raise UsageValueError(f"event_loop of {what} must be 'asyncio' or 'trio', not {value!r}")
 
 
 def check_copies(value: Any, what: str) -> None:
@@ -168,9 +172,9 @@ def check_copies(value: Any, what: str) -> None:
 
 def _seconds(name: str, value: Any, what: str) -> None:
     if isinstance(value, bool) or not isinstance(value, Real):
-        raise TypeError(f"{name} of {what} must be a number of seconds, not {value!r}")
+        raise UsageTypeError(f"{name} of {what} must be a number of seconds, not {value!r}")
     if not value > 0:  # type: ignore[operator]
-        raise ValueError(f"{name} of {what} must be more than 0 seconds (None for no limit), not {value!r}")
+        raise UsageValueError(f"{name} of {what} must be more than 0 seconds (None for no limit), not {value!r}")
 
 
 def timeout_of(options: Mapping[str, Any]) -> float:
@@ -181,10 +185,10 @@ def timeout_of(options: Mapping[str, Any]) -> float:
 
 def _groups(value: Any, what: str) -> None:
     if not isinstance(value, Mapping):
-        raise TypeError(f"concurrency_groups of {what} must be a dict of names and numbers, not {value!r}")
+        raise UsageTypeError(f"concurrency_groups of {what} must be a dict of names and numbers, not {value!r}")
     for group, limit in value.items():
         if not isinstance(group, str) or not group:
-            raise TypeError(f"a name in concurrency_groups of {what} must be a non-empty string, not {group!r}")
+            raise UsageTypeError(f"a name in concurrency_groups of {what} must be a non-empty string, not {group!r}")
         check_text(f"a name in concurrency_groups of {what}", group)
         _integer(f"concurrency group {group!r}", limit, what, 1, "")
 
@@ -192,23 +196,16 @@ def _groups(value: Any, what: str) -> None:
 def check_text(what: str, value: str) -> None:
     """Raises ValueError if a string is not encodable as UTF-8, as command-line arguments and file names may be."""
     if not is_text(value):
-        raise ValueError(f"{what} must be valid UTF-8 text, not {value!r}")
+        raise UsageValueError(f"{what} must be valid UTF-8 text, not {value!r}")
 
 
 def _integer(name: str, value: Any, what: str, least: int, also: str) -> None:
     if isinstance(value, bool) or not isinstance(value, int):
-        raise TypeError(f"{name} of {what} must be a whole number, not {value!r}")
+        raise UsageTypeError(f"{name} of {what} must be a whole number, not {value!r}")
     if value < least:
-        raise ValueError(
+        raise UsageValueError(
             f"{name} of {what} must be at least {least}" + (f" ({also})" if also else "") + f", not {value}"
         )
-
-
-def missing(name: str, call: str) -> AttributeError | None:
-    """Returns the error for a Ray attribute that ftray's remote functions, classes and methods lack."""
-    if name != "bind":
-        return None
-    return AttributeError(f"ftray has no graphs of calls (bind): use {call}, and pass on the references it returns")
 
 
 def check_speculative(options: Mapping[str, Any], function: Any, what: str) -> None:
@@ -216,10 +213,10 @@ def check_speculative(options: Mapping[str, Any], function: Any, what: str) -> N
     if not options.get("speculative"):
         return
     if options.get("max_retries") == 0:
-        raise ValueError(f"speculative=True of {what} has it run twice, which max_retries=0 forbids")
+        raise UsageValueError(f"speculative=True of {what} has it run twice, which max_retries=0 forbids")
     generates = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
     if generates or isinstance(options.get("num_returns"), str):
-        raise ValueError(
+        raise UsageValueError(
             f"speculative=True is not for generators, such as {what}: what one run has yielded may have been read when "
             "the other one ends first"
         )
@@ -228,7 +225,7 @@ def check_speculative(options: Mapping[str, Any], function: Any, what: str) -> N
 def check_checkpoint(options: Mapping[str, Any], function: Any, what: str) -> None:
     """Raises ValueError for a checkpointed task without a fixed number of results."""
     if options.get("checkpoint") and return_count(options, function) < 0:
-        raise ValueError(
+        raise UsageValueError(
             f"checkpoint=True is not for generators, such as {what}: a call is stored when it ends, but its items are "
             "read before. Return a list, set num_returns to their number, or make each item a task"
         )

@@ -14,7 +14,15 @@ from msgspec import structs
 from ftray import system
 from ftray.api.entry import get_core, running_core
 from ftray.api.strategies import rules_of_selector
-from ftray.exceptions import FtrayError, GetTimeoutError, TaskPlacementGroupRemoved
+from ftray.exceptions import (
+    FtrayError,
+    GetTimeoutError,
+    SystemFailure,
+    TaskPlacementGroupRemoved,
+    UsageTypeError,
+    UsageValueError,
+    also,
+)
 from ftray.gcs.state.commands import CreateGroup, CreateGroupWhere, RemoveGroup
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState, Result
@@ -124,6 +132,7 @@ def placement_group(
     lifetime: str | None = None,
     _soft_target_node_id: str | None = None,
     bundle_label_selector: Sequence[Mapping[str, str]] | None = None,
+    topology_strategy: None = None,
 ) -> PlacementGroup:
     """Reserves resource bundles atomically. Returns immediately; see `PlacementGroup.ready`.
 
@@ -132,13 +141,15 @@ def placement_group(
     program. Raises TypeError or ValueError for invalid arguments or a name that is taken.
     """
     specs = _checked(bundles)
+    if topology_strategy:
+        raise ValueError("ftray has no topology_strategy: name a rack or zone with bundle_label_selector")
     chosen = "PACK" if strategy is None else strategy
     if chosen not in STRATEGIES:
-        raise ValueError(f"strategy must be one of {', '.join(STRATEGIES)}, not {strategy!r}")
+        raise UsageValueError(f"strategy must be one of {', '.join(STRATEGIES)}, not {strategy!r}")
     if not isinstance(name, str):
-        raise TypeError(f"name must be a string, not {name!r}")
+        raise UsageTypeError(f"name must be a string, not {name!r}")
     if lifetime not in (None, "detached"):
-        raise ValueError(f"lifetime must be 'detached' or None, not {lifetime!r}")
+        raise UsageValueError(f"lifetime must be 'detached' or None, not {lifetime!r}")
     where = _conditions(bundle_label_selector, len(specs))
     core = get_core()
     detached = lifetime == "detached"
@@ -155,7 +166,7 @@ def placement_group(
         command = CreateGroupWhere(**structs.asdict(command), where=where)
     result = _run_command(core, command, "the placement group")
     if not result.ok:
-        raise ValueError(f"cannot create the placement group: {result.message or result.code}")
+        raise also(ValueError, SystemFailure)(f"cannot create the placement group: {result.message or result.code}")
     return PlacementGroup(group_id, specs)
 
 
@@ -163,7 +174,9 @@ def remove_placement_group(placement_group: PlacementGroup) -> None:
     """Releases the group's resources. Its tasks fail with TaskPlacementGroupRemoved, its actors with
     ActorPlacementGroupRemoved."""
     if not isinstance(placement_group, PlacementGroup):
-        raise TypeError(f"remove_placement_group takes a PlacementGroup, not {placement_group!r}")
+        raise also(TypeError, AssertionError, AttributeError)(
+            f"remove_placement_group takes a PlacementGroup, not {placement_group!r}"
+        )
     if not placement_group.is_empty:
         _run_command(
             running_core(), RemoveGroup(placement_group.binary(), "removed by request"), "the removal of the group"
@@ -173,7 +186,7 @@ def remove_placement_group(placement_group: PlacementGroup) -> None:
 def get_placement_group(placement_group_name: str) -> PlacementGroup:
     """Returns the group with that name in this namespace. Raises ValueError if there is none."""
     if not placement_group_name or not isinstance(placement_group_name, str):
-        raise ValueError("the name of a placement group is a non-empty string")
+        raise UsageValueError("the name of a placement group is a non-empty string")
     core = running_core()
     answer = Answer()
     with core.runtime.lock:
@@ -229,19 +242,19 @@ _SHOWN = (GroupState.CREATED, GroupState.RESCHEDULING, GroupState.REMOVED)
 
 def _checked(bundles: Any) -> list[dict[str, float]]:
     if isinstance(bundles, str | Mapping) or not isinstance(bundles, Sequence):
-        raise ValueError(f"bundles must be a list of dicts of resources, not {bundles!r}")
+        raise UsageValueError(f"bundles must be a list of dicts of resources, not {bundles!r}")
     if not bundles:
-        raise ValueError("a placement group needs at least one bundle")
+        raise UsageValueError("a placement group needs at least one bundle")
     specs = []
     for index, bundle in enumerate(bundles):
         if not isinstance(bundle, Mapping):
-            raise ValueError(f"bundle {index} must be a dict of resources, not {bundle!r}")
+            raise UsageValueError(f"bundle {index} must be a dict of resources, not {bundle!r}")
         try:
             amounts = ResourceSet.of(bundle).amounts()
         except (TypeError, ValueError) as error:
-            raise ValueError(f"bundle {index}: {error}") from None
+            raise UsageValueError(f"bundle {index}: {error}") from None
         if not amounts:
-            raise ValueError(f"bundle {index} asks for nothing: {dict(bundle)!r}")
+            raise UsageValueError(f"bundle {index} asks for nothing: {dict(bundle)!r}")
         specs.append(amounts)
     return specs
 
@@ -250,9 +263,11 @@ def _conditions(selectors: Any, bundles: int) -> list[tuple[LabelRule, ...]]:
     if selectors is None:
         return []
     if isinstance(selectors, str | Mapping) or not isinstance(selectors, Sequence):
-        raise TypeError(f"bundle_label_selector must be a list of dicts, not {selectors!r}")
+        raise UsageTypeError(f"bundle_label_selector must be a list of dicts, not {selectors!r}")
     if selectors and len(selectors) != bundles:
-        raise ValueError(f"bundle_label_selector has {len(selectors)} entries for {bundles} bundles: each needs one")
+        raise UsageValueError(
+            f"bundle_label_selector has {len(selectors)} entries for {bundles} bundles: each needs one"
+        )
     return [rules_of_selector(each, f"bundle_label_selector[{index}]") for index, each in enumerate(selectors)]
 
 

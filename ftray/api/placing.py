@@ -15,8 +15,9 @@ from ftray.api.strategies import (
     rules_of,
     rules_of_selector,
 )
+from ftray.exceptions import UsageTypeError, UsageValueError
 from ftray.ids import BUNDLE, GROUP_ID_BYTES, group_resource
-from ftray.wire.placement import Where
+from ftray.wire.placement import SPILLS, Where
 
 PLACE = 0.001
 """The share of a bundle that every task or actor in it requests, so that it is placed there even without resources."""
@@ -41,19 +42,19 @@ def strategy_of(options: Mapping[str, Any], what: str) -> Any:
     strategy = options.get("scheduling_strategy")
     if strategy is not None and not isinstance(strategy, STRATEGIES) and strategy not in ("DEFAULT", "SPREAD"):
         names = ", ".join(('"DEFAULT"', '"SPREAD"', *(f"a {each.__name__}" for each in STRATEGIES)))
-        raise ValueError(f"scheduling_strategy of {what} must be one of {names}, not {strategy!r}")
+        raise UsageValueError(f"scheduling_strategy of {what} must be one of {names}, not {strategy!r}")
     if _is_unset(strategy):
         strategy = None
     group = options.get("placement_group")
     if group in (None, "default"):
         index = options.get("placement_group_bundle_index")
         if index not in (None, -1) and not isinstance(strategy, PlacementGroupSchedulingStrategy):
-            raise ValueError(f"placement_group_bundle_index of {what} needs a placement_group")
+            raise UsageValueError(f"placement_group_bundle_index of {what} needs a placement_group")
         if isinstance(strategy, PlacementGroupSchedulingStrategy) and strategy.placement_group is None:
             return "DEFAULT"
         return strategy
     if strategy is not None:
-        raise ValueError(f"{what} has both a placement_group and a scheduling_strategy: give the strategy alone")
+        raise UsageValueError(f"{what} has both a placement_group and a scheduling_strategy: give the strategy alone")
     index = options.get("placement_group_bundle_index")
     return PlacementGroupSchedulingStrategy(
         group, -1 if index is None else index, options.get("placement_group_capture_child_tasks")
@@ -67,33 +68,54 @@ def placing_of(options: Mapping[str, Any], needs: Mapping[str, float], what: str
     accelerator = options.get("accelerator_type")
     if accelerator is not None:
         if not isinstance(accelerator, str) or not accelerator:
-            raise TypeError(f"accelerator_type of {what} must be the name of a model, not {accelerator!r}")
+            raise UsageTypeError(f"accelerator_type of {what} must be the name of a model, not {accelerator!r}")
         wanted[ACCELERATOR + accelerator] = PLACE
+    fallback_selectors(options, what)
     selector = options.get("label_selector")
     hard = rules_of_selector(selector) if selector else ()
     if isinstance(strategy, PlacementGroupSchedulingStrategy):
         if hard:
-            raise ValueError(f"label_selector of {what} is of no use in a placement group, which has its nodes already")
+            raise UsageValueError(
+                f"label_selector of {what} is of no use in a placement group, which has its nodes already"
+            )
         return _in_group(strategy, wanted, what)
     if isinstance(strategy, NodeAffinitySchedulingStrategy):
-        return Placing(wanted, Where(bytes.fromhex(strategy.node_id), strategy.soft, hard))
+        preferred = (SPILLS,) if getattr(strategy, "spills", False) else ()  # Earlier releases' pickles lack it.
+        return Placing(wanted, Where(bytes.fromhex(strategy.node_id), strategy.soft, hard, preferred))
     if isinstance(strategy, NodeLabelSchedulingStrategy):
         return Placing(wanted, Where(hard=(*hard, *rules_of(strategy.hard)), preferred=rules_of(strategy.soft)))
     return Placing(wanted, Where(hard=hard) if hard else None, strategy == "SPREAD")
+
+
+def fallback_selectors(options: Mapping[str, Any], what: str) -> list[Mapping[str, str]]:
+    """The label selectors of the option `fallback_strategy`. Raises TypeError or ValueError."""
+    given = options.get("fallback_strategy")
+    if given is None:
+        return []
+    if not isinstance(given, list | tuple) or not all(
+        isinstance(x, Mapping) and [*x] == ["label_selector"] for x in given
+    ):
+        raise UsageTypeError(
+            f"fallback_strategy of {what} must be a list like [{{'label_selector': {{'zone': 'b'}}}}], "
+            f"not {given!r:.80}"
+        )
+    for each in given:
+        rules_of_selector(each["label_selector"], f"a label_selector in fallback_strategy of {what}")
+    return [each["label_selector"] for each in given]
 
 
 def _in_group(strategy: PlacementGroupSchedulingStrategy, needs: Mapping[str, float], what: str) -> Placing:
     group, index = strategy.placement_group, strategy.placement_group_bundle_index
     assert group is not None
     if group.is_empty:
-        raise ValueError(f"the placement group of {what} is an empty one")
+        raise UsageValueError(f"the placement group of {what} is an empty one")
     asked = {name: amount for name, amount in needs.items() if not name.startswith(ACCELERATOR)}
     bundles = group.bundle_specs if index < 0 else [group.bundle_specs[index]]
     if not any(all(bundle.get(name, 0.0) >= amount for name, amount in asked.items()) for bundle in bundles):
         where = f"{'no bundle' if index < 0 else f'bundle {index}'} of its placement group has"
         where = where if index < 0 else f"{where} not"
         need = ", ".join(f"{amount:g} {name}" for name, amount in sorted(asked.items()))
-        raise ValueError(f"{what} needs {need}, which {where}: the bundles are {group.bundle_specs}")
+        raise UsageValueError(f"{what} needs {need}, which {where}: the bundles are {group.bundle_specs}")
     number = None if index < 0 else index
     wanted = {name: amount for name, amount in needs.items() if name not in asked}
     for name, amount in (*asked.items(), (BUNDLE, PLACE)):

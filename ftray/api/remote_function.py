@@ -15,6 +15,7 @@ from ftray import system
 from ftray.api.arguments import pack
 from ftray.api.copies import check_nodes
 from ftray.api.entry import get_core
+from ftray.api.fallbacks import with_fallback
 from ftray.api.generators import generator_result
 from ftray.api.options import (
     TASK_OPTIONS,
@@ -23,7 +24,6 @@ from ftray.api.options import (
     check_options,
     check_speculative,
     exception_names,
-    missing,
     resource_needs,
     return_count,
     timeout_of,
@@ -31,6 +31,7 @@ from ftray.api.options import (
 from ftray.api.placing import captured, is_placed, placing_of
 from ftray.api.signatures import Arity, signature_of
 from ftray.api.typed import F, Runs, remote_attribute
+from ftray.exceptions import UsageTypeError, also
 from ftray.ids import GROUP_ID_BYTES, return_ids
 from ftray.ownership.dispatch import ClassQueue
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
@@ -44,6 +45,7 @@ from ftray.worker.submission.task_submitter import INDEX0
 if TYPE_CHECKING:
     from ftray.api.actor import ActorClass
     from ftray.api.checkpointing import Submitter
+    from ftray.api.graphs import FunctionNode
     from ftray.api.typed import ClassOf, Decorator, P, Plain, R, References, RemoteClass, Several, T
 
 _LAZY_ATTRIBUTES = frozenset(("_function", "_ftray_info", "_ftray_class", "_arity", "_num_returns"))
@@ -110,6 +112,12 @@ class RemoteFunction(Runs[F]):
         """Returns a copy of this function whose calls use the given options. Raises as `remote` does."""
         return RemoteFunction(self._function, {**self._options, **options}, self._shared)
 
+    def bind(self, /, *args: Any, **kwargs: Any) -> FunctionNode:
+        """Describes a call without making it, as a node of a graph (`ftray.dag`). Arguments may be other nodes."""
+        from ftray.api.graphs import FunctionNode
+
+        return FunctionNode(self, args, kwargs)
+
     def _remote(self, args: Any = (), kwargs: Any = None, **options: Any) -> Any:
         """Ray's legacy way to call with options."""
         return (self.options(**options) if options else self).remote(*args, **(kwargs or {}))
@@ -138,6 +146,8 @@ class RemoteFunction(Runs[F]):
             exported[variant] = info
         name = self._options.get("name")
         placing = self._placing
+        if self._options.get("fallback_strategy"):
+            placing = placing_of(with_fallback(self._options, 1.0), resource_needs(self._options, 1.0), self._what)
         speculative = self._options.get("speculative")
         timeout_s = timeout_of(self._options)
         labels = tuple((self._options.get("_labels") or {}).items())
@@ -235,8 +245,6 @@ class RemoteFunction(Runs[F]):
     def __getattr__(self, name: str) -> Any:
         if name in _LAZY_ATTRIBUTES:
             raise AttributeError(name)
-        if (error := missing(name, f"{self._function.__name__}.remote(...)")) is not None:
-            raise error
         return getattr(self._function, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -277,7 +285,9 @@ def remote(*args: Any, **options: Any) -> Any:
     if len(args) == 1 and not options:
         return _make(args[0], {})
     if args:
-        raise TypeError("use @ftray.remote, or @ftray.remote(option=value, ...): options are keywords")
+        raise also(TypeError, AssertionError)(
+            "use @ftray.remote, or @ftray.remote(option=value, ...): options are keywords"
+        )
     return lambda target: _make(target, options)
 
 
@@ -289,10 +299,12 @@ def _make(target: Any, options: dict[str, Any]) -> Any:
     if isinstance(target, RemoteFunction | ActorClass):
         raise TypeError(f"{target!r} is remote already; use .options(...) to change its options")
     if inspect.iscoroutinefunction(target) or inspect.isasyncgenfunction(target):
-        raise TypeError(
+        raise UsageTypeError(
             f"{target.__name__} is a coroutine function, which cannot be a task: call asyncio.run() inside a plain "
             "function, or make it a method of an actor"
         )
     if not callable(target) or not hasattr(target, "__name__"):
-        raise TypeError(f"@ftray.remote decorates a function or a class, not {type(target).__name__}")
+        raise also(TypeError, AssertionError)(
+            f"@ftray.remote decorates a function or a class, not {type(target).__name__}"
+        )
     return RemoteFunction(target, options)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
+from ftray.exceptions import UsageTypeError, UsageValueError
 from ftray.wire.placement import ABSENT, EXISTS, IN, NOT_IN, LabelRule
 
 if TYPE_CHECKING:
@@ -21,10 +22,10 @@ class _Match:
 
     def __init__(self, *values: str) -> None:
         if not values:
-            raise ValueError(f"{type(self).__name__} needs at least one value")
+            raise UsageValueError(f"{type(self).__name__} needs at least one value")
         for value in values:
             if not isinstance(value, str):
-                raise TypeError(f"values of labels are strings, not {value!r}")
+                raise UsageTypeError(f"values of labels are strings, not {value!r}")
         self.values = values
 
     def __eq__(self, other: object) -> bool:
@@ -64,21 +65,25 @@ class DoesNotExist(Exists):
 
 class NodeAffinitySchedulingStrategy:
     """Runs on the node with this id (`ftray.nodes()`, `get_runtime_context().get_node_id()`). If that node is dead or
-    could never run it, the task or actor fails; with `soft` it runs on another node instead."""
+    could never run it, the task or actor fails; with `soft` it runs on another node instead. With
+    `_spill_on_unavailable` it also does so while that node is busy."""
 
     def __init__(
         self, node_id: str, soft: bool, _spill_on_unavailable: bool = False, _fail_on_unavailable: bool = False
     ) -> None:
-        if _spill_on_unavailable or _fail_on_unavailable:
-            raise ValueError("_spill_on_unavailable and _fail_on_unavailable are not there: tasks wait for their node")
+        if _fail_on_unavailable:
+            raise UsageValueError("ftray has no _fail_on_unavailable: work waits for its node; use a timeout in `get`")
+        if _spill_on_unavailable and not soft:
+            raise UsageValueError("_spill_on_unavailable lets work run on another node, which needs soft=True")
+        self.spills = bool(_spill_on_unavailable)
         try:
             known = len(bytes.fromhex(str(node_id))) > 0
         except ValueError:
             known = False
         if not known:
-            raise ValueError(f"node_id must be the id of a node, in hexadecimal, not {node_id!r}")
+            raise UsageValueError(f"node_id must be the id of a node, in hexadecimal, not {node_id!r}")
         if not isinstance(soft, bool):
-            raise TypeError(f"soft must be a bool, not {soft!r}")
+            raise UsageTypeError(f"soft must be a bool, not {soft!r}")
         self.node_id = str(node_id)
         self.soft = soft
 
@@ -92,11 +97,11 @@ class NodeLabelSchedulingStrategy:
     `NodeLabelSchedulingStrategy({"region": In("us", "eu"), "gpu": Exists()}, soft={"disk": In("ssd")})`
     """
 
-    def __init__(self, hard: Mapping[str, Any], *, soft: Mapping[str, Any] | None = None) -> None:
-        self.hard = _conditions(hard, "hard")
+    def __init__(self, hard: Mapping[str, Any] | None, *, soft: Mapping[str, Any] | None = None) -> None:
+        self.hard = _conditions({} if hard is None else hard, "hard")
         self.soft = _conditions(soft or {}, "soft")
         if not self.hard and not self.soft:
-            raise ValueError("a NodeLabelSchedulingStrategy needs conditions: hard={...} or soft={...}")
+            raise UsageValueError("a NodeLabelSchedulingStrategy needs conditions: hard={...} or soft={...}")
 
     def __repr__(self) -> str:
         return f"NodeLabelSchedulingStrategy({self.hard!r}, soft={self.soft!r})"
@@ -104,12 +109,14 @@ class NodeLabelSchedulingStrategy:
 
 def _conditions(given: Any, what: str) -> dict[str, _Match]:
     if not isinstance(given, Mapping):
-        raise TypeError(f"{what} must be a dict of labels and conditions, not {given!r}")
+        raise UsageTypeError(f"{what} must be a dict of labels and conditions, not {given!r}")
     for key, match in given.items():
         if not isinstance(key, str) or not key:
-            raise ValueError(f"the name of a label in {what} must be a non-empty string, not {key!r}")
+            raise UsageValueError(f"the name of a label in {what} must be a non-empty string, not {key!r}")
         if not isinstance(match, _Match):
-            raise ValueError(f"{what}[{key!r}] must be In(...), NotIn(...), Exists() or DoesNotExist(), not {match!r}")
+            raise UsageValueError(
+                f"{what}[{key!r}] must be In(...), NotIn(...), Exists() or DoesNotExist(), not {match!r}"
+            )
     return dict(given)
 
 
@@ -127,13 +134,13 @@ class PlacementGroupSchedulingStrategy:
         from ftray.api.placement_groups import PlacementGroup
 
         if placement_group not in (None, "default") and not isinstance(placement_group, PlacementGroup):
-            raise ValueError(f"placement_group must be a PlacementGroup or None, not {placement_group!r}")
+            raise UsageValueError(f"placement_group must be a PlacementGroup or None, not {placement_group!r}")
         index = placement_group_bundle_index
         if isinstance(index, bool) or not isinstance(index, int) or index < -1:
-            raise ValueError(f"placement_group_bundle_index must be an index, or -1 for any bundle, not {index!r}")
+            raise UsageValueError(f"placement_group_bundle_index must be an index, or -1 for any bundle, not {index!r}")
         bundles = placement_group.bundle_count if isinstance(placement_group, PlacementGroup) else 0
         if index >= bundles:
-            raise ValueError(f"the placement group has {bundles} bundles, and none {index}")
+            raise UsageValueError(f"the placement group has {bundles} bundles, and none {index}")
         self.placement_group: Any = placement_group
         self.placement_group_bundle_index = index
         self.placement_group_capture_child_tasks = placement_group_capture_child_tasks
@@ -153,11 +160,11 @@ def rules_of_selector(selector: Any, what: str = "label_selector") -> tuple[Labe
     Raises TypeError or ValueError, naming the entry.
     """
     if not isinstance(selector, Mapping):
-        raise TypeError(f"{what} must be a dict of labels and values, not {selector!r}")
+        raise UsageTypeError(f"{what} must be a dict of labels and values, not {selector!r}")
     rules = []
     for key, value in selector.items():
         if not isinstance(key, str) or not key or not isinstance(value, str):
-            raise TypeError(f"{what} must be a dict of strings, not {{{key!r}: {value!r}}}")
+            raise UsageTypeError(f"{what} must be a dict of strings, not {{{key!r}: {value!r}}}")
         text = value.strip()
         how = NOT_IN if text.startswith("!") else IN
         text = text.removeprefix("!").strip()
@@ -165,7 +172,7 @@ def rules_of_selector(selector: Any, what: str = "label_selector") -> tuple[Labe
         if text.startswith("in(") and text.endswith(")"):
             values = tuple(each.strip() for each in text[3:-1].split(","))
         if not all(each and not set(each) & set("(),!") for each in values):
-            raise ValueError(
+            raise UsageValueError(
                 f"{what}[{key!r}] is {value!r}: write 'value', '!value', 'in(value, value)' or '!in(value, value)'"
             )
         rules.append(LabelRule(key, how, values))

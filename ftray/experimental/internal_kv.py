@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ftray.api.entry import running_core
-from ftray.exceptions import FtrayError, KeyValueStoreFullError, UsageError
+from ftray.exceptions import FtrayError, KeyValueStoreFullError, UsageTypeError
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.tables import Code
 from ftray.gcs.state.user_keys import KEY_BYTES_MAX, NAMESPACE, VALUE_BYTES_MAX, key_of
@@ -72,10 +72,10 @@ def _key(namespace: Text | None, key: Text) -> bytes:
 
 def _bytes(what: str, given: object, bytes_max: int) -> bytes:
     if not isinstance(given, str | bytes):
-        raise UsageError(f"a {what} in the key-value store is a string or bytes, not {type(given).__name__}")
+        raise UsageTypeError(f"a {what} in the key-value store is a string or bytes, not {type(given).__name__}")
     data = given.encode() if isinstance(given, str) else bytes(given)
     if len(data) > bytes_max:
-        raise UsageError(
+        raise ValueError(
             f"a {what} in the key-value store may have {bytes_max:,} bytes, not {len(data):,}: keep large data in the "
             "object store or in files"
         )

@@ -13,7 +13,7 @@ from ftray import system
 from ftray.api.context import ask_raylet, nodes
 from ftray.api.entry import running_core
 from ftray.api.objects import check_refs
-from ftray.exceptions import FtrayError, GetTimeoutError, UsageError
+from ftray.exceptions import FtrayError, GetTimeoutError, UsageTypeError
 from ftray.ownership.objects import INLINE, PENDING, location_of
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
@@ -58,7 +58,7 @@ def get_object_locations(
     core = running_core()
     refs = _checked(obj_refs, "get_object_locations")
     if isinstance(timeout_ms, bool) or not isinstance(timeout_ms, int | float) or timeout_ms != timeout_ms:
-        raise UsageError(f"timeout_ms must be a number of milliseconds, or -1 for no limit, not {timeout_ms!r:.80}")
+        raise UsageTypeError(f"timeout_ms must be a number of milliseconds, or -1 for no limit, not {timeout_ms!r:.80}")
     deadline_s = system.monotonic() + (timeout_ms / 1000 if timeout_ms >= 0 else float("inf"))
     _ask_owners(core, [ref.binary() for ref in refs], deadline_s)
     found = get_local_object_locations(refs)
@@ -69,7 +69,7 @@ def get_object_locations(
 
 def _checked(given: object, call: str) -> list[ObjectRef[Any]]:
     if isinstance(given, ObjectRef):
-        raise UsageError(f"{call} takes a list of references: use {call}([ref])")
+        raise UsageTypeError(f"{call} takes a list of references: use {call}([ref])")
     return check_refs(given, f"experimental.{call}")
 
 

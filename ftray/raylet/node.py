@@ -30,6 +30,7 @@ from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
 from ftray.raylet.workers.fork_client import ForkServerSpec, start_by_fork
+from ftray.scheduling.accelerators import device_ids
 from ftray.scheduling.resources import ResourceSet
 from ftray.session import dir_lock
 from ftray.session.gpus import Gpus
@@ -88,6 +89,10 @@ class Node:
             raise SpecError(str(error)) from None
         gpus = gpus_of(spec, environ)
         resources, store_bytes = resources_of(spec, gpus), store_bytes_of(spec)
+        try:
+            self._accelerators = device_ids(resources, environ)
+        except ValueError as error:
+            raise SpecError(str(error)) from None
         if spec.spill_directory:
             environ = {**environ, "FTRAY_SPILL_DIRECTORY": spec.spill_directory}
         self._storage = storage or LocalStorage(environ, config)
@@ -149,7 +154,7 @@ class Node:
             node_id=node_id, cluster_id=cluster_id, head=spec.head, resources=resources, labels=spec.labels or {},
             session_dir=session_dir, raylet_endpoint=f"unix:{session_dir}/sockets/raylet.sock",
             gcs_endpoints=tuple(endpoints), arena_fd=arena.fd, arena_bytes=arena.size_bytes, token=token, gpus=gpus,
-            address=address, tls_dir=self._tls_dir,
+            address=address, tls_dir=self._tls_dir, accelerators=self._accelerators,
         )  # fmt: skip
 
         store = StoreService(reactor, services, arena, node_id, os.path.join(session_dir, "spill"))

@@ -176,6 +176,7 @@ class NodeBundles:
             reservation.offered = offered
             self._scheduler.change_total(offered, 1)
             self._scheduler.open_group(group_id, reservation.lease_id, _gpus(reservation))
+            self._scheduler.accelerators.open_group(group_id, reservation.lease_id, reservation.offered, 1)
         return [BundlesCommitted(*token, self._node_id)]
 
     def give_back(self, group_id: bytes, attempt: int, reason: str, preempted: bool = False) -> list[BundleEffect]:
@@ -278,6 +279,7 @@ class NodeBundles:
         if lease_id is not None:
             if reservation.offered:
                 self._scheduler.open_group(reservation.token.group_id, lease_id, _gpus(reservation), -1)
+                self._scheduler.accelerators.open_group(reservation.token.group_id, lease_id, reservation.offered, -1)
             self._scheduler.end_lease(lease_id)
         self._forget(reservation)
         return [BundlesReturned(*reservation.token, self._node_id, reservation.reason)]

@@ -314,6 +314,8 @@ class ClusterView:
             return asked
         left = max(left, 0)
         able, ring, reserved = self._find_feasible(request, where, excluded, failed_on)
+        if where is not None and where.spills and not any(node.has_room(request) for node in able.values()):
+            able, ring, reserved = self._find_feasible(request, Where(hard=where.hard), excluded, failed_on)
         for node_id in excluded:
             if node_id not in able:
                 asked.pop(node_id, None)  # else the node would replace each lease that ends

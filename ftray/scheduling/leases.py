@@ -26,6 +26,7 @@ from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
+from ftray.scheduling.accelerators import Accelerators
 from ftray.scheduling.devices import Devices, numbers
 from ftray.scheduling.fairness import Fairness, Reclaim
 from ftray.scheduling.records import Client, Dedicated, DemandClass, Lease, Shape, Turns
@@ -113,12 +114,14 @@ class LeaseScheduler:
 
     __slots__ = (
         "_bundle_gpus", "_clients", "_dedicated", "_fairness", "_group_gpus", "_leases", "_next_lease_id", "_node",
-        "_reports", "_shapes", "_turns", "_waiting",
+        "_reports", "_shapes", "_turns", "_waiting", "accelerators",
     )  # fmt: skip
 
     def __init__(self, total: Mapping[str, float], base: int = 0) -> None:
         """`total`: the node's resources. Lease ids start after `base`. Raises like `ResourceSet.of`."""
         self._node = NodeResources(ResourceSet.of(total))
+        self.accelerators = Accelerators(ResourceSet.of(total).units)
+        """Its devices other than GPUs."""
         self._group_gpus: dict[bytes, Devices] = {}
         """The GPUs that the bundles of each placement group hold here."""
         self._bundle_gpus: dict[str, tuple[int, ...]] = {}
@@ -250,6 +253,8 @@ class LeaseScheduler:
         self._node.release(lease.shape.rest if lease.blocked else lease.shape.request)
         if lease.share:
             self._devices_of(lease).give_back(lease.share)
+        if self.accelerators.kinds:
+            self.accelerators.give_back(lease_id)
         dedicated, demand = lease.dedicated, lease.demand
         if demand is None:
             assert dedicated is not None
@@ -510,6 +515,8 @@ class LeaseScheduler:
         elif shape.group_gpus is not None:
             own = [number for name in shape.names for number in self._bundle_gpus.get(name, ())]
             lease.share = self._devices_of(lease).take(shape.group_gpus[1], own)
+        if self.accelerators.kinds:
+            self.accelerators.take(lease.lease_id, shape.request.units)
         return lease
 
     def _devices_of(self, lease: Lease) -> Devices:

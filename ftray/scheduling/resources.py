@@ -23,6 +23,7 @@ from collections.abc import ItemsView, Mapping
 from numbers import Real
 from typing import Any, Final
 
+from ftray.exceptions import UsageTypeError
 from ftray.scheduling.devices import Devices
 
 UNITS_PER_ONE: Final = 10_000
@@ -66,12 +67,12 @@ def parse_resources(
         amounts[MEMORY] = _whole_bytes(memory)
     if resources is not None:
         if not isinstance(resources, Mapping):
-            raise TypeError(
+            raise UsageTypeError(
                 f"resources must be a dict of names to amounts, like {{'disk': 1}}, not {type(resources).__name__}"
             )
         for name, value in resources.items():
             if not isinstance(name, str):
-                raise TypeError(f"resources: a name must be a string, not {name!r}")
+                raise UsageTypeError(f"resources: a name must be a string, not {name!r}")
             if not name.strip():
                 raise ValueError("resources: a name is empty")
             try:
@@ -86,7 +87,7 @@ def parse_resources(
 
 def _checked(what: str, value: Any) -> float:
     if isinstance(value, bool) or not isinstance(value, Real):
-        raise TypeError(f"{what} must be a number, not {value!r} ({type(value).__name__})")
+        raise UsageTypeError(f"{what} must be a number, not {value!r} ({type(value).__name__})")
     number: Any = value
     try:
         amount = float(number)
@@ -145,7 +146,7 @@ class ResourceSet:
         units: dict[str, int] = {}
         for name, value in amounts.items():
             if not isinstance(name, str) or not name:
-                raise TypeError(f"a resource's name must be a string that is not empty, not {name!r}")
+                raise UsageTypeError(f"a resource's name must be a string that is not empty, not {name!r}")
             units[name] = _to_units(_amount(name, value))
         return cls(units)
 

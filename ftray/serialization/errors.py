@@ -40,6 +40,7 @@ PICKLED_BYTES_MAX = 16 << 20
 TRACEBACK_CHARS_MAX = 100_000
 
 _TASK, _OTHER = "task", "other"
+_ARGUMENT_FAILED = "It did not run, because one of its arguments failed:\n{}: {}\n"
 _OWN_FILES = os.path.dirname(os.path.dirname(system.realpath(__file__))) + "/"
 _LOOPS = re.compile(r".*/(asyncio|trio)/\w+\.py")
 _BARE_FRAME = re.compile(r'^([ |]+)File "([^<"][^"]*)", line (\d+), in .*\n(?!\1  )', re.MULTILINE)
@@ -58,6 +59,25 @@ def task_error_payload(exc: BaseException, function_name: str, pid: int, node_id
 def error_payload(exc: BaseException) -> bytes:
     """Packs a runtime error (a death, a cancellation), to be raised unchanged. Never raises."""
     return pickle.dumps((_OTHER, "", "", 0, "", _chain(exc)), 5)
+
+
+def argument_error(error: object, function_name: str) -> object:
+    """The error of a call whose argument has failed with `error`, an exception or a payload, in the same form.
+
+    It is always a `TaskError`, which tells it from the call's own crash or cancellation, and also of the original type.
+    """
+    if isinstance(error, TaskError):
+        return error
+    if isinstance(error, BaseException):
+        text = _ARGUMENT_FAILED.format(_type_name(error), _text_of(error))
+        return TaskError(function_name, text, error, 0, getattr(error, "node_id", "")).as_instance_of_cause()
+    try:
+        kind, _, _, _, _, chain = pickle.loads(error)  # type: ignore[arg-type]
+        if kind == _TASK or "TaskError" in chain[0][2]:
+            return error
+        return pickle.dumps((_TASK, function_name, _ARGUMENT_FAILED.format(*chain[0][2:4]), 0, "", chain), 5)
+    except Exception:
+        return error  # damaged, which its reader reports
 
 
 def load_task_error(payload: bytes | bytearray | memoryview) -> BaseException:

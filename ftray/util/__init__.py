@@ -20,13 +20,16 @@ _WHERE = {
     "get_placement_group": "ftray.api.placement_groups",
     "get_current_placement_group": "ftray.api.placement_groups",
     "placement_group_table": "ftray.api.placement_groups",
+    "log_once": "ftray.util.debug",
+    "disable_log_once_globally": "ftray.util.debug",
+    "enable_periodic_logging": "ftray.util.debug",
     "FtrayExecutor": "ftray.util.executor",
     "inspect_serializability": "ftray.util.serialization",
     "register_serializer": "ftray.util.serialization",
     "deregister_serializer": "ftray.util.serialization",
 }
 _MODULES = (
-    "accelerators", "actor_pool", "completion", "dask", "executor", "joblib", "metrics", "multiprocessing",
+    "accelerators", "actor_pool", "completion", "dask", "debug", "executor", "joblib", "metrics", "multiprocessing",
     "prefetching", "queue", "scheduling_strategies", "serialization", "state",
 )  # fmt: skip
 
@@ -61,6 +64,9 @@ if TYPE_CHECKING:
     from ftray.util.actor_pool import ActorPool as ActorPool
     from ftray.util.completion import as_completed as as_completed
     from ftray.util.completion import map_unordered as map_unordered
+    from ftray.util.debug import disable_log_once_globally as disable_log_once_globally
+    from ftray.util.debug import enable_periodic_logging as enable_periodic_logging
+    from ftray.util.debug import log_once as log_once
     from ftray.util.executor import FtrayExecutor as FtrayExecutor
     from ftray.util.prefetching import prefetch as prefetch
     from ftray.util.serialization import deregister_serializer as deregister_serializer

@@ -238,6 +238,8 @@ class WorkerAssigned(Message, tag=48):
     """The worker's GPUs for its lifetime: it never gets a lease with others."""
     trace: bool = False
     """The worker must send `TraceEvents`."""
+    accelerators: dict[str, tuple[tuple[str, ...], dict[str, str]]] = {}
+    """For each other kind of accelerator on this node: the worker's ids, and the variables that expose only those."""
 
 
 class CreateActor(Message, tag=49):

@@ -47,6 +47,11 @@ class LabelRule(msgspec.Struct, array_like=True, frozen=True):
         return f"{self.key} {'is' if self.how == IN else 'is not'} {' or '.join(self.values)}"
 
 
+SPILLS = LabelRule("ftray.io/spills", ABSENT)
+"""A preference that every node meets. It marks a request that leaves its preferred node while that is busy, in a form
+that earlier releases read as plain soft affinity."""
+
+
 class Where(msgspec.Struct, array_like=True, frozen=True):
     """Required and preferred nodes and labels."""
 
@@ -60,6 +65,10 @@ class Where(msgspec.Struct, array_like=True, frozen=True):
     def spreads(self) -> bool:
         """Whether nodes with GPUs are as good as any, also for an actor that needs none."""
         return self.soft and not self.node
+
+    @property
+    def spills(self) -> bool:
+        return SPILLS in self.preferred
 
     def allows(self, node_id: bytes, labels: Mapping[str, str]) -> bool:
         """Whether the node meets the requirements."""

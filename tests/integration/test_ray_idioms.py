@@ -137,16 +137,6 @@ def test_a_name_that_is_taken() -> None:
     assert value(keeper.add.remote()) == 1
 
 
-def test_there_are_no_graphs_of_calls() -> None:
-    counter = Counter.remote()
-    for target, call in ((same, "same"), (Counter, "Counter"), (counter.add, "add")):
-        assert not hasattr(target, "bind")
-        with pytest.raises(AttributeError, match=rf"no graphs of calls \(bind\): use {call}\.remote\(\.\.\.\)"):
-            target.bind(1)
-        with pytest.raises(AttributeError, match="no attribute 'other'"):
-            target.other  # noqa: B018
-
-
 def test_the_decorator_in_its_forms() -> None:
     assert value(ftray.remote()(len).remote([1])) == 1
     assert value(ftray.remote(num_cpus=1)(str.upper).remote("a")) == "A"

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import io
+import json
+import os
 import pickle
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
+from integration.harness import run_driver, wait_for_file
 
 import ftray
 from ftray.cluster_utils import Cluster
@@ -19,6 +23,8 @@ from ftray.experimental import internal_kv as kv
 from ftray.gcs.state import user_keys
 from ftray.job_config import JobConfig
 from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+pytestmark = pytest.mark.heavy
 
 
 class Machines(Cluster):
@@ -34,7 +40,7 @@ def local(request: pytest.FixtureRequest) -> Iterator[bool]:
             yield True
         return
     with Machines(initialize_head=True, head_node_args={"num_cpus": 2}) as cluster:
-        cluster.add_node(num_cpus=1, _memory=1 << 29, _redis_password="x")
+        cluster.add_node(num_cpus=1, _memory=1 << 29, _redis_password="x", resources={"TPU": 4})
         cluster.connect(job_config=config)
         yield False
 
@@ -60,7 +66,11 @@ def test_work_can_name_a_node_by_its_address(local: bool) -> None:
         assert ftray.get(address.options(placement_group=group).remote()) == ip
         ftray.util.remove_placement_group(group)
     assert ftray.get(address.options(resources={"node:__internal_head__": 1}).remote()) == "127.0.0.1"
-    assert set(ftray.cluster_resources()) == set(ftray.available_resources()) == {"CPU", "memory"}
+    assert (
+        set(ftray.cluster_resources())
+        == set(ftray.available_resources())
+        == {"CPU", "memory"} | (set() if local else {"TPU"})
+    )
     assert ftray.get(address.options(scheduling_strategy=PlacementGroupSchedulingStrategy("default")).remote())
 
 
@@ -113,10 +123,9 @@ def test_constructors_and_single_returns_may_be_async(local: bool, options: dict
             yield self.name
 
     late = Late.remote("a")
-    assert ftray.get([late.names.remote(1), late.plain.remote()]) == ["A", "A"]
-    for count in (0, 2):
-        with pytest.raises(ValueError, match="num_returns is 1"):
-            ftray.get(late.names.remote(count))
+    assert ftray.get([late.names.remote(1), late.names.remote(2), late.plain.remote()]) == ["A"] * 3
+    with pytest.raises(ValueError, match="num_returns is 1"):
+        ftray.get(late.names.remote(0))
     with pytest.raises(ActorDiedError, match="upper"):
         ftray.get(Late.remote(7).plain.remote())
 
@@ -171,10 +180,57 @@ def test_locations_name_the_nodes_with_a_copy(local: bool) -> None:
 
 
 def test_a_job_config_applies_to_the_job(local: bool) -> None:
-    import os
-
     assert ftray.get_runtime_context().namespace == "mine"
     assert ftray.get(ftray.remote(lambda: os.environ["COLOUR"]).remote()) == "red"
+
+
+def test_accelerators_are_named_in_their_variables(local: bool) -> None:
+    if local:
+        pytest.skip("local mode assigns no devices")
+    task = ftray.remote(lambda: [os.environ.get(name) for name in ("TPU_VISIBLE_CHIPS", "TPU_CHIPS_PER_HOST_BOUNDS")])
+    assert ftray.get(task.options(resources={"TPU": 2}).remote()) == ["0,1", "1,2,1"]
+
+
+def test_an_actor_that_ends_gracefully_shuts_down(local: bool, tmp_path: Path) -> None:
+    @ftray.remote
+    class Tidy:
+        def __init__(self, path: Path) -> None:
+            self.path = path
+
+        def __ray_shutdown__(self) -> None:
+            self.path.touch()
+
+    killed, ended = Tidy.remote(tmp_path / "killed"), Tidy.remote(tmp_path / "ended")
+    ftray.get(killed.__ray_ready__.remote())
+    ftray.kill(killed)
+    ended.__ray_terminate__.remote()
+    wait_for_file(tmp_path / "ended")
+    assert not (tmp_path / "killed").exists()
+
+
+@pytest.mark.slow
+def test_logging_and_folders_are_configured_by_init(tmp_path: Path) -> None:
+    done = run_driver(
+        f"""
+        import logging, os, tempfile, ftray
+        root = tempfile.TemporaryDirectory(dir="/tmp")
+        config = ftray.LoggingConfig(encoding="JSON", additional_log_standard_attrs=["name"])
+        session = ftray.init(
+            num_cpus=1, logging_config=config, _temp_dir=root.name, object_spilling_directory={str(tmp_path)!r},
+            _plasma_directory="/x", _system_config={{"max_io_workers": 4}},
+        )
+        assert ftray.get_runtime_context().get_temp_dir() == root.name and os.listdir({str(tmp_path)!r})
+        ftray.get(ftray.remote(lambda: logging.getLogger("mine").info("hello", extra={{"step": 1}})).remote())
+        ftray.shutdown()
+        """
+    )
+    with done:
+        errors = done.err
+    assert "_plasma_directory=...) has no effect" in errors
+    assert "'max_io_workers'] has no effect" in errors
+    (line,) = (line for line in errors.splitlines() if '"hello"' in line)
+    record = json.loads(line[line.index("{") :])
+    assert (record["name"], record["step"], len(record["task_id"])) == ("mine", 1, 32)
 
 
 def test_the_pickler_takes_a_protocol() -> None:

@@ -122,6 +122,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.autoscaler.sdk": ("ftray.api",),
     "ftray.api": BELOW_API,
     "ftray.util": ("ftray", "ftray.api", *BELOW_API),
+    "ftray.dag": ("ftray.api",),
     "ftray.experimental": ("ftray.api", *BELOW_API),
     "ftray.jobs": ("ftray.api", *BELOW_API),
     "ftray.job_submission": ("ftray.jobs",),

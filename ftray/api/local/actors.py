@@ -56,6 +56,7 @@ class LocalActor:
         self.deps = deps
         self.needs = needs
         self.incarnation = 0
+        self.killed = False
         self.mode: ActorMethods | None = None
         """The instance and its method lookup."""
         self.loop: Loop | None = None
@@ -192,6 +193,8 @@ class LocalActors(ActorSubmitter):
                 self.running[task.task_id] = task, cancel
 
     def kill(self, actor_id: bytes, no_restart: bool) -> None:
+        if no_restart and (local_actor := self.alive.get(actor_id)) is not None:
+            local_actor.killed = True
         super().kill(actor_id, no_restart)
         self.restart(actor_id)
 
@@ -269,6 +272,9 @@ class LocalActors(ActorSubmitter):
                 core.task_manager.fail(task, death_error(calls, task))
                 task.cancelled = True  # its further results are ignored
                 core.streams.producers.pop(task.task_id, None)
+        if local_actor.mode is not None and not local_actor.killed:
+            if (shut_down := getattr(type(local_actor.mode.instance), "__ray_shutdown__", None)) is not None:
+                core.callbacks.submit(partial(shut_down, local_actor.mode.instance))
         self._release(local_actor)
 
     def _release(self, local_actor: LocalActor) -> None:

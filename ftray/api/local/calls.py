@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from ftray.api.local.core import Place, place
 from ftray.api.local.items import Producer
 from ftray.api.local.variables import Variables
-from ftray.exceptions import ActorExit, FtrayError
+from ftray.exceptions import ActorExit, FtrayError, UsageValueError
 from ftray.ids import return_id
 from ftray.ownership.objects import PENDING
 from ftray.ownership.tasks import TaskRecord
@@ -149,7 +149,7 @@ class Call:
         failed = core.objects.wait_ready([IdRef(object_id) for _, object_id in task.deps], None) if task.deps else None
         if failed is not None:
             with core.runtime.lock:
-                core.task_manager.fail(task, failed.value)
+                core.task_manager.fail_for_argument(task, failed)
                 core.runtime.flush()
         return failed is None
 
@@ -209,7 +209,7 @@ class Call:
     def _split_returns(self, result: Any) -> None:
         count = self.task.num_returns
         if isinstance(result, str | bytes) or not hasattr(result, "__iter__"):
-            raise ValueError(
+            raise UsageValueError(
                 f"num_returns is {count}, but the task returned one {type(result).__name__}: return a tuple or list of "
                 f"{count} values"
             )

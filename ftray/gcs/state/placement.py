@@ -314,7 +314,10 @@ class Placement:
 
         `crashed_on` is the hexadecimal id of the node where its last process died.
         """
-        return self._ranking(asked, where).choose(prefer, crashed_on)
+        chosen = self._ranking(asked, where).choose(prefer, crashed_on)
+        if chosen is None and where is not None and where.spills:
+            return self._ranking(asked, Where(hard=where.hard)).choose(prefer, crashed_on)
+        return chosen
 
     def _ranking(self, asked: dict[str, int], where: Where | None) -> _Ranking:
         key = frozenset(asked.items()), where

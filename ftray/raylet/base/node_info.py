@@ -27,6 +27,8 @@ class NodeInfo(msgspec.Struct, kw_only=True):
     token: bytes
     tls_dir: str = ""
     gpus: Gpus = NO_GPUS
+    accelerators: dict[str, tuple[str, ...]] = {}
+    """The ids of its devices other than GPUs, by resource."""
     started_s: float = 0.0
     address: str = ""
     """The `tcp:HOST:PORT` at which other machines reach this node and its processes. Empty if none may join."""

@@ -213,7 +213,7 @@ class Actors:
         actor.lease_id = lease_id
         actor.stage = Stage.WAITING
         actor.gpus = gpus
-        key = pool_key(actor.environment, gpus, actor.num_cpus)
+        key = pool_key(actor.environment, gpus, actor.num_cpus) + self._leases.devices_key(lease_id)
         python = actor.environment.python if actor.environment is not None else ""
         self._leases.pool.request(token, actor.job_id, dedicated=True, environment=key, python=python)
 

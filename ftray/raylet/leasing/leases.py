@@ -24,6 +24,7 @@ from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.runtime_envs.environments import Environment
 from ftray.raylet.workers.pool import State, Worker, WorkerPool
 from ftray.raylet.workers.processes import Processes
+from ftray.scheduling.accelerators import variables_of
 from ftray.scheduling.leases import DemandError, Grant, LeaseScheduler
 from ftray.wire import messages as m
 from ftray.wire.node_messages import LeasesEnded
@@ -327,9 +328,17 @@ class Leases:
             assigned.sys_path, assigned.cwd, assigned.namespace = job.sys_path, job.cwd, job.namespace
         if self._info.gpus.ids:
             assigned.gpu_variables, assigned.gpu_ids = self._info.gpus.shown(gpus)
+        for kind, on_node in self._info.accelerators.items():
+            ids = tuple(on_node[number] for number in self.scheduler.accelerators.of(lease_id).get(kind, ()))
+            assigned.accelerators = {**assigned.accelerators, kind: (ids, variables_of(kind, ids, len(on_node)))}
         assigned.trace = worker.job_id in self._traces.jobs
         client.link.send(assigned)
         return bool(meaning)
+
+    def devices_key(self, lease_id: int) -> str:
+        """The part of a lease's pool key for its accelerators other than GPUs."""
+        held = self.scheduler.accelerators.of(lease_id) if self._info.accelerators else None
+        return f" with {sorted(held.items())}" if held else ""
 
     def release_worker(self, worker_id: bytes) -> None:
         """Returns a worker to the pool, or ends it if its job finished while it was busy."""
@@ -358,7 +367,7 @@ class Leases:
         self.by_id[grant.lease_id] = lease
         lease.num_cpus, lease.gpus = cpus_of(grant.resources), grant.gpus
         lease.environment = self._setups.of_class(owner, grant.class_id)
-        key = pool_key(lease.environment, grant.gpus, lease.num_cpus)
+        key = pool_key(lease.environment, grant.gpus, lease.num_cpus) + self.devices_key(grant.lease_id)
         python = lease.environment.python if lease.environment is not None else ""
         self.pool.request(grant.lease_id, grant.job_id, False, key, self._excluded(grant.client), python)
 

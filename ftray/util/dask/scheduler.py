@@ -32,6 +32,7 @@ from ftray.api.remote_function import RemoteFunction
 from ftray.exceptions import FtrayError, TaskError
 from ftray.ownership.objects import FAILED
 from ftray.util.arrivals import Arrivals
+from ftray.util.dask.annotations import Annotations, surrounding_options
 from ftray.util.dask.callbacks import Hooks, local_hooks, run_around
 from ftray.util.dask.graph import Key, Node, flat_keys, mapping_of, nested, nodes_of, order_of, resolved
 from ftray.util.dask.shards import Shard, ShuffleStep
@@ -57,23 +58,25 @@ def ftray_dask_get(
     """A Dask scheduler: `dask.compute(x, scheduler=ftray_dask_get)`. Returns the values of `keys`, nested alike.
 
     Calls `ftray.init()` if no session is running. `remote_args` (or `ray_remote_args`) are `@ftray.remote` options for
-    the tasks. With `ftray_persist` (or `ray_persist`) it returns references instead of values. Dask's callbacks run in
-    this process and receive references instead of results. Other keywords, meant for Dask's own schedulers, are
-    ignored.
+    the tasks; `dask.annotate(ray_remote_args=...)` overrides them for some. With `ftray_persist` (or `ray_persist`) it
+    returns references instead of values. Dask's callbacks run in this process and receive references instead of
+    results. Other keywords, meant for Dask's own schedulers, are ignored.
 
     Raises a task's exception, with a note that names its key; KeyError for a key missing from the graph; RuntimeError
     for a cycle or a disk shuffle that cannot work on this cluster; and the errors of `ftray.get`.
     """
-    options = {**(ray_remote_args or {}), **(remote_args or {})}
+    options = {**(ray_remote_args or {}), **(remote_args or {}), **surrounding_options()}
     RemoteFunction(run_node, options)  # validates the options
     options = portable(options, get_core())  # packs a directory once, not for each kind of task
+    annotations = Annotations(dsk)
     dsk = mapping_of(dsk)
     wanted = flat_keys(keys)
     graph = _needed(nodes_of(dsk), wanted)
+    annotated = _annotated(graph, annotations)
     _check_disk_shuffles(reroute_shuffles(graph, wanted))
     with local_callbacks() as callbacks, local_hooks() as hooks:
         run = _Run(graph, wanted, options, _Callbacks(dsk, list(callbacks)), hooks)
-        run.one_by_one = _one_by_one
+        run.one_by_one, run.annotated = _one_by_one, annotated
         refs, data = run.go()
         if ftray_persist or ray_persist:
             values = {key: refs[key] if key in refs else put(data[key]) for key in wanted}
@@ -115,6 +118,19 @@ def run_shuffling(
     )
     shards = step.close(stores)
     return (result, *shards) if shards else result
+
+
+def _annotated(graph: Mapping[Key, Node], annotations: Annotations) -> dict[Key, dict[str, Any]]:
+    """The options of the annotated tasks, validated before any task is submitted."""
+    found: dict[Key, dict[str, Any]] = {}
+    known: dict[str, dict[str, Any]] = {}
+    for key, node in graph.items():
+        if node.run is not None and (options := annotations.of(key, node)):
+            if (text := repr(options)) not in known:
+                RemoteFunction(run_node, options)
+                known[text] = portable(options, get_core())
+            found[key] = known[text]
+    return found
 
 
 def _check_disk_shuffles(stores: list[Key]) -> None:
@@ -215,6 +231,8 @@ class _Run:
         self.callbacks = callbacks
         self.hooks = hooks
         self.one_by_one = False
+        self.annotated: dict[Key, dict[str, Any]] = {}
+        """The options of annotated keys. Equal options are one object."""
         self.wanted = wanted
         self.refs: dict[Key, ObjectRef[Any]] = {}
         self.data: dict[Key, Any] = {}
@@ -230,7 +248,7 @@ class _Run:
         self.places: dict[Key, int] = {}
         self.shards: dict[Shard, ObjectRef[Any]] = {}
         self.shard_users = Counter(shard for node in graph.values() if node.shuffle for shard in node.shuffle.inputs())
-        self.remotes: dict[tuple[str, Any, int], RemoteFunction[Any]] = {}
+        self.remotes: dict[tuple[str, Any, int, int], RemoteFunction[Any]] = {}
         self.arrivals = Arrivals(self.core)
 
     def go(self) -> tuple[dict[Key, ObjectRef[Any]], dict[Key, Any]]:
@@ -348,10 +366,11 @@ class _Run:
     def remote(self, key: Key, function: Any, returns: int = 1) -> RemoteFunction[Any]:
         """Returns the remote function for a kind of task, which is timed and named in errors and `ftray status`."""
         name = str(key_split(key)) or "dask"
-        made = self.remotes.get((name, function, returns))
+        own = self.annotated.get(key)
+        made = self.remotes.get((name, function, returns, id(own)))
         if made is None:
-            options = {"name": name, **self.options, "num_returns": returns}
-            made = self.remotes[name, function, returns] = RemoteFunction(function, options)
+            options = {"name": name, **self.options, **(own or {}), "num_returns": returns}
+            made = self.remotes[name, function, returns, id(own)] = RemoteFunction(function, options)
         return made
 
     def take(self) -> None:

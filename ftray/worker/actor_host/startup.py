@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from ftray import system
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import ActorCreation, ActorReady, CreateActor, PushActorTask
 from ftray.worker.actor_host.host import ActorHost
@@ -21,7 +22,7 @@ from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.printing import OutputCapture, actor_display_name
 from ftray.worker.execution.replies import ReplySender
-from ftray.worker.execution.state import ActorMode
+from ftray.worker.execution.state import ActorMode, WorkerState
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.store_client import ArgumentsPendingError
 from ftray.worker.rpc.raylet_client import RayletClient
@@ -85,6 +86,8 @@ class ActorStartup:
             push = PushActorTask(actor_id, actor_id, "__init__", 0, incarnation, len(spec.args), spec.deps)
             load = partial(self._arguments.load_with_refs, push, spec.args + b"".join(spec.inline), wait=False)
             mode = self._start_durable(spec, load) if spec.durable else await make(state.actor_class, *load())
+            if hasattr(state.actor_class, "__ray_shutdown__"):
+                system.at_exit(_shut_down, state)
             self._output.set_actor(actor_display_name(mode.instance, spec.class_name))
         except ArgumentsPendingError as pending:
             # Reconstructing the arguments may need the actor's own GPU. The raylet starts over when this worker ends.
@@ -113,3 +116,9 @@ class ActorStartup:
             runtime.flush()
         if mode is None:
             state.exit_reason = "the actor's constructor raised"
+
+
+def _shut_down(state: WorkerState) -> None:
+    """Ray's hook for an actor that ends gracefully. A durable actor's instance may have been replaced."""
+    if state.actor is not None:
+        state.actor.instance.__ray_shutdown__()

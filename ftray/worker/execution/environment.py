@@ -67,7 +67,7 @@ class JobSetup:
         threads = str(max(1, int(message.num_cpus)))
         for name in THREAD_VARIABLES:
             os.environ.setdefault(name, threads)
-        if message.gpu_variables:
+        if message.gpu_variables or message.accelerators:
             set_visible_gpus(message)
         if message.trace and message.job_id:
             self._start_tracing()

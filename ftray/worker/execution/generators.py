@@ -29,7 +29,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from ftray import system
-from ftray.exceptions import UsageError
+from ftray.exceptions import UsageTypeError
 from ftray.ownership.streams import Window, item_id
 from ftray.serialization.codec import serialize
 from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
@@ -375,8 +375,13 @@ async def only_async_value(generator: Any) -> Any:
 
 
 def _only(values: list[Any], generator: Any) -> Any:
-    if len(values) != 1:
-        raise UsageError(
+    context = current_task.get()
+    name = "" if context is None else getattr(context, "own_name", None) or context.function_name
+    if len(values) > 1 and name.rpartition(".")[2] == generator.__name__:
+        # As with several returns. A plain function that returns a generator has not asked for just one value.
+        log.warning("num_returns is 1, but %s yields more values, which are dropped", name)
+    elif len(values) != 1:
+        raise UsageTypeError(
             f"num_returns is 1, but the task returned the generator {generator.__name__}, which yields "
             f'{"more values" if values else "none"}: use num_returns="streaming" to get its items one by one, '
             "or return a list"

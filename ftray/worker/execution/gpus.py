@@ -1,4 +1,4 @@
-"""A worker's GPUs: device variables for libraries, and `get_gpu_ids` for user code.
+"""A worker's GPUs and other accelerators: device variables for libraries, and `get_gpu_ids` for user code.
 
 Role: shell, in workers. The node assigns a worker's devices permanently, before it runs anything. Libraries read the
 variables on first use.
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.runtime_env import decode
+from ftray.scheduling.accelerators import VARIABLES
 from ftray.serialization.pickled_names import stable_name
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ NOSET = "EXPERIMENTAL_NOSET_"
 
 class _State:
     ids: tuple[int | str, ...] = ()
+    others: tuple[tuple[str, tuple[str, ...]], ...] = ()
 
 
 _state = system.process_local(_State)
@@ -39,15 +41,37 @@ def set_visible_gpus(message: WorkerAssigned) -> None:
     environ: dict[str, str] = dict(os.environ)
     if message.environment:
         environ |= decode(json.loads(message.environment)["environment"]).get("env_vars", {})
-    if not message.gpu_ids and _setting(environ, OVERRIDE_ON_ZERO) == "0":
-        return
-    for name, value in message.gpu_variables.items():
-        if _setting(environ, NOSET + name) in ("", "0"):
-            os.environ[name] = value
+    _state.others = tuple((kind, ids) for kind, (ids, _) in message.accelerators.items())
+    if message.gpu_ids or _setting(environ, OVERRIDE_ON_ZERO) != "0":
+        os.environ.update({name: x for name, x in message.gpu_variables.items() if _may_set(environ, name)})
+    for kind, (ids, variables) in message.accelerators.items():
+        # Several of their libraries refuse an empty list, so a worker without such devices keeps the node's value.
+        if ids and _may_set(environ, VARIABLES[kind]):
+            os.environ.update(variables)
+
+
+def _may_set(environ: Mapping[str, str], name: str) -> bool:
+    return _setting(environ, NOSET + name) in ("", "0")
 
 
 def _setting(environ: Mapping[str, str], name: str) -> str:
     return environ.get("FTRAY_" + name, environ.get("RAY_" + name, ""))
+
+
+@stable_name
+class AcceleratorIds(dict[str, list[str]]):
+    """Device ids by resource. A kind of accelerator that the node lacks has no entry, and reads as empty."""
+
+    def __missing__(self, kind: str) -> list[str]:
+        if kind not in VARIABLES:
+            raise KeyError(kind)
+        return []
+
+
+def accelerator_ids() -> dict[str, list[str]]:
+    """The devices of this worker, by resource."""
+    ids = {"GPU": list(map(str, _state.ids)), **{kind: list(each) for kind, each in _state.others}}
+    return AcceleratorIds(ids)
 
 
 @stable_name

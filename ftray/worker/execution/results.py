@@ -11,7 +11,7 @@ from types import GeneratorType
 from typing import Any
 
 from ftray import system
-from ftray.exceptions import ActorExit, SerializationError, UserCodeException
+from ftray.exceptions import ActorExit, SerializationError, UsageValueError, UserCodeException
 from ftray.ids import return_id
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.errors import task_error_payload
@@ -47,7 +47,7 @@ def split_returns(result: Any, count: int) -> list[Any]:
     if not isinstance(result, tuple | list) and hasattr(result, "__iter__") and not isinstance(result, str | bytes):
         result = list(result)
     if not isinstance(result, tuple | list):
-        raise ValueError(
+        raise UsageValueError(
             f"num_returns is {count}, but the task returned one {type(result).__name__}: return a tuple or "
             f"list of {count} values"
         )

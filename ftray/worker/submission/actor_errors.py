@@ -26,7 +26,7 @@ from ftray.ownership.objects import FAILED
 from ftray.ownership.references import Entry
 from ftray.ownership.tasks import TaskRecord
 from ftray.runtime_env import SETUP
-from ftray.serialization.errors import load_task_error
+from ftray.serialization.errors import describe_error, load_task_error
 
 
 def cause_of(record: DeathCauseRecord | None) -> DeathCause | None:
@@ -57,8 +57,7 @@ def death_error(calls: ActorCalls, task: TaskRecord | None = None) -> Exception:
     if isinstance(record, ActorError | GcsUnavailableError):
         return record
     if isinstance(record, bytes | Exception):
-        why = f": {record}" if isinstance(record, Exception) else ""
-        why = f"an argument of its constructor failed{why}"
+        why = "an argument of its constructor failed: {}: {}".format(*describe_error(record))
         return ActorDiedError(why, actor_id=actor_id, class_name=calls.name)
     if not isinstance(record, ActorRecord):
         return ActorDiedError("", actor_id=actor_id, class_name=calls.name)

@@ -260,7 +260,7 @@ class ActorSubmitter:
             calls.take_out(task)
         self.pump(calls)
         if failed is not None:
-            self._tasks.fail(task, failed.value)
+            self._tasks.fail_for_argument(task, failed)
 
     def pump(self, calls: ActorCalls) -> None:
         """Sends the calls that are ready."""
@@ -280,7 +280,7 @@ class ActorSubmitter:
                 failed = next((e for _, x in task.deps if (e := entries[x]).state is FAILED), None)
                 if failed is not None:
                     calls.done(task.task_id)
-                    self._tasks.fail(task, failed.value)
+                    self._tasks.fail_for_argument(task, failed)
                     continue
                 if resolver.has_lost_argument(task):  # an argument was lost and is being reconstructed
                     calls.done(task.task_id)

@@ -85,7 +85,7 @@ class DependencyResolver:
         if task.deps_left:
             self.unfinished[task.task_id] = task
         elif failed is not None:
-            self._tasks.fail(task, failed.value)
+            self._tasks.fail_for_argument(task, failed)
         return failed is None
 
     def has_lost_argument(self, task: TaskRecord) -> bool:

@@ -16,8 +16,10 @@ from ftray.ownership.dispatch import Lease, TaskDispatcher
 from ftray.ownership.lineage import ALL_RETURNS
 from ftray.ownership.objects import IN_STORE, PENDING, Location
 from ftray.ownership.reconstruction import Reconstruction
+from ftray.ownership.references import Entry
 from ftray.ownership.streams import item_id
 from ftray.ownership.tasks import TaskRecord
+from ftray.serialization.errors import argument_error
 from ftray.wire import values as kinds
 from ftray.wire.messages import TaskReturns, TaskYield
 from ftray.worker.objects.access import ObjectAccess
@@ -232,6 +234,10 @@ class TaskManager:
         if self._reconstruction.enabled or self._reconstruction.awaited or self._reconstruction.early_moves:
             self._recovery.on_ended(task, yielded)
         self.release(task)
+
+    def fail_for_argument(self, task: TaskRecord, failed: Entry) -> None:
+        """Fails a task whose argument has failed. Recovery words the error of a task that runs again."""
+        self.fail(task, failed.value if task.rerun else argument_error(failed.value, task.function.name))
 
     def fail(self, task: TaskRecord, error: object) -> None:
         """Fails all returns of a task with `error` (packed bytes or an exception), and releases its arguments.

@@ -203,7 +203,7 @@ class TaskSubmitter:
 
     def _on_resolved(self, task: TaskRecord, failed: Entry | None) -> None:
         if failed is not None:
-            self._tasks.fail(task, failed.value)
+            self._tasks.fail_for_argument(task, failed)
             return
         if self._reconstruction.enabled:
             if self._resolver.has_lost_argument(task) and self.waits(task):

@@ -1,0 +1,27 @@
+"""Graphs of calls, which `.bind()` builds and `execute()` runs."""
+
+from __future__ import annotations
+
+from ftray.api.graphs import (
+    ClassMethodNode,
+    ClassNode,
+    CompiledDAG,
+    DAGInputData,
+    DAGNode,
+    FunctionNode,
+    InputAttributeNode,
+    InputNode,
+    MultiOutputNode,
+)
+
+__all__ = [
+    "ClassMethodNode",
+    "ClassNode",
+    "CompiledDAG",
+    "DAGInputData",
+    "DAGNode",
+    "FunctionNode",
+    "InputAttributeNode",
+    "InputNode",
+    "MultiOutputNode",
+]
