@@ -138,6 +138,7 @@ class _Case:
                 each = self._call_limit(Call(step.id, actor=step.handle)) if step.children else None
                 if each is not None and step.kind == "task_box":  # a successor of its owner submits it again
                     each += self._expectations.own_kills() + self._restarts(step.actor)
+                    each += self._is_killed_with_successor(step.actor)
                 limits += [(child, None if each is None else each * self._counts[step.id]) for child in step.children]
             for step_id, limit in limits:
                 if limit is not None and self._counts[step_id] > limit:
@@ -155,6 +156,11 @@ class _Case:
 
     def _restarts(self, actor: str) -> int:
         return sum(isinstance(step, Kill) and step.target == actor and step.restart for step in self._program.steps)
+
+    def _is_killed_with_successor(self, actor: str) -> bool:
+        """The references in a durable actor's state and replies survive even its last kill."""
+        kills = (x for x in self._program.steps if isinstance(x, Kill) and x.target == actor and not x.restart)
+        return self._expectations.is_durable(actor) and any(kills)
 
     def _unfinished_starts(self, actor: Actor) -> int:
         """The most runs of its constructor whose node died before the actor was known to be alive: these are free."""
