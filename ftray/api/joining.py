@@ -121,6 +121,7 @@ def join(
     if answer.payload is not None:
         core.runtime.reactor.config = answer.payload
         core.adopt_config(answer.payload)
+        core.submitter.adopt_config()
     core.runtime.node_id = registered.node_id
     core.runtime.endpoint = registered.endpoint
     core.runtime.job_id = registered.job_id

@@ -106,8 +106,17 @@ class TaskSubmitter:
         """Worker -> open task channel, reused across leases."""
         self.unfinished, self.parked, self.backups = tasks.unfinished, tasks.parked, tasks.backups
         self.infeasible_classes = leases.infeasible_classes
-        self._linger_ticks = max(1, runtime.config.lease_linger_ms // runtime.config.recall_after_ms)
+        self._linger_ticks = 1
+        self.adopt_config()
         self._watched = retries.nodes.watched
+
+    def adopt_config(self) -> None:
+        """Applies the runtime's settings. A driver gets the session's when it registers, before its first task."""
+        config, dispatcher = self._runtime.config, self.dispatcher
+        self._linger_ticks = max(1, config.lease_linger_ms // config.recall_after_ms)
+        dispatcher.want_max, dispatcher.depth_max = config.lease_want_max, config.pipeline_depth_max
+        dispatcher.pipeline_work_us = config.pipeline_work_ms * 1000.0
+        dispatcher.tick_us = config.recall_after_ms * 1000.0
 
     # --- submission --------------------------------------------------------------------------------------------------
 
