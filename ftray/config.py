@@ -18,6 +18,7 @@ CLUSTER_NAMESPACE = "ftray.cluster"
 """The key-value namespace with the cluster's id and settings."""
 
 MEMORY_LIMIT_BYTES_MIN = 256 << 20
+_POSITIVE = frozenset(("lease_want_max", "pipeline_depth_max", "pipeline_work_ms", "recall_after_ms"))
 _WITHOUT_END = ("task_max_retries", "task_node_retries", "task_oom_retries")
 """Settings for which -1 means unlimited."""
 
@@ -190,6 +191,8 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
         lowest = -1 if field.name in _WITHOUT_END else 0
         if not value >= lowest:  # also rejects NaN
             raise ValueError(f"{field.name} must be at least {lowest}, not {value}")
+        if not value and field.name in _POSITIVE:
+            raise ValueError(f"{field.name} must be above 0")
     if config.memory_limit_bytes and config.memory_limit_bytes < MEMORY_LIMIT_BYTES_MIN:
         raise ValueError(
             f"memory_limit_bytes is {config.memory_limit_bytes:,}: with less than {MEMORY_LIMIT_BYTES_MIN:,} (256 MiB) "

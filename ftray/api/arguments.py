@@ -1,7 +1,7 @@
 """Serializes the arguments of tasks, actor calls and constructors.
 
 Role: shell. Top-level references become dependencies. An argument over the inline limit is first put into the store, so
-it is written once, not once per attempt or worker. Each argument is pickled once.
+it is written once, not once per attempt, worker or call. Each argument is pickled once.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Packed:
     kept: list[Any] = []
     deps = []
     for position, serialized in packed.large:
-        ref: ObjectRef[Any] = ObjectRef(core.objects.put(serialized), core.objects)
+        ref: ObjectRef[Any] = ObjectRef(core.arguments.put(serialized), core.objects)
         kept.append(ref)
         deps.append((position, ref._id))
     data = payload.to_bytes()

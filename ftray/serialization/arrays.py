@@ -1,4 +1,4 @@
-"""Fast path that loads many small numpy arrays without unpickling each.
+"""Fast path that loads many numpy arrays without unpickling each.
 
 Role: a cache of pickles. An array's data is a buffer outside its pickle, so arrays of the same type and shape have
 identical pickles. The first array's layout is cached. Later ones are built from their buffers, in a tenth of the time.
@@ -9,6 +9,7 @@ Arrays are read-only, like all values.
 
 from __future__ import annotations
 
+import sys
 from struct import Struct
 from typing import Any
 
@@ -17,6 +18,7 @@ from ftray.serialization.pickler import is_ndarray
 KNOWN_MAX = 4_096
 """Maximum cached layouts. A full cache is cleared."""
 _ALIGNED = 64
+_PICKLE_BYTES_MAX = 4_096
 _HEAD_BYTES = 24
 """Header of a packed value with one buffer (`serialization.py`): pickle length, then buffer length."""
 _pickle_bytes = Struct("<8xQ").unpack_from
@@ -35,7 +37,17 @@ def load_array(data: bytes) -> Any:
     return make(shape, dtype, data, start, None, order)
 
 
-def note_array(data: bytes, value: Any) -> None:
+def load_stored_array(data: memoryview) -> Any:
+    """The same for a read-only view of the store, which the array keeps as its base."""
+    start = (_HEAD_BYTES + _pickle_bytes(data)[0] + _ALIGNED - 1) & -_ALIGNED
+    known = _known.get(data[:start].tobytes()) if start <= _PICKLE_BYTES_MAX else None
+    if known is None:
+        return None
+    _, shape, dtype, order = known
+    return sys.modules["numpy"].frombuffer(data[start:], dtype).reshape(shape, order=order)
+
+
+def note_array(data: bytes | memoryview, value: Any) -> None:
     """Caches the layout of `value`, loaded from `data`, if it is an array."""
     kind = type(value)
     if not is_ndarray(kind) or value.dtype.kind not in "biufc" or not value.nbytes:
@@ -45,7 +57,7 @@ def note_array(data: bytes, value: Any) -> None:
     if len(data) != start + value.nbytes or not (flags.c_contiguous or flags.f_contiguous):
         return
     known = kind, value.shape, value.dtype, "C" if flags.c_contiguous else "F"
-    head = data[:start]
+    head = bytes(data[:start])
     again = kind(value.shape, value.dtype, data, start, None, known[3])
     if b"_frombuffer" in head and again.__array_interface__ == value.__array_interface__:
         if len(_known) >= KNOWN_MAX:

@@ -62,6 +62,7 @@ HUGE_BYTES = 64 * 1024
 """Chunks of at least this size use `write_huge`."""
 LARGE_BYTES = 64 * 1024
 """Top-level bytes of at least this size are written straight to the target, not into the pickle first."""
+ARRAY_PICKLES_MAX = 1_024
 SMALL_ITEMS_MAX = 16
 """Containers up to this length are checked for plain contents. Above it, the general pickler costs little more."""
 
@@ -201,6 +202,8 @@ def attempt(value: Any) -> tuple[Exception | None, int]:
 _ndarray: type | None = None
 _numpy_scalars: set[type] = set()
 _numpy_trailer = b""
+_array_pickles: dict[tuple[Any, ...], tuple[bytes, int]] = {}
+"""By layout: the pickle, and the packed size."""
 
 
 def _cache_numpy_types(kind: type) -> None:
@@ -266,6 +269,23 @@ def _serialize_plain(value: Any) -> Serialized:
     return _with_buffers(inband, buffers, ())
 
 
+def _serialize_array(value: Any) -> Serialized:
+    """A plain array. Its data is outside of its pickle, which is therefore the same for all arrays of its layout."""
+    dtype, flags = value.dtype, value.flags
+    if not flags.c_contiguous or dtype.metadata is not None or not value.size:
+        return _serialize_plain(value)
+    layout = dtype.char, dtype.byteorder, value.shape, flags.writeable
+    known = _array_pickles.get(layout)
+    if known is not None:
+        return Serialized(known[0], [PickleBuffer(value).raw()], (), known[1])
+    made = _serialize_plain(value)
+    if len(made.buffers) == 1:
+        if len(_array_pickles) >= ARRAY_PICKLES_MAX:
+            _array_pickles.clear()
+        _array_pickles[layout] = made.inband, made.size
+    return made
+
+
 def _serialize_general(value: Any) -> Serialized:
     buffers: list[PickleBuffer] = []
     file = BytesIO()
@@ -292,7 +312,7 @@ def serialize(value: Any, what: str = "value") -> Serialized:
         if kind in _BYTES_LIKE and len(value) >= LARGE_BYTES:
             return _serialize_plain(_OutOfBand(value))
         if _is_plain(value, kind):
-            return _serialize_plain(value)
+            return _serialize_array(value) if kind is _ndarray else _serialize_plain(value)
         return _serialize_general(value)
     except (FtrayError, MemoryError):
         raise

@@ -26,6 +26,10 @@ _get_buffer = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object, ctypes.POINTER(_
     ("PyObject_GetBuffer", ctypes.pythonapi)
 )
 _release_buffer = ctypes.PYFUNCTYPE(None, ctypes.POINTER(_PyBuffer))(("PyBuffer_Release", ctypes.pythonapi))
+_memcmp = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
+    ("memcmp", ctypes.pythonapi)
+)
+_MEMCMP_BYTES_MIN = 16 * 1024
 
 
 def view_at(address: int, size_bytes: int, owner: object) -> memoryview:
@@ -53,3 +57,19 @@ def private_view(view: memoryview) -> memoryview | None:
         return None
     mapped = arena.private_map(window.offset + address_of(view) - address_of(window), view.nbytes, window)
     return None if mapped is None else view_at(mapped.address, view.nbytes, mapped)
+
+
+def holds_chunks(memory: memoryview, chunks: list[bytes | memoryview]) -> bool:
+    """Whether the bytes of `memory` are those of the chunks, one behind the other."""
+    if sum(map(len, chunks)) != len(memory):
+        return False
+    position, base = 0, address_of(memory)
+    for chunk in chunks:
+        size = len(chunk)
+        if size < _MEMCMP_BYTES_MIN:
+            if memory[position : position + size].tobytes() != bytes(chunk):
+                return False
+        elif _memcmp(base + position, address_of(chunk), size):  # comparing memoryviews takes 50 times as long
+            return False
+        position += size
+    return True

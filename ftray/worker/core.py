@@ -33,6 +33,7 @@ from ftray.wire.reactor import Link
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.objects.keeping import Keepers
+from ftray.worker.objects.repeats import RepeatedArguments
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
@@ -105,6 +106,7 @@ class Core:
         self.peers = Peers(runtime, self.liveness)
         self.functions = FunctionTable(runtime, gcs, self.peers)
         self.objects = objects_type(runtime, self.raylet, gcs, self.peers, self.callbacks)
+        self.arguments = RepeatedArguments(self.objects)
         self.borrowing = Borrowing(runtime, self.peers, self.objects)
         self.keepers = Keepers(runtime, gcs)
         self.raylet.router.register(NodeRemoved, self._on_node_dead)

@@ -90,3 +90,18 @@ def test_a_full_store_takes_loans_and_idle_pins_back(cluster):
     ref = ftray.remote(lambda: bytes((16 << 20) - 8192)).remote()
     assert ftray.get(ref) == nearly_all
     assert ref.binary() in get_core().objects.pins  # so it is in memory, and not in a file
+
+
+@pytest.mark.parametrize("changed_at", [None, 0, 1000, LARGE - 1])
+@simulated(nodes=0, driver_cpus=1)
+def test_an_argument_is_stored_again_only_if_it_has_changed(cluster, changed_at):
+    count = ftray.remote(lambda data: (time.sleep(0.1), data.count(1))[1])
+    data = bytearray(LARGE)
+    refs = [count.remote(data), count.remote(data)]
+    if changed_at is not None:
+        data[changed_at] = 1
+    refs.append(count.remote(data))
+    assert len(get_core().objects.pins) == (1 if changed_at is None else 2)
+    assert ftray.get(refs) == [0, 0, data.count(1)]
+    assert not get_core().objects.pins
+    assert ftray.get(count.remote(data)) == data.count(1)

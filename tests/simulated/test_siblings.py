@@ -71,3 +71,10 @@ def test_long_tasks_fill_the_cluster(cluster):
     function = ftray.remote(work)
     refs = [function.options(memory=MB + number).remote(5.0) for number in range(16)]
     assert [each["memory"] for each in ftray.get(refs, timeout=7)] == [MB + number for number in range(16)]
+
+
+@simulated(nodes=0, driver_cpus=2, settings={"lease_want_max": 1})
+def test_a_driver_follows_the_settings_for_leases(cluster):
+    started = time.monotonic()
+    ftray.get([ftray.remote(lambda: time.sleep(1)).remote() for _ in range(2)])
+    assert time.monotonic() - started >= 2

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ftray.serialization import arrays
-from ftray.serialization.arrays import load_array, note_array
+from ftray.serialization import arrays, codec
+from ftray.serialization.arrays import load_array, load_stored_array, note_array
 from ftray.serialization.codec import PACKED, deserialize, serialize
 
 
@@ -93,3 +93,29 @@ def test_the_layout_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for size in range(1, 30):
         loaded(np.arange(size))
         assert 1 <= len(arrays._known) <= 10
+
+
+LAYOUTS = [
+    np.arange(6), np.arange(6, dtype=np.longlong), np.arange(6.0), np.arange(6, dtype=">i8"), np.array(5),
+    np.arange(6).reshape(2, 3), np.asfortranarray(np.arange(6).reshape(2, 3)), np.frombuffer(bytes(48), np.int64),
+    np.arange(6, dtype=np.dtype("i8", metadata={"unit": "m"})), np.zeros((0, 3)),
+]  # fmt: skip
+
+
+def test_a_cached_pickle_is_the_one_that_numpy_makes() -> None:
+    for array in LAYOUTS * 2:
+        assert serialize(array).to_bytes() == codec._serialize_plain(array).to_bytes()
+        assert serialize(array).size == len(serialize(array).to_bytes())
+
+
+@pytest.mark.parametrize("array", LAYOUTS[:-1], ids=range(len(LAYOUTS) - 1))
+def test_a_stored_array_is_a_read_only_view(array: Any) -> None:
+    data = memoryview(bytearray(serialize(array).to_bytes())).toreadonly()
+    assert load_stored_array(data) is None
+    first = deserialize(data)
+    note_array(data, first)
+    got = load_stored_array(data)
+    assert got.__array_interface__ == first.__array_interface__
+    assert got.dtype.metadata == array.dtype.metadata
+    with pytest.raises(ValueError):
+        got.flags.writeable = True

@@ -67,8 +67,12 @@ class ArgumentLoader:
         with runtime.lock:
             runtime.table.begin_task(token)
         offset = message.args_bytes
-        with loading_refs(objects.task_ref_loader(token)):
-            args, kwargs = deserialize_args(payload[:offset])
+        data = payload[:offset]
+        if b"ftray" in data:
+            with loading_refs(objects.task_ref_loader(token)):
+                args, kwargs = deserialize_args(data)
+        else:  # no reference can be inside: each names its loader
+            args, kwargs = deserialize_args(data)
         stored: list[tuple[int | str, bytes]] = []
         for dep in message.deps:
             value: Any = dep.value

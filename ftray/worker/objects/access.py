@@ -28,7 +28,7 @@ from ftray.ids import PUT_INDEX, return_id, short_object
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import REGISTERED, Entry
-from ftray.serialization.arrays import load_array, note_array
+from ftray.serialization.arrays import load_array, load_stored_array, note_array
 from ftray.serialization.codec import PACKED, PLAIN, Serialized, deserialize, loading_refs
 from ftray.serialization.errors import load_task_error
 from ftray.wire import values as kinds
@@ -137,6 +137,7 @@ class ObjectAccess(StoreClient):
         if self.runtime.observer is not None:
             self.runtime.observer.on_object_freed(object_id)
         if entry.state is IN_STORE:
+            self.freed_bytes += entry.value.size
             self.unhold(object_id)
         if self.sites:
             self.sites.pop(object_id, None)
@@ -544,8 +545,14 @@ class ObjectAccess(StoreClient):
             load = loads_chunked
         values = []
         for object_id in object_ids:
-            with loading_refs(self.ref_loader(object_id)):
-                values.append(deserialize(views.pop(), load=load))
+            view = views.pop()
+            value = load_stored_array(view) if view[0] == PACKED else None
+            if value is None:
+                with loading_refs(self.ref_loader(object_id)):
+                    value = deserialize(view, load=load)
+                if view[0] == PACKED:
+                    note_array(view, value)
+            values.append(value)
         return values
 
     def error_of(self, entry: Entry) -> BaseException:

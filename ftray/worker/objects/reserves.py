@@ -17,6 +17,8 @@ LOAN_TICKS: Final = 3
 """A loan ends after so many intervals without an object."""
 IDLE_BYTES_MAX: Final = 16 << 20
 """More than this in pins without a use is released at once."""
+FREED_BYTES_MAX: Final = 3 << 20
+"""The same for objects that have lost their last reference."""
 LOAN_BYTES: Final = 4 << 20
 """Loans grow to this size. Larger ones save few requests, and their memory leaves the processor's cache."""
 LOAN_OBJECT_BYTES_MAX: Final = 4 << 20

@@ -39,7 +39,15 @@ from ftray.wire.messages import (
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, LoanTerms, RemoteLocation
 from ftray.worker.objects.copies import ObjectCopies
-from ftray.worker.objects.reserves import KEEP_MS, LOAN_TICKS, IdlePins, LentSpace, Pin, objects_to_borrow
+from ftray.worker.objects.reserves import (
+    FREED_BYTES_MAX,
+    KEEP_MS,
+    LOAN_TICKS,
+    IdlePins,
+    LentSpace,
+    Pin,
+    objects_to_borrow,
+)
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 
@@ -89,6 +97,9 @@ class StoreClient:
         self.freeing: list[bytes] = []
         self._freeing_at: dict[int, bytes] = {}
         """Position in `freeing` -> the object's node, if remote."""
+        self._frees_due = False
+        self.freed_bytes = 0
+        """The size of the stored objects that have lost their last reference since `send_frees`."""
         self.asked: dict[int, tuple[bytes, ...]] = {}
         """Unanswered pin requests, for the CLI: some of these objects may already be pinned."""
         self.idle_pins = IdlePins()
@@ -103,11 +114,15 @@ class StoreClient:
         self._expiring = False
         raylet.router.register(StorePressure, self.on_store_pressure)
 
-    def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE) -> None:
-        """Frees the value of an object owned here. Without a node, it may be on any node, or none."""
+    def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE, final: bool = False) -> None:
+        """Frees the value of an object owned here. Without a node, it may be on any node, or none. `final`: the id
+        will not be used again, so a small value on this node may wait for a batch."""
         if object_id in self.copies.kept and not self.copies.may_free(object_id):
             return
-        if not self.freeing:
+        if final and node_id == self.runtime.node_id and self.freed_bytes <= FREED_BYTES_MAX:
+            self._expire_soon()
+        elif not self._frees_due:
+            self._frees_due = True
             self.runtime.reactor.call_later(0, self.send_frees)
         if node_id != self.runtime.node_id:
             self._freeing_at[len(self.freeing)] = node_id
@@ -125,6 +140,7 @@ class StoreClient:
         self.copies.add_spares(object_ids, done)
 
     def send_frees(self) -> None:
+        self._frees_due, self.freed_bytes = False, 0
         if self.freeing:
             self._send_releases()
             self._raylet.send(FreeObjects(tuple(self.freeing), self._freeing_at))
@@ -163,10 +179,11 @@ class StoreClient:
             self.runtime.reactor.call_later(KEEP_MS, self._expire)
 
     def _expire(self) -> None:
-        """Gives back the idle pins, and the loan unless it is still being filled."""
+        """Gives back the idle pins and freed objects, and the loan unless it is still being filled."""
         self._expiring, self._loan_ticks = False, max(0, self._loan_ticks - 1)
         goes_on = self._loan_ticks > 0 or self._loan_in_use
         self._send_releases(ahead_too=True, end_loan=not goes_on)
+        self.send_frees()
         if goes_on:
             self._expire_soon()
         else:
@@ -195,6 +212,7 @@ class StoreClient:
     def on_store_pressure(self, message: StorePressure) -> None:
         """Releases all pins without views when the store needs space, under the lock. A later `get` pins again."""
         self.runtime.process_releases()
+        self.send_frees()
         for object_id in [object_id for object_id, pin in self.pins.items() if not pin.views]:
             self.idle_pins.add(object_id, self.pins.pop(object_id))
         self._send_releases(ahead_too=True, end_loan=True, pressure=message.request)
@@ -366,6 +384,12 @@ class StoreClient:
             self.open_view(object_id, pin) if pin is not None else copies[object_id]
             for object_id, pin in zip(object_ids, pins, strict=True)
         ]
+
+    def view_if_pinned(self, object_id: bytes) -> memoryview | None:
+        """A read-only view of an object that needs no request. Not under the lock."""
+        with self.runtime.lock:
+            pin = self._view(object_id)
+        return None if pin is None else self.open_view(object_id, pin)
 
     def pin_now(
         self, object_ids: list[bytes], timeout_s: float | None = None, arguments: bool = False

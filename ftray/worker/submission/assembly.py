@@ -72,7 +72,7 @@ class Submission:
 
             return OwnershipTransfer(
                 runtime, raylet, gcs, liveness, peers, functions, dispatcher, logic, recovery, groups, actors, copies,
-                escapes,
+                escapes, objects.send_frees,
             )  # fmt: skip
 
         def channels_to(worker_id: bytes) -> list[Link]:

@@ -22,6 +22,7 @@ import io
 import logging
 import pickle
 from collections import Counter, deque
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ftray.exceptions import OwnerDiedError
@@ -86,6 +87,7 @@ class OwnershipTransfer:
         self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
         functions: FunctionTable, dispatcher: TaskDispatcher, reconstruction: Reconstruction, recovery: Recovery,
         groups: GroupWatcher, actors: ActorSubmitter, copies: ObjectCopies, escapes: Escapes,
+        send_frees: Callable[[], None],
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._raylet = raylet
@@ -100,6 +102,7 @@ class OwnershipTransfer:
         self._copies = copies
         self._gcs = gcs
         self._escapes = escapes
+        self._send_frees = send_frees
 
     def hand_over(self) -> None:
         """Transfers ownership to a successor if others need that. This process then talks only to its node, and must
@@ -130,6 +133,7 @@ class OwnershipTransfer:
             self._runtime.table, held + Counter(x for found in lineage.tasks.values() for x in found.task.holds)
         )
         self._runtime.run_effects()
+        self._send_frees()  # the successor will not know these objects
         may_restart = self._actors.creation.may_restart_detached()
         holders = sorted(self._runtime.table.holders())
         if not holders and not may_restart:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, assert_never
 
-from ftray.ids import short, short_object
+from ftray.ids import PUT_INDEX, short, short_object
 from ftray.ownership.lineage import ALL_RETURNS, Yielded
 from ftray.ownership.objects import Resolution, location_of
 from ftray.ownership.reconstruction import Reconstruction
@@ -145,7 +145,9 @@ class Recovery:
 
     def _carry_out(self, effect: Effect) -> None:
         if isinstance(effect, FreeCopies):
-            self._store.free_in_store(effect.object_id, EVERYWHERE if effect.node_id is None else effect.node_id)
+            node_id = EVERYWHERE if effect.node_id is None else effect.node_id
+            final = not self._logic.enabled or effect.object_id.endswith(PUT_INDEX)
+            self._store.free_in_store(effect.object_id, node_id, final)
         elif isinstance(effect, Wake):
             self._lost.review((effect.object_id,), "objects_reconstructed")
             self._store.copies.verify(effect.object_id)
