@@ -149,7 +149,7 @@ def test_the_fixture_explains_assertions_and_names_its_replay() -> None:
         def test_total(ftray_sim):
             def program():
                 total = Total.remote()
-                assert [ftray.get(total.add.remote()) for _ in range(3)][-1] == 3
+                assert ftray.get([total.add.remote() for _ in range(3)])[-1] == 3
             ftray_sim.run(program)
         """,
         "test_total.py",

@@ -16,10 +16,15 @@ _INSTALLED = tuple(
     for each in (sysconfig.get_path("stdlib"), os.path.dirname(os.__file__), os.path.dirname(ftray.__file__))
 )
 
+adopted: list[str] = []
+"""Paths that count as the user's although they are installed: the program itself. Set before the first question."""
+
 
 @cache
 def is_users(path: str) -> bool:
     """Whether a file or folder is the user's own code."""
+    if path.startswith(tuple(adopted)) and not path.endswith(".so"):
+        return True
     if path.startswith((*_INSTALLED, "<frozen ")) or path.endswith(".so"):
         return False
     return "/site-packages/" not in path and "/dist-packages/" not in path

@@ -1,6 +1,6 @@
 """Draws the faults of a seed, and aims them at the calls that an undisturbed run has made.
 
-Role: decides, without I/O. User code takes no virtual time, so a fault at a random time would never hit it. Each fault
+Role: decides, without I/O. User code takes next to no virtual time, so a fault at a random time would miss it. Each fault
 names a call and a moment in it instead. A function is chosen first and then one of its calls, so that the one call that
 publishes a result is hit as often as the thousand that compute it.
 """
@@ -74,7 +74,7 @@ def draw(seed: int, usage: Mapping[str, Usage], kinds: Sequence[str]) -> tuple[F
 def _draw_moment(rng: random.Random, usage: Usage) -> tuple[Moment, int, float]:
     weights: dict[Moment, float] = {
         "start": 0.5, "ran": 4.0, "replied": 1.5, "write": min(2.0 * usage.writes, 8.0),
-        "yield": 4.0 * bool(usage.yields), "during": 3.0 * (usage.duration_ms > 1.0),
+        "yield": 4.0 * bool(usage.yields), "during": 3.0 * (usage.duration_ms > 5.0),
     }  # fmt: skip
     (moment,) = rng.choices(list(weights), list(weights.values()))
     if moment in ("write", "yield"):

@@ -13,7 +13,7 @@ from typing import Any
 from ftray.ownership.tasks import TaskRecord
 from ftray.sim.engine import Simulation
 from ftray.sim.kernel.processes import Process
-from ftray.sim.kernel.scheduler import running
+from ftray.sim.kernel.scheduler import running, sleep
 from ftray.sim.user.records import Moment, Usage
 from ftray.worker.execution.environment import JobSetup
 from ftray.worker.execution.generators import GeneratorRunner
@@ -21,6 +21,10 @@ from ftray.worker.execution.state import WorkerState
 from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.task_manager import TaskManager
+
+CALL_MS = (0.1, 1.5, 1.5, 4.0)
+"""How long calls take in a seed. If they took no time, a worker would send all replies of a batch together, and no
+death could separate the answered calls from the rest."""
 
 
 @dataclass(eq=False)
@@ -98,6 +102,8 @@ class Calls:
         self.workers: dict[Process, WorkerState] = {}
         self.changed_ms = sim.now_ms
         self._sim = sim
+        self._rng = sim.stream("calls")
+        self._call_ms = self._rng.choice(CALL_MS)
         after(Runtime, "__init__", lambda runtime, *args, **kwargs: setattr(runtime, "observer", self))
         after(WorkerState, "__init__", self._on_worker)
         before(JobSetup, "on_assigned", lambda *args: on_user_process(running.thread.process))
@@ -143,6 +149,7 @@ class Calls:
     def on_start(self, task_id: bytes) -> None:
         if (call := self.by_id.get(task_id)) is None:
             return
+        sleep(self._call_ms * self._rng.uniform(0.8, 1.2) / 1000.0)
         if not call.runs:
             usage = self.usage.setdefault(call.name, Usage(call.actor))
             call.number, usage.calls = usage.calls, usage.calls + 1

@@ -7,6 +7,7 @@ libraries and extension modules are imported once, and all simulated processes s
 from __future__ import annotations
 
 import ast
+import os
 import sys
 from collections.abc import Mapping
 from functools import cache
@@ -15,8 +16,17 @@ from importlib.util import spec_from_file_location
 from types import CodeType, ModuleType
 from typing import Any
 
-from ftray.sim.user.own_code import is_users, is_users_module
-from ftray.sim.user.records import ALIAS
+from ftray.sim.user.own_code import adopted, is_users, is_users_module
+from ftray.sim.user.records import ALIAS, Program
+
+
+def adopt(program: Program) -> None:
+    """Makes a script, or the package of a module, the user's own code wherever it is."""
+    found = PathFinder.find_spec(top) if (top := program.module.partition(".")[0]) and top not in sys.modules else None
+    if found is not None:
+        adopted.extend([f"{each}/" for each in found.submodule_search_locations or ()] or [str(found.origin)])
+    elif program.path:
+        adopted.append(os.path.join(program.folder, program.path))
 
 
 class _Loader(SourceFileLoader):

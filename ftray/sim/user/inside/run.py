@@ -39,7 +39,7 @@ from ftray.sim.user.inside.calls import Calls
 from ftray.sim.user.inside.driver import Driver
 from ftray.sim.user.inside.files import Files
 from ftray.sim.user.inside.folder import Folder
-from ftray.sim.user.inside.modules import Imports
+from ftray.sim.user.inside.modules import Imports, adopt
 from ftray.sim.user.inside.process_state import ProcessStates
 from ftray.sim.user.inside.session import Sessions
 from ftray.sim.user.inside.strikes import Strikes
@@ -49,8 +49,6 @@ LATENCIES_MS = (0.1, 0.3, 1.0)
 TURN_MS = 120.0
 """How long the cluster runs between two jumps of the clock: a heartbeat and its reply."""
 QUIET_MS = 300.0
-RECOVERY_MS = 1_500.0
-"""After a fault has ended, the clock does not jump for this long."""
 HANG_MS, POLLING_HANG_MS = 600_000.0, 400 * 86_400_000.0
 """Without any call, if the program has no deadline and if it has one."""
 COLLECT_EVERY_STEPS = 20_000
@@ -117,6 +115,7 @@ class Run:
         self._injector = Injector(cluster, ())
         self._capture_logs()
 
+        adopt(program)
         self._imports = Imports(program.sources)
         self._states = ProcessStates(scheduler, self._imports, folder.path)
         self._clocks = virtual.Clocks(scheduler)
@@ -170,7 +169,7 @@ class Run:
                 gc.collect()
             if sim.steps > steps_max:
                 self._report_hang("it went on for far longer than without faults")
-            elif quiet_ms > QUIET_MS and not self._injector.active and sim.now_ms > self._strikes.last_ms + RECOVERY_MS:
+            elif quiet_ms > QUIET_MS and not self._injector.active and sim.now_ms > self._strikes.recovered_ms:
                 self._skip(min(quiet_ms, sim.now_ms - self._strikes.last_ms))
             if self._over:
                 break
@@ -184,12 +183,11 @@ class Run:
 
     def _skip(self, quiet_ms: float) -> None:
         sim = self._sim
-        deadline_ms = waiting.next_deadline_ms(self._cluster, self._calls, self._process)
-        if quiet_ms > (HANG_MS if deadline_ms is None else POLLING_HANG_MS):
+        deadlines_ms = waiting.deadlines_ms(self._cluster, self._calls, self._process) + self._strikes.thaws_ms()
+        target_ms = min([sim.now_ms + quiet_ms, *(each - TURN_MS / 2 for each in deadlines_ms)])
+        if quiet_ms > (POLLING_HANG_MS if deadlines_ms else HANG_MS):
             self._report_hang("")
-        elif (
-            target_ms := min(sim.now_ms + quiet_ms, math.inf if deadline_ms is None else deadline_ms - TURN_MS / 2)
-        ) > sim.now_ms + TURN_MS:
+        elif target_ms > sim.now_ms + TURN_MS:
             sim.now_ms = target_ms
 
     def _report_hang(self, why: str) -> None:

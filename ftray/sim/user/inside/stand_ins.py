@@ -8,6 +8,7 @@ built-in function, it is pickled by name and does not become a method in a class
 from __future__ import annotations
 
 import importlib
+import queue
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -60,6 +61,7 @@ def install() -> None:
         for name in names.split():
             if (function := getattr(importlib.import_module(module), name, None)) is not None:
                 _all[f"{module}.{name}"] = StandIn(module, name, function)
+    vars(queue)["SimpleQueue"] = vars(queue)["_PySimpleQueue"]  # It waits on locks that are made with it.
     by_id = {id(each.real): each for each in _all.values()}
     for module, loaded in list(sys.modules.items()):
         if module not in _KEPT and not module.startswith("ftray.sim."):

@@ -25,7 +25,7 @@ from ftray.sim.cluster.nodes import Host, SimCluster
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import sleep
 from ftray.sim.user.inside.calls import Call, Calls
-from ftray.sim.user.plans import STALL
+from ftray.sim.user.plans import DEFAULT_KINDS, STALL
 from ftray.sim.user.records import Fault, Moment
 
 DRAIN_DEADLINE = 5
@@ -36,6 +36,7 @@ WHAT_HAPPENS = {
     "freeze_node": "{node} froze for {seconds:.1f} s", "outage": "{node} was cut off for {seconds:.1f} s",
 }  # fmt: skip
 CONSEQUENCES_MAX = 4
+RECOVERY_MS, SILENCE_RECOVERY_MS = 1_500.0, 15_000.0
 
 
 @dataclass
@@ -54,7 +55,9 @@ class Strikes:
         self.fired: list[_Fired] = []
         self.spared: dict[str, None] = {}
         self.excuse = ""
-        self.last_ms = float("-inf")
+        self.last_ms = self.recovered_ms = 0.0
+        """When the latest fault fired, and when the runtime has had the time to notice all of them."""
+        self._thaws_ms: list[float] = []
         self._cluster = cluster
         self._sim = cluster.sim
         self._injector = injector
@@ -100,10 +103,16 @@ class Strikes:
         text = f"{happening} {self._when(fault, call, what)}"
         strike = Strike(text, self._callees(call, victims), node=fault.kind not in ("kill_worker", STALL))
         self.fired.append(_Fired(fault, strike, call, victims))
-        self.last_ms = self._sim.now_ms + fault.duration_ms
+        self.last_ms = self._sim.now_ms
         self._sim.note(f"FAULT {fault.number}: {text}")
-        if fault.kind != STALL:
-            self._deaths.update(state.actor_id for x in victims if (state := self._calls.workers.get(x)))
+        if fault.kind == STALL:  # Not through the injector, so that the clock may jump during a long one.
+            process.freeze()
+            self._sim.later(fault.duration_ms, process.thaw)
+            self._thaws_ms.append(self.last_ms + fault.duration_ms)
+            return
+        recovery_ms = RECOVERY_MS if fault.kind in DEFAULT_KINDS else SILENCE_RECOVERY_MS
+        self.recovered_ms = max(self.recovered_ms, self.last_ms + fault.duration_ms + recovery_ms)
+        self._deaths.update(state.actor_id for x in victims if (state := self._calls.workers.get(x)))
         injected = scenario.Fault(fault.kind, other=DRAIN_DEADLINE, duration_ms=fault.duration_ms)  # type: ignore[arg-type]
         self._injector.apply_to(injected, host or self._cluster.home, process)
         if fault.kind == "kill_node":  # At once: a worker would outlive its raylet for long enough to reply.
@@ -155,7 +164,7 @@ class Strikes:
             text = {
                 "start": f"just before {name} ran", "ran": f"after {name} had run and before it replied",
                 "write": f"in {name}, {what}", "yield": f"after {name} had yielded {_count(call.yields, 'item')}",
-                "during": f"{fault.delay_ms / 1000.0:.3g} s into {name}",
+                "during": f"{(self._sim.now_ms - call.started_ms) / 1000.0:.4g} s into {name}",
             }[fault.moment]  # fmt: skip
         return f"{text} ({'the retry of ' * fault.again}call {call.number + 1})"
 
@@ -197,6 +206,10 @@ class Strikes:
             task.retry_exceptions and not task.retries_left and any(call is each.call for each in self.fired)
         ):
             self.excuse = f"`{call.name}` had used up its retries"
+
+    def thaws_ms(self) -> list[float]:
+        """When the workers that are frozen will go on."""
+        return [each for each in self._thaws_ms if each > self._sim.now_ms]
 
     def story(self) -> list[str]:
         """One line for each fault."""

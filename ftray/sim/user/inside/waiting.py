@@ -33,12 +33,12 @@ def _frames(thread: KernelThread) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def next_deadline_ms(cluster: SimCluster, calls: Calls, driver: Process) -> float | None:
-    """When the first sleep or timeout of the program ends."""
+def deadlines_ms(cluster: SimCluster, calls: Calls, driver: Process) -> list[float]:
+    """When the sleeps and timeouts of the program end."""
     sim = cluster.sim
     timers = {event: when_ms for when_ms, _, event in sim._heap if event.fn is not None}
     deadlines = []
-    for process in (each for each in (driver, *calls.workers) if each.alive):
+    for process in (each for each in (driver, *calls.workers) if each.alive and not each.stops):
         for call in calls.running_in(process):
             if call.timeout_s:
                 deadlines.append(call.started_ms + call.timeout_s * 1000.0)
@@ -50,7 +50,7 @@ def next_deadline_ms(cluster: SimCluster, calls: Calls, driver: Process) -> floa
             elif thread._timeout in timers and frames:
                 if not frames[0].f_globals.get("__name__", "").startswith(_RUNTIME):
                     deadlines.append(timers[thread._timeout])
-    return min(deadlines, default=None)
+    return deadlines
 
 
 def stack_lines(frames: list[FrameType]) -> list[str]:
