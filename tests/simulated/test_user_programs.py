@@ -329,7 +329,7 @@ def test_lost_determinism_is_reported(tmp_path: Path) -> None:
             file.write("x")
             print(file.tell())
     """)
-    with pytest.raises(ftray.sim.SimulationFailure, match=r"(?s)determinism failed.*all runs share .*outside"):
+    with pytest.raises(ftray.sim.SimulationFailure, match=r"(?s)determinism failed.*All runs share .*outside"):
         ftray.sim.run(path)
 
 
@@ -342,6 +342,7 @@ def test_inputs_are_readable_and_stay_as_they_are() -> None:
     Path("old.log").write_text("of an earlier run\n")
     path = script("""
         import shutil
+        assert sum(len(files) for _, _, files in os.walk(".")) >= 301
         for name in ("small.txt", "many/299"):
             before = open(name).read()
             open(name, "a").write("!")

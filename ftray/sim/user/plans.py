@@ -1,8 +1,8 @@
 """Draws the faults of a seed, and aims them at the calls that an undisturbed run has made.
 
-Role: decides, without I/O. User code takes next to no virtual time, so a fault at a random time would miss it. Each fault
-names a call and a moment in it instead. A function is chosen first and then one of its calls, so that the one call that
-publishes a result is hit as often as the thousand that compute it.
+Role: decides, without I/O. User code takes next to no virtual time, so a fault at a random time would miss it. Each
+fault names a call and a moment in it instead. A function is chosen first and then one of its calls, so that the one
+call that publishes a result is hit as often as the thousand that compute it.
 """
 
 from __future__ import annotations

@@ -35,7 +35,9 @@ DELAYS_MS = (60.0, 1_700.0)
 REPEAT_EVERY = 16
 EXPLAINED_MAX = 3
 """So many unlike failures are shrunk and told."""
-STEPS_FACTOR, STEPS_EXTRA = 20, 100_000
+ENDLESS_MAX = 3
+"""The search ends after so many runs that had to be stopped, because each takes many seconds."""
+STEPS_FACTOR, STEPS_EXTRA = 20, 50_000
 CPU_FACTOR, CPU_MIN_S = 20.0, 15.0
 """The limits of a run under faults, relative to an undisturbed one."""
 
@@ -82,6 +84,7 @@ class Tally:
     spared: dict[str, None] = field(default_factory=dict)
     struck: set[str] = field(default_factory=set)
     repeated: int = 0
+    endless: int = 0
     last: Attempt | None = None
 
 
@@ -199,6 +202,8 @@ class Search:
         for attempt in self._in_order(jobs):
             self._judge(attempt, shrink)
             yield attempt.order.seed
+            if self.tally.endless >= ENDLESS_MAX:
+                return
 
     def run_seed(
         self, seed: int, only: Sequence[int] | None, shrink: bool, terminal: Sequence[int],
@@ -245,6 +250,7 @@ class Search:
                     outcome = failure.attempt.outcome
         if finding is not None:
             tally.failed.append(seed)
+            tally.endless += outcome.out_of_time or outcome.steps > (attempt.order.steps_max or outcome.steps)
         self.judge.add(Trial(outcome.observation, tuple(outcome.strikes), f"seed {seed}"))
 
     def _is_new(self, attempt: Attempt, finding: Finding) -> bool:

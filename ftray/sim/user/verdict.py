@@ -17,7 +17,7 @@ from ftray.chaos import record
 from ftray.chaos.record import NOT_CHECKED, RESULTS, Check, Diagnosis
 from ftray.chaos.verdicts.diagnosis import diagnose
 from ftray.sim.user.records import Outcome
-from ftray.sim.user.search import Failure, NondeterminismError, Search, UndisturbedRunError
+from ftray.sim.user.search import ENDLESS_MAX, Failure, NondeterminismError, Search, UndisturbedRunError
 from ftray.wire.text import visible
 
 DETERMINISM = "determinism"
@@ -109,6 +109,7 @@ def conclude(search: Search, report: record.Run, replay: Replay, ending: BaseExc
     if isinstance(ending, UndisturbedRunError):
         attempt, failed = ending.failure.attempt, _told(ending.failure, replay)
         failures.insert(0, failed)
+        report.notes = _shared_files(attempt.outcome)
         report.outcome, report.error = "broken", f"without any fault, in seed {failed.seed}, {failed.message}"
     elif isinstance(ending, NondeterminismError):
         attempt = ending.first
@@ -159,7 +160,7 @@ def _results(search: Search, failures: list[FailedSeed]) -> Check:
         )
     check = search.judge.check()
     struck = sum(bool(each.strikes) for each in search.judge.trials)
-    if search.program.asserts and struck and check.verdict == "undecided":
+    if search.program.asserts and struck and check.verdict == "undecided" and "exit code 0" in check.text:
         check = Check(
             RESULTS,
             "held",
@@ -194,9 +195,13 @@ def _nondeterminism(error: NondeterminismError) -> Check:
         (each for each in parts if each[1] != each[2]), ("the trace", [first.trace], [second.trace])
     )
     changes = [line for line in difflib.unified_diff(one, other, n=0, lineterm="") if not line.startswith("@@")][2:]
-    shared = [f"all runs share {path}, which is outside the working directory" for path in first.outside]
     text = f"two runs of seed {error.first.order.seed} differ in {what}, so a failure could not be replayed"
-    return Check(DETERMINISM, "failed", text, [*changes[:DIFFERENCE_LINES], *shared])
+    return Check(DETERMINISM, "failed", text, [*changes[:DIFFERENCE_LINES], *_shared_files(first)])
+
+
+def _shared_files(outcome: Outcome) -> list[str]:
+    advice = "With a relative path, each run has a file of its own."
+    return [f"All runs share {_listed(outcome.outside, NAMES_MAX)}. {advice}"] if outcome.outside else []
 
 
 def _notes(search: Search) -> list[str]:
@@ -208,6 +213,8 @@ def _notes(search: Search) -> list[str]:
             notes.append(
                 f"Runs started without {_listed(left_out, NAMES_MAX)}, which the program writes before it reads."
             )
+    if tally.endless >= ENDLESS_MAX:
+        notes.append(f"The search ended early, after {tally.endless} runs that would not end.")
     faults = ", ".join(f"{count:,} {kind}" for kind, count in tally.faults.most_common()) or "none"
     failed = f" ({_listed([str(each) for each in tally.failed], SEEDS_MAX)})" if tally.failed else ""
     return [*notes, f"{_count(tally.seeds, 'seed')}, {len(tally.failed):,} failed{failed}. Faults: {faults}."]

@@ -34,6 +34,8 @@ CHANGES = {
     "shutil.rmtree": "removed", "os.rename": "renamed", "os.link": "linked", "os.symlink": "linked", "os.chmod": "",
     "os.utime": "", "sqlite3.connect": "",
 }  # fmt: skip
+_LISTINGS = ("os.listdir", "os.scandir")
+_EVENTS = frozenset(("open", *_LISTINGS, *CHANGES))
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 
 
@@ -59,7 +61,7 @@ class Files:
         sys.addaudithook(self._on_event)
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if (event != "open" and event not in CHANGES) or not self.watching:
+        if event not in _EVENTS or not self.watching:
             return
         self.watching = False
         try:
@@ -87,6 +89,10 @@ class Files:
         return f"before it opened {self.shown(full)} for writing"
 
     def _on_change(self, event: str, arguments: tuple[Any, ...]) -> str:
+        if event in _LISTINGS:
+            if not isinstance(arguments[0], int):
+                self._folder.before_listing(_absolute(arguments[0] or "."))
+            return ""
         count = 2 if event in ("os.rename", "os.link", "os.symlink") else 1
         paths = [_absolute(each) for each in arguments[:count] if isinstance(each, str | bytes | os.PathLike)]
         if event in ("os.remove", "os.rmdir") and arguments[-1] not in (None, -1):

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import fnmatch
+import itertools
 import os
 import shutil
 from collections.abc import Sequence
 
 COPIED_ENTRIES_MAX, COPIED_BYTES_MAX = 200, 8 << 20
-ENTRIES_MAX = 10_000
-"""Of the start folder itself."""
 
 
 class Folder:
@@ -35,7 +34,7 @@ class Folder:
     def _entries(self, folder: str) -> list[tuple[str, os.DirEntry[str]]]:
         try:
             with os.scandir(os.path.join(self._source, folder)) as found:
-                entries = [(os.path.join(folder, each.name), each) for each, _ in zip(found, range(ENTRIES_MAX))]
+                entries = [(os.path.join(folder, each.name), each) for each in found]
         except OSError:
             return []
         return sorted((each for each in entries if self._is_input(*each)), key=lambda each: (each[1].is_dir(), each[0]))
@@ -50,24 +49,28 @@ class Folder:
     def _fill(self, top: str) -> None:
         folders = [top]
         for folder in folders:
-            entries = self._entries(folder)
             if folder != top:
-                if len(entries) > self._entries_left and not any(x.startswith(folder + os.sep) for x in self._left_out):
+                if not (self._fits(folder) or any(each.startswith(folder + os.sep) for each in self._left_out)):
                     self._link(folder)
                     continue
                 os.mkdir(os.path.join(self.path, folder))
-            self._entries_left -= len(entries)
-            for name, entry in entries:
+            for name, entry in self._entries(folder):
+                self._entries_left -= 1
                 with contextlib.suppress(OSError):
-                    if (entry.is_dir() and self._entries_left > 0 and not entry.is_symlink()) or (
-                        entry.is_dir() and any(x.startswith(name + os.sep) for x in self._left_out)
-                    ):
+                    if entry.is_dir():
                         folders.append(name)
-                    elif entry.is_file() and self._entries_left >= 0 and entry.stat().st_size <= self._bytes_left:
+                    elif self._entries_left >= 0 and entry.stat().st_size <= self._bytes_left:
                         self._bytes_left -= entry.stat().st_size
                         self._copy(name)
                     else:
                         self._link(name)
+
+    def _fits(self, folder: str) -> bool:
+        if self._entries_left <= 0 or os.path.islink(path := os.path.join(self._source, folder)):
+            return False
+        with contextlib.suppress(OSError), os.scandir(path) as found:
+            return next(itertools.islice(found, self._entries_left, None), None) is None
+        return False
 
     def _copy(self, name: str) -> None:
         shutil.copy2(os.path.join(self._source, name), os.path.join(self.path, name))
@@ -96,8 +99,21 @@ class Folder:
                 elif with_content:
                     self._copy(each)
 
+    def before_listing(self, path: str) -> None:
+        """Replaces the links to folders that a listing would show, because `os.walk` and `rglob` skip links."""
+        name = "" if path == self.path else self.relative(path)
+        if name is not None and self._links:
+            self.make_private(name)
+            for each in sorted(each for each in self._links if os.path.dirname(each) == name):
+                if os.path.isdir(source := os.path.join(self._source, each)) and not os.path.islink(source):
+                    self.make_private(each)
+
     def make_tree_private(self, name: str) -> None:
         self.make_private(name)
-        while inner := [each for each in self._links if each.startswith(name + os.sep)]:
+        while inner := [each for each in self._links if self._is_own_part(each, name)]:
             for each in inner:
                 self.make_private(each)
+
+    def _is_own_part(self, link: str, folder: str) -> bool:
+        """The user's own links stay links: they may form a cycle."""
+        return link.startswith(folder + os.sep) and not os.path.islink(os.path.join(self._source, link))
