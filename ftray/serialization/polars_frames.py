@@ -6,12 +6,13 @@ Role: shell, a part of the pickler. A column takes one of three forms:
     a list              Python objects, which Polars cannot write
     Polars' own format  all others, together: small columns, categoricals, enums, and types unknown here
 
-A small value without such columns is left to Polars, as are subclasses.
+Only the first two need names of ftray's to load. Subclasses are left to Polars.
 """
 
 from __future__ import annotations
 
 from io import BytesIO
+from operator import methodcaller
 from pickle import PickleBuffer
 from typing import Any
 
@@ -21,35 +22,38 @@ from ftray.serialization.libraries import Call
 from ftray.serialization.pickled_names import stable_name
 from ftray.serialization.polars_buffers import Chunk, UnsupportedLayoutError, chunks_of, picklable, series_of
 
-LARGE_BYTES = 32 << 10
+LARGE_BYTES = 128 << 10
 """For less in a column or chunk, copying is faster."""
+_SUPPORTED = hasattr(polars.Series, "__arrow_c_stream__")
+"""Since Polars 1.3."""
 _STRINGS = (polars.String, polars.Binary)
 
 
 def reduce_series(series: Any, out_of_band: bool) -> Any:
-    if type(series) is not polars.Series:
+    if type(series) is not polars.Series or not _SUPPORTED:
         return NotImplemented
     column = _reduce_column(series, out_of_band)
     if column is not None:
         return column.__reduce__()
     if out_of_band and series.estimated_size() >= LARGE_BYTES:
-        return polars.DataFrame.to_series, (Call(_load_frame, polars.DataFrame, [None], _written([series])),)
+        return polars.DataFrame.to_series, (_written(series.to_frame()),)
     return NotImplemented
 
 
 def reduce_frame(frame: Any, out_of_band: bool) -> Any:
-    if type(frame) is not polars.DataFrame:
+    if type(frame) is not polars.DataFrame or not _SUPPORTED:
         return NotImplemented
-    # Looking at each column would double the time for a small frame.
-    large = out_of_band and frame.estimated_size() >= LARGE_BYTES
-    if not large and not any(kind.is_nested() or kind.is_object() for kind in frame.dtypes):
-        return NotImplemented
-    series = frame.get_columns()
-    columns = [_reduce_column(each, out_of_band) for each in series]
-    if not large and not any(columns):
-        return NotImplemented
-    others = [each for each, column in zip(series, columns) if column is None]
-    return _load_frame, (polars.DataFrame, columns, _written(others) if others else None)
+    size_bytes = frame.estimated_size() if out_of_band else 0
+    # Looking at each column of a small or wide frame would take longer than writing it.
+    if size_bytes >= LARGE_BYTES * max(1, frame.width // 4) or any(
+        x.is_nested() or x.is_object() for x in frame.dtypes
+    ):
+        series = frame.get_columns()
+        columns = [_reduce_column(each, out_of_band) for each in series]
+        if any(columns):
+            others = [each for each, column in zip(series, columns) if column is None]
+            return _load_frame, (columns, _written(_frame_of(others)))
+    return _written(frame).__reduce__() if size_bytes >= LARGE_BYTES else NotImplemented
 
 
 def _reduce_column(series: Any, out_of_band: bool) -> Call | None:
@@ -85,8 +89,9 @@ def _leaves_of(kind: Any) -> list[Any]:
     return [kind]
 
 
-def _written(columns: list[Any]) -> PickleBuffer:
-    return PickleBuffer(_frame_of(columns).serialize())
+def _written(frame: Any) -> Call:
+    """Polars' own format, as a buffer."""
+    return Call(methodcaller("deserialize", Call(BytesIO, PickleBuffer(frame.serialize()))), polars.DataFrame)
 
 
 def _frame_of(columns: list[Any]) -> Any:
@@ -108,7 +113,7 @@ def _load_objects(name: str, values: list[Any]) -> Any:
 
 
 @stable_name
-def _load_frame(kind: Any, columns: list[Any], others: Any) -> Any:
-    """`kind` puts Polars among the packages whose versions the pickle records."""
-    rest = iter(() if others is None else kind.deserialize(BytesIO(others)).get_columns())
+def _load_frame(columns: list[Any], others: Any) -> Any:
+    """The columns of `others` take the places that are None."""
+    rest = iter(others.get_columns())
     return _frame_of([next(rest) if column is None else column for column in columns])

@@ -20,7 +20,6 @@ import operator
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from pickle import PickleBuffer
 from typing import Any
 
 import torch
@@ -28,7 +27,7 @@ from torch._tensor import _rebuild_from_type_v2
 from torch._utils import _rebuild_tensor_v2
 
 from ftray.serialization.libraries import Call
-from ftray.serialization.memory import private_view, view_at
+from ftray.serialization.memory import pickle_buffer, private_view, view_at
 from ftray.serialization.pickled_names import PICKLED_AS
 from ftray.serialization.pickler import PROTOCOL, load_storage
 
@@ -51,14 +50,14 @@ def reduce_tensor(tensor: Any, out_of_band: bool) -> Any:
 
 def _pickled_storage(data: memoryview, dtype: Any) -> Call:
     small = data.nbytes < BUFFER_BYTES_MIN
-    storage = Call(_COPY, data.tobytes()) if small else Call(operator.call, _LOAD, PickleBuffer(data))
+    storage = Call(_COPY, data.tobytes()) if small else Call(operator.call, _LOAD, pickle_buffer(data))
     return Call(partial(torch.TypedStorage, wrap_storage=storage, dtype=dtype, _internal=True))
 
 
 def reduce_with(tensor: Any, stand_in: Callable[[memoryview, Any], Any]) -> Any:
     """The tensor's reduction, with `stand_in(bytes of its elements, dtype)` in place of a dense storage."""
     reduced = tensor.__reduce_ex__(PROTOCOL)
-    if type(reduced) is not tuple or len(reduced) != 2:
+    if type(reduced) is not tuple or len(reduced) != 2 or not hasattr(torch.dtype, "itemsize"):  # torch 2.0
         return reduced
     rebuild, args = reduced
     if rebuild is _rebuild_from_type_v2:

@@ -18,7 +18,7 @@ import ftray
 from ftray.serialization.codec import deserialize, dump_inband, serialize
 from ftray.store.arena import Arena
 
-ROWS = 40_000
+ROWS = 140_000
 N = pl.int_range(ROWS)
 SOME = pl.when(N % 7 != 3).then(N)
 TEXT = pl.when(N % 3 == 0).then(pl.format("a string that is too long for a view: {}", SOME)).otherwise(SOME.cast(str))
@@ -66,7 +66,16 @@ def sent(value: Any) -> tuple[Any, int]:
 def test_a_slice_of_each_type_travels_alone(frame: pl.DataFrame, name: str) -> None:
     whole = frame.get_column(name)
     whole_bytes = sent(whole)[1]
-    for start, rows in [(0, 0), (0, 10), (1_003, 10), (ROWS - 1, 1), (8, 9_000), (1_003, 9_001), (0, ROWS)]:
+    for start, rows in [
+        (0, 0),
+        (0, 10),
+        (1_003, 10),
+        (ROWS - 1, 1),
+        (3, ROWS - 5),
+        (8, 33_000),
+        (1_003, 33_001),
+        (0, ROWS),
+    ]:
         part = whole.slice(start, rows)
         got, size = sent(part)
         assert_series_equal(got, part, check_exact=True)
@@ -102,6 +111,13 @@ def test_sorted_flags_stay(frame: pl.DataFrame, rows: int, descending: bool, nul
     assert got.flags == ordered.flags
     assert_frame_equal(got.max(), ordered.max())
     assert got.sort("Float64")["Float64"].to_list() == ordered.sort("Float64")["Float64"].to_list()
+
+
+def test_a_wide_frame_needs_only_polars_to_load() -> None:
+    wide = pl.DataFrame({f"c{i}": range(100) for i in range(300)})
+    packed = serialize(wide)
+    assert b"ftray" not in packed.inband and len(packed.buffers) == 1
+    assert_frame_equal(sent(wide)[0], wide)
 
 
 def test_objects_are_pickled() -> None:

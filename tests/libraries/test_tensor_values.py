@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copyreg
+import gc
 import os
 import pickle
 import warnings
@@ -159,6 +160,14 @@ def test_without_maps_a_tensor_is_copied(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(private_maps, "PRIVATE_MAPS_MAX", 0)
     got = deserialize(arena.read_view(0, packed.size, lambda: None))
     assert got.add_(1).eq(2).all() and got.untyped_storage().resizable()
+
+
+def test_buffers_in_a_cycle_are_collected() -> None:
+    """As in the traceback of a value that could not be pickled."""
+    cycle: list[Any] = [serialize(torch.ones(LARGE))]
+    cycle.append(cycle)
+    del cycle
+    gc.collect()
 
 
 def test_a_small_tensor_can_grow() -> None:
