@@ -35,9 +35,9 @@ _WIDTHS = {
     **dict.fromkeys((b"c", b"C"), 1), **dict.fromkeys((b"s", b"S", b"e"), 2),
     **dict.fromkeys((b"i", b"I", b"f", b"tdD"), 4), **dict.fromkeys((b"l", b"L", b"g", b"ttn"), 8),
     **dict.fromkeys((b"tsm", b"tsu", b"tsn", b"tDm", b"tDu", b"tDn"), 8),
-    **dict.fromkeys((b"d", b"_pli128", b"_plu128"), 16),
+    b"d": 16,
 }  # fmt: skip
-"""Bytes per row, by the part of the format before any colon."""
+"""Bytes per row, by the part of the format before any colon. Not all versions can import their own 128-bit integers."""
 
 
 class UnsupportedLayoutError(Exception):
@@ -140,10 +140,14 @@ def _cut(schema: _Schema, data: _Array, start: int, rows: int, owner: _Owned) ->
         return *head, [validity, part(1, start * _WIDTHS[code], rows * _WIDTHS[code])], []
     if code == b"b":
         return *head, [validity, bits(1).to_bytes((rows + 7) // 8, "little")], []
-    if code == b"+s":
-        return *head, [validity], children(start, rows)
-    if code == b"+w":
-        return *head, [validity], children(start * int(parameter), rows * int(parameter))
+    if code in (b"+s", b"+w"):
+        width = int(parameter or 1)
+        if any(
+            _Array.from_address(data.children[i]).length < (data.offset + data.length) * width
+            for i in range(data.n_children)
+        ):
+            raise UnsupportedLayoutError  # Some versions export an offset that they have already applied.
+        return *head, [validity], children(start * width, rows * width)
     if code == b"+L":
         offsets = part(1, 8 * start, 8 * (rows + 1)) if rows else memoryview(bytes(8))
         first, last = offsets.cast("q")[0], offsets.cast("q")[-1]
