@@ -159,7 +159,7 @@ def case_restore(nodes, folder):
 
 def case_dataset_parameter(nodes, folder):
     def total(config):
-        tune.report({"total": config["data"].sum("id")})
+        tune.report({"total": sum(row["id"] for row in config["data"].iter_rows())})
 
     space = {"data": ray.data.range(100, override_num_blocks=2)}
     (result,) = tune.Tuner(total, param_space=space, run_config=run_config(folder)).fit()
