@@ -13,6 +13,7 @@ from msgspec import structs
 
 from ftray import system
 from ftray.api.entry import get_core, running_core
+from ftray.api.init_types import warn_ignored
 from ftray.api.strategies import rules_of_selector
 from ftray.exceptions import (
     FtrayError,
@@ -141,6 +142,8 @@ def placement_group(
     program. Raises TypeError or ValueError for invalid arguments or a name that is taken.
     """
     specs = _checked(bundles)
+    if _soft_target_node_id:
+        warn_ignored("_soft_target_node_id", "name a node with bundle_label_selector=[{'ftray.io/node-id': ...}]")
     if topology_strategy:
         raise ValueError("ftray has no topology_strategy: name a rack or zone with bundle_label_selector")
     chosen = "PACK" if strategy is None else strategy

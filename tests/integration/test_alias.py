@@ -166,3 +166,14 @@ def test_the_alias_holds_under_pytest(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text("import pytest\npytest.register_assert_rewrite('ftray')\n")
     (tmp_path / "test_it.py").write_text("def test_it():\n    import ray\n    assert ray.ObjectRef._on_completed\n")
     output(*RUN, "-m", "pytest", "-q", "-W", "error", str(tmp_path), PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+
+
+@heavy
+def test_arguments_that_only_ray_accepts() -> None:
+    code = """
+        import ray
+        ray.init(local_mode=True)
+        ray.cancel(ref := ray.put(-7))
+        print(ray.get(ray.remote(name="")(lambda x: -x).remote(ref), timeout=-1))
+    """
+    assert output(*RUN, "-c", textwrap.dedent(code)) == "7\n"

@@ -379,7 +379,7 @@ def test_a_planted_violation_is_found(module: str, source: str, blamed: str) -> 
         ("ftray.gcs.raft.elections", "import logging\nimport typing\nif typing.TYPE_CHECKING:\n    import random"),
         ("ftray.wire.handshake", "import hashlib\nimport hmac\nfrom . import frames"),
         ("ftray.wire.reactor", "import select\nimport socket\nfrom .frames import Decoder"),
-        ("ftray.store.arena", "ftray.store.private_maps", "import mmap\nimport os\nfrom .objects import ObjectTable"),
+        ("ftray.store.arena", "import mmap\nimport os\nfrom .objects import ObjectTable"),
         ("ftray.gcs.server", "import trio\nfrom .state import tables\nfrom ftray.wire import reactor"),
         ("ftray.raylet.node", "from ftray.store import arena\nfrom ftray.gcs import server"),
         ("ftray.worker.objects.refs", "from ftray.worker.rpc import liveness\nfrom ftray.serialization import codec"),

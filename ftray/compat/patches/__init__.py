@@ -6,6 +6,9 @@ PATCHES: dict[str, tuple[str, ...]] = {
     "ftray": ("ftray.compat.patches.values:report_resources_as_ray",),
     "ftray.api.context": ("ftray.compat.patches.private_attributes:add_to_context",),
     "ftray.api.lifecycle": ("ftray.compat.patches.variables:honour_in_init",),
+    "ftray.api.objects": ("ftray.compat.patches.arguments:accept_endless_timeout",),
+    "ftray.api.options": ("ftray.compat.patches.arguments:accept_empty_names_of_calls",),
+    "ftray.worker.submission.cancellation": ("ftray.compat.patches.arguments:ignore_cancelled_puts",),
     "ftray.jobs.client": (
         "ftray.compat.patches.variables:honour_in_job_client",
         "ftray.compat.patches.values:submit_jobs_as_ray",

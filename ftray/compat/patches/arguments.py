@@ -1,0 +1,40 @@
+"""Arguments that Ray accepts, where ftray documents an error."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from typing import Any
+
+from ftray.ids import PUT_INDEX
+
+
+def accept_endless_timeout(objects: Any) -> None:
+    own = objects.get
+
+    @functools.wraps(own)
+    def get(*args: Any, timeout: Any = None, **options: Any) -> Any:
+        return own(*args, timeout=None if timeout == -1 else timeout, **options)
+
+    objects.get = get
+    vars(sys.modules["ftray"]).pop("get", None)
+
+
+def accept_empty_names_of_calls(options: Any) -> None:
+    own = options._check_value
+
+    def check_value(name: str, value: Any, what: str) -> None:
+        if name != "name" or value != "" or what.startswith("the remote class"):
+            own(name, value, what)
+
+    options._check_value = check_value
+
+
+def ignore_cancelled_puts(cancellation: Any) -> None:
+    own = cancellation.TaskCanceller.cancel_object
+
+    def cancel_object(self: Any, object_id: bytes, force: bool, recursive: bool) -> None:
+        if not object_id.endswith(PUT_INDEX):
+            own(self, object_id, force, recursive)
+
+    cancellation.TaskCanceller.cancel_object = cancel_object
