@@ -107,7 +107,7 @@ class TestMemory:
         core = get_core()
         freed = core.objects.free_in_store
         ref = ftray.put(bytes(300_000))
-        core.objects.free_in_store = lambda object_id: None  # type: ignore[method-assign]
+        core.objects.free_in_store = lambda *arguments: None  # type: ignore[method-assign]
         try:
             del ref
             report = wait_until(lambda: (r := look())["problems"] and r)

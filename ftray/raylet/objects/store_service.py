@@ -454,11 +454,13 @@ class StoreService:
     # --- for the CLI --------------------------------------------------------------------------------------------------
 
     def usage(self) -> dict[str, int]:
-        """Bytes used, pinned, evictable and on disk, and numbers of objects."""
+        """Bytes used, pinned, evictable and on disk, and numbers of objects. Space that is only lent is not used."""
         self._catch_up()
         store = self._store
+        stats = store.table.stats()
+        lent = sum(LEDGER_BYTES + loan.end - loan.next for _, loan, _ in self._loans.values())
         return {
-            **store.table.stats()._asdict(),
+            **stats._replace(used_bytes=stats.used_bytes - lent, pinned_bytes=stats.pinned_bytes - lent)._asdict(),
             "read_direct_bytes_total": store.read_direct_bytes_total,
             "waiting_creations": store.waiting_creations,
         }

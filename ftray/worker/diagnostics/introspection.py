@@ -129,6 +129,7 @@ class Introspector:
                     "site": shown(self._objects.sites.get(object_id, "")) if self._objects.sites is not None else "",
                 }
             )
+        self._objects.give_back()  # before the reply, or those would look like leaks
         pinned = [object_id.hex() for object_id in self._objects.pins]
         pinned += [object_id.hex() for ids in list(self._objects.asked.values()) for object_id in ids]
         # A retried task may have stored its results in an earlier attempt: they are known here, but not yet ready.

@@ -189,6 +189,11 @@ class StoreClient:
         else:
             self._streak = 0
 
+    def give_back(self) -> None:
+        """Sends the releases and frees that wait for a batch, and ends the loan. Under the lock."""
+        self._send_releases(ahead_too=True, end_loan=True)
+        self.send_frees()
+
     def claim_pin(self, object_id: bytes, node_id: bytes, size: int) -> None:
         """Reuses an idle pin for an argument that has an entry, and is stored on that node. Under the lock."""
         if object_id not in self.pins and (pin := self.idle_pins.claim(object_id, node_id, size)) is not None:
