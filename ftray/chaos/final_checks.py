@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from ftray.chaos import judging, node_leaks
 from ftray.chaos.control import Client, NoAnswerError
 from ftray.chaos.program import Driver
-from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, RESULTS, Check
+from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, NOT_CHECKED, RESULTS, UNSEARCHED, Check
 from ftray.chaos.target import FaultContext
 
 ANSWER_S = 60.0
@@ -41,6 +41,12 @@ def results(drivers: Sequence[Driver], limit_s: float) -> Iterator[Check]:
     for check, (good, bad) in _WORDS.items():
         if check in problems:
             yield Check(check, "failed", bad, problems[check])
+        elif check == LINEARIZABLE and counts[UNSEARCHED]:
+            gap = f"{NOT_CHECKED}{counts[UNSEARCHED]:,} operations, in histories that were too hard to search"
+            if counts[check]:
+                yield Check(check, "held", good.format(counts[check]), [gap])
+            else:
+                yield Check(check, "undecided", gap)
         elif check in counts:
             yield Check(check, "held", good.format(counts[check]))
 

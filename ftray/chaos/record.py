@@ -36,6 +36,8 @@ AFTERMATH_MS = 15_000.0
 
 RESULTS, LINEARIZABLE, EXACTLY_ONCE = "results", "linearizable", "exactly-once"
 """The checks that workloads perform."""
+UNSEARCHED = "unsearched"
+"""The key under which workloads count the operations of histories that were too hard to decide."""
 
 PHASES = ("start", "calibrate", "faults", "converge", "check")
 """In order: cluster startup, the workload without faults, the workload under faults, its final rounds, and the checks

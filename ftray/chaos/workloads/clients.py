@@ -12,9 +12,9 @@ from random import Random
 
 from ftray.chaos.checkers.exactly_once import check_counter
 from ftray.chaos.checkers.history import Recorder, Value
-from ftray.chaos.checkers.linearizability import check
+from ftray.chaos.checkers.linearizability import Verdict, check
 from ftray.chaos.checkers.models import Model
-from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE
+from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, UNSEARCHED
 from ftray.chaos.trace import clock_ms
 from ftray.chaos.workloads.base import WorkloadContext, WrongResultError
 
@@ -56,6 +56,9 @@ class Clients:
     def check_linearizable(self, model: Model) -> None:
         """Raises WrongError if the history is not linearizable."""
         report = check(self._recorder.history(), model)
+        if report.verdict is Verdict.UNDECIDED:
+            self._context.judged[UNSEARCHED] += self._operations
+            return
         if not report.ok:
             text = f"the history of {self._name} is not linearizable"
             raise WrongResultError(text, *str(report).splitlines(), check=LINEARIZABLE)
