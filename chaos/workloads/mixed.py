@@ -11,6 +11,7 @@ from importlib import import_module
 
 from ftray.chaos.workloads import WORKLOADS
 from ftray.chaos.workloads.base import Workload, WorkloadContext
+from ftray.chaos.workloads.random_programs import RandomPrograms
 
 SIZE_MB = 32
 
@@ -23,9 +24,9 @@ class Mixed:
         sized = replace(context, size_mb=context.size_mb or SIZE_MB)
         able = [offered for offered in WORKLOADS.values() if offered.recovers and offered.kinds is None]
         modules = [offered.module for offered in able if offered.module != __name__]
-        if context.driver == 0:  # two random programs could each wait for CPUs that the other's actors hold
-            modules.append(WORKLOADS["random"].module)
         self._parts: list[Workload] = [import_module(module).make(sized) for module in modules]
+        if context.driver == 0:  # two random programs could each wait for CPUs that the other's actors hold
+            self._parts.append(RandomPrograms(context, modelled=False))
 
     def round(self, number: int) -> None:
         self._rng.shuffle(self._parts)

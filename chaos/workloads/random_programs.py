@@ -2,7 +2,7 @@
 
 Role: shell around `chaos/programs`.
 
-Rule: in the workload `mixed` a program may meet kinds of faults whose errors and retries are not modelled. Then only a
+Rule: in the workload `mixed` a program meets kinds of faults whose errors and retries are not modelled. There only a
 wrong value or a hang fails it.
 """
 
@@ -21,7 +21,6 @@ from ftray.chaos.nemeses import DRAIN_S
 from ftray.chaos.programs import FaultSummary, Probe, Shape, draw_program, judge, render
 from ftray.chaos.programs.watching import HANG_S, Suspicions, finishes
 from ftray.chaos.trace import clock_ms, traced
-from ftray.chaos.workloads import WORKLOADS
 from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 from ftray.config import Config
 from ftray.worker.core import get_core
@@ -31,6 +30,8 @@ AFTERMATH_MS = 500.0
 PAUSE_S = 0.05
 """A program stays at each of its pauses for so long, which makes faults likelier there."""
 CALLS = 30
+HANG_S_UNMODELLED = 180.0
+"""Outages follow each other, and other drivers take CPUs."""
 
 
 def summarize(faults: Iterable[LoggedFault], now_ms: float, config: Config, suspicions: int) -> FaultSummary:
@@ -59,7 +60,11 @@ def summarize(faults: Iterable[LoggedFault], now_ms: float, config: Config, susp
 
 
 class RandomPrograms:
-    def __init__(self, context: WorkloadContext) -> None:
+    """`modelled`: the program has the cluster to itself, and all faults are of the kinds that its judge knows."""
+
+    def __init__(self, context: WorkloadContext, modelled: bool = True) -> None:
+        self._modelled = modelled
+        self._hang_s = HANG_S if modelled else HANG_S_UNMODELLED
         self._context = context
         self._config = get_core().runtime.config
         self._faults = FaultLog(context.folder)
@@ -77,15 +82,14 @@ class RandomPrograms:
         probe = Probe(lambda pause: time.sleep(PAUSE_S), path=runs)
         begun_ms = clock_ms()
         with traced(self._context.trace, name):
-            finished = finishes(program, probe)
+            finished = finishes(program, probe, self._hang_s)
         logged = self._faults.since(begun_ms - AFTERMATH_MS)
         faults = summarize(logged, clock_ms(), self._config, self._suspicions.take())
         if finished:
-            modelled = all(fault.kind in (WORKLOADS["random"].kinds or ()) for fault in logged)
             violations = judge(program, probe.outcomes, probe.runs, faults)
-            problems = [str(each) for each in violations if modelled or each.kind == "value"]
+            problems = [str(each) for each in violations if self._modelled or each.kind == "value"]
         else:
-            problems = [f"not finished after {HANG_S:g} s, {probe.where()}"]
+            problems = [f"not finished after {self._hang_s:g} s, {probe.where()}"]
         if problems:
             details = [*"\n".join(problems).splitlines(), str(faults), str(self._shape), *render(program).splitlines()]
             raise WrongResultError(f"the random program of seed {seed} failed", *details)

@@ -52,7 +52,7 @@ KEY = b"beat"
 REMEMBERED = 10_000
 UNWANTED = (
     OWNER_GONE, "placement group", "out of scope", "ftray.kill", "is drained", "job is over", "a later life",
-    "cancelled with force", "its job finished",
+    "cancelled with force", "its job finished", "task ran for more than",
 )  # fmt: skip
 """Substrings of the reasons for which the cluster itself stops healthy workers."""
 
