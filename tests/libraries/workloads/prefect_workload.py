@@ -7,6 +7,7 @@ import numpy as np
 from prefect import flow, task
 from prefect.cache_policies import NO_CACHE
 from prefect.futures import as_completed
+from prefect.settings import PREFECT_API_BLOCKS_REGISTER_ON_START, temporary_settings
 from prefect.testing.utilities import prefect_test_harness
 from prefect_ray import RayTaskRunner
 from prefect_ray.context import remote_options
@@ -56,7 +57,10 @@ def daily_prices():
     return probe.measure(pipeline)
 
 
-with prefect_test_harness(server_startup_timeout=300):
+with (
+    temporary_settings({PREFECT_API_BLOCKS_REGISTER_ON_START: False}),
+    prefect_test_harness(server_startup_timeout=300),
+):
     total, as_they_came, failure = daily_prices()
 expected = sum(np.bincount(prices_of(day) // 100) for day in range(DAYS))
 assert total.tolist() == as_they_came.tolist() == expected.tolist()
