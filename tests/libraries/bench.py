@@ -37,7 +37,7 @@ def measure(cluster_class: Any, launcher: Sequence[str], names: list[str], round
 def main() -> None:
     parser = argparse.ArgumentParser(prog="make bench-libraries", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="WORKLOAD", help=", ".join(WORKLOADS))
-    parser.add_argument("--rounds", type=int, default=3, help="timed rounds of each workload (default: 3)")
+    parser.add_argument("--rounds", type=int, default=2, help="timed rounds of each workload (default: 2)")
     arguments = parser.parse_args()
     names = arguments.names or DEFAULT
     if unknown := [name for name in names if name not in WORKLOADS]:

@@ -12,7 +12,7 @@ from hydra.core.config_store import ConfigStore
 from hydra.core.hydra_config import HydraConfig
 from probe import Probe
 
-PENALTIES = [0.01, 0.1, 1.0, 10.0]
+PENALTIES = [0.01, 1.0]
 DEGREES = [1, 3, 5]
 
 probe = Probe()

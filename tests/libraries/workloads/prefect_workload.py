@@ -13,7 +13,7 @@ from prefect_ray import RayTaskRunner
 from prefect_ray.context import remote_options
 from probe import Probe
 
-DAYS = 9
+DAYS = 6
 
 probe = Probe()
 
