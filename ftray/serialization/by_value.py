@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import dis
 import functools
+import sys
 import typing
 import weakref
 from collections.abc import Callable
@@ -91,7 +92,12 @@ def _add_for_inner_code(function: FunctionType, slots: dict[str, Any]) -> None:
         if name in function.__globals__ and name not in variables:
             variables[name] = function.__globals__[name]
     used = [*variables.values(), *map(cloudpickle._get_cell_contents, function.__closure__ or ())]
-    packages = [each for each in used if isinstance(each, ModuleType)]
+    # cloudpickle scans all imported modules for each package, so it gets only those of which the code names a module.
+    packages = [
+        each
+        for each in used
+        if isinstance(each, ModuleType) and any(f"{each.__name__}.{name}" in sys.modules for name in inner.co_names)
+    ]
     if packages:
         slots["_cloudpickle_submodules"] = cloudpickle._find_imported_submodules(inner, packages)
 
