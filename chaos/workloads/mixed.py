@@ -11,7 +11,6 @@ from importlib import import_module
 
 from ftray.chaos.workloads import WORKLOADS
 from ftray.chaos.workloads.base import Workload, WorkloadContext
-from ftray.chaos.workloads.random_programs import RandomPrograms
 
 SIZE_MB = 32
 
@@ -26,7 +25,7 @@ class Mixed:
         modules = [offered.module for offered in able if offered.module != __name__]
         self._parts: list[Workload] = [import_module(module).make(sized) for module in modules]
         if context.driver == 0:  # two random programs could each wait for CPUs that the other's actors hold
-            self._parts.append(RandomPrograms(context, modelled=False))
+            self._parts.append(import_module(WORKLOADS["random"].module).RandomPrograms(context, modelled=False))
 
     def round(self, number: int) -> None:
         self._rng.shuffle(self._parts)
