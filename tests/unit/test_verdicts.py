@@ -159,6 +159,15 @@ def test_the_diagnosis_names_culprit_and_remedy(
     assert remedy in found.remedy
 
 
+@pytest.mark.parametrize(
+    ("got", "node", "remedy"),
+    [("31 rows", False, "happened twice"), ("25 rows", False, "temporary name"), ("25 rows", True, "deterministic")],
+)
+def test_the_remedy_tells_repeated_work_from_missing_work(got: str, node: bool, remedy: str) -> None:
+    finding = judged(["30 rows"], got).fault_of(ran(got))
+    assert remedy in diagnose(finding, [Strike("", (Callee("export"),), node)]).remedy
+
+
 def test_the_kernel_is_not_blamed_for_a_kill_of_the_harness(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "kernel" in DeathCause(signal=9).advice()
     monkeypatch.setenv(CHAOS_VARIABLE, "1")

@@ -227,7 +227,7 @@ class ScriptEngine(Engine):
     def _strike(self, fault: Fault, text: str, begin_ms: float) -> Strike:
         nodes = {self._names[pid] for pid in fault.pids if pid in self._names}
         last = {
-            call.pid: call
+            (call.pid, call.site if nodes else ""): call  # the results of all that ran on a node may be lost
             for call in self._watch.calls
             if begin_ms <= call.at_ms <= self._zero_ms + (fault.at_ms or 0)
             and (call.pid in fault.pids or call.node in nodes)

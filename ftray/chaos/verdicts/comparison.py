@@ -11,7 +11,7 @@ from functools import cached_property
 
 import msgspec
 
-from ftray.chaos.verdicts.lines import row_of
+from ftray.chaos.verdicts.lines import number_of, row_of
 from ftray.chaos.verdicts.observation import Content
 from ftray.chaos.verdicts.template import Mismatch, Template
 
@@ -24,6 +24,8 @@ class Difference(msgspec.Struct, frozen=True):
     text: str
     """Continues its name: "has '12' instead of '30'"."""
     details: list[str] = []
+    growth: int = 0
+    """1 if it has more lines or larger numbers, -1 if fewer or smaller, else 0."""
 
 
 class Expectation:
@@ -90,7 +92,7 @@ class Expectation:
             return None, self._same("digest")
         count, usual = (len(each.lines) + each.omitted for each in (content, first))
         if first.omitted and count != usual and self._same("omitted"):
-            return Difference(f"has {count:,} lines instead of {usual:,}"), False
+            return Difference(f"has {count:,} lines instead of {usual:,}", [], 1 if count > usual else -1), False
         if self._by_checksum and not self._same("digest"):
             return Difference(f"has other lines among its {count:,}"), False
         found = self._template.compare(content.lines)
@@ -142,7 +144,17 @@ def _shown(found: Mismatch, usual: Content) -> Difference:
     else:
         text = f"{'repeats' if unexpected[0] in usual.lines else 'has the extra line'} {_quoted(unexpected[0])}"
     more = max(len(missing), len(unexpected)) - 1
-    return Difference(text + f", and {more:,} more line{'s differ' if more > 1 else ' differs'}" * (more > 0), details)
+    return Difference(
+        text + f", and {more:,} more line{'s differ' if more > 1 else ' differs'}" * (more > 0), details, _growth(found)
+    )
+
+
+def _growth(found: Mismatch) -> int:
+    before, after = (
+        (len(lines), sum(number_of(value) or 0 for line in lines[:SHOWN_LINES] for value in row_of(line).values))
+        for lines in (found.missing, found.unexpected)
+    )
+    return (after > before) - (after < before)
 
 
 def _around_change(one: str, other: str, chars: int) -> tuple[str, str]:

@@ -14,6 +14,11 @@ import msgspec
 from ftray.chaos.record import RESULTS, Diagnosis
 
 IDEMPOTENT = "make its write idempotent (write under a key or file name of the call, and replace instead of appending)"
+NAMES_MAX = 3
+RECOMPUTED = (
+    "the node's tasks ran again, also to reconstruct their lost results, and did something else: make them "
+    "deterministic (pass a seed) and their writes idempotent, or keep such a result with copies=2"
+)
 DELAYED = (
     "the result also changes if a call is only delayed, and every retry is a delay: wait for all results without a "
     "timeout, and do not depend on their order"
@@ -53,6 +58,8 @@ class Finding(msgspec.Struct, frozen=True):
     text: str
     """One line."""
     details: list[str] = []
+    growth: int = 0
+    """Positive if the results show too much, negative if too little, else 0."""
 
 
 def diagnose(finding: Finding, strikes: Sequence[Strike]) -> Diagnosis:
@@ -61,6 +68,9 @@ def diagnose(finding: Finding, strikes: Sequence[Strike]) -> Diagnosis:
     if not suspects:
         return Diagnosis(RESULTS, finding.text, strikes[-1].text if strikes else "", "", _remedy(finding, None))
     strike, callee = max(suspects, key=lambda suspect: _suspicion(finding, suspect[1]))
+    if strike.node and not callee.actor and finding.kind in ("output", "file") and finding.growth <= 0:
+        names = list(dict.fromkeys(each.name for each in strike.callees if not each.actor))[:NAMES_MAX]
+        return Diagnosis(RESULTS, finding.text, strike.text, f"task {' or '.join(names)}", RECOMPUTED)
     return Diagnosis(RESULTS, finding.text, strike.text, callee.described(), _remedy(finding, callee, strike.halfway))
 
 
@@ -108,9 +118,9 @@ def _remedy(finding: Finding, callee: Callee | None, halfway: bool = False) -> s
         return f"{name} keeps its state, but what a repeated call does outside it happens twice: {IDEMPOTENT}"
     if not callee.retries:
         return f"{name} has max_retries=0, so its work was lost: allow retries, and {IDEMPOTENT}"
-    if halfway:
+    if finding.growth < 0 or (halfway and not finding.growth):
         return (
-            f"{name} died halfway and ran again, so its first side effects happened twice, and what it had taken may "
-            f"be lost: {IDEMPOTENT}, and remove an item of work only when it is done"
+            f"{name} left its work half done, and its retry did not make up for it: write to a temporary name and "
+            "rename, pass what it takes (from a queue) as an argument, and keep its writes idempotent"
         )
     return f"{name} ran again, so its side effects (files, calls of actors) happened twice: {IDEMPOTENT}"

@@ -121,12 +121,13 @@ class Judge:
         contents = self._contents(observation)
         for name, expectation in self._expected.items():
             if name not in contents:
-                return Finding("file", f"{name} is missing")
+                return Finding("file", f"{name} is missing", growth=-1)
             difference = expectation.compare(contents[name])[0]
             if difference is None and name == OUTPUT and self._by_prints and not lossy:
                 difference = expectation.compare_printed(contents[name])
             if difference is not None:
-                return Finding("output" if name == OUTPUT else "file", f"{name} {difference.text}", difference.details)
+                text = f"{name} {difference.text}"
+                return Finding("output" if name == OUTPUT else "file", text, difference.details, difference.growth)
         if self.references and not self._files_vary and (new := sorted(contents.keys() - self._expected.keys())):
             return Finding("file", f"{new[0]} exists only after a fault")
         return None
