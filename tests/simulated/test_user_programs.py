@@ -371,3 +371,38 @@ def test_init_gives_the_resources_and_a_second_one_a_new_cluster() -> None:
             ftray.shutdown()
     """)
     assert ftray.sim.run(path, 0, "none").output == "3.0 red 0 None\n1.0 red 0 None\n"
+
+
+# --- losses of nodes --------------------------------------------------------------------------------------------------
+
+
+@slow
+def test_two_nodes_are_not_lost_together() -> None:
+    path = script("""
+        @ftray.remote(durable=True)
+        class Total:
+            n = 0
+            def add(self): self.n += 1
+            def all(self): return self.n
+        total = Total.remote()
+        ftray.get([total.add.remote() for _ in range(30)])
+        print(ftray.get(total.all.remote()))
+    """)
+    assert ftray.sim.run(path, seeds=16, faults="kill_node").ok
+
+
+@slow
+def test_a_reconstructed_task_is_the_culprit() -> None:
+    path = script("""
+        import random
+        @ftray.remote
+        def shuffle(): return random.sample(range(60_000), 60_000)
+        @ftray.remote
+        def fold(rows, number): return rows[number::3]
+        rows = shuffle.remote()
+        print(len({row for number in range(3) for row in ftray.get(fold.remote(rows, number))}))
+    """)
+    with pytest.raises(ftray.sim.SimulationFailure) as raised:
+        ftray.sim.run(path, faults="kill_node")
+    (failure,) = raised.value.result.failures
+    assert failure.culprit == "task shuffle" and "`shuffle` ran again to reconstruct" in failure.story[0]

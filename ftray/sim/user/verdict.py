@@ -171,13 +171,13 @@ def _results(search: Search, failures: list[FailedSeed]) -> Check:
     gaps += [f"{_count(count, 'run')} in which {why}" for why, count in tally.excused.items()]
     if search.first is not None and struck and (missed := sorted(search.first.outcome.usage.keys() - tally.struck)):
         gaps.append(f"faults in {_listed([f'`{name}`' for name in missed], NAMES_MAX)}")
-    check.details = [*check.details, *(f"{NOT_CHECKED} {each}" for each in gaps[:NAMES_MAX])]
+    check.details = [*check.details, *(f"{NOT_CHECKED}{each}" for each in gaps[:NAMES_MAX])]
     return check
 
 
 def _determinism(search: Search) -> Check:
     if not search.tally.repeated:
-        return Check(DETERMINISM, "undecided", f"{NOT_CHECKED} no run was repeated")
+        return Check(DETERMINISM, "undecided", f"{NOT_CHECKED}no run was repeated")
     return Check(DETERMINISM, "held", f"{_count(search.tally.repeated, 'run')} repeated exactly in another interpreter")
 
 

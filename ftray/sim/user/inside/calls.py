@@ -39,6 +39,10 @@ class Call:
     number: int = -1
     """Among the calls of its function, in the order of their first starts."""
     runs: int = 0
+    answered: bool = False
+    """Its owner has had a result, so a further run reconstructs that."""
+    has_effects: bool = False
+    """It has changed files, or called an actor."""
     process: Process | None = None
     started_ms: float = 0.0
     writes: int = 0
@@ -131,12 +135,18 @@ class Calls:
         self._add(task, task.function.own_name.rpartition("<locals>.")[2], False)
 
     def on_call_submitted(self, actor_name: str, task: TaskRecord) -> None:
+        if (caller := self.by_id.get(task.parent_id)) is not None:
+            caller.has_effects = True
         if not task.method.startswith("__ftray_"):
             self._add(task, f"{actor_name}.{task.method}", True)
 
     def _add(self, task: TaskRecord, name: str, actor: bool) -> None:
         call = Call(name, actor, task.retries_left, task.function.timeout_s, task.num_returns < 0)
         self.by_id.setdefault(task.task_id, call)
+
+    def on_task_finished(self, task: TaskRecord, returns: object) -> None:
+        if (call := self.by_id.get(task.task_id)) is not None:
+            call.answered = True
 
     def on_task_ran(self, message: Any, started_s: float, failed: bool) -> None:
         call = self.by_id.get(message.task_id)
@@ -188,7 +198,7 @@ class Calls:
         else:  # a thread that the call has started
             call = next(iter(self.running_in(running.thread.process)), None)
         if call is not None and call.runs and not call.ran:
-            call.writes += 1
+            call.writes, call.has_effects = call.writes + 1, True
             usage = self.usage[call.name]
             usage.writes = max(usage.writes, call.writes)
             self.on_moment(call, "write", what)

@@ -317,7 +317,7 @@ class Run:
             self._driver.value,
         )
         outcome.excuse = strikes.excuse or (self._driver.excuse if strikes.fired else "")
-        outcome.fired, outcome.strikes = [x.fault for x in strikes.fired], [x.strike for x in strikes.fired]
+        outcome.fired, outcome.strikes = [x.fault for x in strikes.fired], [x.blamed() for x in strikes.fired]
         outcome.story, outcome.spared, outcome.usage = strikes.story(), list(strikes.spared), self._calls.usage
         outcome.libraries, outcome.cluster = self._imports.libraries(), self._sessions.description
         outcome.overwritten, outcome.outside = tuple(self._files.overwritten), tuple(self._files.outside)

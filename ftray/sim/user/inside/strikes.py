@@ -5,16 +5,20 @@ Role: shell around the cluster's injector.
 Rules
 - A task without retries is spared, and no positive limit is exceeded. If its node has to be spared, a fault kills only
   the worker. An actor that cannot restart is not spared: it is a single point of failure.
+- Nothing is promised for two losses together. So no node is lost until the cluster has restored the copies and records
+  that the previous fault took.
 - A limit can still be used up later, by the program's own failures. The run then has an *excuse*.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from signal import SIGKILL
+
+import msgspec
 
 from ftray.chaos.verdicts.diagnosis import Callee, Strike
 from ftray.exceptions import ActorDiedError, WorkerCrashedError
@@ -36,7 +40,7 @@ WHAT_HAPPENS = {
     "freeze_node": "{node} froze for {seconds:.1f} s", "outage": "{node} was cut off for {seconds:.1f} s",
 }  # fmt: skip
 CONSEQUENCES_MAX = 4
-RECOVERY_MS, SILENCE_RECOVERY_MS = 1_500.0, 15_000.0
+RECOVERY_MS, SILENCE_RECOVERY_MS = 3_000.0, 15_000.0
 
 
 @dataclass
@@ -47,7 +51,16 @@ class _Fired:
     victims: list[Process]
     restarts: dict[str, None] = field(default_factory=dict)
     reruns: Counter[str] = field(default_factory=Counter)
+    reconstructed: dict[str, Call] = field(default_factory=dict)
     failures: dict[str, None] = field(default_factory=dict)
+
+    def blamed(self) -> Strike:
+        """A reconstructed task is more suspect than an interrupted one that has no side effects."""
+        callees = self.strike.callees
+        if self.reconstructed and not self.call.has_effects:
+            callees = tuple(each for each in callees if each.actor)
+        more = [Callee(name, retries=call.retries) for name, call in self.reconstructed.items()]
+        return msgspec.structs.replace(self.strike, callees=tuple(dict.fromkeys([*callees, *more])))
 
 
 class Strikes:
@@ -90,7 +103,7 @@ class Strikes:
         host = next((each for each in self._cluster.nodes if each.machine is process.machine and each.running), None)
         if not process.alive or call.process is not process:
             return
-        if fault.kind not in ("kill_worker", STALL) and (host is None or any(self._objections(host.workers(), host))):
+        if fault.kind not in ("kill_worker", STALL) and not self._may_lose(host):
             if fault.kind in ("freeze_node", "outage", "drain"):
                 return
             fault = replace(fault, kind="kill_worker")
@@ -98,10 +111,13 @@ class Strikes:
         if fault.kind == "kill_worker" and (objection := next(self._objections(victims, None), "")):
             self.spared[objection] = None
             return
+        if fault.kind == "kill_worker" and self._is_last_keeper(process):
+            return
         node = "the driver's node" if host is None else host.name.replace("node", "node ")
         happening = WHAT_HAPPENS[fault.kind].format(node=node, seconds=fault.duration_ms / 1000.0)
         text = f"{happening} {self._when(fault, call, what)}"
-        strike = Strike(text, self._callees(call, victims), node=fault.kind not in ("kill_worker", STALL))
+        halfway = fault.moment in ("write", "yield", "during") and not call.ran
+        strike = Strike(text, self._callees(call, victims), fault.kind not in ("kill_worker", STALL), halfway)
         self.fired.append(_Fired(fault, strike, call, victims))
         self.last_ms = self._sim.now_ms
         self._sim.note(f"FAULT {fault.number}: {text}")
@@ -118,6 +134,27 @@ class Strikes:
         if fault.kind == "kill_node":  # At once: a worker would outlive its raylet for long enough to reply.
             for each in process.machine.alive():
                 each.send_signal(SIGKILL)
+
+    def _may_lose(self, host: Host | None) -> bool:
+        if host is None or self._sim.now_ms < self.recovered_ms or any(self._objections(host.workers(), host)):
+            return False
+        return not self.fired or self._held_state([host]) <= self._held_state(
+            x for x in self._cluster.hosts if x is not host
+        )
+
+    def _held_state(self, hosts: Iterable[Host]) -> set[bytes]:
+        """The durable actors of whose state these nodes have a copy."""
+        nodes = [node for host in hosts if (node := host.running) is not None]
+        return {key for node in nodes for key, copy in node.raylet.holder.copies.items() if copy.parts}
+
+    def _is_last_keeper(self, process: Process) -> bool:
+        """Whether a worker may have the only record of something, because a lost node had the other."""
+        if self._sim.now_ms >= self.recovered_ms or not any(each.strike.node for each in self.fired):
+            return False
+        state, core = self._calls.workers[process], dict(self._cluster.cores()).get(process)
+        if state.creation is not None and state.creation.durable:
+            return state.actor_id not in self._held_state(self._cluster.hosts)
+        return core is not None and bool(core.runtime.table.holders())
 
     def _objections(self, victims: Sequence[Process], host: Host | None) -> Iterator[str]:
         """Why these workers must not die now. With them, `host` would lose its stored results."""
@@ -188,7 +225,10 @@ class Strikes:
                 how = "with its saved state" if actor.durable else "from `__init__`, without its state"
                 cause.restarts[f"`{actor.class_name}` restarted {how}"] = None
         if (cause := self._cause(self._last_run.get(call))) is not None:
-            cause.reruns[call.name] += 1
+            if call.answered and not call.actor:
+                cause.reconstructed[call.name] = call
+            else:
+                cause.reruns[call.name] += 1
         self._last_run[call] = process
 
     def _on_failed(self, task: TaskRecord, error: object) -> None:
@@ -219,6 +259,7 @@ class Strikes:
                 f"`{name}` ran again" if n == 1 else f"{n} calls of `{name}` ran again"
                 for name, n in fired.reruns.items()
             ]
+            reruns[:0] = [f"`{name}` ran again to reconstruct a lost result" for name in fired.reconstructed]
             lines.append(
                 "; ".join([fired.strike.text, *[*fired.restarts, *reruns, *fired.failures][:CONSEQUENCES_MAX]])
             )
