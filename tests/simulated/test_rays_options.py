@@ -11,6 +11,8 @@ from simulated.harness import id_of, simulated
 import ftray
 from ftray import exceptions
 from ftray.exceptions import ActorDiedError, TaskCancelledError, TaskError
+from ftray.experimental import internal_kv as kv
+from ftray.gcs.state import user_keys
 from ftray.job_config import JobConfig
 from ftray.util import ActorPool, placement_group
 from ftray.util.scheduling_strategies import In, NodeAffinitySchedulingStrategy
@@ -95,6 +97,18 @@ def test_a_failed_argument_is_a_task_error_of_its_own_type(cluster):
     with pytest.raises(TaskError):
         pool.get_next()
     assert pool.has_free()
+
+
+@simulated(nodes=0)
+def test_the_heads_bound_the_key_value_store(cluster):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(user_keys, "TOTAL_BYTES_MAX", 100_000)
+        kv._internal_kv_put("first", bytes(60_000))
+        kv._internal_kv_put("first", bytes(70_000))
+        with pytest.raises(exceptions.KeyValueStoreFullError, match="Delete keys"):
+            kv._internal_kv_put("second", bytes(60_000))
+        assert kv._internal_kv_del("first") == 1
+        assert not kv._internal_kv_put("second", bytes(60_000))
 
 
 def test_misuse_is_caught_as_ftrays_type_and_as_rays() -> None:
