@@ -130,7 +130,8 @@ class _DurableDrawer(Drawer):
     def _make_box(self, actor: Actor | None, kinds: tuple[Kind, ...]) -> tuple[Call, Ref]:
         kind = "put_box" if actor is not None and actor.style in EVENT_LOOPS else self._rng.choice(kinds)
         inputs = [ref for ref in self._inputs() if not ref.box]
-        if kind == "pass_box" and inputs and actor is not None:
+        # An actor that kept a result whose lineage has its handle would never end.
+        if kind == "pass_box" and inputs and actor is not None and not inputs[0].from_actor:
             call = Call(self._next_id, kind, (Arg(inputs[0].name, nested=True),), actor=actor.defines[0])
         else:
             call = self._draft("task_box" if kind == "task_box" else "put_box", inputs, actor)
