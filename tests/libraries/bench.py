@@ -29,8 +29,8 @@ def measure(cluster_class: Any, launcher: Sequence[str], names: list[str], round
                 with running(name, Path(folder), environment_of(cluster), launcher=launcher, rounds=1 + rounds) as run:
                     run.finish()
                 medians[name] = [statistics.median(column) for column in zip(*run.rounds[1:])]
-                seconds = " ".join(f"{wall:.2f}" for wall, _ in run.rounds)
-                print(f"{cluster_class.__module__.partition('.')[0]} {name}: rounds of {seconds} s", file=sys.stderr)
+                seconds = ", ".join(f"{wall:.2f} s ({cpu:.2f} CPU)" for wall, cpu in run.rounds)
+                print(f"{cluster_class.__module__.partition('.')[0]} {name}: rounds of {seconds}", file=sys.stderr)
     return medians
 
 
