@@ -30,7 +30,7 @@ def freed_too_early(cluster: SimCluster, may_be_declared_dead: Callable[[Machine
     # During its roll call a successor may yet get values from borrowers, or be superseded.
     owners = {x.runtime.worker_id: x for _, x in cores if _is_free(x.runtime.lock) and not x.escapes.rebuilding}
     for process, core in cores:
-        is_orphan = process.parent is None and not core.runtime.is_driver
+        is_orphan = not core.runtime.is_driver and _has_lost_its_node(process)
         if (
             not core.runtime.entries
             or is_orphan
@@ -54,9 +54,14 @@ def two_successors(cluster: SimCluster, may_be_declared_dead: Callable[[Machine]
     for process, core in cluster.cores():
         runtime = core.runtime
         serves = not (runtime.closed or core.peers.absent or may_be_declared_dead(process.machine))
-        is_orphan = process.parent is None or process.parent.parent is None
+        is_orphan = _has_lost_its_node(process)
         if runtime.generation and serves and not is_orphan and found.setdefault(runtime.worker_id, process) != process:
             yield f"an owner has two successors: {found[runtime.worker_id]} and {process}"
+
+
+def _has_lost_its_node(worker: Process) -> bool:
+    """Its parent, the fork server, outlives the node for as long as a frozen worker does not exit."""
+    return worker.parent is None or worker.parent.parent is None
 
 
 class Fencing:
