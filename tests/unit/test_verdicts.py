@@ -160,12 +160,17 @@ def test_the_diagnosis_names_culprit_and_remedy(
 
 
 @pytest.mark.parametrize(
-    ("got", "node", "remedy"),
-    [("31 rows", False, "happened twice"), ("25 rows", False, "temporary name"), ("25 rows", True, "deterministic")],
+    ("got", "node", "halfway", "remedy"),
+    [
+        ("31 rows", False, False, "happened twice"),
+        ("25 rows", False, True, "temporary name"),
+        ("25 rows", False, False, "took again"),
+        ("25 rows", True, False, "deterministic"),
+    ],
 )
-def test_the_remedy_tells_repeated_work_from_missing_work(got: str, node: bool, remedy: str) -> None:
+def test_the_remedy_tells_repeated_work_from_missing_work(got: str, node: bool, halfway: bool, remedy: str) -> None:
     finding = judged(["30 rows"], got).fault_of(ran(got))
-    assert remedy in diagnose(finding, [Strike("", (Callee("export"),), node)]).remedy
+    assert remedy in diagnose(finding, [Strike("", (Callee("export"),), node, halfway)]).remedy
 
 
 def test_the_kernel_is_not_blamed_for_a_kill_of_the_harness(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -118,7 +118,12 @@ def _remedy(finding: Finding, callee: Callee | None, halfway: bool = False) -> s
         return f"{name} keeps its state, but what a repeated call does outside it happens twice: {IDEMPOTENT}"
     if not callee.retries:
         return f"{name} has max_retries=0, so its work was lost: allow retries, and {IDEMPOTENT}"
-    if finding.growth < 0 or (halfway and not finding.growth):
+    if finding.growth < 0 and not halfway:
+        return (
+            f"{name} ran again, and took again what its first run had taken: make its write idempotent, and pass what "
+            "it takes (from a queue) as an argument"
+        )
+    if halfway and finding.growth <= 0:
         return (
             f"{name} left its work half done, and its retry did not make up for it: write to a temporary name and "
             "rename, pass what it takes (from a queue) as an argument, and keep its writes idempotent"
