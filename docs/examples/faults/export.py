@@ -1,0 +1,32 @@
+"""Exports a table in parts, and skips the parts that exist.
+
+Bug: a crash leaves half a part, which the retry takes for a finished one.
+"""
+
+import tempfile
+import time
+from pathlib import Path
+
+import ftray
+
+
+def pages(part):
+    for page in range(4):
+        time.sleep(0.03)  # a query of the database
+        yield [f"{part},{page},{row}\n" for row in range(25)]
+
+
+@ftray.remote
+def export(path, part):
+    if path.exists():
+        return
+    with open(path, "w") as file:
+        for rows in pages(part):
+            file.writelines(rows)
+
+
+ftray.init()
+with tempfile.TemporaryDirectory() as folder:
+    paths = [Path(folder, f"part-{part}.csv") for part in range(6)]
+    ftray.get([export.remote(path, part) for part, path in enumerate(paths)])
+    print(f"exported {sum(len(path.read_text().splitlines()) for path in paths)} rows")

@@ -1,0 +1,59 @@
+"""Both tools find the bug of each program in docs/examples/faults, and raise no alarm for its fix."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+from integration.harness import ROOT
+
+from ftray.chaos.record import Run, decode
+
+FOLDER = ROOT / "docs" / "examples" / "faults"
+CULPRITS = {
+    "sales": "Totals", "billing": "charge", "stock": "ship", "votes": "count", "export": "export", "inbox": "process",
+    "backlog": "count_words", "licence": "solve", "scoring": "Model", "split": "shuffle",
+}  # fmt: skip
+TOOLS = {
+    "sim": ("sim", "run", "--seeds", "0..39", "--fail-fast"),
+    "chaos": ("chaos", "run", "--seed", os.environ.get("FTRAY_TEST_SEED", "1")),
+}
+
+
+def test_each_program_has_a_fix_and_a_row() -> None:
+    names = {f"{name}{suffix}.py" for name in CULPRITS for suffix in ("", "_fixed")}
+    assert {path.name for path in FOLDER.glob("*.py")} == names
+    table = (FOLDER / "README.md").read_text()
+    assert all(f"({name})" in table for name in names)
+
+
+def verdict(tool: str, name: str, folder) -> Run:
+    command = [sys.executable, "-m", "ftray.cli", *TOOLS[tool], "--report", "run.html", str(FOLDER / f"{name}.py")]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, env=environment)
+    print(done.stdout, done.stderr)
+    run = decode((folder / "run.json").read_bytes())
+    assert done.returncode == run.exit_code
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", CULPRITS)
+@pytest.mark.parametrize("tool", TOOLS)
+def test_the_bug_is_found(tool, name, tmp_path) -> None:
+    run = verdict(tool, name, tmp_path)
+    assert run.exit_code == 1 and run.diagnosis.check == "results"
+    assert CULPRITS[name] in run.diagnosis.culprit
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", CULPRITS)
+@pytest.mark.parametrize("tool", TOOLS)
+def test_the_fix_holds(tool, name, tmp_path) -> None:
+    run = verdict(tool, f"{name}_fixed", tmp_path)
+    (results,) = (check for check in run.checks if check.name == "results")
+    assert (run.exit_code, results.verdict) == (0, "held")
