@@ -46,6 +46,8 @@ WRONG = [
     (['{"took": 1.2, "total": 30}', '{"took": 1.3, "total": 30}'], '{"took": 1.2, "total": 29}'),
     (["paid 1\npaid 2"], "paid 1\npaid 2\npaid 2"),
     (["paid 1\npaid 2"], "paid 1"),
+    (["dir tmpk3a total 30", "dir tmp9xy total 30"], "dir tmpqxyz total 31"),
+    (["n 3 mean 0.12", "n 3 mean 0.57"], "n 3 mean None"),
     (["ok"], "ok\nMISMATCH"),
     (["ok"], ""),
     ([""], "lost an order"),
@@ -70,6 +72,7 @@ HARMLESS = [
     (["30 in /tmp/tmpab/x id 3fa9c1", "30 in /tmp/tmpzz/x id 123456"], "30 in /tmp/q_/x id abcdef"),
     (["04:10:59 total 30", "04:11:02 total 30"], "05:00:00 total 30"),
     (["1766722222.25 total 30", "1766722224.5 total 30"], "1766729999.0 total 30"),
+    (["dir tmpk3a total 30", "dir tmp9xy total 30"], "dir tmpqxyz total 30"),
     (["sum 0.6000000000000001"], "sum 0.6"),
     (["loss 0.1234567", "loss 0.1234568"], "loss 0.1234565"),
     (["(f pid=1) working on 1\n30"], "(f pid=2) working on 1\n(f pid=3, ip=10.0.0.1) working on 1\n30"),
@@ -138,6 +141,9 @@ def test_a_long_text_is_kept_in_part_and_compared_in_full() -> None:
     assert content_of(text[at : at + 777].encode() for at in range(0, len(text), 777)) == content
     assert judged([text], text.replace("row 7000\n", "row 7001\n")).check().verdict == "failed"
     assert judged([text, "\n".join(lines[::-1])], "\n".join(sorted(lines))).check().verdict == "held"
+    timed = [f"{text}\n30 in 1 s", f"{text}\n30 in 2 s"]
+    assert judged(timed, "\n".join([*sorted(lines), "30 in 3 s"])).check().verdict == "undecided"
+    assert judged(timed, "\n".join([*sorted(lines), "31 in 3 s"])).check().verdict == "failed"
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,10 @@ middle of a long text are compared by checksum, if that is the same in all undis
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from functools import cached_property
+from zlib import crc32
 
 import msgspec
 
@@ -16,6 +18,7 @@ from ftray.chaos.verdicts.observation import Content
 from ftray.chaos.verdicts.template import Mismatch, Template
 
 SHOWN_LINES, SHOWN_CHARS, QUOTED_CHARS = 6, 160, 60
+RARE_MAX = 20
 
 
 class Difference(msgspec.Struct, frozen=True):
@@ -96,11 +99,22 @@ class Expectation:
         if self._by_checksum and not self._same("digest"):
             return Difference(f"has other lines among its {count:,}"), False
         found = self._template.compare(content.lines)
+        moved = found or content.omitted_checksum != first.omitted_checksum
+        if first.omitted and moved and self._is_reordered(content):
+            return None, not self._template.order_varies
         if found:
             return _shown(found, first), False
         if self._same("omitted_checksum") and content.omitted_checksum != first.omitted_checksum:
             return Difference(f"differs somewhere in the middle of its {count:,} lines"), False
         return None, found.reordered
+
+    def _is_reordered(self, content: Content) -> bool:
+        """Whether lines of a long text have only moved between its middle and its ends. Its rare lines, such as a
+        timing, are compared on their own."""
+        versions = [*self._versions, content]
+        rare = [_rare(version.lines) for version in versions]
+        others = {each.checksum - sum(crc32(line.encode()) for line in lines) for each, lines in zip(versions, rare)}
+        return len(others) == 1 and not Template(rare[:-1], self._duration_s).compare(rare[-1])
 
     @cached_property
     def printed(self) -> set[str]:
@@ -124,6 +138,12 @@ class Expectation:
         shapes = {row_of(line).shape for line in missing} & {row_of(line).shape for line in new}
         missing, new = ([line for line in lines if row_of(line).shape in shapes] for lines in (missing, new))
         return _shown(Mismatch(missing, new), self._first) if shapes else None
+
+
+def _rare(lines: Sequence[str]) -> list[str]:
+    shapes = [row_of(line).shape for line in lines]
+    counts = Counter(shapes)
+    return [line for line, shape in zip(lines, shapes, strict=True) if counts[shape] <= RARE_MAX]
 
 
 def _shown(found: Mismatch, usual: Content) -> Difference:

@@ -9,6 +9,7 @@ Rule: the items of lists, sets and dicts are sorted, because programs fill them 
 from __future__ import annotations
 
 import re
+from collections.abc import Container
 from typing import NamedTuple
 
 HOLE = "\0"
@@ -57,6 +58,13 @@ def row_of(line: str, words: bool = False) -> Row:
     parts = (_WORDS if words else _VALUES).split(text)
     row = Row(HOLE.join(parts[::2]).replace(f"= {HOLE}", f"={HOLE}"), tuple(parts[1::2]), line)
     return _sorted(row) if "," in text and ("[" in text or "{" in text) else row
+
+
+def pattern_of(shape: str, names: Container[int]) -> re.Pattern[str]:
+    """Matches the lines of a shape, with any word in the columns `names`: a random name need not have a digit."""
+    *texts, last = map(re.escape, shape.split(HOLE))
+    holes = [r"([\w\-]++)" if column in names else f"((?>{_VALUE}))" for column in range(len(texts))]
+    return re.compile("".join(text + hole for text, hole in zip(texts, holes, strict=True)) + last)
 
 
 _Item = tuple[list[str], list[str]]

@@ -19,8 +19,9 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 
-from ftray.chaos.verdicts.lines import HOLE, Row, is_timing, number_of, row_of
+from ftray.chaos.verdicts.lines import HOLE, Row, is_timing, number_of, pattern_of, row_of
 
 ROUNDING = 1e-9
 """The relative error that is always allowed in a float with many decimals."""
@@ -28,6 +29,7 @@ SPREAD_MAX, SPREAD_MARGIN = 1e-5, 30
 """Floats that differ by less than this fraction vary in their last digits. They may then vary by so many times more."""
 JOINED_MAX = 32
 """Up to this many columns, all combinations that stay together are found."""
+NAMED_SHAPES_MAX = 100
 MIXED_ROWS_MAX = 8
 """A table this short may hold unrelated values, such as a bare total and a bare timing."""
 
@@ -224,6 +226,13 @@ class Template:
         valued = sum(len(rules.rows) for rules in every if rules.compares_values)
         self.compared = valued + constant if valued or not self.varying else 0
         """How many lines are compared. Headings alone do not count while values beside them vary."""
+        self._named = [
+            (pattern_of(shape, names), rules)
+            for shape, rules in islice((each for each in self._levels[0].items() if each[1].varying), NAMED_SHAPES_MAX)
+            if len(rules.rows[0].values) <= JOINED_MAX
+            and (names := [column for column in rules.varying if number_of(rules.rows[0].values[column]) is None])
+        ]
+        """The shapes with random names."""
         orders = [self._order(self._assigned(text)[0]) for text in texts]
         self._usual_order = orders[0] if all(order == orders[0] for order in orders) else None
 
@@ -234,16 +243,22 @@ class Template:
     def _is_strange(self, line: str) -> bool:
         return all(row_of(line, words).shape not in self._repeated for words in (False, True))
 
-    def _assigned(self, text: Iterable[str]) -> tuple[list[tuple[_Rules, Row]], list[str]]:
+    def _assigned(self, lines: Iterable[str]) -> tuple[list[tuple[_Rules, Row]], list[str]]:
         """The lines that have rules, and the others."""
         known, others = [], []
-        for line in text:
+        for line in lines:
             for words, level in enumerate(self._levels):
                 if level and (row := row_of(line, bool(words))).shape in level:
                     known.append((level[row.shape], row))
                     break
             else:
-                others += [line] if line.strip() else []
+                text = " ".join(line.split())
+                for pattern, rules in self._named:
+                    if found := pattern.fullmatch(text):
+                        known.append((rules, Row(rules.rows[0].shape, found.groups(), line)))
+                        break
+                else:
+                    others += [line] if text else []
         return known, others
 
     @staticmethod
