@@ -224,9 +224,3 @@ def install() -> None:
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] == "ftray" and getattr(module, "__name__", None) == name and _is_adapted(name):
             _adapt(module)
-
-
-def installed_ray() -> str | None:
-    """The package folder of the Ray that `import ray` would give without the alias, if there is one."""
-    spec = PathFinder.find_spec("ray")
-    return os.path.dirname(spec.origin) if spec and spec.origin and spec.submodule_search_locations else None

@@ -14,7 +14,6 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import NamedTuple
 
-from ftray.compat import finder as alias
 from ftray.compat.raylibs import placeholders
 from ftray.compat.raylibs.versions import LIBRARIES, TESTED_VERSIONS, refusal
 
@@ -42,9 +41,10 @@ class InstalledRay(NamedTuple):
 
 def installed_ray() -> InstalledRay | None:
     """The Ray that `import ray` would load without the alias. Runs none of its code."""
-    folder = alias.installed_ray()
-    if folder is None:
+    spec = PathFinder.find_spec("ray")
+    if spec is None or spec.origin is None or spec.submodule_search_locations is None:
         return None
+    folder = os.path.dirname(spec.origin)
     for file, variable in (("_version.py", "version"), ("__init__.py", "__version__")):  # the latter in old releases
         try:
             with open(os.path.join(folder, file), encoding="utf-8", errors="replace") as source:
