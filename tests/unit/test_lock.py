@@ -67,9 +67,10 @@ def test_each_supported_python_has_what_the_project_asks_for() -> None:
 
 def test_the_libraries_are_locked_in_the_versions_that_are_asked_for_and_without_cuda() -> None:
     lines = (ROOT / ".ci" / "libraries" / "requirements.in").read_text().splitlines()
+    asked = [Requirement(text) for line in lines if (text := line.partition("#")[0].strip())]
     for python in PYTHONS:
         found = locked("libraries.txt", python)
-        for requirement in [Requirement(line) for line in lines if line and not line.startswith("#")]:
+        for requirement in asked:
             assert found[canonicalize_name(requirement.name)] in requirement.specifier
         assert not [name for name in found if name.startswith(("nvidia", "cuda"))]
 
@@ -83,7 +84,9 @@ def test_the_lock_names_no_host_and_no_path_of_a_machine(name: str) -> None:
         assert len(packages) > 10 and all("--hash=sha256:" in each for each in packages)
 
 
-OF_WHO_USES_THEM = {"dask", "greenlet", "hypothesis", "fsspec", "joblib", "kubernetes", "mypy", "numpy", "pytest"}
+OF_WHO_USES_THEM = {
+    "dask", "greenlet", "hypothesis", "fsspec", "joblib", "kubernetes", "mypy", "numpy", "pytest", "_pytest",
+}  # fmt: skip
 """Imported only by what is for their users, or says that they are missing."""
 
 
