@@ -130,12 +130,12 @@ BENCHMARKS: tuple[Benchmark, ...] = (
         ray(8), needs="numpy",
     ),
     Benchmark(
-        "array-tasks-first", "the same in a fresh session", "ms", shapes.arrays_first, False, None, ray(8), rounds=3,
-        fresh=True, needs="numpy",
+        "array-tasks-first", "1,500 tasks with 200 KB, by value, in a fresh session", "ms", shapes.arrays_first, False,
+        None, ray(8), rounds=3, fresh=True, needs="numpy",
     ),
     Benchmark(
-        "array-tasks-ref", "the same, by reference", "ms", shapes.arrays_by_reference, False, None, ray(8),
-        needs="numpy",
+        "array-tasks-ref", "1,500 tasks with 200 KB, by reference", "ms", shapes.arrays_by_reference, False, None,
+        ray(8), needs="numpy",
     ),
     Benchmark("array-chain", "chain of 500 tasks over 1 MB", "ms", shapes.chain, False, None, ray(8), needs="numpy"),
     Benchmark("memory-shapes", "300 tasks, each with other `memory`", "ms", shapes.amounts, False, None, ray(8)),
