@@ -254,6 +254,21 @@ def test_a_successor_releases_what_only_the_crashed_process_had_borrowed(cluster
 
 
 @simulated(nodes=1)
+def test_a_task_that_is_pending_when_its_owner_exits_keeps_its_arguments(cluster, tmp_path):
+    gate = tmp_path / "gate"
+
+    def submit(maker, lent):
+        return [make.remote(bytes(LARGE), 1, gate), make.remote(lent[0], 1, gate)]
+
+    maker = Maker.remote()
+    refs = get(maker.run.remote(submit, [ftray.put(b"l" * LARGE)]))
+    maker.run.remote(lambda maker: ftray.exit_actor())
+    successor_of(cluster, refs[0])
+    gate.touch()
+    assert get(refs) == [bytes(LARGE), b"l" * LARGE]
+
+
+@simulated(nodes=1)
 def test_a_pending_task_that_may_not_run_twice_fails(cluster, tmp_path):
     maker = Maker.remote()
     refs = get(maker.every_kind.remote(tmp_path / "gate", max_retries=0))

@@ -129,6 +129,10 @@ class OwnershipTransfer:
             lambda x: x.actor is not None or x.function.function_id in functions
         )
         held = Counter(x for _, _, holds in actors.values() for x in holds)
+        unfinished = self._unfinished_tasks()
+        for task_id in unfinished:  # the successor runs them again
+            if (task := self._escapes.unfinished(task_id)) is not None:
+                held.update(task.holds)
         release_own_references(
             self._runtime.table, held + Counter(x for found in lineage.tasks.values() for x in found.task.holds)
         )
@@ -155,16 +159,19 @@ class OwnershipTransfer:
             {x: (incoming[x].endpoint, incoming[x].node_id) for x in holders if x in incoming},
             actors,
         )
-        unfinished = not creation.owned and any(
-            entry.owner is None and entry.state is PENDING and object_id in self._escapes.recorded
-            for object_id, entry in self._runtime.entries.items()
-        )
         self._peers.leave()
         self._escapes.stop()
         link.send(
-            TransferOwnership(tuple(holders), may_restart, unfinished),
+            TransferOwnership(tuple(holders), may_restart, bool(unfinished)),
             pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes, self._copies.states()),
         )
+
+    def _unfinished_tasks(self) -> list[bytes]:
+        """The tasks for whose sake the node is to treat this exit as a crash."""
+        if self._runtime.is_driver or self._actors.creation.owned:
+            return []
+        own = (x for x, entry in self._runtime.entries.items() if entry.owner is None and entry.state is PENDING)
+        return list(dict.fromkeys(x[:16] for x in own if x in self._escapes.recorded))
 
     def _lineage_functions(self) -> dict[bytes, bytes]:
         """The serialized functions of the lineage, as far as this process still has them."""
