@@ -289,6 +289,7 @@ class Raylet:
         replies.register(o.RecordsHeld, records.on_held)
         replies.register(o.RollCallAnswer, calls.on_node_answer)
         self.relay.when_decided = self.peer_server.when_decided = takeovers.when_decided
+        self.pulls.on_taken_over = self._on_taken_over
         self.peer_server.has_moved = self.successors.has_moved
         peers.on_record.subscribe(records.on_node_record, takeovers.on_node_record)
         peers.on_node_death.subscribe(takeovers.on_node_death, calls.on_node_death, records.on_node_death)
@@ -370,6 +371,11 @@ class Raylet:
     def _on_taken(self, peer: Peer, message: n.ObjectsTaken) -> None:
         if not self.replicas.on_taken(peer, message):
             self.migration.on_taken(peer, message)
+
+    def _on_taken_over(self, object_id: bytes, owner: bytes) -> None:
+        """The owner's node may have died before this one joined, or had anything of that owner."""
+        if (home := self.store.home_of(owner)) in self.peers.dead:
+            self.takeovers.when_decided(partial(self.store.free_if_ownerless, object_id, self.peers.dead), home)
 
     def _on_seal(self, client: Client, message: m.SealObject) -> None:
         self.store.seal(client, message)

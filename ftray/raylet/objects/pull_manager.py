@@ -151,6 +151,7 @@ class PullManager:
         self._numbers: dict[bytes, int] = {}
         self._disk_failed_ms: dict[bytes, float] = {}
         """By object, when writing its file first failed."""
+        self.on_taken_over: Callable[[bytes, bytes], None] = lambda object_id, owner: None
         self.deferred_demands: dict[tuple[bytes, int], _Request] = {}
         """Lease demands that wait for arguments, by client and class."""
         self._holds: dict[bytes, int] = {}
@@ -246,6 +247,7 @@ class PullManager:
         def taken(object_id: bytes, lost: dict[bytes, PullFailure]) -> None:
             why = lost[object_id].why if lost else "that node is draining" if self._status.draining else ""
             done(object_id, why if why or self._store.promote(object_id) else "it was freed")
+            self.on_taken_over(object_id, objects[object_id].owner)
 
         for object_id, place in objects.items():
             request = _Request(self._fetcher, partial(taken, object_id))
