@@ -161,7 +161,7 @@ def test_the_examples_in_the_documentation_work(tmp_path: Path) -> None:
     code, output = invoke("--scenario", path)
     assert code == 0 and output.count("starts step 0") == 2
     names = {"__name__": "__main__"}
-    exec(text.split("```python\n")[1].split("```")[0], names)
+    exec(text.partition("## Whole clusters")[2].split("```python\n")[1].split("```")[0], names)
     names["test_a_lost_result_is_reconstructed"]()
 
 
