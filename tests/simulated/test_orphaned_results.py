@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 
 import pytest
-from simulated.harness import simulated
+from integration.harness import wait_until
+from simulated.harness import id_of, simulated
 
 import ftray
 from ftray import system
@@ -81,3 +82,25 @@ def test_a_free_reaches_a_copy_on_a_node_that_the_origin_has_not_heard_of(cluste
     del ref
     time.sleep(0.1)
     network.heal(from_the_gcs)
+
+
+@pytest.mark.parametrize("task_s", [3, 30])
+@simulated(nodes=1)
+def test_an_exiting_actor_stops_waiting_for_a_result_that_is_dropped(cluster, task_s):
+    @ftray.remote
+    def slow():
+        time.sleep(task_s)
+
+    @ftray.remote
+    class Submitter:
+        def submit(self):
+            return system.getpid(), [slow.remote()]
+
+    actor = Submitter.remote()
+    pid, box = ftray.get(actor.submit.remote())
+    process = cluster.process(id_of(cluster.nodes[0]), pid)
+    del actor
+    time.sleep(1)
+    assert process.alive, "it must wait for the result that the driver holds"
+    del box
+    wait_until(lambda: not process.alive, 5, "the actor exits")

@@ -126,14 +126,17 @@ class OwnedState:
         """Before an actor exits, waits for its submitted tasks' results that others hold, which would otherwise be
         lost. Not under the lock."""
         runtime = self._runtime
-        with runtime.lock:
-            pending = self.pending_borrowed()
-            waiter = Waiter(len(pending))
-            for object_id in pending:
-                self._objects.add_waiter(object_id, runtime.entries[object_id], waiter)
-            runtime.flush()
-        if pending:
-            self._objects.block(waiter, None, pending)
+        while True:
+            with runtime.lock:
+                pending = self.pending_borrowed()
+                waiter = Waiter(len(pending))
+                for object_id in pending:
+                    self._objects.add_waiter(object_id, runtime.entries[object_id], waiter)
+                runtime.flush()
+            # The wait holds no reference, and an object that is freed while pending wakes no waiter.
+            if not pending or self._objects.block(waiter, LINGER_POLL_S, pending):
+                return
+            self._objects.remove_waiter(pending, waiter)
 
     def pending_borrowed(self) -> list[bytes]:
         """Owned objects that others hold, directly or inside others, and that are not ready."""
