@@ -95,13 +95,13 @@ class Campaign:
         waiting = [self.faults[number] for number in self._waiting]
         return not self._active and {each.line for each in waiting} == {each.line for each in waiting if each.why_not}
 
-    def step(self, allowed: Callable[[], bool] = lambda: True) -> None:
-        """Ends the faults that are due, and injects those that are due and `allowed`."""
+    def step(self) -> None:
+        """Ends the faults that are due, and injects those that are due."""
         self._poll()
         now = clock_ms()
         for number in list(itertools.takewhile(lambda number: self._due[number] <= now, self._waiting)):
             fault = self.faults[number]
-            if self._retry_ms.get(fault.line, 0.0) <= now and not self._blocked(number) and allowed():
+            if self._retry_ms.get(fault.line, 0.0) <= now and not self._blocked(number):
                 self.inject(number, NEMESES[fault.kind, fault.target])
 
     def add(self, kind: str, target: str, planned_ms: float) -> Fault:

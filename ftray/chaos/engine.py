@@ -176,7 +176,7 @@ class Engine:
     def _cluster(self, trace: str) -> AbstractContextManager[Cluster]:
         if self._against:
             self._note("the cluster is shared, so its nodes are not checked for leaks")
-            if not self.suite.workload.traced:
+            if not (self.suite.workload.traced or self.suite.workload.is_users):
                 self._note("its workers do not report task retries, so their recoveries are not timed")
             return ExistingCluster(self._against, self.suite)
         for kind in sorted(EMULATED.keys() & {fault.kind for fault in self.suite.fault}):
@@ -352,7 +352,7 @@ class Engine:
             if now_ms - self._used_ms > max(USAGE_MS_MIN, self.suite.duration_s * 1000 / USAGES) or not self._used:
                 self._measure(context)
                 context.logs.exceptions()
-            self._campaign.step(self._may_inject)
+            self._campaign.step()
         if now_ms - self._forgotten_ms > FORGET_MS:
             self._history.forget(self._forgotten_ms, lambda pid: bool(dir_lock.start_ticks(pid)))
             self._forgotten_ms = now_ms
@@ -365,9 +365,6 @@ class Engine:
             samples.append(Sample(self._now(), self._finished_count(), context.gcs_probe.acknowledged))
             self._notify("sample", len(samples) - 1)
         time.sleep(STEP_S)
-
-    def _may_inject(self) -> bool:
-        return True
 
     def _finished_count(self) -> int:
         return self._history.ended_count

@@ -78,7 +78,10 @@ def leaks(context: FaultContext, in_nodes: bool) -> Check:
     """Looks for leaks while the drivers are connected and idle. `in_nodes`: only the workload uses the nodes."""
     if not all(driver.is_idle and driver.problem is None for driver in context.drivers):
         return Check("leaks", "undecided", "not checked: the workload did not finish")
+    if not in_nodes and all(driver.left is None for driver in context.drivers):
+        return Check("leaks", "undecided", "not checked: the cluster is shared, and the program has exited")
     held = [f"driver {driver.number}: {line}" for driver in context.drivers for line in driver.left or ()]
     if in_nodes:
         held += node_leaks.waited(lambda: node_leaks.in_nodes(context), LEFT_S)
-    return judging.checked("leaks", "no references, pins, leases, actors or objects remain", "leaks were found", held)
+    good = "no references, pins, leases, actors or objects remain" if in_nodes else "nothing remains in the drivers"
+    return judging.checked("leaks", good, "leaks were found", held)

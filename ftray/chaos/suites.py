@@ -6,7 +6,7 @@ Role: shell: reads the TOML files in the top-level `chaos/suites/`.
 from __future__ import annotations
 
 from ftray.chaos import SHIPPED
-from ftray.chaos.suite import ClusterSpec, FaultSpec, Suite, WorkloadSpec, checked, read
+from ftray.chaos.suite import ClusterSpec, Suite, WorkloadSpec, checked, read
 
 FOLDER = SHIPPED / "suites"
 
@@ -22,8 +22,8 @@ def read_named(name: str) -> Suite:
 
 
 def of_program(workload: WorkloadSpec, started: bool = True) -> Suite:
-    """The suite for a program without a suite file. In a cluster that the harness has `started`, faults are aimed
-    (`scripts/aiming.py`). In another, workers are killed by the clock, because nothing would restart the rest. Raises
+    """The suite for a program without a suite file. Its faults are aimed (`scripts/aiming.py`). Nodes and heads are
+    killed only in a cluster that the harness has `started`, because nothing else would restart them. Raises
     ImpossibleError."""
     return checked(
         Suite(
@@ -31,6 +31,6 @@ def of_program(workload: WorkloadSpec, started: bool = True) -> Suite:
             duration_s=20,
             cluster=ClusterSpec(nodes=2, cpus=2, object_store_mb=1024),
             workload=workload,
-            fault=[] if started else [FaultSpec(kind="kill", target="process", every_s=2, hits_min=1)],
+            fault=[],
         )
     )

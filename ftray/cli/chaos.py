@@ -193,7 +193,7 @@ def run(
     ]  # fmt: skip
     words += [word for option, value in given if value is not None for word in (option, value)]
     words += ["--as-ray"] * as_ray + ["--"] * bool(arguments) + arguments
-    engine = _engine(chosen, default_plan, against is None, duration is None)
+    engine = _engine(chosen, default_plan, duration is None)
     out = console()
     with contextlib.ExitStack() as shown:
         # On SIGTERM, from `timeout` or a cancelled job, the run cleans up and writes its report.
@@ -225,16 +225,16 @@ def run(
     sys.exit(code)
 
 
-def _engine(suite: Suite, default_plan: bool, started: bool, untimed: bool) -> Callable[..., Engine]:
+def _engine(suite: Suite, default_plan: bool, untimed: bool) -> Callable[..., Engine]:
     from ftray.chaos.engine import Engine
 
     if not suite.workload.is_users:
         return Engine
     from ftray.chaos.scripts.engine import AimedEngine, ScriptEngine
 
-    if default_plan and started:
+    if default_plan:
         return functools.partial(AimedEngine, runs_min=RUNS_MIN if untimed else RUNS_MIN_IF_TIMED)
-    return functools.partial(ScriptEngine, spaced=default_plan)
+    return ScriptEngine
 
 
 def _echo(text: str) -> None:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
+import ftray
 from ftray.chaos.engine import Engine
-from ftray.chaos.suite import Suite, read
+from ftray.chaos.scripts.engine import AimedEngine
+from ftray.chaos.suite import Suite, WorkloadSpec, read
+from ftray.chaos.suites import of_program
 from ftray.cluster_utils import Cluster
 
 
@@ -34,3 +39,45 @@ def test_a_cluster_is_broken_only_if_it_allows_that(allowed: int, monkeypatch: p
 def test_where_no_cluster_runs_nothing_happens() -> None:
     run = Engine(killing("worker"), "test", 1, "", against="127.0.0.1:1").go()
     assert run.outcome == "broken" and "no cluster at 127.0.0.1:1" in run.error
+
+
+FORGETFUL = """
+import ftray
+
+@ftray.remote(max_restarts=-1, max_task_retries=-1)
+class Total:
+    total = 0
+
+    def add(self, amount):
+        self.total += amount
+        return self.total
+
+@ftray.remote(max_retries=0)
+def once():
+    return 1
+
+ftray.init()
+total = Total.remote()
+print("total", ftray.get([total.add.remote(ftray.get(once.remote())) for _ in range(10)])[-1])
+"""
+
+
+@pytest.mark.slow
+def test_faults_are_aimed_at_a_program_and_spare_the_rest(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    @ftray.remote
+    class Bystander:
+        def pid(self):
+            return os.getpid()
+
+    (script := tmp_path / "forgetful.py").write_text(FORGETFUL)
+    suite = of_program(WorkloadSpec(script=str(script)), started=False)
+    with Cluster(heads=1, nodes=1, config={"chaos_allowed": 1}) as cluster:
+        monkeypatch.setenv("FTRAY_SESSION_ROOT", cluster.session_root)
+        cluster.connect()
+        bystander = Bystander.options(name="bystander", lifetime="detached").remote()
+        pid = ftray.get(bystander.pid.remote())
+        run = AimedEngine(suite, "test", 1, "", against=cluster.address, runs_min=2).go()
+        assert ftray.get(bystander.pid.remote()) == pid
+    assert run.outcome == "failed" and run.diagnosis.culprit == "actor Total", run.error or run.checks
+    assert "of Total.add had run and before it replied" in run.diagnosis.fault
+    assert {check.name: check.verdict for check in run.checks}["leaks"] == "undecided"

@@ -31,3 +31,8 @@ def test_nothing_can_hit_a_task_without_a_retry_to_spend() -> None:
     assert all(1 <= aim.call <= 10 and aim.moment != "after" for aim in plan)
     assert list(aims([once], Random(1))) == []
     assert "flaky, pay, which has no retry" in gaps([once, FETCH, spent], plan)[0]
+
+
+def test_without_machines_only_workers_and_actors_are_hit() -> None:
+    plan = islice(aims([FETCH, ADD, READ, WRITE], Random(1), machines=False), 200)
+    assert {aim.target for aim in plan} == {"worker", "actor"}

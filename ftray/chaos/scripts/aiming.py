@@ -73,10 +73,11 @@ class Aim(msgspec.Struct, frozen=True):
         return f"{victim[self.target]} was killed {when[moment]}"
 
 
-def aims(sites: Sequence[Site], rng: Random) -> Iterator[Aim]:
-    """Endless, unless nothing may be hit. `sites` are in the order of their first calls."""
+def aims(sites: Sequence[Site], rng: Random, machines: bool = True) -> Iterator[Aim]:
+    """Endless, unless nothing may be hit. `sites` are in the order of their first calls. `machines`: whether nodes and
+    heads may be killed."""
     able = [site for site in sites if not site.spared]
-    machines = len(able) == len(sites)  # a node or head may be running a spared task
+    machines = machines and len(able) == len(sites)  # a node or head may be running a spared task
 
     def aim(site: Site, moment: Moment, target: Target | None = None, low: float = 0.5, high: float = 0.9) -> Aim:
         call = min(site.calls, 1 + int(site.calls * rng.uniform(low, high)))

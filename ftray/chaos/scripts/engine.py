@@ -1,7 +1,8 @@
 """Runs a user's program without faults and with them, and judges it.
 
 Role: shell. `ScriptEngine` injects the faults of a suite by the clock, while the program runs repeatedly.
-`AimedEngine` has no suite: it builds the cluster that the program's `init` asks for, and aims one fault at each run.
+`AimedEngine` has no suite: it aims one fault at each run, on the cluster that the program's `init` asks for or on an
+existing one.
 
 Rule: a difference is confirmed before it is reported. Further undisturbed runs get the chance to show that it occurs
 without faults too.
@@ -16,7 +17,7 @@ import os
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -53,11 +54,10 @@ REPLIED_MS = 20.0
 
 
 class ScriptEngine(Engine):
-    """A run of a suite whose workload is a user's program. With `spaced`, at most one fault strikes each run."""
+    """A run of a suite whose workload is a user's program."""
 
-    def __init__(self, *arguments: Any, spaced: bool = False, **more: Any) -> None:
+    def __init__(self, *arguments: Any, **more: Any) -> None:
         super().__init__(*arguments, **more)
-        self._spaced = spaced
         self._judge = Judge(users_check=bool(self.suite.workload.check))
         self._root = ""
         self._watch: Watch
@@ -91,8 +91,11 @@ class ScriptEngine(Engine):
     def _driver(self, context: FaultContext, number: int) -> ScriptDriver:
         home, own = context.home, (task_marks.HOOK, tripwires.HOOK)
         hooks = [hook for hook in context.cluster.hooks_of(home.name) if hook[0] not in own]
+        unhooked = context.cluster.nodes if self._against else []
+        in_workers = {node.node_id: self._hooks_of(node.name, context.trace.path) for node in unhooked}
+        launch = Launch(hooks=hooks, worker_hooks=in_workers, watched=self._root)
         driver = ScriptDriver(
-            number, self.suite.workload, Launch(hooks=hooks, watched=self._root), self._environ(context), self._root,
+            number, self.suite.workload, launch, self._environ(context), self._root,
             functools.partial(context.cluster.inside, home.name),
             lambda: [node[:length] for node in self._node_pids for length in (len(node), 12, 8)],
         )  # fmt: skip
@@ -108,9 +111,9 @@ class ScriptEngine(Engine):
     def _measured(self, context: FaultContext) -> dict[int, str]:
         return {node.pid: node.name for node in context.cluster.list_all_nodes()}
 
-    def _may_inject(self) -> bool:
-        first = self._scripts[0]
-        return not self._spaced or (first.in_program and not self._overlapping(first.begin_ms, math.inf))
+    def _remove_detached(self, context: FaultContext) -> None:
+        if not self._against:  # they may be someone else's
+            final_checks.remove_detached(context)
 
     # --- single runs --------------------------------------------------------------------------------------------------
 
@@ -279,8 +282,7 @@ class ScriptEngine(Engine):
     # --- checks -------------------------------------------------------------------------------------------------------
 
     def _results(self, context: FaultContext) -> Iterator[Check]:
-        if not self._against:
-            final_checks.remove_detached(context)
+        self._remove_detached(context)
         check = self._judge.check()
         self.run.diagnosis = self._judge.diagnosis()
         if check.verdict != "failed" and self._unstruck is not None:
@@ -314,8 +316,11 @@ class AimedEngine(ScriptEngine):
             driver.close()
         return msgspec.json.decode(asked.read_bytes(), type=NodeWish) if asked.exists() else NodeWish()
 
+    def _cluster(self, trace: str) -> AbstractContextManager[Cluster]:
+        return super()._cluster(trace) if self._against else self._new_cluster(trace)
+
     @contextmanager
-    def _cluster(self, trace: str) -> Iterator[Cluster]:
+    def _new_cluster(self, trace: str) -> Iterator[Cluster]:
         """The driver's node has no resources, so that all work can be hit. Resources that the program declares exist
         once, because they may limit its concurrency."""
         wish, spec = self._wish(), self.suite.cluster
@@ -342,7 +347,7 @@ class AimedEngine(ScriptEngine):
 
     def _await(self, context: FaultContext, driver: ScriptDriver, meanwhile: Callable[[], None]) -> Round:
         done = super()._await(context, driver, meanwhile)
-        final_checks.remove_detached(context)  # each run starts afresh
+        self._remove_detached(context)  # each run starts afresh
         return done
 
     def _inject_faults(self, context: FaultContext) -> None:
@@ -350,7 +355,7 @@ class AimedEngine(ScriptEngine):
         begin_ms = clock_ms()
         self._campaign = campaign = Campaign(context, [], self._zero_ms, begin_ms, self._on_fault)
         self.run.faults = campaign.faults
-        for number, aim in enumerate(aiming.aims(self._sites, self._rng), 1):
+        for number, aim in enumerate(aiming.aims(self._sites, self._rng, machines=not self._against), 1):
             trip = Trip(aim.site.name, aim.call, hold=aim.moment != "after" and aim.target != "leader")
             if aim.moment == "between":
                 trip = msgspec.structs.replace(trip, before=aim.site.last_call)
@@ -391,7 +396,7 @@ class AimedEngine(ScriptEngine):
         count = sum(fault.at_ms is not None for fault in self.run.faults)
         gaps = [] if any(self._judge.failures()) else aiming.gaps(self._sites, self._struck)
         if not self._sites:
-            gaps = ["the program ran no task and called no actor"]
+            gaps = ["the program ran no task and called no actor" + " on a node that may be hit" * bool(self._against)]
         text = f"{count} of {len(self.run.faults)} planned faults were injected, one in each run"
         if gaps or not count:
             return Check("faults", "undecided", NOT_CHECKED + ("; ".join(gaps) or "no fault struck"), [text])

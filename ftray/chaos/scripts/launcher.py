@@ -1,6 +1,6 @@
 """Runs a user's script or module as `python` would, after preparing its process for the harness.
 
-Role: shell, in the program's process.
+Role: shell, in the program's process; `run_worker_hooks` runs in its workers.
 """
 
 from __future__ import annotations
@@ -14,6 +14,9 @@ from typing import Any
 import msgspec
 
 CODE = f"__import__('importlib').import_module({__name__!r}).launch()"
+WORKER_HOOKS_VARIABLE = "FTRAY_CHAOS_WORKER_HOOKS"
+
+HooksByNode = dict[str, list[tuple[str, str]]]
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
@@ -22,6 +25,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     module: bool = False
     hooks: list[tuple[str, str]] = []
     """Those of the driver's node. Without them it could reach workers that are cut off."""
+    worker_hooks: HooksByNode = {}
+    """By node id, for nodes that were started without hooks. The job's environment takes them to its workers."""
     watched: str = ""
     """The directory of `tripwires.py`."""
     printed: str = ""
@@ -66,6 +71,30 @@ def _divert_prints(path: str) -> None:
     output.write = diverted  # type: ignore[assignment]
 
 
+def _pass_to_workers(hooks: HooksByNode) -> None:
+    from ftray.api import lifecycle
+    from ftray.runtime_env import HOOKS_VARIABLE, decode, encode, merge
+    from ftray.worker.core import core_or_none
+
+    def extend_job() -> None:
+        if (core := core_or_none()) is not None:
+            variables = {WORKER_HOOKS_VARIABLE: msgspec.json.encode(hooks).decode()}
+            core.runtime.environment = encode(merge(decode(core.runtime.environment), {"env_vars": variables}))
+
+    names = os.environ.get(HOOKS_VARIABLE), f"{__name__}.{run_worker_hooks.__name__}"
+    os.environ[HOOKS_VARIABLE] = ",".join(filter(None, names))
+    lifecycle.after_init.append(extend_job)
+
+
+def run_worker_hooks() -> None:
+    """The setup hook of the job's workers. Those on other nodes are not watched."""
+    from ftray.api.context import get_runtime_context
+    from ftray.session.spec import run_hooks
+
+    hooks = msgspec.json.decode(os.environ.get(WORKER_HOOKS_VARIABLE, "{}"), type=HooksByNode)
+    run_hooks(hooks.get(get_runtime_context().get_node_id(), ()))
+
+
 def launch() -> None:
     """The main function of the process."""
     from ftray.chaos.scripts.tripwires import watch_submissions
@@ -73,6 +102,8 @@ def launch() -> None:
 
     spec = msgspec.json.decode(sys.argv[1], type=Launch)
     run_hooks(spec.hooks)
+    if spec.worker_hooks:
+        _pass_to_workers(spec.worker_hooks)
     if spec.watched:
         watch_submissions(spec.watched)
     if spec.printed:

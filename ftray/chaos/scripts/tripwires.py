@@ -1,7 +1,7 @@
 """Watches the calls of a program inside its workers, and stops a chosen call where a fault is to hit it.
 
-Role: shell. Nodes call `install` (`NodeSpec.hooks`) and workers inherit it. They talk to the harness's `Watch` through
-the files of a directory, which is new for each run.
+Role: shell. Nodes call `install` (`NodeSpec.hooks`) and workers inherit it; in an existing cluster, workers call it in
+a setup hook. They talk to the harness's `Watch` through the files of a directory, which is new for each run.
 
 Rule: a call costs one write of a byte, which numbers it. Only a worker's first calls of each function are logged.
 
@@ -178,7 +178,7 @@ class _Worker:
 def install(text: str) -> None:
     """Watches the calls of this node's workers. `text` is the node's name, a colon, and the harness's directory."""
     from ftray.worker.actor_host.durable.outcomes import OutcomePacker
-    from ftray.worker.actor_host.modes import ActorMethods
+    from ftray.worker.actor_host.modes import ActorMethods, BaseMode
     from ftray.worker.execution.executor import task_hooks
     from ftray.worker.execution.results import ResultWriter
     from ftray.worker.runtime.context import current_task
@@ -190,6 +190,11 @@ def install(text: str) -> None:
 
     def hosted(spec: Any, *_: Any) -> None:
         actors[:] = [Callee(spec.class_name, True, spec.max_task_retries, spec.max_restarts, spec.durable)]
+
+    def rebind(host: Any, *_: Any) -> None:
+        """In a setup hook, `install` runs after the host has bound these methods."""
+        results = host.succeed.__self__
+        host.succeed, host.fail = results.succeed, results.fail
 
     def called(message: Any) -> None:
         if not message.method.startswith(("__ftray", "__ray")):
@@ -216,6 +221,7 @@ def install(text: str) -> None:
     task_hooks.append(lambda message: None if message is None else worker().start_task(message))
     _before(ActorMethods, "__init__", hosted)
     _before(ActorMethods, "method", called)
+    _before(BaseMode, "__init__", rebind)
     _before(ActorSubmitter, "submit", calling)
     ResultWriter.succeed = returned  # type: ignore[method-assign,assignment]
     _before(ResultWriter, "fail", lambda link, message, *_: worker().end(message))
