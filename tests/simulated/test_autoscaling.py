@@ -173,8 +173,7 @@ def test_results_that_overflow_the_heads_store_survive_the_shrinking(cluster):
     assert [len(ftray.get(ref)) for ref in refs] == [600_000] * 6
 
 
-# --- seeded scenarios
-# ---------------------------------------------------------------------------------------------------
+# --- seeded scenarios -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.timeout(300)

@@ -170,8 +170,7 @@ def test_a_second_restore_spares_what_restored_actors_have_created(backup):
     assert not plan_restore(backup, state).commands
 
 
-# --- snapshot reads
-# -----------------------------------------------------------------------------------------------------
+# --- snapshot reads ---------------------------------------------------------------------------------------------------
 
 
 class Head:
@@ -204,8 +203,7 @@ def test_a_snapshot_starts_again_on_a_new_link(backup):
     assert read_state(Head(backup, reconnect))[0] == backup.snapshot()
 
 
-# --- the file
-# -----------------------------------------------------------------------------------------------------------
+# --- the file ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture

@@ -103,8 +103,7 @@ class Search:
         self._plain_runs = 0
         self._seen: set[tuple[str, ...]] = set()
 
-    # --- single runs
-    # ----------------------------------------------------------------------------------------------------
+    # --- single runs --------------------------------------------------------------------------------------------------
 
     def _run(self, order: Order, terminal: Sequence[int] = (), avoid: int = -1) -> Attempt:
         outcome, interpreter = self._interpreters.run(order, terminal, avoid)
@@ -143,8 +142,7 @@ class Search:
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
 
-    # --- without faults
-    # -------------------------------------------------------------------------------------------------
+    # --- without faults -----------------------------------------------------------------------------------------------
 
     def probe(self) -> None:
         """Runs seed 0 until it is known which libraries to import beforehand, and which files are not inputs."""
@@ -185,8 +183,7 @@ class Search:
         for attempt in self._in_order(lambda run=run: self._attempt(*run) for run in runs):  # type: ignore[misc]
             self.judge.learn(msgspec.structs.replace(attempt.outcome.observation, slowed=True))
 
-    # --- under faults
-    # ---------------------------------------------------------------------------------------------------
+    # --- under faults -------------------------------------------------------------------------------------------------
 
     def plan(self, seed: int) -> tuple[Fault, ...]:
         assert self.first is not None

@@ -209,8 +209,7 @@ class Engine:
             self.stop_if_over()
         self.notify()
 
-    # --- carrying out what the scheduler decides
-    # --------------------------------------------------------------------------
+    # --- carrying out what the scheduler decides ----------------------------------------------------------------------
 
     def act(self) -> None:
         """Executes all pending effects. Messages to one worker are sent together."""

@@ -122,8 +122,7 @@ class Calls:
         state = self.workers.get(process)
         return [self.by_id[each] for each in state.started if each in self.by_id] if state else []
 
-    # --- the observer
-    # ---------------------------------------------------------------------------------------------------
+    # --- the observer -------------------------------------------------------------------------------------------------
 
     def __getattr__(self, name: str) -> Callable[..., None]:
         """The observer's other events are of no interest."""
@@ -153,8 +152,7 @@ class Calls:
         if call is not None and (failed or not call.streams):  # A generator has only been created so far.
             self._on_ran(call)
 
-    # --- in workers
-    # -----------------------------------------------------------------------------------------------------
+    # --- in workers ---------------------------------------------------------------------------------------------------
 
     def on_start(self, task_id: bytes) -> None:
         if (call := self.by_id.get(task_id)) is None:

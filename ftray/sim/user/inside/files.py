@@ -140,8 +140,7 @@ class Files:
             self._on_write("after it had written to a file")
         return count
 
-    # --- locks
-    # ----------------------------------------------------------------------------------------------------------
+    # --- locks --------------------------------------------------------------------------------------------------------
 
     def _lock(self, file: Any, operation: int) -> None:
         fd = file if isinstance(file, int) else file.fileno()

@@ -150,8 +150,7 @@ class Run:
         self._states.enter(self._process, is_driver=True)
         self._driver.main()
 
-    # --- the main loop
-    # --------------------------------------------------------------------------------------------------
+    # --- the main loop ------------------------------------------------------------------------------------------------
 
     def run(self) -> Outcome:
         sim, steps_max = self._sim, self._order.steps_max or math.inf
@@ -210,8 +209,7 @@ class Run:
         self._outcome.quit = True
         self._stop()
 
-    # --- real time
-    # ------------------------------------------------------------------------------------------------------
+    # --- real time ----------------------------------------------------------------------------------------------------
 
     def _watch_real_time(self) -> None:
         limit_s = self._order.cpu_limit_s
@@ -259,8 +257,7 @@ class Run:
             self._terminal[1].write(self._transcript[self._shown :].decode("utf-8", "replace"))
             self._shown = len(self._transcript)
 
-    # --- what processes say
-    # ---------------------------------------------------------------------------------------------
+    # --- what processes say -------------------------------------------------------------------------------------------
 
     def _on_machine(self, machine: Machine) -> None:
         machine._pids = itertools.count(virtual.PIDS_PER_MACHINE * (len(self._cluster.machines) % 400))
@@ -294,8 +291,7 @@ class Run:
         logger.handlers, logger.propagate = [Handler()], False
         logger.setLevel(logging.WARNING)
 
-    # --- the result
-    # -----------------------------------------------------------------------------------------------------
+    # --- the result ---------------------------------------------------------------------------------------------------
 
     def _text(self, data: bytes | bytearray) -> str:
         return data.decode("utf-8", "replace").replace(f"{self._folder.path}/", "").replace(self._root, self._alias)

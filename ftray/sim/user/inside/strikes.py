@@ -83,8 +83,7 @@ class Strikes:
         """Of each actor, by faults."""
         calls.on_moment, calls.on_failed = self._on_moment, self._on_failed
 
-    # --- aiming
-    # ---------------------------------------------------------------------------------------------------------
+    # --- aiming -------------------------------------------------------------------------------------------------------
 
     def _on_moment(self, call: Call, moment: Moment, what: str) -> None:
         process = call.process
@@ -205,8 +204,7 @@ class Strikes:
             }[fault.moment]  # fmt: skip
         return f"{text} ({'the retry of ' * fault.again}call {call.number + 1})"
 
-    # --- consequences
-    # ---------------------------------------------------------------------------------------------------
+    # --- consequences -------------------------------------------------------------------------------------------------
 
     def _cause(self, process: Process | None) -> _Fired | None:
         """The latest fault that hit a process, or its node."""
