@@ -25,6 +25,7 @@ from ftray.store.private_maps import detach_all
 from ftray.wire.descriptors import fetch_store_fd
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, python_mismatch
+from ftray.wire.loop import BackgroundLoop
 from ftray.wire.messages import RegisterClient, Unregister
 from ftray.wire.paths import encode_path
 from ftray.wire.process_endpoints import parse_process_endpoint
@@ -139,7 +140,7 @@ def join(
         if system.owns_interpreter:
             fork_guard.install()
         interrupts.install(core.runtime.run_in_loop)
-        core.runtime.start_loop()
+        core.runtime.start_loop(BackgroundLoop(core.runtime.reactor))
         if checkpoint_dir:
             from ftray.api.checkpointing import begin
 

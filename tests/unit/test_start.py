@@ -17,6 +17,7 @@ LATER = {"msgspec", "shutil", "ssl", "trio", "typing", "urllib.parse"}
     ("process", "modules", "absent"),
     [
         ("the program, until the node's interpreter runs", "ftray.api.lifecycle", SLOW | LATER),
+        ("the program, until it calls init", "ftray.api.remote_function, ftray.api.actor", SLOW | {"trio"}),
         ("the program", "ftray.api.joining, ftray.api.objects, ftray.api.remote_function", SLOW),
         ("a worker", "ftray.worker.main", SLOW),
         ("the node, until it forks the fork server", "ftray.raylet.main, ftray.raylet.node", SLOW),

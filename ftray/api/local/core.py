@@ -29,6 +29,7 @@ from ftray.ownership.objects import PENDING
 from ftray.ownership.references import Entry
 from ftray.serialization.codec import set_default_ref_loader
 from ftray.session.spec import NodeSpec, resources_of
+from ftray.wire.loop import BackgroundLoop
 from ftray.wire.text import shown
 from ftray.worker import core as core_module
 from ftray.worker.assembly import add_submission
@@ -236,7 +237,7 @@ def begin(
     set_default_ref_loader(core.objects.ref_loader(None))
     core_module.set_core(core)
     fork_guard.install()
-    core.runtime.start_loop()
+    core.runtime.start_loop(BackgroundLoop(core.runtime.reactor))
     if runtime_env:
         from ftray.api.packaging import environment_of
 

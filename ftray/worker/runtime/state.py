@@ -10,18 +10,20 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from ftray import system
 from ftray.config import Config
 from ftray.exceptions import LocalRayletDiedError, NotInitializedError, ReentrantCallError
 from ftray.ownership.objects import ObjectTable
 from ftray.ownership.references import ReferenceTable
-from ftray.wire.loop import BackgroundLoop
 from ftray.wire.reactor import Reactor
 from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.escapes import EscapeRecorder
 from ftray.worker.runtime.observer import TaskObserver
+
+if TYPE_CHECKING:  # It imports trio, which a driver loads later, while its node starts.
+    from ftray.wire.loop import BackgroundLoop
 
 IDLE_TICK_MS, IDLE_TICK_MAX_MS = 100, 800
 """Initial and maximum interval at which an idle process handles released references."""
@@ -163,10 +165,10 @@ class Runtime:
 
     # --- the background loop -----------------------------------------------------------------------------------------
 
-    def start_loop(self) -> None:
+    def start_loop(self, loop: BackgroundLoop) -> None:
         """Starts the thread that drives the reactor when no user thread does."""
-        self._loop = BackgroundLoop(self.reactor)
-        self._loop.start()
+        self._loop = loop
+        loop.start()
 
     def run_in_loop(self, callback: Callable[[], object]) -> bool:
         """Runs a function in that thread. Safe anywhere, even in signal handlers. False if there is no thread."""
