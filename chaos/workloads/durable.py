@@ -21,7 +21,7 @@ from ftray.chaos.fault_log import FaultLog
 from ftray.chaos.trace import clock_ms, traced
 from ftray.chaos.workloads.base import Workload, WorkloadContext
 from ftray.chaos.workloads.clients import Clients, UnknownOutcomeError
-from ftray.exceptions import ActorDiedError, NodeDiedError, WorkerCrashedError
+from ftray.exceptions import ActorDiedError, NodeDiedError, OutOfMemoryError, WorkerCrashedError
 from ftray.util.queue import Empty, Queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -121,7 +121,7 @@ class Durable:
                 return result
             try:
                 relayed: Value = ftray.get(relay.remote(caller, label, action, arguments))
-            except (WorkerCrashedError, NodeDiedError) as error:
+            except (WorkerCrashedError, NodeDiedError, OutOfMemoryError) as error:
                 raise UnknownOutcomeError from error
             return relayed
 
