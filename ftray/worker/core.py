@@ -195,6 +195,9 @@ class Core:
     def drop_views(self) -> None:
         self.objects.drop_views()
 
+    def has_pins(self) -> bool:
+        return bool(self.objects.pins)
+
     def send_demands(self) -> None:
         if self.submitter.dispatcher.lagging:
             self.leases.send()

@@ -14,10 +14,11 @@ import msgspec
 import numpy as np
 import pytest
 import trio
-from integration.harness import check_drained, wait_for_file
+from integration.harness import check_drained, wait_for_file, wait_for_none
 
 import ftray
 from ftray import exceptions
+from ftray.worker.core import get_core
 
 MB = 1 << 20
 SESSION = {"num_cpus": 2, "object_store_memory": 96 * MB, "_system_config": {"store_room_wait_ms": 300}}
@@ -290,6 +291,16 @@ def test_an_object_stays_for_as_long_as_anything_looks_into_it() -> None:
     view.release()
     del view
     check_drained()
+
+
+def test_an_idle_driver_unpins_an_object_whose_view_outlived_its_reference() -> None:
+    check_drained()
+    core = get_core()
+    array = ftray.get(ftray.put(np.arange(1_000_000)))
+    wait_for_none(lambda: list(core.runtime.entries))  # no API call from here on: it would process the releases
+    assert len(core.objects.pins) == 1
+    del array
+    wait_for_none(lambda: list(core.objects.pins))
 
 
 def test_a_task_that_keeps_an_argument_in_use_keeps_it_right() -> None:

@@ -38,6 +38,9 @@ class RuntimeHooks(Protocol):
     def drop_views(self) -> None:
         """Unpins the stored objects in `Runtime.unviewed`."""
 
+    def has_pins(self) -> bool:
+        """Whether stored objects are pinned. A view keeps its pin after the last reference is gone."""
+
     def send_demands(self) -> None:
         """Reports changed lease demand to the raylet."""
 
@@ -157,8 +160,8 @@ class Runtime:
         if busy:
             self._idle_ms = IDLE_TICK_MS
             self.tick_soon()
-        elif self.entries and not self.closed:
-            # Only references remain, which user code may release silently: poll with backoff.
+        elif (self.entries or self.hooks.has_pins()) and not self.closed:
+            # Only references and views remain, which user code may release silently: poll with backoff.
             self.ticking = True
             self.reactor.call_later(self._idle_ms, self._tick)
             self._idle_ms = min(2 * self._idle_ms, IDLE_TICK_MAX_MS)
