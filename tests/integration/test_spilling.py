@@ -260,27 +260,46 @@ def test_a_full_disk_is_a_typed_error_and_loses_nothing() -> None:
         driver.check_clean()
 
 
-def test_a_disk_that_takes_no_file_is_a_typed_error_until_there_is_room_in_memory() -> None:
-    """The size of a file is what the system refuses here; a full disk is refused in the same way."""
-    with Driver("""
-        import resource
-        import numpy as np
-        MB = 1 << 20
-        from ftray import exceptions
-        session = ftray.init(num_cpus=1, object_store_memory=32 * MB, _system_config={"store_room_wait_ms": 300})
-        resource.setrlimit(resource.RLIMIT_FSIZE, (MB, MB))
-        values = ftray.get([ftray.put(np.full(7 * MB, i, dtype=np.uint8)) for i in range(4)])
-        for size in (7, 40):
-            try:
-                ftray.put(np.zeros(size * MB, dtype=np.uint8))
-            except exceptions.OutOfDiskError as caught:
-                assert "File too large" in str(caught), caught
-            else:
-                raise AssertionError("there was room")
-        threading.Timer(0.1, values.clear).start()  # while the next one waits
-        assert (ftray.get(ftray.put(np.full(7 * MB, 9, dtype=np.uint8))) == 9).all()
-        assert not os.path.exists(session.session_dir + "/spill") or not os.listdir(session.session_dir + "/spill")
-        say("fine")
-    """) as driver:
+NO_FILES = """
+    import resource
+    import numpy as np
+    from integration.harness import wait_for_none, wait_until
+    from ftray import exceptions
+    from ftray.api.context import ask_raylet
+    MB = 1 << 20
+    session = ftray.init(num_cpus=1, object_store_memory=32 * MB, _system_config={"store_room_wait_ms": WAIT_MS})
+    resource.setrlimit(resource.RLIMIT_FSIZE, (MB, MB))
+    values = ftray.get([ftray.put(np.full(7 * MB, i, dtype=np.uint8)) for i in range(4)])
+"""
+"""Memory is in use, and the driver can write no large file: the same refusal as that of a full disk."""
+
+
+def test_a_disk_that_takes_no_file_is_a_typed_error_and_keeps_no_partial_file() -> None:
+    code = """
+    for size in (7, 40):
+        try:
+            ftray.put(np.zeros(size * MB, dtype=np.uint8))
+        except exceptions.OutOfDiskError as caught:
+            assert "File too large" in str(caught), caught
+        else:
+            raise AssertionError("there was room")
+    values.clear()
+    # The raylet has no size limit. It may have spilled a value in advance, and removes that file in the background.
+    wait_for_none(lambda: os.listdir(session.session_dir + "/spill"))
+    """
+    with Driver(NO_FILES.replace("WAIT_MS", "300") + code) as driver:
         assert driver.finish() == 0, driver.dump()
-        driver.wait_for("fine")
+
+
+def test_a_put_that_the_disk_refuses_waits_for_room_in_memory() -> None:
+    code = """
+    def make_room():
+        wait_until(lambda: ask_raylet("memory")["store"]["waiting_creations"])
+        values.clear()
+
+    threading.Thread(target=make_room).start()
+    assert (ftray.get(ftray.put(np.full(7 * MB, 9, dtype=np.uint8))) == 9).all()
+    assert not values
+    """
+    with Driver(NO_FILES.replace("WAIT_MS", "20_000") + code) as driver:
+        assert driver.finish() == 0, driver.dump()
