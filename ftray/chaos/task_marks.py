@@ -12,6 +12,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from ftray.chaos.trace import mark_resumed
@@ -38,10 +39,11 @@ def install(trace: str) -> None:
         return _open(trace), os.getpid() * TASK_ID_BYTES
 
     def mark(task: Any) -> None:
-        fd, offset = slot()
-        os.pwrite(fd, _IDLE if task is None else task.task_id, offset)
-        if task is not None and task.attempt:
-            mark_resumed(trace, _name(task.task_id))
+        with suppress(FileNotFoundError):  # the tasks of a detached actor can outlive the harness
+            fd, offset = slot()
+            os.pwrite(fd, _IDLE if task is None else task.task_id, offset)
+            if task is not None and task.attempt:
+                mark_resumed(trace, _name(task.task_id))
 
     task_hooks.append(mark)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+import msgspec
 import pytest
 
 import ftray
@@ -81,3 +82,41 @@ def test_faults_are_aimed_at_a_program_and_spare_the_rest(tmp_path, monkeypatch:
     assert run.outcome == "failed" and run.diagnosis.culprit == "actor Total", run.error or run.checks
     assert "of Total.add had run and before it replied" in run.diagnosis.fault
     assert {check.name: check.verdict for check in run.checks}["leaks"] == "undecided"
+
+
+DETACHED = """
+import ftray
+
+@ftray.remote
+def double(x):
+    return 2 * x
+
+@ftray.remote(max_restarts=-1, max_task_retries=-1)
+class Service:
+    def answer(self):
+        return 42
+
+    def delegate(self):
+        return ftray.get(double.remote(21))
+
+ftray.init(namespace="services")
+service = Service.options(name="service", lifetime="detached", get_if_exists=True).remote()
+print("answer", ftray.get(service.answer.remote()))
+"""
+
+
+@pytest.mark.slow
+def test_a_detached_actor_is_hit_in_later_runs_and_works_after_the_last(tmp_path, monkeypatch) -> None:
+    (script := tmp_path / "detached.py").write_text(DETACHED)
+    suite = msgspec.structs.replace(of_program(WorkloadSpec(script=str(script)), started=False), duration_s=0.1)
+    with Cluster(heads=1, nodes=1, config={"chaos_allowed": 1}) as cluster:
+        monkeypatch.setenv("FTRAY_SESSION_ROOT", cluster.session_root)
+        run = AimedEngine(suite, "test", 1, "", against=cluster.address, runs_min=1).go()
+        cluster.connect()
+        service = ftray.get_actor("service", namespace="services")
+        for _ in range(2):
+            assert ftray.get([service.answer.remote(), service.delegate.remote()], timeout=20) == [42, 42]
+            ftray.kill(service, no_restart=False)
+    assert run.outcome == "held", run.error or run.checks
+    assert [fault.at_ms is not None for fault in run.faults] == [True]
+    assert "not checked: the death of nodes, heads and" in run.headline

@@ -51,6 +51,9 @@ LOOK_MS = 250.0
 EXIT_S = 2.0
 REPLIED_MS = 20.0
 """The time that a reply gets to leave its worker."""
+SPARED_IN_EXISTING_CLUSTER = (
+    "the death of nodes, heads and actors that the program did not create, which --against spares"
+)
 
 
 class ScriptEngine(Engine):
@@ -398,8 +401,12 @@ class AimedEngine(ScriptEngine):
         if not self._sites:
             gaps = ["the program ran no task and called no actor" + " on a node that may be hit" * bool(self._against)]
         text = f"{count} of {len(self.run.faults)} planned faults were injected, one in each run"
-        if gaps or not count:
-            return Check("faults", "undecided", NOT_CHECKED + ("; ".join(gaps) or "no fault struck"), [text])
+        if not gaps and not count:
+            gaps = ["no fault struck"]
+        if self._against:
+            gaps.append(SPARED_IN_EXISTING_CLUSTER)
+        if gaps:
+            return Check("faults", "undecided", NOT_CHECKED + "; ".join(gaps), [text])
         return Check("faults", "held", text)
 
     def _recoveries(self) -> Check | None:

@@ -3,7 +3,10 @@
 Role: shell. Nodes call `install` (`NodeSpec.hooks`) and workers inherit it; in an existing cluster, workers call it in
 a setup hook. They talk to the harness's `Watch` through the files of a directory, which is new for each run.
 
-Rule: a call costs one write of a byte, which numbers it. Only a worker's first calls of each function are logged.
+Rules
+- A call costs one `readlink` and one write of a byte, which numbers it. Only a worker's first calls of each function
+  are logged.
+- A detached actor outlives its run, so each call looks up the current one. Without one, the call is left alone.
 
 Rejected: polling the nodes for running tasks (it misses short ones, and the moment between a side effect and its
 reply).
@@ -15,10 +18,12 @@ import functools
 import hashlib
 import os
 import statistics
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from io import FileIO
 from pathlib import Path
 from types import GeneratorType
 from typing import Any, Literal
@@ -32,6 +37,8 @@ from ftray.chaos.verdicts.diagnosis import Callee
 HOOK = "ftray.chaos.scripts.tripwires:install"
 CURRENT = "calls"
 """The link to the directory of the current run."""
+HOLDING = "holding"
+"""Calls are held only while this file exists."""
 LOGGED_MAX = 20
 HOLD_S, POLL_S = 20.0, 0.01
 
@@ -105,14 +112,14 @@ def watch_submissions(root: str) -> None:
 
 
 class _Worker:
-    """The worker's side. A worker serves one job, and so one run."""
+    """A worker's side of one run. Raises OSError if the harness has removed the directory."""
 
-    def __init__(self, root: str, node: str) -> None:
-        self._folder = Path(root, CURRENT).resolve()
+    def __init__(self, folder: str, node: str) -> None:
+        self._folder = Path(folder)
         self._node = node
         self._trips = dict(enumerate(msgspec.json.decode((self._folder / "trips").read_bytes(), type=list[Trip])))
         self._functions: dict[bytes, Callee] = {}
-        self._counters: dict[str, int] = {}
+        self._counters: dict[str, FileIO] = {}
         self._logged: Counter[tuple[str, int]] = Counter()
         self._running: dict[bytes, tuple[Call, Trip | None]] = {}
         self._called: dict[bytes, str] = {}
@@ -130,9 +137,8 @@ class _Worker:
 
     def start(self, message: Any, site: str, callee: Callee, actor_id: str) -> None:
         if site not in self._counters:
-            flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
-            self._counters[site] = os.open(_counter_of(self._folder, site), flags, 0o600)
-        os.write(self._counters[site], b".")
+            self._counters[site] = FileIO(_counter_of(self._folder, site), "a")
+        self._counters[site].write(b".")
         trip = self._claim(site) if self._trips and not message.attempt else None
         self._logged[site, message.attempt] += 1
         if trip is not None or self._logged[site, message.attempt] <= LOGGED_MAX:
@@ -146,7 +152,7 @@ class _Worker:
     def _claim(self, site: str) -> Trip | None:
         for index, trip in list(self._trips.items()):
             here = trip.site == site and (trip.nodes is None or self._node in trip.nodes)
-            if here and os.lseek(self._counters[site], 0, os.SEEK_CUR) >= trip.call:
+            if here and self._counters[site].tell() >= trip.call:
                 self._trips.pop(index, None)
                 with suppress(FileExistsError):
                     (self._folder / f"claimed-{index}").touch(exist_ok=False)
@@ -171,8 +177,37 @@ class _Worker:
         if trip is not None:
             time.sleep(trip.delay_s)
             deadline = time.monotonic() + HOLD_S
-            while trip.hold and time.monotonic() < deadline and not (self._folder / "released").exists():
+            while trip.hold and time.monotonic() < deadline and (self._folder / HOLDING).exists():
                 time.sleep(POLL_S)
+
+    def close(self) -> None:
+        for counter in list(self._counters.values()):
+            counter.close()
+
+
+class _Runs:
+    """Follows the harness from run to run."""
+
+    def __init__(self, root: str, node: str) -> None:
+        self._link, self._node = os.path.join(root, CURRENT), node
+        self._lock = threading.Lock()
+        self._folder = ""
+        self.worker: _Worker | None = None
+        """That of the run in which the last call started."""
+
+    def start(self, start: Callable[[_Worker], None]) -> None:
+        """Passes the start of a call to the current run, if there is one."""
+        with self._lock, suppress(OSError):
+            folder = os.readlink(self._link)
+            if self.worker is None or folder != self._folder:
+                ended, self.worker, self._folder = self.worker, _Worker(folder, self._node), folder
+                if ended is not None:
+                    ended.close()
+            start(self.worker)
+
+    def end(self, message: Any) -> None:
+        if self.worker is not None:
+            self.worker.end(message)
 
 
 def install(text: str) -> None:
@@ -185,7 +220,7 @@ def install(text: str) -> None:
     from ftray.worker.submission.actor_submitter import ActorSubmitter
 
     node, _, root = text.partition(":")
-    worker = functools.cache(lambda: _Worker(root, node))  # first called in the worker
+    runs = _Runs(root, node)
     actors: list[Callee] = []
 
     def hosted(spec: Any, *_: Any) -> None:
@@ -198,15 +233,16 @@ def install(text: str) -> None:
 
     def called(message: Any) -> None:
         if not message.method.startswith(("__ftray", "__ray")):
-            worker().start(message, f"{actors[0].name}.{message.method}", actors[0], message.actor_id.hex())
+            site = f"{actors[0].name}.{message.method}"
+            runs.start(lambda worker: worker.start(message, site, actors[0], message.actor_id.hex()))
 
     def calling(calls: Any, task: Any, *_: Any) -> None:
-        if (context := current_task.get()) is not None:
-            worker().calls_actor(context.task_id, f"{calls.name}.{task.method}")
+        if (context := current_task.get()) is not None and runs.worker is not None:
+            runs.worker.calls_actor(context.task_id, f"{calls.name}.{task.method}")
 
     def items(generator: Iterator[Any], message: Any) -> Iterator[Any]:
         yield from generator
-        worker().end(message)
+        runs.end(message)
 
     succeed = ResultWriter.succeed
 
@@ -214,19 +250,19 @@ def install(text: str) -> None:
         if message.num_returns < 0 and type(result) is GeneratorType:
             result = items(result, message)
         else:
-            worker().end(message)
+            runs.end(message)
         succeed(self, link, message, result, *more)
 
     watch_submissions(root)
-    task_hooks.append(lambda message: None if message is None else worker().start_task(message))
+    task_hooks.append(lambda message: None if message is None else runs.start(lambda each: each.start_task(message)))
     _before(ActorMethods, "__init__", hosted)
     _before(ActorMethods, "method", called)
     _before(BaseMode, "__init__", rebind)
     _before(ActorSubmitter, "submit", calling)
     ResultWriter.succeed = returned  # type: ignore[method-assign,assignment]
-    _before(ResultWriter, "fail", lambda link, message, *_: worker().end(message))
+    _before(ResultWriter, "fail", lambda link, message, *_: runs.end(message))
     for name in ("succeed", "fail"):
-        _before(OutcomePacker, name, lambda call, *_: worker().end(call.message))
+        _before(OutcomePacker, name, lambda call, *_: runs.end(call.message))
 
 
 class Watch:
@@ -237,6 +273,7 @@ class Watch:
         self._folder.mkdir()
         (self._folder / "trips").write_bytes(msgspec.json.encode(trips))
         (self._folder / "log").touch()
+        (self._folder / HOLDING).touch()
         (self._folder / "link").symlink_to(self._folder)
         (self._folder / "link").replace(Path(root, CURRENT))
         self._offset = 0
@@ -255,7 +292,7 @@ class Watch:
 
     def release(self) -> None:
         """Lets a held call reply."""
-        (self._folder / "released").touch()
+        (self._folder / HOLDING).unlink(missing_ok=True)
 
     def started(self) -> int:
         """The number of calls so far."""
