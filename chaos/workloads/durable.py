@@ -90,6 +90,15 @@ def relay(caller: Caller, name: str, action: str, arguments: tuple[Any, ...]) ->
     return caller(name, action, arguments)
 
 
+def call_through_relay(caller: Caller, name: str, action: str, arguments: tuple[Any, ...]) -> Value:
+    """Raises UnknownOutcomeError if the relay dies."""
+    try:
+        result: Value = ftray.get(relay.remote(caller, name, action, arguments))
+    except (WorkerCrashedError, NodeDiedError, OutOfMemoryError) as error:
+        raise UnknownOutcomeError from error
+    return result
+
+
 def draw(rng: Random, kind: str, who: str, sequence: int) -> tuple[Any, ...]:
     """An action and its arguments."""
     if kind == "queue":  # it stays short, because each order of its items is a state that the checker tries
@@ -119,11 +128,7 @@ class Durable:
                 result: Value = caller(label, action, arguments)
                 answered_ms = clock_ms()
                 return result
-            try:
-                relayed: Value = ftray.get(relay.remote(caller, label, action, arguments))
-            except (WorkerCrashedError, NodeDiedError, OutOfMemoryError) as error:
-                raise UnknownOutcomeError from error
-            return relayed
+            return call_through_relay(caller, label, action, arguments)
 
         def client(who: str, rng: Random) -> None:
             for sequence in range(1, CALLS + 1):

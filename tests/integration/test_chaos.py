@@ -301,10 +301,3 @@ def test_histories_of_durable_actors_are_linearizable_under_kills_and_a_partitio
     assert run.finish() == 0, run.out.read_text()
     verdicts = {check.name: check.verdict for check in run.told().checks}
     assert [verdicts[name] for name in ("faults", "linearizable", "exactly-once", "leaks")] == ["held"] * 4
-
-
-@pytest.mark.slow
-def test_a_relay_that_the_memory_monitor_kills_does_not_fail_the_workload(chaos: Callable[[str], Chaos]) -> None:
-    suite = 'duration_s = 8\n[cluster]\nheads = 1\nnodes = 2\n[workload]\nname = "durable"\n'
-    run = chaos(suite + '[[fault]]\nkind = "fill-memory"\ntarget = "node"\nevery_s = 1\nfor_s = 0.6\nhits_min = 1\n')
-    assert run.finish() == 0, run.out.read_text()

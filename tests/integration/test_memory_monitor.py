@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 import ftray
+from ftray.chaos.workloads.clients import UnknownOutcomeError
+from ftray.chaos.workloads.durable import call_through_relay
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, OutOfMemoryError
 
 LIMIT_MB = 400
@@ -58,6 +60,11 @@ class TestMonitor:
         with pytest.raises(OutOfMemoryError):
             ftray.get(hog.options(max_retries=0).remote(str(tmp_path), LIMIT_MB + 40, 99), timeout=30)
         assert counted(str(tmp_path)) == 1
+
+    def test_the_chaos_workload_takes_a_killed_relay_as_an_unknown_outcome(self, tmp_path: Path) -> None:
+        with pytest.raises(UnknownOutcomeError) as caught:
+            call_through_relay(lambda *_: hog.__wrapped__(str(tmp_path), LIMIT_MB + 40, 99), "call", "read", ())
+        assert isinstance(caught.value.__cause__, OutOfMemoryError)
 
     def test_an_actor_that_comes_back_tells_the_reason(self, tmp_path: Path) -> None:
         class Hog:
