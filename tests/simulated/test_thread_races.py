@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import threading
+
+import trio
 from simulated.harness import simulated
 
 import ftray
@@ -14,3 +17,26 @@ def test_a_prefetch_that_fails_while_it_starts(cluster):
     ftray.wait([failed])
     refs = [failed, *(ftray.put(number) for number in range(200))]
     assert isinstance(prefetch(refs).exception(), ZeroDivisionError)
+
+
+@simulated(nodes=0, driver_cpus=1, seeds=range(3), preemption=0.8)
+def test_a_call_into_a_trio_run_that_is_ending_runs_or_is_refused(cluster):
+    """The simulator must keep trio's guarantee, on which the runtime's background loops rely."""
+
+    def call_until_refused(token, outcomes):
+        try:
+            while True:
+                token.run_sync_soon(int)
+        except Exception as error:
+            outcomes.append(type(error))
+
+    async def main(outcomes):
+        thread = threading.Thread(target=call_until_refused, args=(trio.lowlevel.current_trio_token(), outcomes))
+        thread.start()
+        await trio.lowlevel.checkpoint()
+        return thread
+
+    outcomes = []
+    for _ in range(100):
+        trio.run(main, outcomes).join()
+    assert set(outcomes) == {trio.RunFinishedError}

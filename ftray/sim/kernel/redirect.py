@@ -18,13 +18,14 @@ import threading
 import time
 import uuid
 import weakref
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import trio
 from cloudpickle import cloudpickle
 
 from ftray import system
-from ftray.sim.kernel.threads import Local
+from ftray.sim.kernel.threads import Local, RLock
 
 if TYPE_CHECKING:
     from ftray.sim.kernel.processes import Process
@@ -59,6 +60,8 @@ def redirect_libraries(scheduler: Scheduler) -> None:
     _replace(trio_run, perf_counter=clock, _ALLOW_DETERMINISTIC_SCHEDULING=True)
     trio_threads: Any = trio._core._thread_cache
     _replace(trio_threads, Thread=system.Thread, Lock=system.Lock, set_os_thread_name=None)
+    entry_queue: Any = trio._core._entry_queue.EntryQueue
+    _replace(entry_queue, __init__=_with_simulated_lock(entry_queue.__init__))
     policy: Any = asyncio.get_event_loop_policy()
     trio_locals = trio_run.GLOBAL_RUN_CONTEXT, trio._threads.PARENT_TASK_DATA, trio_run.sniffio_library
     scheduler.thread_locals += map(vars, (*trio_locals, policy._local))
@@ -69,6 +72,22 @@ def _replace(owner: object, **values: object) -> None:
     for name, value in values.items():
         getattr(owner, name)  # A name that a new version has dropped must not go unnoticed.
         setattr(owner, name, value)
+
+
+class _EntryLock(RLock):
+    __slots__ = ()
+    __module__ = "_thread"  # trio asserts this
+    preempts = False  # the write that it guards is a switch point already
+
+
+def _with_simulated_lock(init: Callable[[Any], None]) -> Callable[[Any], None]:
+    """trio binds `threading.RLock` at import. A real lock does not exclude simulated threads from each other."""
+
+    def new_init(entry_queue: Any) -> None:
+        init(entry_queue)
+        entry_queue.lock = _EntryLock()
+
+    return new_init
 
 
 def _refuse_real_thread(*args: object, **kwargs: object) -> None:

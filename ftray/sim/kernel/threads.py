@@ -17,6 +17,8 @@ class Lock:
     """As `threading.Lock`."""
 
     __slots__ = ("__weakref__", "_count", "_owner", "_waiters")
+    preempts = True
+    """Whether another thread may run before each acquisition."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -25,7 +27,7 @@ class Lock:
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         thread = running.thread
-        if len(thread.process.threads) > 1:
+        if self.preempts and len(thread.process.threads) > 1:
             maybe_preempt()
         if self._count:
             count_spin()
