@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
+
 from ftray import system
-from ftray.wire.busy_poll import PAUSE_MAX, BusyPoller
+from ftray.wire.busy_poll import CREDIT_MAX, CREDIT_PER_WAIT, PAUSE_MAX, BusyPoller
 
 
 class Epoll:
@@ -29,22 +31,47 @@ def test_what_comes_soon_is_found() -> None:
         assert busy_poller.spin() == [(7, 1)]
 
 
-def test_looks_in_vain_become_rare_until_one_is_not() -> None:
+def wait(busy_poller: BusyPoller, epoll: Epoll, polls: int) -> bool:
+    """Whether spinning finds an event that arrives after so many polls; 0 is never."""
+    epoll.at = polls and epoll.looks + polls
+    return bool(busy_poller.spin())
+
+
+def test_unsuccessful_spins_become_rare_until_one_succeeds() -> None:
     epoll = Epoll()
     busy_poller = BusyPoller(epoll.poll)
-    looked = []
+    spun = []
     for number in range(5_000):
         before = epoll.looks
-        assert busy_poller.spin() == []
+        assert not wait(busy_poller, epoll, 0)
         if epoll.looks > before:
-            assert epoll.looks == before + system.busy_polls
-            looked.append(number)
-    pauses = [later - earlier - 1 for earlier, later in pairwise(looked)]
+            spun.append(number)
+    pauses = [later - earlier - 1 for earlier, later in pairwise(spun)]
     assert pauses[:4] == [1, 3, 7, 15] and pauses[-1] == PAUSE_MAX
-    while not (epoll.at and epoll.looks == epoll.at):
-        epoll.at = epoll.looks + 1
-        found = busy_poller.spin()
-    assert found
-    before = epoll.looks
-    busy_poller.spin()
-    assert epoll.looks > before  # at once again
+    found = [wait(busy_poller, epoll, 1) for _ in range(PAUSE_MAX + 2)]
+    assert found[-2:] == [True, True] and found == sorted(found)
+
+
+@pytest.mark.parametrize("polls", [0, 200, 500, 900])
+def test_waits_that_are_longer_than_a_spin_cost_few_polls(polls: int) -> None:
+    epoll, waits = Epoll(), 100_000
+    busy_poller = BusyPoller(epoll.poll)
+    for _ in range(waits):
+        wait(busy_poller, epoll, polls)
+    assert epoll.looks < waits * system.busy_polls / 6
+
+
+@pytest.mark.parametrize("offset", range(0, 2_500, 277))
+def test_two_blocking_peers_return_to_spinning_although_a_wakeup_outlasts_a_spin(offset: int) -> None:
+    epoll = Epoll()
+    peers = [BusyPoller(epoll.poll), BusyPoller(epoll.poll)]
+    for peer, waits in zip(peers, (3_000, 3_000 + offset), strict=True):
+        for _ in range(waits):
+            wait(peer, epoll, 0)
+    awake = False
+    found = []
+    for _ in range(2 * CREDIT_MAX // CREDIT_PER_WAIT):
+        for peer in peers:
+            awake = wait(peer, epoll, 20 if awake else 2 * system.busy_polls)
+            found.append(awake)
+    assert all(found[-200:])
