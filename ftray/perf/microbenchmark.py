@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.util import find_spec
@@ -120,12 +121,15 @@ def _fail(out: Console, err: Console, as_json: bool, text: str, code: int) -> in
 
 @contextmanager
 def _working(err: Console, as_json: bool) -> Iterator[Echo]:
-    """Shows the current benchmark in a status line, on a terminal only."""
-    if err.is_terminal and not as_json:
+    """Shows the current benchmark: in a status line on a terminal, and otherwise in a line with the elapsed time."""
+    if as_json:
+        yield lambda text: None
+    elif err.is_terminal:
         with err.status("") as status:
             yield status.update
     else:
-        yield lambda text: None
+        began = time.monotonic()
+        yield lambda text: err.print(f"{time.monotonic() - began:5.0f} s  {text}", markup=False, highlight=False)
 
 
 # --- choosing -------------------------------------------------------------------------------------------------------

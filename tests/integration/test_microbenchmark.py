@@ -41,6 +41,11 @@ def test_a_benchmark_is_measured(capfd: pytest.CaptureFixture[str]) -> None:
     assert row["systems"]["ftray"]["min"] > 0
 
 
+def test_a_log_shows_which_benchmark_runs(capfd: pytest.CaptureFixture[str]) -> None:
+    assert main(("put-small",), rounds=1) == 0
+    assert capfd.readouterr().err.split() == ["0", "s", "put-small:", "ftray"]
+
+
 def test_benchmarks_can_be_imported_by_an_interpreter_without_our_dependencies() -> None:
     """Ray's is one."""
     subprocess.run([sys.executable, "-S", "-E", "-c", "import ftray.perf.child"], cwd=ROOT, check=True)
