@@ -30,7 +30,8 @@ PRELUDE = """
 import os, signal, sys, threading, time
 import ftray
 
-sys.stdout.reconfigure(line_buffering=True)
+# With PYTHONUNBUFFERED, `print` would write each argument and the newline separately, and workers' lines in between.
+sys.stdout.reconfigure(line_buffering=True, write_through=False)
 
 def say(*words):
     "Prints a line in one piece: the output of workers may come from another thread at any time."

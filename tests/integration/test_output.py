@@ -91,6 +91,26 @@ def test_an_actor_is_called_what_it_says() -> None:
         assert said == {"(Shard(3) pid) here", "(Shard(3) pid) from a thread", "(Shard(4) pid) here too"}
 
 
+def test_line_buffering_keeps_the_lines_of_an_unbuffered_driver_whole() -> None:
+    """The manual's remedy, which `PRELUDE` applies to all test programs."""
+    code = """
+    @ftray.remote
+    def speak():
+        for number in range(100):
+            print("line", number)
+            time.sleep(0.003)  # so that the lines arrive in many batches
+
+    ftray.init(num_cpus=1)
+    speaking = speak.remote()
+    while not ftray.wait([speaking], timeout=0)[0]:
+        print("own", 1, 2, 3)
+    """
+    with run_driver(code, env={"PYTHONUNBUFFERED": "1"}) as driver:
+        lines = set(driver.out.splitlines())
+        forwarded = {line for line in lines if re.fullmatch(r"\(speak pid=\d+\) line \d+", line)}
+        assert (len(forwarded), lines - forwarded) == (100, {"own 1 2 3"})
+
+
 def test_on_a_terminal_workers_have_colours() -> None:
     program = """
 import ftray
