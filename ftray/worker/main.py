@@ -6,6 +6,7 @@ thread.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import sys
 
@@ -88,6 +89,9 @@ def worker_main(start: WorkerStart) -> None:
             return None if start.is_successor else execution.receiver.accept(link)
         return core.peers if link.role == ROLE_PEER else None
 
+    if start.is_successor:  # An earlier one that was killed before it registered has left this socket.
+        with contextlib.suppress(FileNotFoundError):
+            system.unlink(endpoint.removeprefix("unix:"))
     runtime.reactor.listen(endpoint, Arrivals(runtime.reactor, accept, start.worker_id).accept)
     core_module.set_core(core)
     import_paths.install(runtime, core.peers)
