@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import socket
 import time
 
 import pytest
@@ -14,6 +15,7 @@ from ftray import system
 from ftray.exceptions import ActorDiedError, ObjectReconstructionFailedError, OwnerDiedError
 from ftray.sim.cluster.scenario import Fault
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from ftray.wire.process_endpoints import worker_socket
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
@@ -144,6 +146,19 @@ def test_every_kind_of_object_outlives_its_owners_process_and_that_of_its_succes
     assert get(refs) == VALUES
     del refs
     wait_until_nothing_is_left(cluster)
+
+
+@simulated(nodes=0, driver_cpus=2, seeds=SEEDS)
+def test_a_successor_starts_where_an_earlier_one_has_left_its_socket(cluster):
+    maker = Maker.remote()
+    (ref,) = get(maker.put.remote(b"small"))
+    ((host, _),) = raylets(cluster)
+    endpoint = worker_socket(host.node.session_dir, ref.wire().owner, successor=True)
+    with system.Socket(socket.AF_UNIX, socket.SOCK_STREAM) as left:
+        left.bind(endpoint.removeprefix("unix:"))
+    crash(cluster, maker)
+    successor_of(cluster, ref)
+    assert get(ref) == b"small"
 
 
 @simulated(nodes=2, seeds=SEEDS)
