@@ -350,9 +350,12 @@ class Cluster:
                 continue
             try:
                 with ToolClient(head.ready["raylet_endpoint"], bytes.fromhex(self.token)) as client:
-                    nodes = client.query("status")["gcs"]["nodes"]
+                    tables = client.query("status")["gcs"]
             except (OSError, FtrayError):
                 continue
+            if tables is None:  # it has reached no leader
+                continue
+            nodes = tables["nodes"]
             return {node["pid"] for node in nodes if node["state"] == "ALIVE" and not is_driver_node(node["labels"])}
         return set()
 

@@ -186,8 +186,9 @@ def _wait_while(context: FaultContext, holds: Callable[[], bool], deadline_ms: f
 
 
 def _counts_as_alive(context: FaultContext, node: NodeProcess) -> bool:
-    status = context.ask(context.home, "status")
-    return status is None or any(row["pid"] == node.pid and row["state"] != "DEAD" for row in status["gcs"]["nodes"])
+    """Also true if that is unknown, because the asked node or the heads do not answer."""
+    tables = (context.ask(context.home, "status") or {}).get("gcs")
+    return tables is None or any(row["pid"] == node.pid and row["state"] != "DEAD" for row in tables["nodes"])
 
 
 def _on_nodes(conditions: Conditions) -> Nemesis:
