@@ -425,7 +425,7 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     if core.checkpoints is not None:
         from ftray.api.checkpoint_evidence import on_actor_found
 
-        on_actor_found(core, name, wanted, found._ftray_ref.binary()[:-len(INDEX0)])
+        on_actor_found(core, name, wanted, found._ftray_ref.binary()[: -len(INDEX0)])
     return found
 
 

@@ -1,4 +1,5 @@
 """Destructive commands on a real terminal, with two real clusters on one machine."""
+
 from __future__ import annotations
 
 import json

@@ -107,6 +107,44 @@ def test_an_answered_transfer_arrives_once_and_in_order(cluster, tmp_path, kind,
     assert get([alice.read.remote(), bob.read.remote()]) == [(90, []), (110, [1, 2, 3, 4])]
 
 
+def _deposit_length(account, value):
+    return account.deposit(len(get(value[0]) if isinstance(value, list) else value))
+
+
+ARGUMENTS = {
+    "large": lambda: bytes(LARGE),
+    "put": lambda: ftray.put(bytes(LARGE)),
+    "nested put": lambda: [ftray.put(bytes(LARGE))],
+    "nested result": lambda: [ftray.remote(num_cpus=0)(lambda: bytes(LARGE)).remote()],
+}
+
+
+@pytest.mark.parametrize("kind", ["worker", "node", "drain"])
+@pytest.mark.parametrize("argument", ARGUMENTS)
+@simulated(nodes=0)
+def test_a_call_that_left_early_keeps_its_arguments_when_its_caller_dies(cluster, tmp_path, kind, argument):
+    def pay(account, other):
+        ref = other.run.remote(_deposit_length, ARGUMENTS[argument]())
+        ftray.wait([ref], timeout=1)
+        (tmp_path / f"run {ftray.get_runtime_context().get_worker_id()}").touch()
+        return get(ref)
+
+    alice, bob = accounts(cluster)
+    place = place_of(cluster, alice)
+    bob.hold.remote(tmp_path / "go")
+    paid = alice.run.remote(pay, bob)
+    wait_until(lambda: len(list(tmp_path.iterdir())) == 1, 60, "the call has left")
+    if kind == "drain":
+        cluster.drain(place[0], deadline_s=3)
+    else:
+        inject(cluster, kind, *place)
+    wait_until(lambda: len(list(tmp_path.iterdir())) == 2, 15, "the next incarnation has sent it too")
+    (tmp_path / "go").touch()
+    assert get(paid) == 1
+    assert get(bob.read.remote()) == (100 + LARGE, [LARGE])
+    assert_logs_empty(alice, bob)
+
+
 @simulated(nodes=0, settings=PATIENT)
 def test_the_next_incarnation_sends_a_call_without_being_called_itself(cluster):
     (alice,) = accounts(cluster, 1)

@@ -144,9 +144,10 @@ class KeptReferences:
         self._uses: Counter[bytes] = Counter()
         self._unconfirmed: dict[object, bytes | None] = {}
         """Requests -> the owner that was asked."""
+        self._waiting: list[Callable[[], None]] = []
 
-    def add(self, refs: Iterable[ObjectRef[Any]], on_confirmed: Callable[[], None]) -> None:
-        """The caller holds the references until it has removed them. `on_confirmed` is called for each owner."""
+    def add(self, refs: Iterable[ObjectRef[Any]]) -> None:
+        """The caller holds the references until it has removed them."""
         new = []
         for ref in refs:
             self._uses[ref.binary()] += 1
@@ -154,7 +155,15 @@ class KeptReferences:
                 new.append(ref.binary())
         for owner, object_ids in self._by_owner(new).items():
             self._unconfirmed[request := object()] = owner
-            self._ask(request, object_ids, on_confirmed)
+            self._ask(request, object_ids)
+
+    def when_confirmed(self, callback: Callable[[], None]) -> None:
+        self._waiting.append(callback)
+        self._wake()
+
+    def _wake(self) -> None:
+        while self._waiting and self.confirmed():
+            self._waiting.pop(0)()
 
     def remove(self, refs: Iterable[ObjectRef[Any]]) -> None:
         gone = []
@@ -192,10 +201,10 @@ class KeptReferences:
                 found.setdefault(entry.owner, []).append(object_id)
         return found
 
-    def _ask(self, request: object, object_ids: list[bytes], on_confirmed: Callable[[], None]) -> None:
+    def _ask(self, request: object, object_ids: list[bytes]) -> None:
         def confirm() -> None:
             self._unconfirmed.pop(request, None)
-            on_confirmed()
+            self._wake()
 
         def on_reply(answer: bytes | None) -> None:
             if answer is not None:  # `ask_again` finds out whether the owner is dead
@@ -204,7 +213,7 @@ class KeptReferences:
         def ask_again() -> None:
             self._peers.cancel_query(number)
             if request in self._unconfirmed:
-                self._ask(request, [x for x in object_ids if x in self._uses], on_confirmed)
+                self._ask(request, [x for x in object_ids if x in self._uses])
                 self._runtime.flush()
 
         owner = self._unconfirmed[request]

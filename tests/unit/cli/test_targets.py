@@ -1,4 +1,5 @@
 """Walks all commands: each finds its cluster in the same way, and a destructive one names it and asks first."""
+
 from __future__ import annotations
 
 import _thread

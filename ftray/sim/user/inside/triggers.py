@@ -213,9 +213,7 @@ class FaultTriggers:
     def _cause(self, process: Process | None) -> _Fired | None:
         """The latest fault that hit a process, or its node."""
         for fired in reversed(self.fired) if process is not None else ():
-            if process in fired.victims or (
-                fired.hit.node and process and process.machine is fired.victims[0].machine
-            ):
+            if process in fired.victims or (fired.hit.node and process and process.machine is fired.victims[0].machine):
                 return fired
         return None
 
@@ -262,9 +260,7 @@ class FaultTriggers:
                 for name, n in fired.reruns.items()
             ]
             reruns[:0] = [f"`{name}` ran again to reconstruct a lost result" for name in fired.reconstructed]
-            lines.append(
-                "; ".join([fired.hit.text, *[*fired.restarts, *reruns, *fired.failures][:CONSEQUENCES_MAX]])
-            )
+            lines.append("; ".join([fired.hit.text, *[*fired.restarts, *reruns, *fired.failures][:CONSEQUENCES_MAX]]))
         return lines
 
 

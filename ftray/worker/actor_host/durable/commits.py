@@ -96,7 +96,8 @@ class Committer:
         """Keeps references of what is staged next. Not under the lock."""
         if refs:
             with self._runtime.lock:
-                self._kept.add(refs, self._notify)
+                self._kept.add(refs)
+                self._kept.when_confirmed(self._notify)
                 self._runtime.flush()
         if wait and (refs or self._registering):
             self.wait_until(lambda: not self._registering and self._kept.confirmed())
@@ -108,7 +109,7 @@ class Committer:
     def adopt(self, reply_refs: dict[bytes, list[Any]]) -> None:
         """Takes over the references in the replies of a restored log, which are kept already."""
         self._reply_refs = reply_refs
-        self._kept.add([ref for refs in reply_refs.values() for ref in refs], self._notify)
+        self._kept.add([ref for refs in reply_refs.values() for ref in refs])
 
     # --- staging -----------------------------------------------------------------------------------------------------
 

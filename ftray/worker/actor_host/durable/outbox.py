@@ -18,11 +18,12 @@ from ftray import system
 from ftray.ownership.durable_log import BegunCall, DurableLog, EarlyCall, OutgoingCall
 from ftray.ownership.lineage import ALL_RETURNS, LineageEntry
 from ftray.ownership.lineage_transfer import pack_tasks
-from ftray.ownership.outgoing_calls import EARLY_BYTES_MAX, Outgoing, OutgoingCalls, Plan, Step
+from ftray.ownership.outgoing_calls import EARLY_BYTES_MAX, Outgoing, OutgoingCalls, Phase, Plan, Step
 from ftray.ownership.task_states import DEFERRED
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import PeerHello, Ref, encode
 from ftray.worker.actor_host.durable.commits import Committer
+from ftray.worker.actor_host.durable.early_arguments import EarlyArguments
 from ftray.worker.actor_host.durable.matching import CallMatcher
 from ftray.worker.actor_host.durable.outcomes import Call
 from ftray.worker.actor_host.durable.references import LogReferences
@@ -72,10 +73,10 @@ class Outbox:
         self, runtime: Runtime, content: DurableLog, commits: Committer, references: LogReferences,
         matcher: CallMatcher, objects: ObjectAccess, functions: FunctionTable, submitter: TaskSubmitter,
         actors: ActorSubmitter, canceller: TaskCanceller, actor_id: bytes, class_name: str,
-        wake: Callable[[], None],
+        early: EarlyArguments, wake: Callable[[], None],
     ) -> None:  # fmt: skip
         self._runtime, self._log, self._commits, self._references = runtime, content, commits, references
-        self._matcher, self._objects, self._functions = matcher, objects, functions
+        self._matcher, self._objects, self._functions, self._early = matcher, objects, functions, early
         self._submitter, self._actors, self._canceller = submitter, actors, canceller
         self.actor_id, self.epoch, self._class_name, self._wake = actor_id, content.epoch, class_name, wake
         self._bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_HELD_STATE
@@ -141,6 +142,7 @@ class Outbox:
 
     def on_ended(self, task_id: bytes) -> None:
         """Also called for each result under a former id, once its borrowers need the callee's reply no more."""
+        self._early.on_ended(task_id)
         call = self.logic.calls.get(task_id)
         if call is None:
             return
@@ -191,7 +193,7 @@ class Outbox:
     # --- leaving early -----------------------------------------------------------------------------------------------
 
     def on_review(self, owner: PeerHello, object_ids: list[bytes]) -> None:
-        self._commits.on_review(owner, object_ids)
+        self._early.on_review(owner, object_ids)
 
     def on_waiting(self, blocks: bool) -> None:
         """A background task that awaits a result lets the main thread commit the state with its call."""
@@ -227,7 +229,8 @@ class Outbox:
         for call in begun:
             if call.payload is not None and call.key not in self._log.begun.items:
                 self._log.begun.set(call.key, BegunCall(call.caller, encode(call.message), bytes(call.payload)))
-        self._commits.when_held(partial(self._on_held, step))
+        arguments = {x.task_id: x.item.refs[:-1] for x in step.release if x.phase is Phase.EARLY}  # not the handle
+        self._early.keep(arguments, partial(self._on_held, step))
         self._commits.commit()
         self._warn_of_limit()
 
@@ -333,6 +336,7 @@ class Outbox:
             if key:
                 self.logic.on_finished(actor_id, key)
                 self._actors.acknowledge(actor_id, key)
+                self._early.on_acknowledged(key)
 
     # --- warnings ----------------------------------------------------------------------------------------------------
 
