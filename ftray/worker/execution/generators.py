@@ -26,7 +26,7 @@ import itertools
 import logging
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ftray import system
 from ftray.exceptions import UsageTypeError
@@ -42,12 +42,10 @@ from ftray.worker.execution.state import Push, WorkerState
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.runtime.context import current_task
+from ftray.worker.runtime.coroutines import checkpoint, waker
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, block
-
-if TYPE_CHECKING:
-    import asyncio
 
 log = logging.getLogger("ftray.worker")
 
@@ -192,12 +190,13 @@ class GeneratorRunner:
         del result
         run = self._begin(link, message)
         window = run.window
-        pause, wait = _primitives()
         try:
             while True:
                 while not run.may_resume:
                     self._receiver.flush_channels()
-                    await wait(run)
+                    run.wake, woken = waker()
+                    if not run.may_resume:
+                        await woken()
                 if window.closed or link.closed:
                     break
                 try:
@@ -209,7 +208,7 @@ class GeneratorRunner:
                 flushed = self._send(run, item)
                 item = None
                 if flushed:
-                    await pause()  # a generator that never awaits must not starve other calls
+                    await checkpoint()  # a generator that never awaits must not starve other calls
             if is_async:
                 if hasattr(iterator, "aclose"):
                     await iterator.aclose()
@@ -431,55 +430,3 @@ def _release(waiter: Waiter) -> None:
     """Ends a thread's wait. Two threads may call this at once."""
     waiter.remaining = 0
     wake(waiter.lock)
-
-
-def _primitives() -> tuple[Callable[[], Any], Callable[[GeneratorRun], Any]]:
-    """The functions to yield control and to wait for window space in the running event loop."""
-    import asyncio  # imported late: it is slow to import, and few workers need it
-
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        import trio
-
-        return trio.lowlevel.checkpoint, _wait_in_trio
-    return lambda: asyncio.sleep(0), _wait_in_asyncio
-
-
-def _wake_future(event: asyncio.Future[None]) -> None:
-    if not event.done():
-        event.set_result(None)
-
-
-async def _wait_in_asyncio(run: GeneratorRun) -> None:
-    import asyncio
-
-    loop = asyncio.get_running_loop()
-    event = loop.create_future()
-
-    def wake() -> None:
-        try:
-            loop.call_soon_threadsafe(_wake_future, event)
-        except RuntimeError:
-            pass  # the loop is closed
-
-    run.wake = wake
-    if not run.may_resume:
-        await event
-
-
-async def _wait_in_trio(run: GeneratorRun) -> None:
-    import trio
-
-    event = trio.Event()
-    token = trio.lowlevel.current_trio_token()
-
-    def wake() -> None:
-        try:
-            token.run_sync_soon(event.set)
-        except trio.RunFinishedError:
-            pass
-
-    run.wake = wake
-    if not run.may_resume:
-        await event.wait()

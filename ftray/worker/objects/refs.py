@@ -24,7 +24,7 @@ from ftray.serialization.codec import load_ref, note_ref
 from ftray.serialization.pickled_names import stable_name
 from ftray.wire.messages import Ref
 from ftray.worker.objects.futures import ObjectFuture
-from ftray.worker.runtime.coroutines import asyncio_loop, in_thread, waker
+from ftray.worker.runtime.coroutines import asyncio_loop, checkpoint, in_thread, waker
 from ftray.worker.runtime.state import Runtime, current, not_initialized
 
 if TYPE_CHECKING:
@@ -202,9 +202,7 @@ class ObjectRef(Generic[R_co]):
             waited = True
             entry = objects.runtime.entries.get(self._id)
         if not waited and asyncio_loop() is None:
-            import trio
-
-            await trio.lowlevel.checkpoint()  # every trio await must be a checkpoint
+            await checkpoint()  # every trio await must be a checkpoint
         if entry is not None and entry.state is IN_STORE:
             # Restoring from disk or unpickling may be slow, and must not block the loop.
             return await in_thread(objects.callbacks, partial(objects.get_one, self, None))

@@ -53,6 +53,16 @@ async def construct(cls: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> An
     return instance
 
 
+async def checkpoint() -> None:
+    """Lets the other tasks of the running loop take a step."""
+    if asyncio_loop() is not None:
+        await sys.modules["asyncio"].sleep(0)
+    else:
+        import trio
+
+        await trio.lowlevel.checkpoint()
+
+
 def waker() -> tuple[Callable[[], None], Callable[[], Awaitable[object]]]:
     """`(wake, wait)`: `await wait()` ends when any thread has called `wake()`."""
     loop = asyncio_loop()
