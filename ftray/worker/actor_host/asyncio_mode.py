@@ -25,7 +25,7 @@ FLUSH_INTERVAL_MS = 25
 
 
 class AsyncioLane(Lane):
-    def __init__(self, mode: AsyncioMode, name: str, limit: int) -> None:
+    def __init__(self, mode: LoopMode, name: str, limit: int) -> None:
         super().__init__(mode, name, limit)
         self.loop = asyncio.new_event_loop()
         self.tasks: dict[asyncio.Task[None], tuple[Link, PushActorTask]] = {}
@@ -41,9 +41,6 @@ class AsyncioLane(Lane):
             self.loop.call_soon_threadsafe(function)
         except RuntimeError:
             pass  # closed by user code
-
-    def has(self, task_id: bytes) -> bool:
-        return any(message.task_id == task_id for _, message in list(self.tasks.values()))
 
     def calls(self) -> Iterable[bytes]:
         return [message.task_id for _, message in list(self.tasks.values())]
@@ -124,14 +121,11 @@ class AsyncioMode(LoopMode):
     def __init__(
         self, host: ActorHost, spec: ActorCreation, cls: type, args: list[Any], kwargs: dict[str, Any]
     ) -> None:
-        super().__init__(host, spec, None)
+        super().__init__(host, spec, AsyncioLane)
         host.set_flush_interval(FLUSH_INTERVAL_MS)
         self._loop = self.main.loop
         asyncio.set_event_loop(self._loop)
         self.instance = self._loop.run_until_complete(construct(cls, args, kwargs))
-
-    def make_lane(self, name: str, limit: int) -> Lane:
-        return AsyncioLane(self, name, limit)
 
     def serve(self) -> None:
         """Runs the loop until a control message or exit."""

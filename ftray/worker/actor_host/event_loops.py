@@ -30,7 +30,7 @@ from ftray.worker.objects.store_client import ArgumentsPendingError
 from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.coroutines import must_await
 from ftray.worker.runtime.fork_guard import end_child
-from ftray.worker.runtime.threads import start_runtime_thread
+from ftray.worker.runtime.threads import start_runtime_thread, until_started
 
 CANCEL_WAIT_S = 1.0
 """How long an exiting actor waits for the coroutines it cancels."""
@@ -59,10 +59,6 @@ class Lane:
 
     def call_soon(self, function: Callable[[], Any]) -> None:
         """Schedules a function in the loop. Dropped if the loop has ended."""
-        raise NotImplementedError
-
-    def has(self, task_id: bytes) -> bool:
-        """Whether a call runs here."""
         raise NotImplementedError
 
     def calls(self) -> Iterable[bytes]:
@@ -173,10 +169,10 @@ class LoopMode(BaseMode):
 
     takes_over = True
 
-    def __init__(self, host: ActorHost, spec: ActorCreation, instance: Any) -> None:
-        super().__init__(host, spec, instance)
+    def __init__(self, host: ActorHost, spec: ActorCreation, lane_type: type[Lane]) -> None:
+        super().__init__(host, spec, None)
         name = spec.class_name
-        self.lanes = {group: self.make_lane(f"{name}.{group}", limit) for group, limit in self.limits().items()}
+        self.lanes = {group: lane_type(self, f"{name}.{group}", limit) for group, limit in self.limits().items()}
         self.main = self.lanes[""]
         self.others = [lane for lane in self.lanes.values() if lane is not self.main]
         self._reading = False
@@ -185,9 +181,6 @@ class LoopMode(BaseMode):
         self._exit_limited = False
         self.in_loop = False
         """The main thread serves calls."""
-
-    def make_lane(self, name: str, limit: int) -> Lane:
-        raise NotImplementedError
 
     def dispatch(self, link: Link, message: PushActorTask, payload: Any) -> None:
         self.host.put_back((link, message, payload))
@@ -221,7 +214,7 @@ class LoopMode(BaseMode):
         """Reads until actor exit, work for the main thread, or `stop_reader`; then calls `stop_main`."""
         self._reading = True
         self._reader = None
-        self.host.until_started(self._start_reader_thread)
+        until_started(self.host.runtime, self._start_reader_thread)
 
     def _start_reader_thread(self) -> None:
         with self.starting:
@@ -258,7 +251,7 @@ class LoopMode(BaseMode):
                 self.queued[message.task_id] = link, message
                 lane.post((link, message, payload))
                 if lane is not self.main and lane.thread is None:
-                    host.until_started(lane.start_thread)
+                    until_started(host.runtime, lane.start_thread)
         if host.state.exit_reason:
             self.limit_exit_time()
         self.stop_main()
@@ -273,7 +266,7 @@ class LoopMode(BaseMode):
         raise NotImplementedError
 
     def cancel(self, task_id: bytes) -> bool:
-        running = any(lane.has(task_id) for lane in self.lanes.values())
+        running = task_id in self.running()
         if not running and self._cancel_queued(task_id):
             return True
         for lane in self.lanes.values():

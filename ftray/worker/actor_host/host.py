@@ -28,7 +28,6 @@ from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.coroutines import in_thread
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.threads import until_started
 
 READ_AHEAD_MAX = 64
 """Maximum task channel reads when searching for a call to cancel."""
@@ -82,10 +81,6 @@ class ActorHost:
         removed = self._receiver.remove(lambda _, push: push.task_id == task_id)
         self.wake()  # this read consumed the reader thread's readiness event
         return removed[0] if removed else None
-
-    def until_started(self, start: Callable[[], object]) -> None:
-        """Calls `start`, which starts a thread, and retries in the background until the system allows one."""
-        until_started(self.runtime, start)
 
     def call_later(self, delay_s: float, function: Callable[[], None]) -> None:
         """Schedules a function in the service loop."""

@@ -24,7 +24,7 @@ from ftray.worker.execution.receiver import TERMINATE
 from ftray.worker.objects.store_client import ArgumentsPendingError
 from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.fork_guard import end_child
-from ftray.worker.runtime.threads import start_runtime_thread
+from ftray.worker.runtime.threads import start_runtime_thread, until_started
 
 
 class ActorMethods:
@@ -229,7 +229,7 @@ class ThreadMode(BaseMode):
         pool.queue.put((link, message, payload))
         pool.dispatched += 1
         if pool.needs_thread:
-            self.host.until_started(partial(self._grow, pool))
+            until_started(self.host.runtime, partial(self._grow, pool))
 
     def _grow(self, pool: _Pool) -> None:
         """Adds a thread if needed. Raises RuntimeError."""

@@ -27,7 +27,7 @@ POLL_S = 0.01
 class TrioLane(Lane):
     """Once `stopping` is set, the run ends after its current calls."""
 
-    def __init__(self, mode: TrioMode, name: str, limit: int) -> None:
+    def __init__(self, mode: LoopMode, name: str, limit: int) -> None:
         super().__init__(mode, name, limit)
         self.stopping = trio.Event()
         self.nursery: trio.Nursery
@@ -45,9 +45,6 @@ class TrioLane(Lane):
                 token.run_sync_soon(self._call_functions)
             except trio.RunFinishedError:
                 pass
-
-    def has(self, task_id: bytes) -> bool:
-        return task_id in self._scopes
 
     def calls(self) -> Iterable[bytes]:
         return tuple(self._scopes)
@@ -111,11 +108,8 @@ class TrioMode(LoopMode):
     others: list[TrioLane]  # type: ignore[assignment]
 
     def __init__(self, host: ActorHost, spec: ActorCreation, create: Callable[[Construct], Awaitable[None]]) -> None:
-        super().__init__(host, spec, None)
+        super().__init__(host, spec, TrioLane)
         self._create: Callable[[Construct], Awaitable[None]] | None = create
-
-    def make_lane(self, name: str, limit: int) -> Lane:
-        return TrioLane(self, name, limit)
 
     def serve(self) -> None:
         trio.run(self._main)
