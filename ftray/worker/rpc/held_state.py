@@ -6,7 +6,6 @@ Role: shell. All methods and callbacks run under the runtime's lock. A caller ou
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
 
 from ftray.gcs.state.replica_records import worker_rank
 from ftray.holding.client import Outcome
@@ -20,14 +19,6 @@ from ftray.worker.runtime.state import Runtime
 
 STATE_BYTES_MAX = 256 << 20
 """The limit for a snapshot and its log together."""
-
-
-class Restored(NamedTuple):
-    snapshot: bytes | None
-    """None if nothing was ever committed, or with an error."""
-    log: list[bytes]
-    error: str = ""
-    """Why the state is lost. The actor must not start."""
 
 
 class HeldState:
@@ -45,8 +36,12 @@ class HeldState:
         self._writer: ClientShell[StateWriter] | None = None
         self._has_snapshot = False
 
-    def open(self, on_open: Callable[[Restored], None]) -> None:
-        """Fences earlier incarnations and fetches the state. It waits while a copy may still turn up."""
+    def open(self, on_open: Callable[[list[bytes], str], None]) -> None:
+        """Fences earlier incarnations and fetches the state. It waits while a copy may still turn up.
+
+        `on_open` gets the snapshot followed by the log, or nothing if there was no commit; and an error if the state is
+        lost. The actor must not start then.
+        """
         reactor, directory, rank = self._runtime.reactor, self._directory, self._rank
 
         def on_found(found: Outcome) -> None:
@@ -58,7 +53,7 @@ class HeldState:
             if not found.error:
                 writer = StateWriter(directory.actor_id, directory.local, rank, found, self._detached, repairs=False)
                 self._writer = ClientShell(reactor, directory, writer, lambda outcome: self._on_ended(outcome.error))
-            on_open(Restored(entries[0] if entries else None, entries[1:], found.error))
+            on_open(entries, found.error)
 
         reader = StateReader(directory.actor_id, directory.local, rank, self._runtime.node_id)
         ClientShell(reactor, directory, reader, on_found)

@@ -61,7 +61,7 @@ class Callers:
         caller, unanswered = message.key or peer.worker_id, task_ids_in(payload)
         with self._runtime.lock:
             known = self._log.callers.get(caller)
-            forgotten = caller in self._liveness.dead and caller not in self._log.callers and caller in self._numbers
+            forgotten = caller in self._liveness.dead and known is None and caller in self._numbers
             if number <= max(self._numbers.get(caller, 0), known.channel if known else 0) or forgotten:
                 link.tag = STALE
                 return

@@ -229,12 +229,12 @@ class Committer:
 
     # --- waiting, in the main thread and not under the lock ----------------------------------------------------------
 
-    def settle(self, timeout_s: float | None = None) -> bool:
+    def settle(self, timeout_s: float | None = None) -> None:
         """Waits until all that is staged is held and answered, or for one turn of at most `timeout_s`."""
-        if timeout_s is not None:
-            return self._wait(self._is_settled, timeout_s) or self._is_settled()
-        self.wait_until(self._is_settled)
-        return True
+        if timeout_s is None:
+            self.wait_until(self._is_settled)
+        else:
+            self._wait(self._is_settled, timeout_s)
 
     def _is_settled(self) -> bool:
         return self._sent is None

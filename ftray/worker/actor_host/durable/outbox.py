@@ -290,7 +290,7 @@ class Outbox:
             self.running.clear()
             self._begun = 0
             for call in self.logic.roll_back():
-                self._canceller.cancel_task(call.task_id, False, False)
+                self.cancel(call.task_id)
             self._runtime.flush()
         self.kill_uncommitted_children()
 

@@ -112,11 +112,11 @@ def _read(runtime: Runtime, held: HeldState, name: str) -> DurableLog:
         runtime.flush()
     block(runtime.reactor, answer.waiter, None)
     runtime.check_open()
-    found = answer.message
+    entries, why_lost = answer.message, answer.payload
     try:
-        if found.error:
-            raise ValueError(found.error)
-        return DurableLog.restore(() if found.snapshot is None else (found.snapshot, *found.log))
+        if why_lost:
+            raise ValueError(why_lost)
+        return DurableLog.restore(entries)
     except ValueError as error:
         raise FtrayError(f"the state of the durable actor {name} cannot be restored: {error}") from None
 
