@@ -33,11 +33,7 @@ from ftray.serialization.arrays import load_array, load_stored_array, note_array
 from ftray.serialization.codec import PACKED, PLAIN, Serialized, deserialize, loading_refs
 from ftray.serialization.errors import load_task_error
 from ftray.wire import values as kinds
-from ftray.wire.messages import (
-    ObjectsLost,
-    ResolveObjects,
-    Value,
-)
+from ftray.wire.messages import ObjectsLost, ResolveObjects, Value
 from ftray.wire.store_messages import UNREACHABLE
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.objects.refs import ObjectRef
@@ -151,10 +147,8 @@ class ObjectAccess(StoreClient):
     def forgot(self, object_id: bytes, entry: Entry) -> None:
         """A borrowed object is not held here any more."""
         self.unhold(object_id)
-        if entry.owner is not None:
-            asked = self.resolving.get(entry.owner)
-            if asked is not None:
-                asked.discard(object_id)
+        if entry.owner in self.resolving:
+            self.resolving[entry.owner].discard(object_id)
 
     def borrow_lost(self, object_id: bytes, entry: Entry) -> None:
         if entry.state is PENDING:
@@ -273,24 +267,17 @@ class ObjectAccess(StoreClient):
         if self.sites is not None:
             note_site(self.sites, object_id)
         if serialized.size <= runtime.config.inline_bytes_max:
-            data = serialized.to_bytes()
-            with runtime.lock:
-                runtime.process_releases()
-                runtime.states.resolve(object_id, runtime.table.add_owned(object_id), data)
-                if inner:
-                    runtime.table.set_contains(object_id, inner)
-                if not runtime.ticking:
-                    runtime.tick_soon()
-            return object_id
-        self.write(object_id, serialized, runtime.worker_id, keep=True, first=True)
+            value: bytes | Location = serialized.to_bytes()
+        else:
+            self.write(object_id, serialized, runtime.worker_id, keep=True, first=True)
+            value = Location(runtime.node_id, serialized.size)
         with runtime.lock:
             runtime.process_releases()
-            runtime.states.resolve(
-                object_id, runtime.table.add_owned(object_id), Location(runtime.node_id, serialized.size)
-            )
+            runtime.states.resolve(object_id, runtime.table.add_owned(object_id), value)
             if inner:
                 runtime.table.set_contains(object_id, inner)
-            runtime.tick_soon()
+            if not runtime.ticking:
+                runtime.tick_soon()
         return object_id
 
     # --- get ---------------------------------------------------------------------------------------------------------

@@ -200,10 +200,7 @@ class StoreClient:
         """Processes the dead views that finalisers have queued, under the lock."""
         unviewed = self.runtime.unviewed
         while unviewed:
-            try:
-                object_id = unviewed.popleft()
-            except IndexError:
-                break
+            object_id = unviewed.popleft()
             pin = self.pins.get(object_id)
             if pin is not None:
                 pin.views -= 1
