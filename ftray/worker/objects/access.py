@@ -208,9 +208,7 @@ class ObjectAccess(StoreClient):
             self.recovery.on_unreadable(object_id, entry.value.node_id, why)
             return
         location = runtime.states.mark_lost(object_id, entry)
-        line = self._peers.link_to(entry.owner, entry.owner_endpoint)
-        if line is not None:
-            line.send(ObjectsLost((object_id,), location.node_id, why))
+        self._peers.send(entry.owner, entry.owner_endpoint, ObjectsLost((object_id,), location.node_id, why))
 
     def wait_for_recovery(self, lost: Mapping[bytes, str], timeout_s: float | None, tries: int, patient: bool) -> None:
         """Waits until these objects are readable again, or have failed. Not under the lock.

@@ -62,20 +62,14 @@ class Borrowing:
             channel.ask(AddBorrowers(tuple(object_ids), self._runtime.detached))
 
     def remove_borrower(self, owner: bytes, endpoint: str, object_ids: list[bytes]) -> None:
-        channel = self._peers.link_to(owner, endpoint)
-        if channel is not None:
-            channel.send(RemoveBorrowers(tuple(object_ids)))
+        self._peers.send(owner, endpoint, RemoveBorrowers(tuple(object_ids)))
 
     def pin_at_owner(self, owner: bytes, endpoint: str, object_ids: list[bytes]) -> None:
-        channel = self._peers.link_to(owner, endpoint)
-        if channel is not None:
-            channel.send(PinForever(tuple(object_ids)))
+        self._peers.send(owner, endpoint, PinForever(tuple(object_ids)))
 
     def ack_returns(self, token: Any) -> None:
         worker_id, endpoint, task_id, attempt, index = token
-        channel = self._peers.link_to(worker_id, endpoint)
-        if channel is not None:
-            channel.send(ReturnsHeld(task_id, attempt, index))
+        self._peers.send(worker_id, endpoint, ReturnsHeld(task_id, attempt, index))
 
     def keep_carried(self, refs: Iterable[Ref]) -> None:
         """Keeps the values that came with references just received. Only a successor of their owner reads them."""

@@ -51,7 +51,7 @@ class _Dial:
         self.by_node = False
         """Connect through its node: its socket file exists but is unreachable."""
         self.tries = 0
-        self.link: Link | None = None
+        self.link: Link
 
 
 class Liveness:
@@ -147,7 +147,7 @@ class Liveness:
             self._runtime.reactor.dial_again(link, *self._route(dial))
 
     def _silent(self, dial: _Dial) -> None:
-        if dial.link is None or dial.link.closed:
+        if dial.link.closed:
             self._forget(dial)
         elif dial in self._dials.get(dial.worker_id, ()):
             self.detector.lost(dial.worker_id, dial.endpoint, "it does not answer")
@@ -244,7 +244,6 @@ class Liveness:
         self.generations.pop(worker_id, None)
         self._gcs.forget_death(worker_id)
         for dial in self._dials.pop(worker_id, ()):
-            if dial.link is not None:
-                runtime.reactor.drop(dial.link, death.why)
+            runtime.reactor.drop(dial.link, death.why)
         self._on_death(worker_id, death.endpoint, death.why)
         runtime.run_effects()

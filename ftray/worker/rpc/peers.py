@@ -193,10 +193,14 @@ class Peers:
         if channel is not None and channel.link is not None:
             self._runtime.reactor.drop(channel.link, why)
 
-    def recall(self, worker_id: bytes, endpoint: str, task_ids: tuple[bytes, ...]) -> None:
+    def send(self, worker_id: bytes, endpoint: str, message: Message) -> None:
+        """Sends a message on the channel to a process, unless that is dead."""
         channel = self.link_to(worker_id, endpoint)
         if channel is not None:
-            channel.send(RecallTasks(task_ids))
+            channel.send(message)
+
+    def recall(self, worker_id: bytes, endpoint: str, task_ids: tuple[bytes, ...]) -> None:
+        self.send(worker_id, endpoint, RecallTasks(task_ids))
 
     def _connect(self, channel: PeerChannel) -> Link:
         """Opens a link and sends the greeting."""
