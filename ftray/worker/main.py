@@ -21,11 +21,10 @@ from ftray.wire.messages import RegisterClient
 from ftray.wire.process_endpoints import worker_socket
 from ftray.wire.reactor import Handler, Link
 from ftray.wire.resolver import NAMES
-from ftray.worker import core as core_module
 from ftray.worker import log_delivery
 from ftray.worker.actor_host.host import exit_uncleanly
 from ftray.worker.assembly import assemble, begin
-from ftray.worker.core import Core
+from ftray.worker.core import Core, set_core
 from ftray.worker.diagnostics import debugging
 from ftray.worker.diagnostics.stacks import install_stack_signal
 from ftray.worker.execution.printing import TaskStream, wrap_streams
@@ -54,11 +53,8 @@ def _log_to(stream: TaskStream) -> None:
 
 def _raise_oom_score() -> None:
     """Makes the kernel's OOM killer prefer a worker to the node or driver, if it acts before the memory monitor."""
-    try:
-        with open("/proc/self/oom_score_adj", "w") as file:
-            file.write(OOM_SCORE)
-    except OSError:
-        pass  # not permitted: the kernel's default applies
+    with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:  # it may not be permitted
+        file.write(OOM_SCORE)
 
 
 def _assemble(start: WorkerStart) -> Core:
@@ -110,7 +106,7 @@ def worker_main(start: WorkerStart) -> None:
         with contextlib.suppress(FileNotFoundError):
             system.unlink(endpoint.removeprefix("unix:"))
     runtime.reactor.listen(endpoint, Arrivals(runtime.reactor, accept, start.worker_id).accept)
-    core_module.set_core(core)
+    set_core(core)
     import_paths.install(runtime, core.peers)
     hello = RegisterClient(start.worker_id, system.getpid(), endpoint, driver=False)
     try:

@@ -8,6 +8,7 @@ Rules: an answer is bounded (`limit`), largest or oldest first, with overall tot
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Protocol
@@ -105,14 +106,8 @@ class Introspector:
                 totals["pending"] += 1
             if not prefix or object_id.hex().startswith(prefix):
                 sizes.append((size, object_id))
-        if len(sizes) > limit:
-            import heapq
-
-            sizes = heapq.nlargest(limit, sizes)
-        else:
-            sizes.sort(reverse=True)
         rows = []
-        for size, object_id in sizes:
+        for size, object_id in heapq.nlargest(limit, sizes):
             entry = self._runtime.entries[object_id]
             rows.append(
                 {

@@ -137,7 +137,9 @@ def _set_variables(variables: dict[str, str]) -> None:
     os.environ.update(expanded)
     # The interpreter reads these only at startup, so apply them here.
     if "PYTHONPATH" in expanded:
-        _prepend([path for path in expanded["PYTHONPATH"].split(os.pathsep) if path])
+        for path in reversed(expanded["PYTHONPATH"].split(os.pathsep)):
+            if path and path not in sys.path:
+                sys.path.insert(0, path)
     if "TZ" in expanded:
         time.tzset()
     if "PYTHONWARNINGS" in expanded:
@@ -165,10 +167,3 @@ def _set_paths(paths: list[str], working_dir: str) -> None:
     # For subprocesses of user code.
     before = os.environ.get("PYTHONPATH")
     os.environ["PYTHONPATH"] = os.pathsep.join([*paths, *([before] if before else [])])
-
-
-def _prepend(paths: list[str]) -> None:
-    """Prepends the missing paths to `sys.path`, in order."""
-    for path in reversed(paths):
-        if path not in sys.path:
-            sys.path.insert(0, path)

@@ -103,10 +103,9 @@ class Executor:
                 last_flush = now
 
     def _on_control(self, message: Message | Termination, payload: bytes) -> None:
-        state, assigned = self._state, self._setup.assigned
+        state = self._state
         if isinstance(message, CreateActor):
-            if assigned.message is None:
-                block(self._runtime.reactor, assigned.waiter, None)
+            block(self._runtime.reactor, self._setup.assigned.waiter, None)
             self._shutdown.install()
             self._create_actor(message, payload)
         elif isinstance(message, WorkerAssigned):

@@ -57,17 +57,8 @@ class ReplySender:
     def _holds_of(self, token: Any) -> Holds:
         return self._holds.get(token) or self._holds.setdefault(token, Holds(partial(self._send_deferred, token)))
 
-    def send_when_registered(self, token: Any, link: Link, reply: Message, payload: bytes) -> None:
-        """Ends a task in the reference table, and queues its reply when nothing holds it. Under the runtime's lock."""
-        self.deferred[token] = (link, reply, payload)
-        holds = self._holds_of(token)
-        if not self._runtime.table.end_task(token):
-            self.awaited[token] = partial(self._release_late, holds.add())
-        self._runtime.flush()
-        holds.release()
-
     def send(self, link: Link, message: Push, reply: Message, payload: bytes, held: bool) -> None:
-        """Queues or defers a reply. `held`: the task was begun in the reference table."""
+        """Queues or defers a reply. `held`: the task was begun in the reference table, and is ended here."""
         state, owned = self._state, self._owned
         if self._record_event is not None and type(reply) is not TasksReturned:
             push = replace(message, deps=()) if message.deps else message  # There may be ten thousand.
@@ -84,7 +75,12 @@ class ReplySender:
                 runtime.process_releases()
                 if not owned.reported and owned.is_borrowed():
                     owned.report()
-                self.send_when_registered(token, link, reply, payload)
+                self.deferred[token] = (link, reply, payload)
+                holds = self._holds_of(token)
+                if not runtime.table.end_task(token):
+                    self.awaited[token] = partial(self._release_late, holds.add())
+                runtime.flush()
+                holds.release()
             return
         if owned.borrowed and not owned.reported:
             with self._runtime.lock:

@@ -23,14 +23,13 @@ from ftray import system
 from ftray.backoff import Backoff
 from ftray.wire.signals import CANCEL_SIGNAL
 from ftray.worker.execution.state import WorkerState
-from ftray.worker.runtime.interrupts import RUNTIME_MODULES, USER_FACING_MODULES, WAIT_SITES, interruptible
+from ftray.worker.runtime.interrupts import RUNTIME_MODULES, USER_FACING_MODULES, WAIT_SITES, WRAPPER_CODE
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.threads import start_runtime_thread
 
 RETRY_S = Backoff(0.001, 0.02, factor=1.5)
 NO_THREAD_RETRY_MS = 50.0
 FTRAY_MODULES = (*RUNTIME_MODULES, "ftray.store.", "ftray.scheduling.", "ftray.api.")
-_CALL_CODE: CodeType = interruptible(len).__code__
 
 
 def is_importing(frame: FrameType | None, callers: Collection[CodeType] = ()) -> bool:
@@ -100,7 +99,7 @@ class TaskInterrupts:
         innermost = frame
         while frame is not None:
             code = frame.f_code
-            if code in WAIT_SITES or code is _CALL_CODE:
+            if code in WAIT_SITES or code is WRAPPER_CODE:
                 return True
             if code in self._callers:
                 return frame is not innermost

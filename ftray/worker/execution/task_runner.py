@@ -105,15 +105,12 @@ class TaskRunner:
                 context.rename(message.name)
             if context.function_name != self._output.task:
                 self._output.on_task_started(context.function_name, started)
-            if message.deps or (message.args_bytes and b"ftray" in payload):
-                held = True
-                args, kwargs = self._arguments.load_with_refs(message, payload, wait=False)
-                if message.timed:
-                    self._clock.start(link, task_id)
-                result = function(*args, **kwargs)
-                args = kwargs = None
-            elif message.args_bytes:
-                args, kwargs = deserialize_args(payload)
+            if message.deps or message.args_bytes:
+                if message.deps or b"ftray" in payload:
+                    held = True
+                    args, kwargs = self._arguments.load_with_refs(message, payload, wait=False)
+                else:
+                    args, kwargs = deserialize_args(payload)
                 if message.timed:
                     self._clock.start(link, task_id)
                 result = function(*args, **kwargs)

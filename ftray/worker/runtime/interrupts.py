@@ -57,7 +57,7 @@ def _inside_runtime(frame: FrameType | None) -> bool:
             return False
         name = frame.f_globals.get("__name__", "")
         # A signal may interrupt the handling of another one. What counts then is where the first one arrived.
-        if name.startswith(RUNTIME_MODULES) and (name != __name__ or frame.f_code is _WRAPPER_CODE):
+        if name.startswith(RUNTIME_MODULES) and (name != __name__ or frame.f_code is WRAPPER_CODE):
             return name not in CALLER_MODULES and name not in USER_FACING_MODULES
         frame = frame.f_back
     return False
@@ -199,5 +199,5 @@ def interruptible(function: Any) -> Any:
     return call
 
 
-_WRAPPER_CODE = interruptible(print).__code__
-"""The code of that wrapper, which `_inside_runtime` looks for."""
+WRAPPER_CODE = interruptible(print).__code__
+"""The code of that wrapper, by which signal handlers recognise its frames."""
