@@ -158,7 +158,6 @@ class Core:
             return True
 
     def run_effects(self) -> None:
-        """Carries out what the reference table decided, under the lock."""
         table = self.runtime.table
         while table.effects:
             for effect in table.take_effects():
@@ -294,7 +293,6 @@ process = system.process_local(_Process)
 
 
 def set_core(core: Core | None) -> None:
-    """Sets this process's core."""
     process.core = core
     current.runtime = core.runtime if core is not None else None
 
@@ -308,5 +306,4 @@ def get_core() -> Core:
 
 
 def core_or_none() -> Core | None:
-    """This process's core, if there is one."""
     return process.core

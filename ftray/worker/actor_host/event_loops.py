@@ -62,7 +62,7 @@ class Lane:
         raise NotImplementedError
 
     def calls(self) -> Iterable[bytes]:
-        """The calls that run here. From any thread."""
+        """The calls that run here."""
         raise NotImplementedError
 
     def post(self, call: Call) -> None:

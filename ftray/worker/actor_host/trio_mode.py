@@ -102,8 +102,6 @@ class TrioLane(Lane):
 
 
 class TrioMode(LoopMode):
-    """Runs an actor's constructor and calls under trio."""
-
     main: TrioLane
     others: list[TrioLane]  # type: ignore[assignment]
 

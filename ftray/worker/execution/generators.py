@@ -61,8 +61,6 @@ other generators `yield` gives None."""
 
 
 class GeneratorRun:
-    """The state of a running generator."""
-
     __slots__ = ("handed_off", "link", "message", "wake", "window")
 
     def __init__(self, link: Link, message: Push, window: Window) -> None:
@@ -101,7 +99,6 @@ class GeneratorRunner:
         """Items sent by each generator that raised, for its reply."""
         self._flushed_s = 0.0
         self._flush_scheduled = False
-        """A background flush is scheduled."""
 
     # --- in a thread -------------------------------------------------------------------------------------------------
 
@@ -152,7 +149,6 @@ class GeneratorRunner:
             self._clock.resume(run.link, run.message.task_id)
 
     def _wait(self, run: GeneratorRun) -> None:
-        """Waits until the generator may be resumed."""
         self._receiver.flush_channels()
         if self._block(run, self._runtime.config.block_notice_ms / 1000.0):
             return

@@ -25,8 +25,6 @@ DISCONNECT_WAIT_S = 1.0
 
 
 class Migration:
-    """Returns an actor's calls to their callers during a drain."""
-
     def __init__(self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver) -> None:
         self._state = state
         self._runtime = runtime

@@ -234,7 +234,6 @@ class Shutdown:
             return self.graceful and needed
 
     def _start_deadline(self) -> None:
-        """Starts the `EXIT_TIMEOUT_S` deadline."""
         try:
             system.start_new_thread(self._exit_at_deadline, ())
         except RuntimeError:

@@ -42,8 +42,6 @@ def is_importing(frame: FrameType | None, callers: Collection[CodeType] = ()) ->
 
 
 class TaskInterrupts:
-    """Interrupts a cancelled task in a worker's main thread."""
-
     def __init__(self, runtime: Runtime, state: WorkerState, callers: Collection[CodeType]) -> None:
         self._runtime = runtime
         self._state = state

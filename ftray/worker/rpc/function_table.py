@@ -75,8 +75,6 @@ class RecentExports:
 
 
 class FunctionTable:
-    """Exports and fetches functions and classes."""
-
     def __init__(self, runtime: Runtime, gcs: GcsAccess, peers: Peers) -> None:
         self._runtime = runtime
         self._gcs = gcs

@@ -63,7 +63,6 @@ class GcsAccess:
             block(self._reactor, answer.waiter, None)
 
     def command(self, command: AnyCommand, callback: Callable[[Any], None]) -> None:
-        """Sends a command; `callback(result)`."""
         self.client.command(command, callback)
 
     def read_kv(
@@ -97,11 +96,9 @@ class GcsAccess:
         self.client.read_named(namespace, name, callback)
 
     def actors(self, callback: Callable[[list[Any]], None]) -> None:
-        """All actor records."""
         self.client.read_all(Table.ACTORS, lambda rows: callback(list(rows.values())))
 
     def nodes(self, callback: Callable[[list[Any]], None]) -> None:
-        """All node records."""
         self.client.read_all(Table.NODES, lambda rows: callback(list(rows.values())))
 
     def group(self, group_id: bytes, callback: Callable[[Any], None]) -> None:
@@ -113,7 +110,6 @@ class GcsAccess:
         self.client.read_named(namespace, name, callback, Table.PLACEMENT_GROUPS)
 
     def groups(self, callback: Callable[[list[Any]], None]) -> None:
-        """All records of placement groups."""
         self.client.read_all(Table.PLACEMENT_GROUPS, lambda rows: callback(list(rows.values())))
 
     def watch_group(self, group_id: bytes, changed: Callable[[GroupRecord | None, bytes], None]) -> None:
@@ -127,7 +123,6 @@ class GcsAccess:
         self.client.add_watch_key(self._groups, group_id)
 
     def unwatch_group(self, group_id: bytes) -> None:
-        """Stops watching a group."""
         if self._groups is not None:
             self.client.remove_watch_key(self._groups, group_id)
 
@@ -139,7 +134,6 @@ class GcsAccess:
         self.client.add_watch_key(self._watch, actor_id)
 
     def unwatch_actor(self, actor_id: bytes) -> None:
-        """Stops watching an actor."""
         self._watchers.pop(actor_id, None)
         if self._watch is not None:
             self.client.remove_watch_key(self._watch, actor_id)

@@ -203,7 +203,6 @@ class Peers:
         self.send(worker_id, endpoint, RecallTasks(task_ids))
 
     def _connect(self, channel: PeerChannel) -> Link:
-        """Opens a link and sends the greeting."""
         channel.link = link = self._liveness.dial(channel.worker_id, channel.endpoint, ROLE_PEER, self)
         link.tag = channel
         link.send(self.hello())

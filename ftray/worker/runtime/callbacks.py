@@ -119,7 +119,6 @@ class Callbacks:
         self.threads.add(thread.ident)
 
     def _run(self) -> None:
-        """A thread's main loop."""
         lock, queue = self._runtime.lock, self._queue
         while True:
             work: Callable[[], object] | None = None
