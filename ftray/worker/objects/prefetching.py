@@ -93,7 +93,8 @@ class Prefetch:
             for node_id in sorted(self._missing.get(object_id, ())):
                 by_node.setdefault(node_id, {})[object_id] = place
         for node_id, objects in by_node.items():
-            self._raylet.request(partial(_request, objects, node_id), partial(self._on_reply, node_id, objects))
+            make = partial(PrefetchObjects, objects=objects, node_id=node_id)
+            self._raylet.request(make, partial(self._on_reply, node_id, objects))
         runtime.flush()
 
     def _on_reply(self, node_id: bytes, asked: dict[bytes, RemoteLocation], message: Any, payload: Any) -> None:
@@ -154,7 +155,3 @@ class Prefetch:
             self.future.set_result(None)
         else:
             self.future.set_exception(error)
-
-
-def _request(objects: dict[bytes, RemoteLocation], node_id: bytes, request: int) -> PrefetchObjects:
-    return PrefetchObjects(request, objects, node_id)
