@@ -24,7 +24,7 @@ still being killed.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
@@ -152,7 +152,7 @@ class NodeBundles:
             effects += self._give_back(other, "its bundles are being rescheduled")
         reservation = Reservation(token, {index: dict(each) for index, each in bundles.items()}, now_ms)
         try:
-            self._scheduler.allocate_dedicated(token, _sum(reservation.bundles), now_ms)
+            self._scheduler.allocate_dedicated(token, _sum(reservation.bundles.values()).amounts(), now_ms)
         except (TypeError, ValueError) as error:  # includes DemandError
             return [*effects, BundlesRefused(*token, self._node_id, str(error))]
         self._reservations[token] = reservation
@@ -171,13 +171,10 @@ class NodeBundles:
             return []  # answered when it is returned
         if reservation.stage is Stage.PREPARED:
             reservation.stage = Stage.COMMITTED
-            offered: dict[str, int] = {}
-            for index, resources in reservation.bundles.items():
-                for name, units in ResourceSet.of(bundle_resources(group_id, index, resources)).items():
-                    offered[name] = offered.get(name, 0) + units
-            reservation.offered = offered
-            self._scheduler.change_total(offered, 1)
-            self._scheduler.open_group(group_id, reservation.lease_id, _gpus(reservation))
+            named = (bundle_resources(group_id, index, each) for index, each in reservation.bundles.items())
+            reservation.offered = _sum(named).units
+            self._scheduler.change_total(reservation.offered, 1)
+            self._scheduler.open_group(group_id, reservation.lease_id, _gpus(reservation), 1)
             self._scheduler.accelerators.open_group(group_id, reservation.lease_id, reservation.offered, 1)
         return [BundlesCommitted(*token, self._node_id)]
 
@@ -323,10 +320,9 @@ def _gpus(reservation: Reservation) -> dict[str, int]:
     return {name: reservation.offered[name] for name in names if name in reservation.offered}
 
 
-def _sum(bundles: Mapping[int, Mapping[str, float]]) -> dict[str, float]:
-    """The total resources of all bundles."""
+def _sum(bundles: Iterable[Mapping[str, float]]) -> ResourceSet:
     units: dict[str, int] = {}
-    for resources in bundles.values():
+    for resources in bundles:
         for name, amount in ResourceSet.of(resources).items():
             units[name] = units.get(name, 0) + amount
-    return ResourceSet(units).amounts()
+    return ResourceSet(units)

@@ -58,14 +58,6 @@ class DedicatedGrant(NamedTuple):
     gpus: tuple[int, ...] = ()
 
 
-class EndedLease(NamedTuple):
-    """Describes an ended lease. `token` is None unless it was dedicated, and then `client` is b''."""
-
-    client: bytes
-    class_id: int
-    token: Hashable
-
-
 class Infeasible(NamedTuple):
     """This node can never grant the client's request."""
 
@@ -204,17 +196,16 @@ class LeaseScheduler:
             lease.recalled = True
         return list(owner.leases)
 
-    def allocate_dedicated(self, token: Hashable, resources: Mapping[str, float], now_ms: float) -> bool:
-        """Queues an allocation for an actor; `dispatch` answers. Returns False, doing nothing, if the token is known.
+    def allocate_dedicated(self, token: Hashable, resources: Mapping[str, float], now_ms: float) -> None:
+        """Queues an allocation for an actor; `dispatch` answers. Ignores a known token.
 
         Raises DemandError for amounts that are not valid.
         """
         if token in self._dedicated:
-            return False
+            return
         dedicated = Dedicated(token, self._shape(token, resources), self._turns.last(), now_ms)
         self._dedicated[token] = dedicated
         self._refresh_dedicated(dedicated)
-        return True
 
     def cancel_dedicated(self, token: Hashable) -> int | None:
         """Cancels a waiting allocation. If it was already granted, returns the lease, which the caller ends."""
@@ -245,11 +236,11 @@ class LeaseScheduler:
                 grants.append(self._grant(chosen, now_ms))
         return grants
 
-    def end_lease(self, lease_id: int) -> EndedLease | None:
-        """The owner returned the lease, or its worker is dead. Returns None, and does nothing, if it is not known."""
+    def end_lease(self, lease_id: int) -> None:
+        """The owner returned the lease, or its worker is dead. Ignores an unknown lease."""
         lease = self._leases.pop(lease_id, None)
         if lease is None:
-            return None
+            return
         self._node.release(lease.shape.rest if lease.blocked else lease.shape.request)
         if lease.share:
             self._devices_of(lease).give_back(lease.share)
@@ -260,7 +251,7 @@ class LeaseScheduler:
             assert dedicated is not None
             self._fairness.dedicated_holds(lease.shape, -1)
             del self._dedicated[dedicated.token]
-            return EndedLease(b"", 0, dedicated.token)
+            return
         client = demand.client
         self._fairness.delist(lease, client)
         del demand.held[lease_id]
@@ -270,7 +261,6 @@ class LeaseScheduler:
             for waiting in client.waiting.values():
                 waiting.shape.advance(waiting, self._turns.last())
         self._refresh(demand)
-        return EndedLease(client.client_id, demand.class_id, None)
 
     def shrink(self, lease_id: int, resources: Mapping[str, float]) -> None:
         """Frees a part of a client's lease. Raises DemandError, and changes nothing, unless the lease has at least
@@ -286,33 +276,27 @@ class LeaseScheduler:
         self._node.force_allocate(new.rest)
         lease.shape = new
 
-    def block(self, lease_id: int) -> bool:
-        """Lends the CPU of a worker blocked in `get`. Idempotent. Returns whether the lease is known."""
+    def block(self, lease_id: int) -> None:
+        """Lends the CPU of a worker blocked in `get`. Idempotent, and ignores an unknown lease."""
         lease = self._leases.get(lease_id)
-        if lease is None:
-            return False
-        if not lease.blocked:
+        if lease is not None and not lease.blocked:
             self._node.release(lease.shape.cpu)
-            if lease.demand is not None and lease.shape.cpu:
-                self._fairness.delist(lease, lease.demand.client)
-                lease.blocked = True
-                self._fairness.enlist(lease, lease.demand.client)
-            lease.blocked = True
-        return True
+            self._set_blocked(lease, True)
 
-    def unblock(self, lease_id: int) -> bool:
-        """Takes a resumed worker's CPU back, free or not. Idempotent. Returns whether the lease is known."""
+    def unblock(self, lease_id: int) -> None:
+        """Undoes `block`, whether or not the CPU is free."""
         lease = self._leases.get(lease_id)
-        if lease is None:
-            return False
-        if lease.blocked:
+        if lease is not None and lease.blocked:
             self._node.force_allocate(lease.shape.cpu)
-            if lease.demand is not None and lease.shape.cpu:
-                self._fairness.delist(lease, lease.demand.client)
-                lease.blocked = False
-                self._fairness.enlist(lease, lease.demand.client)
-            lease.blocked = False
-        return True
+            self._set_blocked(lease, False)
+
+    def _set_blocked(self, lease: Lease, blocked: bool) -> None:
+        if lease.demand is None or not lease.shape.cpu:
+            lease.blocked = blocked
+            return
+        self._fairness.delist(lease, lease.demand.client)
+        lease.blocked = blocked
+        self._fairness.enlist(lease, lease.demand.client)
 
     def change_total(self, units: Mapping[str, int], sign: int) -> None:
         """Adds (`sign` 1) or removes (-1) units of these resources, as for a bundle. Rechecks only their demand."""
@@ -336,7 +320,7 @@ class LeaseScheduler:
                 dedicated.reported = False
                 self._refresh_dedicated(dedicated)
 
-    def open_group(self, group_id: bytes, lease_id: int, bundles: Mapping[str, int], sign: int = 1) -> None:
+    def open_group(self, group_id: bytes, lease_id: int, bundles: Mapping[str, int], sign: int) -> None:
         """Offers this lease's GPUs to the leases in the group's bundles, or withdraws them (`sign` -1). `bundles` has
         each bundle's GPU resource name and units.
         """
@@ -474,7 +458,6 @@ class LeaseScheduler:
     def _grant(self, demand: DemandClass, now_ms: float) -> Grant:
         client, shape = demand.client, demand.shape
         lease = self._lease(shape, demand=demand)
-        self._leases[lease.lease_id] = lease
         demand.held[lease.lease_id] = lease
         client.leases[lease.lease_id] = lease
         self._fairness.enlist(lease, client)
@@ -487,7 +470,6 @@ class LeaseScheduler:
     def _grant_dedicated(self, dedicated: Dedicated) -> DedicatedGrant:
         shape = dedicated.shape
         lease = self._lease(shape, dedicated=dedicated)
-        self._leases[lease.lease_id] = lease
         dedicated.lease_id = lease.lease_id
         self._fairness.dedicated_holds(shape, 1)
         self._fairness.dedicated_turn = self._turns.last()
@@ -495,7 +477,7 @@ class LeaseScheduler:
         return DedicatedGrant(dedicated.token, lease.lease_id, shape.amounts, numbers(lease.share))
 
     def _lease(self, shape: Shape, demand: DemandClass | None = None, dedicated: Dedicated | None = None) -> Lease:
-        lease = Lease(self._next_lease_id, shape, demand, dedicated)
+        lease = self._leases[self._next_lease_id] = Lease(self._next_lease_id, shape, demand, dedicated)
         self._next_lease_id += 1
         if GPU in shape.request.units:
             lease.share = self._node.gpus.take(shape.request.units[GPU])

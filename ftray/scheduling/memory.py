@@ -61,18 +61,14 @@ def is_short(usage: Usage, threshold_percent: float) -> bool:
 
 def choose(candidates: Iterable[Candidate]) -> Candidate | None:
     """The process that is cheapest to kill, or None."""
-    best: Candidate | None = None
-    best_key: tuple[int, float, int] | None = None
-    for one in candidates:
-        if one.idle:
-            if one.used_bytes < IDLE_BYTES_MIN:
-                continue
-            key = (1 if one.owns else 3, float(one.used_bytes), 0)
-        else:
-            key = (2 if one.retriable and not one.owns else 0, one.since_ms, one.used_bytes)
-        if best_key is None or key > best_key:
-            best, best_key = one, key
-    return best
+    worthwhile = (one for one in candidates if not one.idle or one.used_bytes >= IDLE_BYTES_MIN)
+    return max(worthwhile, key=_expendability, default=None)
+
+
+def _expendability(one: Candidate) -> tuple[int, float, int]:
+    if one.idle:
+        return 1 if one.owns else 3, one.used_bytes, 0
+    return 2 if one.retriable and not one.owns else 0, one.since_ms, one.used_bytes
 
 
 def explain(usage: Usage, threshold_percent: float, victim: Candidate, candidates: Iterable[Candidate]) -> str:

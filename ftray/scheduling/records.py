@@ -250,8 +250,8 @@ class LeaseOwners:
         if not leases:
             del self.clients[client]
 
-    def count(self, client: Client | None) -> int:
-        return len(self.clients.get(client, ())) if client is not None else 0
+    def count(self, client: Client) -> int:
+        return len(self.clients.get(client, ()))
 
     def top(self) -> tuple[Client, int] | None:
         """The client with the most leases, and how many; ties go to the one with that count the longest."""

@@ -64,7 +64,7 @@ def parse_resources(
             raise ValueError(f"num_gpus={num_gpus!r}: above 1, GPUs are allocated whole; request {math.ceil(gpus)}")
         amounts[GPU] = gpus
     if memory is not None:
-        amounts[MEMORY] = _whole_bytes(memory)
+        amounts[MEMORY] = float(math.ceil(_checked("memory", memory)))
     if resources is not None:
         if not isinstance(resources, Mapping):
             raise UsageTypeError(
@@ -108,10 +108,6 @@ def _amount(what: str, value: Any) -> float:
         return _to_units(amount) / UNITS_PER_ONE
     except ValueError:
         raise ValueError(f"{what}={value!r} is finer than 1/{UNITS_PER_ONE:,}, the smallest step") from None
-
-
-def _whole_bytes(value: Any) -> float:
-    return float(math.ceil(_checked("memory", value)))
 
 
 def _to_units(amount: float) -> int:

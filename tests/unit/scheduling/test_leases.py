@@ -12,7 +12,6 @@ from ftray.scheduling.leases import (
     DedicatedGrant,
     DedicatedInfeasible,
     DemandError,
-    EndedLease,
     Grant,
     Infeasible,
     LeaseScheduler,
@@ -63,13 +62,13 @@ def test_an_ended_lease_is_granted_again_while_demand_remains() -> None:
     scheduler = LeaseScheduler({"CPU": 1})
     scheduler.set_demand(b"a", 1, 1, CPU)
     [first] = grants(scheduler)
-    assert scheduler.end_lease(first.lease_id) == EndedLease(b"a", 1, None)
+    scheduler.end_lease(first.lease_id)
     [second] = grants(scheduler)
     assert second.lease_id != first.lease_id
     scheduler.set_demand(b"a", 1, 0)
     scheduler.end_lease(second.lease_id)
     assert grants(scheduler) == []
-    assert scheduler.end_lease(second.lease_id) is None
+    scheduler.end_lease(second.lease_id)
     assert scheduler.available == scheduler.total
 
 
@@ -138,13 +137,13 @@ def test_a_blocked_worker_lends_its_cpu_and_nothing_else() -> None:
     scheduler = LeaseScheduler({"CPU": 1, "GPU": 1, "memory": 100})
     scheduler.set_demand(b"a", 1, 1, {"CPU": 1, "GPU": 1, "memory": 100})
     [lease] = grants(scheduler)
-    assert scheduler.block(lease.lease_id)
-    assert scheduler.block(lease.lease_id)
+    scheduler.block(lease.lease_id)
+    scheduler.block(lease.lease_id)
     assert scheduler.available == {"CPU": 1.0, "GPU": 0.0, "memory": 0.0}
     scheduler.set_demand(b"b", 1, 1, CPU)
     [other] = grants(scheduler)
-    assert scheduler.unblock(lease.lease_id)
-    assert scheduler.unblock(lease.lease_id)
+    scheduler.unblock(lease.lease_id)
+    scheduler.unblock(lease.lease_id)
     assert scheduler.available["CPU"] == -1.0
     scheduler.set_demand(b"b", 1, 0)
     scheduler.end_lease(other.lease_id)
@@ -152,8 +151,8 @@ def test_a_blocked_worker_lends_its_cpu_and_nothing_else() -> None:
     scheduler.set_demand(b"a", 1, 0)
     scheduler.end_lease(lease.lease_id)
     assert scheduler.available == scheduler.total
-    assert not scheduler.block(lease.lease_id)
-    assert not scheduler.unblock(lease.lease_id)
+    scheduler.block(lease.lease_id)
+    scheduler.unblock(lease.lease_id)
 
 
 def test_a_dropped_client_keeps_resources_until_its_leases_end() -> None:
@@ -167,7 +166,7 @@ def test_a_dropped_client_keeps_resources_until_its_leases_end() -> None:
     assert scheduler.reclaims(1000) == []
     scheduler.block(ids[0])
     scheduler.unblock(ids[0])
-    assert scheduler.end_lease(ids[0]) == EndedLease(b"a", 1, None)
+    scheduler.end_lease(ids[0])
     assert [grant.client for grant in grants(scheduler)] == [b"b"]
     scheduler.end_lease(ids[1])
     assert grants(scheduler) == []
@@ -232,13 +231,14 @@ def test_infeasible_demand_withdrawn_in_time_is_not_reported() -> None:
 
 def test_dedicated_allocations_are_granted_in_order() -> None:
     scheduler = LeaseScheduler({"CPU": 2})
-    assert all(scheduler.allocate_dedicated(token, CPU, 0) for token in ("x", "y", "z"))
-    assert not scheduler.allocate_dedicated("x", CPU, 0)
+    for token in ("x", "y", "z"):
+        scheduler.allocate_dedicated(token, CPU, 0)
+    scheduler.allocate_dedicated("x", CPU, 0)
     assert scheduler.dispatch(0, 9) == [DedicatedGrant("x", 1, CPU), DedicatedGrant("y", 2, CPU)]
     assert [row.token for row in scheduler.demands()] == ["z"]
-    assert scheduler.end_lease(1) == EndedLease(b"", 0, "x")
+    scheduler.end_lease(1)
     assert scheduler.dispatch(0, 9) == [DedicatedGrant("z", 3, CPU)]
-    assert scheduler.allocate_dedicated("x", {}, 0)
+    scheduler.allocate_dedicated("x", {}, 0)
     assert scheduler.dispatch(0, 9) == [DedicatedGrant("x", 4, {})]
     assert [(row.lease_id, row.token) for row in scheduler.leases()] == [(2, "y"), (3, "z"), (4, "x")]
 

@@ -51,7 +51,8 @@ def test_a_node_keeps_nothing_of_groups_that_are_gone(forgets: bool) -> None:
         scheduler.set_demand(b"a", number, 0)
         if forgets:
             scheduler.forget_class(b"a", number)
-        assert scheduler.end_lease(first.lease_id) and scheduler.end_lease(second.lease_id)
+        scheduler.end_lease(first.lease_id)
+        scheduler.end_lease(second.lease_id)
         scheduler.change_total(units, -1)
 
     assert (growth(scheduler, group) == 0) is forgets
