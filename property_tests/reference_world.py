@@ -519,10 +519,10 @@ class World:
                 table = process.table
                 if process.submitted or process.fetching or process.ended:
                     self.fail(f"process {at} waits for ever")
-                if table.entries or table._tasks or table._handoffs or table._handoffs_to:
+                if table.entries or table._tasks or table.handoffs or table._handoffs_to:
                     rows = [(row.object_id, *row.reasons) for row in table.snapshot()]
-                    self.fail(f"process {at} keeps {rows}, {table._tasks}, {table._handoffs}")
-                if table._borrowed_by or table._borrowed_from:
+                    self.fail(f"process {at} keeps {rows}, {table._tasks}, {table.handoffs}")
+                if table.borrowed_by or table._borrowed_from:
                     self.fail(f"process {at} keeps an index entry")
 
 

@@ -48,7 +48,7 @@ class Owner:
             allowed = cls.where is None or node_id.hex() not in cls.where.hard[0].values
             if cls.want > len(cls.leases) and allowed and node_id not in self.suspects:
                 lease = Lease(next(self.ids), cls, b"w", "", node_id, 1)
-                self.dispatcher.grant(cls.class_id, lease)
+                self.dispatcher.grant(lease)
                 self.push()
                 if lease.inflight:
                     return lease

@@ -64,7 +64,7 @@ class Cancelling(RuleBasedStateMachine):
         if len(cls.leases) < cls.want:
             self.lease_count += 1
             number = self.lease_count
-            self.dispatcher.grant(cls.class_id, Lease(number, cls, b"w%d" % number, "unix:/w", b"n", number))
+            self.dispatcher.grant(Lease(number, cls, b"w%d" % number, "unix:/w", b"n", number))
         self.push()
 
     @precondition(lambda self: self.running)

@@ -50,7 +50,7 @@ class World:
             self.grants += 1
             lease = Lease(grant.lease_id, owner.by_id[grant.class_id], b"w", "", b"n", 0)
             lease.amounts = lease.cls.resources
-            owner.grant(grant.class_id, lease)
+            owner.grant(lease)
         for reclaim in node.reclaims(self.now_ms):
             owner.reclaim(reclaim.lease_id or 0)
         held = {row.lease_id: row.resources for row in node.leases()}

@@ -47,7 +47,7 @@ class ActorCalls:
     """All calls of this process to one actor."""
 
     __slots__ = (
-        "actor_id", "cause", "connecting", "durable", "endpoint", "grouped", "handle_id", "incarnation", "inflight",
+        "actor_id", "cause", "durable", "endpoint", "grouped", "handle_id", "incarnation", "inflight",
         "inflight_max", "labels", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
         "pending_max", "queue", "ran", "site", "stand_in", "state", "taken_out", "tasks", "unowned", "unread",
         "waiting", "worker_id",
@@ -73,7 +73,6 @@ class ActorCalls:
         """The incarnation that the link leads to. The link may still be open when the next one is alive."""
         self.live = False
         """The link leads to a live incarnation: calls may be pushed."""
-        self.connecting = False
         self.unread: list[tuple[bytes, int, int]] = []
         """`awaited_results` of the links to this incarnation that broke."""
         self.queue: deque[TaskRecord] = deque()
@@ -218,7 +217,6 @@ class ActorCalls:
         """Sets the link to the current incarnation; `reconnected` after a broken one, so it may be dead."""
         self.link = link
         self.live = True
-        self.connecting = False
         if not reconnected:
             self.ran = ""
 
@@ -230,7 +228,6 @@ class ActorCalls:
         """The link closed. Calls that have a retry left are requeued in order; the others are returned to fail."""
         self.link = None
         self.live = False
-        self.connecting = False
         failed: list[TaskRecord] = []
         retried: list[TaskRecord] = []
         if self.inflight:
@@ -260,7 +257,6 @@ class ActorCalls:
         """The link closed before it opened: the pushed calls were never sent, and wait for the next link."""
         self.link = None
         self.live = False
-        self.connecting = False
         for task in reversed(self._take_inflight(TAKEN)):
             self.requeue(task)
 
@@ -280,7 +276,7 @@ class ActorCalls:
         newer = incarnation != self.linked or worker_id != self.worker_id  # Heads that lost writes reuse incarnations.
         self.worker_id, self.node_id, self.endpoint = worker_id, node_id, endpoint
         self.linked = incarnation
-        return newer or (self.link is None and not self.connecting)
+        return newer or self.link is None
 
     def take_all(self) -> list[TaskRecord]:
         """The actor is dead or parked: everything unfinished is returned to fail."""

@@ -39,7 +39,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 from weakref import WeakValueDictionary
 
-from ftray.ownership.siblings import ASKING_MAX, HELD_TASKS_MAX, Siblings, covers, family_key
+from ftray.ownership.siblings import ASKING_MAX, HELD_TASKS_MAX, Siblings, covers
 from ftray.ownership.task_states import QUEUED, SENT, SETTLING, TAKEN
 from ftray.ownership.task_table import TaskTable
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
@@ -299,7 +299,7 @@ class TaskDispatcher:
     def join_siblings(self, cls: ClassQueue) -> None:
         """Lets a class share leases, unless it restricts its nodes or uses devices."""
         if cls.siblings is None and not (cls.group or cls.spread or cls.where is not None or "GPU" in cls.resources):
-            key = family_key(cls.resources, cls.retriable, cls.environment)
+            key = (cls.retriable, cls.environment, *sorted(cls.resources))
             siblings = self._families.get(key)
             if siblings is None:
                 siblings = self._families[key] = Siblings()
@@ -438,10 +438,8 @@ class TaskDispatcher:
 
     def requeue(self, tasks: Iterable[TaskRecord]) -> None:
         """Puts returned tasks at the front, in order, except cancelled ones."""
-        back = list(tasks)
         touched: dict[int, ClassQueue] = {}
-        for task in reversed(back):
-            assert task.cls is not None
+        for task in reversed(list(tasks)):
             if task.cancelled or task.original is not None:
                 self.ended.append(task)
                 continue
@@ -656,7 +654,7 @@ class TaskDispatcher:
 
     # --- leases ------------------------------------------------------------------------------------------------------
 
-    def grant(self, class_id: int, lease: Lease, once: bool = False) -> None:
+    def grant(self, lease: Lease, once: bool = False) -> None:
         """Adds a granted lease; `once`: for one task. An unneeded lease is returned at once. One that was already
         reclaimed runs one task first, or else classes with slow worker startup could recall each other's leases
         forever.
@@ -765,27 +763,27 @@ class TaskDispatcher:
             if not lease.inflight and not lease.cls.queue and not lease.ending:
                 self.give_back(lease)
         named = self.leases.get(lease_id)
-        if named is None:
-            if lease_id:
-                self.reclaimed_early[lease_id] = None
-                if len(self.reclaimed_early) > RECLAIMED_EARLY_MAX:
-                    del self.reclaimed_early[next(iter(self.reclaimed_early))]
-        else:
+        if named is not None:
             self.close(named)
             if len(named.inflight) > 1 and not named.ending:
                 self.recalls.append((named, tuple(named.inflight)[1:]))
+        elif lease_id:
+            self.reclaimed_early[lease_id] = None
+            if len(self.reclaimed_early) > RECLAIMED_EARLY_MAX:
+                del self.reclaimed_early[next(iter(self.reclaimed_early))]
 
     def tick(self, linger_ticks: int) -> bool:
         """Recalls tasks from stuck leases and returns long idle leases. True while further ticks are needed."""
         for lease in list(self.leases.values()):
             if lease.inflight:
                 lease.idle_ticks = 0
-                if lease.seen_count == lease.done_count and len(lease.inflight) > 1 and not lease.blocked:
+                stuck = lease.seen_count == lease.done_count
+                if stuck and len(lease.inflight) > 1 and not lease.blocked:
                     self._block(lease)
                     self.recalls.append((lease, tuple(lease.inflight)[1:]))
-                if lease.seen_count == lease.done_count and lease.amounts is not None:
+                if stuck and lease.amounts is not None:
                     self._shrink(lease)
-                lease.slow_ticks = lease.slow_ticks + 1 if lease.seen_count == lease.done_count else 0
+                lease.slow_ticks = lease.slow_ticks + 1 if stuck else 0
                 lease.seen_count = lease.done_count
                 if lease.slow_ticks >= STRAGGLES_TICKS and not lease.cls.queue:
                     task = next(iter(lease.inflight.values()))

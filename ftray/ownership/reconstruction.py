@@ -129,7 +129,7 @@ class Reconstruction:
     def missing_on(self, node_id: bytes) -> list[bytes]:
         """The objects that are stranded on a node, or lost from it."""
         stranded = [x for x, missing in self.stranded.items() if missing.location.node_id == node_id]
-        return stranded + [x for x in self._missing if self._is_missing_on(x, node_id)]
+        return stranded + [x for x in self._missing if self.lost_from(x) == node_id]
 
     def reruns(self) -> list[TaskRecord]:
         """The finished tasks that are running again, or waiting to."""
@@ -385,10 +385,6 @@ class Reconstruction:
         self.moved.add(object_id)
         self.stranded.pop(object_id, None)
 
-    def _is_missing_on(self, object_id: bytes, node_id: bytes) -> bool:
-        missing = self._missing.get(object_id)
-        return missing is not None and missing.location.node_id == node_id and self._states.is_pending(object_id)
-
     def _resolve(self, object_id: bytes, value: Resolution) -> None:
         entry = self._entries[object_id]
         self._states.resolve(object_id, entry, value, wake=False)
@@ -436,7 +432,7 @@ class Reconstruction:
         return sum(self._strand(x, f"node {short(x)} is unreachable") for x in sorted(suspects - before)) > 0
 
     def _strand(self, node_id: bytes, why: str) -> int:
-        there = [x for x in self._missing if self._is_missing_on(x, node_id)]
+        there = [x for x in self._missing if self.lost_from(x) == node_id]
         for object_id, entry in self._entries.items() if self.enabled else ():
             if entry.state is IN_STORE and entry.owner is None and entry.value.node_id == node_id:
                 self.stranded[object_id] = Missing(entry.value, why)
@@ -457,7 +453,7 @@ class Reconstruction:
         self._references.on_reachable(node_id)
         for task_id, object_ids in self.awaited.items():
             for object_id in filter(self.is_lost, object_ids):
-                if self._is_missing_on(object_id, node_id):
+                if self.lost_from(object_id) == node_id:
                     self._restore(object_id)
                 elif task_id not in self._references.runs:
                     self._recover(object_id)  # the generator's backup, which was to yield it, may have lost its race

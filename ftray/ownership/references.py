@@ -38,7 +38,7 @@ travel back along it); weighted counts (a dead borrower's weight is lost, and th
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from ftray.ownership.objects import INLINE
 from ftray.ownership.reference_audit import audit, rows
@@ -81,9 +81,9 @@ class ReferenceTable:
     """
 
     __slots__ = (
-        *("worker_id", "entries", "effects"),
-        *("_open_at", "_tasks", "_handoffs", "_handoffs_to", "_borrowed_by", "_borrowed_from"),
-    )
+        "_borrowed_from", "_handoffs_to", "_open_at", "_tasks", "borrowed_by", "effects", "entries", "handoffs",
+        "worker_id",
+    )  # fmt: skip
 
     def __init__(self, worker_id: bytes) -> None:
         self.worker_id = worker_id
@@ -91,9 +91,9 @@ class ReferenceTable:
         self.effects: list[Effect] = []
         self._open_at = 0  # index in `effects` of the newest message to an owner, if that is still there
         self._tasks: dict[Token, dict[bytes, Entry] | None] = {}  # running tasks, and the borrowed entries they cover
-        self._handoffs: dict[Token, tuple[bytes, tuple[bytes, ...]]] = {}  # replies not acknowledged: receiver, objects
+        self.handoffs: dict[Token, tuple[bytes, tuple[bytes, ...]]] = {}  # replies not acknowledged: receiver, objects
         self._handoffs_to: dict[bytes, set[Token]] = {}
-        self._borrowed_by: dict[bytes, set[bytes]] = {}  # borrower -> objects owned here
+        self.borrowed_by: dict[bytes, set[bytes]] = {}  # borrower -> objects owned here
         self._borrowed_from: dict[bytes, set[bytes]] = {}  # owner -> objects borrowed here
 
     def take_effects(self) -> list[Effect]:
@@ -264,18 +264,18 @@ class ReferenceTable:
         Do not call it after `process_died` for the receiver: the references would leak. Raises ValueError if the token
         is in use, KeyError for an unknown object.
         """
-        if token in self._handoffs:
+        if token in self.handoffs:
             raise ValueError(f"reply {token!r} is handed off already; each attempt needs a token of its own")
         if not object_ids:
             return
         for entry in [self.entries[object_id] for object_id in object_ids]:
             entry.handoffs += 1
-        self._handoffs[token] = (receiver, tuple(object_ids))
+        self.handoffs[token] = (receiver, tuple(object_ids))
         self._handoffs_to.setdefault(receiver, set()).add(token)
 
     def handed_off(self, token: Token) -> None:
         """The receiver has taken over the references of the reply (or will never get it)."""
-        handoff = self._handoffs.pop(token, None)
+        handoff = self.handoffs.pop(token, None)
         if handoff is None:
             return
         receiver, object_ids = handoff
@@ -389,16 +389,16 @@ class ReferenceTable:
             entry.borrowers = {borrower}
         else:
             entry.borrowers.add(borrower)
-        self._borrowed_by.setdefault(borrower, set()).add(object_id)
+        self.borrowed_by.setdefault(borrower, set()).add(object_id)
         return True
 
     def borrower_removed(self, object_id: bytes, borrower: bytes) -> None:
         """Removes a borrower; ignored if it never registered."""
-        ids = self._borrowed_by.get(borrower)
+        ids = self.borrowed_by.get(borrower)
         if ids is not None and object_id in ids:
             ids.discard(object_id)
             if not ids:
-                del self._borrowed_by[borrower]
+                del self.borrowed_by[borrower]
             self._drop_borrower(object_id, borrower)
 
     def process_died(self, worker_id: bytes) -> None:
@@ -406,7 +406,7 @@ class ReferenceTable:
 
         Close its links first: any entry added for it afterwards would leak.
         """
-        for object_id in sorted(self._borrowed_by.pop(worker_id, ())):
+        for object_id in sorted(self.borrowed_by.pop(worker_id, ())):
             self._drop_borrower(object_id, worker_id)
         for token in tuple(self._handoffs_to.get(worker_id, ())):
             self.handed_off(token)
@@ -432,26 +432,16 @@ class ReferenceTable:
 
     # Queries
 
-    @property
-    def borrowed_by(self) -> Mapping[bytes, set[bytes]]:
-        """A live view: each borrower's objects that are owned here."""
-        return self._borrowed_by
-
-    @property
-    def handoffs(self) -> Mapping[Token, tuple[bytes, tuple[bytes, ...]]]:
-        """A live view: the receiver and the objects of each unacknowledged reply."""
-        return self._handoffs
-
     def borrowers(self) -> set[bytes]:
         """Processes that borrow this one's objects or have not acknowledged its replies."""
-        return {*self._borrowed_by, *self._handoffs_to}
+        return {*self.borrowed_by, *self._handoffs_to}
 
     def running_tasks(self) -> list[Token]:
         return list(self._tasks)
 
     def pending_handoffs(self) -> tuple[tuple[Token, bytes, tuple[bytes, ...]], ...]:
         """The unacknowledged replies: token, receiver, objects."""
-        return tuple((token, receiver, ids) for token, (receiver, ids) in self._handoffs.items())
+        return tuple((token, receiver, ids) for token, (receiver, ids) in self.handoffs.items())
 
     def adopt(self, object_id: bytes, entry: Entry) -> None:
         """Inserts and indexes an entry of the process that this one succeeds."""
@@ -459,11 +449,11 @@ class ReferenceTable:
         if entry.owner is not None:
             self._borrowed_from.setdefault(entry.owner, set()).add(object_id)
         for borrower in sorted(entry.borrowers or ()):
-            self._borrowed_by.setdefault(borrower, set()).add(object_id)
+            self.borrowed_by.setdefault(borrower, set()).add(object_id)
 
     def check(self) -> None:
         """Raises AssertionError, with the reason, if the table is inconsistent. Takes linear time."""
-        audit(self.entries, self._tasks, self._handoffs, self._handoffs_to, self._borrowed_by, self._borrowed_from)
+        audit(self.entries, self._tasks, self.handoffs, self._handoffs_to, self.borrowed_by, self._borrowed_from)
 
     def snapshot(self) -> list[Row]:
         """A line for each object, for `ftray memory`."""

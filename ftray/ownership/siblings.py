@@ -20,14 +20,11 @@ change a lease for each task (still a round trip each).
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sized
 from heapq import heappop, heappush
 from itertools import count, islice
 from operator import ge
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
-
-if TYPE_CHECKING:
-    from collections.abc import Sized
+from typing import Final, Generic, Protocol, TypeVar
 
 SIBLINGS_MIN: Final = 4
 ASKING_MAX: Final = 2
@@ -57,11 +54,6 @@ C = TypeVar("C", bound=Member)
 def covers(lease: Mapping[str, float], task: Mapping[str, float]) -> bool:
     """Whether a lease can run a sibling's task. Threads follow the CPUs, so those must be equal."""
     return lease.get("CPU") == task.get("CPU") and all(map(ge, map(lease.__getitem__, task), task.values()))
-
-
-def family_key(resources: Mapping[str, float], *others: Hashable) -> Hashable:
-    """What siblings have in common."""
-    return (*others, *sorted(resources))
 
 
 class Siblings(Generic[C]):

@@ -29,7 +29,7 @@ DROPPED: Final = -1
 FREE: Final = -2
 """In `StreamRead`: items count as read on arrival, and the configured limit replaces the task's own."""
 REPORT_SHARE: Final = 8
-"""Reads are reported when they reach 1/TELL_SHARE of the window."""
+"""Reads are reported when they reach 1/REPORT_SHARE of the window."""
 
 
 def item_id(task_id: bytes, num_returns: int, index: int) -> bytes:

@@ -154,8 +154,7 @@ class ActorCreator:
             self.waiting.add(actor_id)
             return
         if failed is not None:
-            error: Any = failed.value
-            self._actors.mark_dead(actor_id, error)
+            self._actors.mark_dead(actor_id, failed.value)
             answer.give(None)
             return
         inline: list[bytes] = []

@@ -11,7 +11,6 @@ buffered, so that a slow actor does not cost the caller its channel.
 
 from __future__ import annotations
 
-import logging
 from functools import partial
 from typing import Any
 
@@ -64,8 +63,6 @@ from ftray.worker.submission.retirement import Retirement
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import FLUSH_BYTES
-
-log = logging.getLogger("ftray.worker")
 
 INDEX0 = RETURN_INDEX[0]
 _STATES = {ActorState.ALIVE: ALIVE, ActorState.RESTARTING: RESTARTING, ActorState.DEAD: DEAD}
@@ -427,11 +424,10 @@ class ActorSubmitter:
             self._last_deaths[actor_id] = record.cause
         if record.incarnation > calls.linked >= 0:
             self._tasks.history.on_actor_ended(record)
-        reconnected = False
         cause: Any = record if state in REFUSING else None
         former = calls.worker_id, calls.endpoint
-        if calls.update(state, record.incarnation, record.worker_id, record.node_id, record.endpoint, cause):
-            reconnected = True
+        reconnected = calls.update(state, record.incarnation, record.worker_id, record.node_id, record.endpoint, cause)
+        if reconnected:
             if link is not None:
                 link.tag = None
                 if calls.durable is not None:  # it is replaced while its old process may still live
@@ -444,12 +440,10 @@ class ActorSubmitter:
             self._connect(calls)
         if actor_id in self.unanswered and (calls.state != ALIVE or reconnected):
             self._fail_unanswered(calls)
-        if calls.state == DEAD:
-            if record.detached and record.name:
+        if calls.state in REFUSING:
+            if calls.state == DEAD and record.detached and record.name:
                 # It has no owner to do this. All watchers send it; the command is idempotent.
                 self._gcs.command(KvDelete(HANDLES, actor_id), lambda result: None)
-            self._on_dead(calls)
-        elif calls.state == PARKED:
             self._on_dead(calls)
         elif record.state == ActorState.ALIVE and (
             0 <= record.max_restarts <= record.restarts or calls.durable is not None

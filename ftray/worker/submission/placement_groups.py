@@ -126,10 +126,6 @@ class GroupWatcher:
         """Whether all bundles of this class's group are placed. True if it has no group."""
         return not cls.group or (cls.group in self._watched and self._watched[cls.group].created)
 
-    def is_removed(self, cls: ClassQueue) -> bool:
-        """Whether the group of these tasks was removed."""
-        return cls.group_removed is not None
-
     def error(self, task: TaskRecord) -> TaskPlacementGroupRemoved:
         """The error of a task whose group was removed."""
         group, why = task.cls.group.hex(), task.cls.group_removed
@@ -147,7 +143,7 @@ class GroupWatcher:
         """`fail_queued` for each class that requests leases: tasks may since have become ready, or be retrying."""
         if self._any_removed:
             for cls in list(self._dispatcher.demands.values()):
-                if cls.queue and self.is_removed(cls):
+                if cls.queue and cls.group_removed is not None:
                     self.fail_queued(cls)
 
     def on_worker_died(self, tasks: list[TaskRecord], otherwise: Callable[[list[TaskRecord]], None]) -> None:
@@ -157,7 +153,7 @@ class GroupWatcher:
 
         def on_read(record: GroupRecord | None) -> None:
             self._if_removed(cls.group, record)
-            if self.is_removed(cls):
+            if cls.group_removed is not None:
                 for task in tasks:
                     self._tasks.fail(task, self.error(task))
             else:

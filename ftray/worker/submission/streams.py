@@ -365,14 +365,11 @@ class StreamManager:
             record.head = None
             if head.state is PENDING:
                 self._runtime.states.resolve(record.head_id, head, NONE_PICKLED)
-            self._release((record.head_id,))
+            self._runtime.table.remove_local(record.head_id)
 
     def _release_items(self, record: StreamRecord, indexes: range) -> None:
-        self._release([record.item_id(index) for index in indexes])
-
-    def _release(self, object_ids: Sequence[bytes]) -> None:
-        for object_id in object_ids:
-            self._runtime.table.remove_local(object_id)
+        for index in indexes:
+            self._runtime.table.remove_local(record.item_id(index))
 
     # --- dynamic: the list of references -----------------------------------------------------------------------------
 

@@ -85,7 +85,8 @@ class TaskLog:
             self._report_soon()
         self._finished += (task.task_id, task.attempt, task.parent_id, task.created_s, system.wall_time(), work_us)
         if task.rerun:
-            add_count(self.counts, task.function.own_name, _type_of(task), FINISHED, -1)
+            task_type = NORMAL_TASK if task.actor is None else ACTOR_TASK
+            add_count(self.counts, task.function.own_name, task_type, FINISHED, -1)
 
     def on_failed(self, task: TaskRecord, error: object) -> None:
         """`error` is an exception, or a packed one."""
@@ -153,7 +154,3 @@ class TaskLog:
         dropped = max(0, len(indices) - self._runtime.config.task_events_max * FINISHED_FACTOR)
         columns = [flat[dropped * _COLUMNS + column :: _COLUMNS] for column in range(_COLUMNS)]
         return FinishedTasks(self.owner(), kinds, indices[dropped:], *columns)
-
-
-def _type_of(task: TaskRecord) -> str:
-    return NORMAL_TASK if task.actor is None else ACTOR_TASK

@@ -35,10 +35,6 @@ from ftray.worker.submission.task_log import TaskLog
 INDEX0 = RETURN_INDEX[0]
 
 
-def cancelled_error(task: TaskRecord) -> TaskCancelledError:
-    return TaskCancelledError(task.task_id.hex(), task.function.name)
-
-
 class CheckpointedTasks(Protocol):
     """See `checkpoints/calls.py`."""
 
@@ -270,7 +266,7 @@ class TaskManager:
             return
         self.table.move(task, ENDED)
         if task.cancelled:
-            error = cancelled_error(task)
+            error = TaskCancelledError(task.task_id.hex(), task.function.name)
         if self.checkpoints is not None:
             self.checkpoints.on_failed(task)
         if self._runtime.observer is not None:

@@ -55,7 +55,7 @@ from ftray.worker.submission.lease_requests import NEAR_BYTES, LeaseRequests
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_log import lease_site
-from ftray.worker.submission.task_manager import TaskManager, cancelled_error
+from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.timeouts import TaskTimeouts
 
 log = logging.getLogger("ftray.worker")
@@ -182,7 +182,7 @@ class TaskSubmitter:
             if dispatcher.pushes:
                 self.push()
             if dispatcher.demands:
-                if task.cls is not None and task.cls.class_id in self.infeasible_classes:
+                if task.cls.class_id in self.infeasible_classes:
                     self._leases.fail_if_still_infeasible(task.cls, runtime.config.infeasible_timeout_ms)
                 self._leases.send()
 
@@ -336,7 +336,7 @@ class TaskSubmitter:
         lease = Lease(message.lease_id, cls, message.worker_id, message.endpoint, message.node_id, message.pid)
         if cls.siblings is not None:
             lease.amounts = cls.resources
-        dispatcher.grant(message.class_id, lease, message.once)
+        dispatcher.grant(lease, message.once)
         self.dispatch()
         self._runtime.tick_soon()
 
@@ -351,7 +351,7 @@ class TaskSubmitter:
             ended, dispatcher.ended = dispatcher.ended, []
             for task in ended:
                 if task.original is None:
-                    self._tasks.fail(task, cancelled_error(task))
+                    self._tasks.fail(task, None)
                 elif (original := self.backups.lose(task)) is not None:
                     self._retries.requeue_unstarted([original])
         self.push()
@@ -409,10 +409,7 @@ class TaskSubmitter:
         dispatcher = self.dispatcher
         dispatcher.reclaim(0)
         for cls in dispatcher.by_id.values():
-            need = min(len(cls.leases) + len(cls.queue) - cls.cancelled, cls.want_max + cls.want_extra)
-            if need < cls.want:
-                cls.want = need
-                dispatcher.demands[cls.class_id] = cls
+            dispatcher.lower_demand(cls, dispatcher.demands)
         self.dispatch()
 
     def prepare_environment(self, environment: str) -> None:

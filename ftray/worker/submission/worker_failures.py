@@ -153,7 +153,7 @@ class WorkerFailures:
             self._retries.requeue_unstarted([task for task in tasks if task is not running])
             if running is not None and not self._retries.on_crash(lease, running, self._runtime.reactor.now_ms()):
                 failing = [running]
-        if self._groups.is_removed(lease.cls):
+        if lease.cls.group_removed is not None:
             self._groups.fail_queued(lease.cls)
         self._tasks.pause(failing, AWAITS_CAUSE)
         if failing and lease.cls.group:

@@ -29,7 +29,7 @@ class Setup:
         number = self.lease_count
         lease = Lease(number, self.cls, b"w%d" % number, f"unix:/w{number}", b"n", 100 + number)
         self.leases.append(lease)
-        self.dispatcher.grant(self.cls.class_id, lease)
+        self.dispatcher.grant(lease)
         return lease
 
     def submit(self, retries: int = 3) -> TaskRecord:
@@ -81,7 +81,7 @@ def test_one_owner_can_fill_a_large_cluster(
     for number in range(2_000):
         dispatcher.enqueue(TaskRecord(b"t%d" % number, function, 1, 3, cls=cls))
     while (number := len(cls.leases)) < cls.want:
-        dispatcher.grant(cls.class_id, Lease(number + 1, cls, b"w%d" % number, "", b"%d" % (number % nodes), 1))
+        dispatcher.grant(Lease(number + 1, cls, b"w%d" % number, "", b"%d" % (number % nodes), 1))
     assert len(cls.leases) == held
 
 

@@ -56,7 +56,7 @@ class Run:
             excluded = self.reported.union(cls.excluded)
             if cls.queue and (node_id not in excluded or excluded == set(NODES)):
                 lease = Lease(next(self.ids), cls, b"w", "", node_id, 1)
-                self.dispatcher.grant(cls.class_id, lease, once=True)
+                self.dispatcher.grant(lease, once=True)
                 return lease
         return None
 
@@ -109,8 +109,8 @@ def test_the_last_attempt_does_not_take_a_lease_that_was_granted_before_the_paus
     dispatcher.enqueue(task)
     for lease_id in range(3):
         lease = Lease(lease_id, task.cls, b"w", "", b"a", 1)
-        dispatcher.grant(lease.cls.class_id, lease)
+        dispatcher.grant(lease)
         assert dispatcher.lost(lease) == [task] and retries.on_crash(lease, task, 0.0)
     replacement = Lease(3, lease.cls, b"w", "", b"a", 1)
-    dispatcher.grant(lease.cls.class_id, replacement)
+    dispatcher.grant(replacement)
     assert not replacement.inflight and task.cls.excluded == (b"a",)

@@ -31,7 +31,7 @@ class Owner:
         self.dispatcher.enqueue(self.sent)
         self.dispatcher.enqueue(self.queued)
         self.lease = Lease(1, self.cls, b"w", "", b"n", 1)
-        self.dispatcher.grant(self.cls.class_id, self.lease)
+        self.dispatcher.grant(self.lease)
 
     def check(self):
         check_tasks(self.dispatcher, {}, [self.calls])
