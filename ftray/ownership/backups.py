@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
@@ -42,18 +43,15 @@ class CancelAttempt(NamedTuple):
     recursive: bool
 
 
-class Race:
+class Race(Struct, eq=False):
     """The concurrent attempts of one task."""
 
-    __slots__ = ("failures", "queued", "running", "speculative", "task")
-
-    def __init__(self, task: TaskRecord, speculative: bool) -> None:
-        self.task = task
-        self.speculative = speculative
-        self.running: dict[Lease, TaskRecord] = {}
-        self.queued: TaskRecord | None = None
-        """A backup that waits for a lease or for its arguments."""
-        self.failures = 0
+    task: TaskRecord
+    speculative: bool
+    running: dict[Lease, TaskRecord] = {}
+    queued: TaskRecord | None = None
+    """A backup that waits for a lease or for its arguments."""
+    failures: int = 0
 
 
 class Backups:

@@ -77,15 +77,12 @@ class Died(Struct, frozen=True):
 Effect: TypeAlias = QueryNode | WatchGcs | RetryConnection | Died
 
 
-class _Suspect:
-    __slots__ = ("endpoint", "node_id", "refusals", "why", "word")
-
-    def __init__(self, endpoint: str) -> None:
-        self.endpoint = endpoint
-        self.node_id = b""
-        self.why = ""
-        self.refusals = 0
-        self.word: ProcessStatus | None = None
+class _Suspect(Struct, eq=False):
+    endpoint: str
+    node_id: bytes = b""
+    why: str = ""
+    refusals: int = 0
+    word: ProcessStatus | None = None
 
 
 class FailureDetector:

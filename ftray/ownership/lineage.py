@@ -20,6 +20,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from msgspec import Struct
+
 EVICTED_MAX = 100_000
 """How many evicted task ids are remembered."""
 
@@ -36,24 +38,21 @@ ALL_RETURNS = Yielded()
 """For a task with a fixed number of returns."""
 
 
-class LineageEntry:
+class LineageEntry(Struct, eq=False):
     """A finished task in the lineage."""
 
-    __slots__ = ("held", "needed_by", "needs", "runs", "size", "task", "task_id", "yielded")
-
-    def __init__(self, task_id: bytes, task: Any, size: int, needs: tuple[bytes, ...], yielded: Yielded) -> None:
-        self.task_id = task_id
-        self.task = task
-        self.size = size
-        self.needs = needs
-        """Arguments that it does not hold: results of other tasks in the lineage."""
-        self.held: set[bytes] = set()
-        """Its results that have references, and are or were stored."""
-        self.needed_by: set[bytes] = set()
-        """Tasks in the lineage that need one of its results."""
-        self.runs = False
-        """It is rerunning."""
-        self.yielded = yielded
+    task_id: bytes
+    task: Any
+    size: int
+    needs: tuple[bytes, ...]
+    """Arguments that it does not hold: results of other tasks in the lineage."""
+    yielded: Yielded
+    held: set[bytes] = set()
+    """Its results that have references, and are or were stored."""
+    needed_by: set[bytes] = set()
+    """Tasks in the lineage that need one of its results."""
+    runs: bool = False
+    """It is rerunning."""
 
 
 class Lineage:

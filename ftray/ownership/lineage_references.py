@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from ftray.exceptions import FtrayError
@@ -31,27 +32,24 @@ TASK_BYTES = 600
 """The size of a task in the lineage, without its arguments."""
 
 
-class Rerun:
+class Rerun(Struct, eq=False):
     """A finished task that runs again, from its resubmission to its end. It may take several attempts."""
 
-    __slots__ = ("closed", "error", "last_needed", "passed", "provisional", "staged", "submitted", "task", "yielded")
-
-    def __init__(self, task: TaskRecord, found: LineageEntry, provisional: bytes | None) -> None:
-        self.task = task
-        self.provisional = provisional
-        """The suspect node for whose objects it was started, until that node is dead."""
-        self.submitted = False
-        self.yielded = found.yielded
-        """The items that its first run yielded."""
-        self.last_needed = 0
-        self.closed = False
-        """The generator was told to stop, because nothing more was needed."""
-        self.passed = 0
-        """How many results it has yielded."""
-        self.staged: dict[bytes, Resolution] = {}
-        """A generator's items, until it has ended with as many as before."""
-        self.error: FtrayError | None = None
-        """Set when a generator has yielded another number of items than before."""
+    task: TaskRecord
+    yielded: Yielded
+    """The items that its first run yielded."""
+    provisional: bytes | None
+    """The suspect node for whose objects it was started, until that node is dead."""
+    submitted: bool = False
+    last_needed: int = 0
+    closed: bool = False
+    """The generator was told to stop, because nothing more was needed."""
+    passed: int = 0
+    """How many results it has yielded."""
+    staged: dict[bytes, Resolution] = {}
+    """A generator's items, until it has ended with as many as before."""
+    error: FtrayError | None = None
+    """Set when a generator has yielded another number of items than before."""
 
     @property
     def is_staging(self) -> bool:
@@ -59,20 +57,17 @@ class Rerun:
         return self.task.num_returns < 0 and self.yielded.complete
 
 
-class Loss:
+class Loss(Struct, eq=False):
     """The reconstruction of the objects of one suspect or dead node."""
 
-    __slots__ = ("failed", "inputs", "objects", "retained")
-
-    def __init__(self) -> None:
-        self.objects: set[bytes] = set()
-        """The objects that were on the node and have not been freed."""
-        self.inputs: dict[bytes, list[tuple[bytes, LineageEntry]]] = {}
-        """See `Lineage.inputs_at_risk`."""
-        self.retained: dict[LineageEntry, list[bytes]] = {}
-        """The inputs that each consumer holds because of this loss."""
-        self.failed: dict[bytes, object] = {}
-        """The errors of reruns, by task. These are not tried again for this loss, unless a suspect node then dies."""
+    objects: set[bytes] = set()
+    """The objects that were on the node and have not been freed."""
+    inputs: dict[bytes, list[tuple[bytes, LineageEntry]]] = {}
+    """See `Lineage.inputs_at_risk`."""
+    retained: dict[LineageEntry, list[bytes]] = {}
+    """The inputs that each consumer holds because of this loss."""
+    failed: dict[bytes, object] = {}
+    """The errors of reruns, by task. These are not tried again for this loss, unless a suspect node then dies."""
 
 
 class LineageReferences:
@@ -132,7 +127,7 @@ class LineageReferences:
         task: TaskRecord = replace(found.task, holds=(*found.task.holds, *found.needs), rerun=True)
         task.spend_node_retry()
         found.runs = True
-        self.runs[task.task_id] = Rerun(task, found, provisional)
+        self.runs[task.task_id] = Rerun(task, found.yielded, provisional)
         self._hold(task.holds)
         return task
 

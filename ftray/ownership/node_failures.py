@@ -19,6 +19,8 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
 from ftray.ownership.tasks import TaskRecord
 
@@ -38,36 +40,31 @@ class BrokenNode(NamedTuple):
     reason: str
 
 
-class _Streak:
+class _Streak(Struct, eq=False):
     """Failures on one node since the last success there."""
 
-    __slots__ = ("concurrent", "pause_ms", "paused_ms", "pauses", "proved", "reported", "successes", "tasks")
-
-    def __init__(self, concurrent: set[int]) -> None:
-        self.tasks: set[bytes] = set()
-        self.concurrent = concurrent
-        """Leases held at the first failure. Workers that are killed together count once."""
-        self.pauses = 0
-        self.paused_ms = self.pause_ms = 0.0
-        """Start and length of the latest pause."""
-        self.successes = 0
-        """The function's successes when that pause began."""
-        self.proved = False
-        """One of the tasks succeeded elsewhere."""
-        self.reported = False
+    concurrent: set[int]
+    """Leases held at the first failure. Workers that are killed together count once."""
+    tasks: set[bytes] = set()
+    pauses: int = 0
+    paused_ms: float = 0.0
+    pause_ms: float = 0.0
+    """Start and length of the latest pause."""
+    successes: int = 0
+    """The function's successes when that pause began."""
+    proved: bool = False
+    """One of the tasks succeeded elsewhere."""
+    reported: bool = False
 
 
-class _Function:
-    __slots__ = ("failed_ms", "failed_on", "streaks", "successes", "tolerated")
-
-    def __init__(self) -> None:
-        self.streaks: dict[bytes, _Streak] = {}
-        self.failed_on: set[bytes] = set()
-        self.failed_ms = 0.0
-        self.successes = 0
-        """On nodes where it has not failed."""
-        self.tolerated = 0
-        """The longest streak that ended in a success."""
+class _Function(Struct, eq=False):
+    streaks: dict[bytes, _Streak] = {}
+    failed_on: set[bytes] = set()
+    failed_ms: float = 0.0
+    successes: int = 0
+    """On nodes where it has not failed."""
+    tolerated: int = 0
+    """The longest streak that ended in a success."""
 
 
 class NodeFailures:

@@ -25,6 +25,8 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Final, Generic, TypeVar
 
+from msgspec import Struct
+
 from ftray.ownership.durable_log import DurableLog, EarlyCall, OutgoingCall
 
 T = TypeVar("T")
@@ -69,27 +71,21 @@ class Outgoing(Generic[T]):
         self.phase = phase
 
 
-class Step(Generic[T]):
+class Step(Struct, Generic[T], eq=False):
     """What to do once a commit is held: send `release`, and pass the step to `on_held`."""
 
-    __slots__ = ("finished", "release", "unmatched")
-
-    def __init__(self) -> None:
-        self.release: list[Outgoing[T]] = []
-        self.finished: list[Outgoing[T]] = []
-        self.unmatched: dict[bytes, EarlyCall] = {}
-        """Calls that an earlier run of a method has sent, and that its last run has not made."""
+    release: list[Outgoing[T]] = []
+    finished: list[Outgoing[T]] = []
+    unmatched: dict[bytes, EarlyCall] = {}
+    """Calls that an earlier run of a method has sent, and that its last run has not made."""
 
 
-class Plan(Generic[T]):
+class Plan(Struct, Generic[T], eq=False):
     """What the next commit changes. The shell keeps the references of `recorded` before it calls `stage`."""
 
-    __slots__ = ("finished", "recorded", "unrecorded")
-
-    def __init__(self) -> None:
-        self.recorded: list[Outgoing[T]] = []
-        self.unrecorded: list[Outgoing[T]] = []
-        self.finished: list[Outgoing[T]] = []
+    recorded: list[Outgoing[T]] = []
+    unrecorded: list[Outgoing[T]] = []
+    finished: list[Outgoing[T]] = []
 
 
 class OutgoingCalls(Generic[T]):

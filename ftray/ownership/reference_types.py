@@ -129,14 +129,11 @@ Due: TypeAlias = AckReturns | TaskMayReply | AllRegistered
 Effect: TypeAlias = AddBorrower | RemoveBorrower | PinAtOwner | Freed | FreedValues | Forgot | BorrowLost | Due
 
 
-class Wait:
+class Wait(msgspec.Struct, eq=False):
     """An effect that is due when `remaining` registrations have been answered."""
 
-    __slots__ = ("effect", "remaining")
-
-    def __init__(self, effect: Due) -> None:
-        self.remaining = 0
-        self.effect = effect
+    effect: Due
+    remaining: int = 0
 
 
 class Row(NamedTuple):

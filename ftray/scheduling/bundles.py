@@ -65,25 +65,22 @@ class Stage(enum.IntEnum):
     RETURNING = 4
 
 
-class Reservation:
+class Reservation(Struct, eq=False):
     """The bundles held for one attempt of one group."""
 
-    __slots__ = ("bundles", "ends", "lease_id", "offered", "preempted", "reason", "since_ms", "stage", "token")
-
-    def __init__(self, token: BundleToken, bundles: dict[int, dict[str, float]], now_ms: float) -> None:
-        self.token = token
-        self.bundles = bundles
-        """Resources by index of the bundle."""
-        self.stage = Stage.QUEUED
-        self.since_ms = now_ms
-        self.lease_id = 0
-        self.offered: dict[str, int] = {}
-        """Units on offer, by name."""
-        self.ends: tuple[int, ...] = ()
-        """While returning: the leases in these bundles that must end first."""
-        self.reason = ""
-        """Why it is being returned."""
-        self.preempted = False
+    token: BundleToken
+    bundles: dict[int, dict[str, float]]
+    """Resources by index of the bundle."""
+    since_ms: float
+    stage: Stage = Stage.QUEUED
+    lease_id: int = 0
+    offered: dict[str, int] = {}
+    """Units on offer, by name."""
+    ends: tuple[int, ...] = ()
+    """While returning: the leases in these bundles that must end first."""
+    reason: str = ""
+    """Why it is being returned."""
+    preempted: bool = False
 
 
 class BundleRow(NamedTuple):

@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.placement import Where
@@ -35,33 +37,27 @@ class LeaseTarget(NamedTuple):
     """The class is deleted."""
 
 
-class _Demand:
-    __slots__ = (
-        "excluded", "failed_on", "held", "unsatisfiable", "last", "prefer", "request", "sent_counts", "starved_ms",
-        "informed_nodes", "turns", "unfit", "want", "where",
-    )  # fmt: skip
-
-    def __init__(self, request: ResourceSet, prefer: bytes, spread: bool, where: Where | None) -> None:
-        self.request = request
-        self.prefer = prefer
-        self.where = where
-        self.turns: dict[bytes, int] | None = {} if spread else None
-        """If its leases are to go round the nodes: how many each has had and given back since nothing was wanted."""
-        self.want = 0
-        self.failed_on: tuple[bytes, ...] = ()
-        self.excluded: tuple[bytes, ...] = ()
-        self.unfit: set[bytes] = set()
-        """Nodes that could not set up its runtime environment."""
-        self.starved_ms = 0.0
-        self.unsatisfiable = False
-        """No known node was feasible."""
-        self.held: dict[bytes, int] = {}
-        """Leases on other nodes."""
-        self.sent_counts: dict[bytes, int] = {}
-        self.informed_nodes: set[bytes] = set()
-        """The nodes that know this class."""
-        self.last = False
-        """Delete it when it has no leases left on other nodes."""
+class _Demand(Struct, eq=False):
+    request: ResourceSet
+    prefer: bytes
+    where: Where | None
+    turns: dict[bytes, int] | None
+    """If its leases are to go round the nodes: how many each has had and given back since nothing was wanted."""
+    want: int = 0
+    failed_on: tuple[bytes, ...] = ()
+    excluded: tuple[bytes, ...] = ()
+    unfit: set[bytes] = set()
+    """Nodes that could not set up its runtime environment."""
+    starved_ms: float = 0.0
+    unsatisfiable: bool = False
+    """No known node was feasible."""
+    held: dict[bytes, int] = {}
+    """Leases on other nodes."""
+    sent_counts: dict[bytes, int] = {}
+    informed_nodes: set[bytes] = set()
+    """The nodes that know this class."""
+    last: bool = False
+    """Delete it when it has no leases left on other nodes."""
 
 
 class Demands:
@@ -109,7 +105,7 @@ class Demands:
         self, key: Key, request: ResourceSet, prefer: bytes = b"", spread: bool = False, where: Where | None = None
     ) -> None:
         """Registers a client's new scheduling class."""
-        self._demands[key] = _Demand(request, prefer, spread, where)
+        self._demands[key] = _Demand(request, prefer, where, {} if spread else None)
 
     def want(
         self, key: Key, count: int, last: bool = False, failed_on: tuple[bytes, ...] = (),

@@ -108,26 +108,20 @@ class DemandClass(msgspec.Struct, eq=False):
     """The length of its last reservation, if that expired."""
 
 
-class Dedicated:
+class Dedicated(msgspec.Struct, eq=False):
     """An allocation for one actor: waiting until it has a lease."""
 
-    __slots__ = (
-        "token", "shape", "turn", "since_ms", "backoff_ms", "timer", "due_ms", "waiting", "reported", "lease_id",
-        "reserve_ms",
-    )  # fmt: skip
-
-    def __init__(self, token: Hashable, shape: Shape, turn: int, now_ms: float) -> None:
-        self.token = token
-        self.shape = shape
-        self.turn = turn
-        self.since_ms = now_ms
-        self.backoff_ms = 0.0
-        self.timer = 0
-        self.due_ms = 0.0
-        self.waiting = False
-        self.reported = False
-        self.lease_id = 0
-        self.reserve_ms = 0.0
+    token: Hashable
+    shape: Shape
+    turn: int
+    since_ms: float
+    backoff_ms: float = 0.0
+    timer: int = 0
+    due_ms: float = 0.0
+    waiting: bool = False
+    reported: bool = False
+    lease_id: int = 0
+    reserve_ms: float = 0.0
 
 
 class Lease(msgspec.Struct, eq=False):

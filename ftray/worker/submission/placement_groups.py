@@ -15,6 +15,8 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from msgspec import Struct
+
 from ftray.exceptions import TaskPlacementGroupRemoved
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
@@ -33,13 +35,10 @@ OnSettled = Callable[[bool], None]
 """Called once: True when all of a group's bundles are placed, False when it is removed."""
 
 
-class _WatchedGroup:
-    __slots__ = ("classes", "created", "waiters")
-
-    def __init__(self) -> None:
-        self.created = False
-        self.waiters: list[OnSettled] = []
-        self.classes: list[ClassQueue] = []
+class _WatchedGroup(Struct, eq=False):
+    created: bool = False
+    waiters: list[OnSettled] = []
+    classes: list[ClassQueue] = []
 
 
 class GroupWatcher:

@@ -19,6 +19,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
+from msgspec import Struct
+
 from ftray.exceptions import ActorDiedError
 from ftray.ids import content_hash
 from ftray.ownership.calls import DEAD, ActorCalls
@@ -30,18 +32,15 @@ LINGER_MS = 1_000.0
 """How long an idle replacement waits for further reruns."""
 
 
-class _Retired:
-    __slots__ = ("busy_ms", "current", "original", "recipe", "replacements", "started")
-
-    def __init__(self, calls: ActorCalls, recipe: Recipe) -> None:
-        self.original = calls
-        self.recipe = recipe
-        self.current: ActorCalls | None = calls
-        """Where reruns are queued."""
-        self.started = True
-        """Whether `current` was registered with the GCS."""
-        self.busy_ms = 0.0
-        self.replacements = 0
+class _Retired(Struct, eq=False):
+    original: ActorCalls
+    recipe: Recipe
+    current: ActorCalls | None
+    """Where reruns are queued."""
+    started: bool = True
+    """Whether `current` was registered with the GCS."""
+    busy_ms: float = 0.0
+    replacements: int = 0
 
 
 class Retirement:
@@ -62,7 +61,7 @@ class Retirement:
         recipe = self._creator.recipes.get(calls.actor_id)
         if recipe is None or calls.stand_in is not None:
             return
-        retired = self._retired[calls.actor_id] = _Retired(calls, recipe)
+        retired = self._retired[calls.actor_id] = _Retired(calls, recipe, current=calls)
         self._runtime.table.add_submitted(recipe.holds)
         calls.stand_in = partial(self._stand_in, retired)
         self._check(retired, calls)
