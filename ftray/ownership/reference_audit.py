@@ -1,7 +1,7 @@
 """Validates a reference table and reports its contents.
 
-Both functions only read, but scan the whole `ReferenceTable`, so neither is for a fast path. Tests and the simulator
-run `audit` after each step; `ftray memory` uses `rows`.
+`audit` and `rows` scan the whole `ReferenceTable`, so neither is for a fast path. Tests and the simulator run `audit`
+after each step; `ftray memory` uses `reasons`.
 """
 
 from __future__ import annotations
@@ -115,16 +115,6 @@ def reasons(entry: Entry) -> tuple[str, ...]:
 def rows(entries: Mapping[bytes, Entry]) -> list[Row]:
     """A row for each entry, in creation order."""
     return [
-        Row(
-            object_id,
-            entry.owner,
-            entry.local,
-            entry.submitted,
-            entry.contained,
-            entry.handoffs,
-            len(entry.borrowers or ()),
-            "" if entry.owner is None else REGISTRATION_NAMES[entry.registration],
-            reasons(entry),
-        )
+        Row(object_id, entry.owner, REGISTRATION_NAMES[entry.registration] if entry.owner else "", reasons(entry))
         for object_id, entry in entries.items()
     ]

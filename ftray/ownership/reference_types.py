@@ -1,4 +1,4 @@
-"""The types of a reference table: object entries, effects, and the rows of `ftray memory`.
+"""The types of a reference table: object entries, effects, and rows for reports.
 
 `ftray.ownership.references` has the rules and re-exports these names; import them from there.
 """
@@ -137,15 +137,10 @@ class Wait(msgspec.Struct, eq=False):
 
 
 class Row(NamedTuple):
-    """One row of `ftray memory`. For an object owned here, `owner` is None and `registration` is empty."""
+    """An entry, for reports of leaks. For an object owned here, `owner` is None and `registration` is empty."""
 
     object_id: bytes
     owner: bytes | None
-    local: int
-    submitted: int
-    contained: int
-    handoffs: int
-    borrowers: int
     registration: str
     reasons: tuple[str, ...]
 

@@ -456,7 +456,6 @@ class ReferenceTable:
         audit(self.entries, self._tasks, self.handoffs, self._handoffs_to, self.borrowed_by, self._borrowed_from)
 
     def snapshot(self) -> list[Row]:
-        """A line for each object, for `ftray memory`."""
         return rows(self.entries)
 
     # Internals

@@ -512,7 +512,7 @@ def test_snapshot_lists_the_reasons_that_keep_an_object_alive(table: ReferenceTa
     table.register(B)
     table.remove_local(B)
     mine, borrowed = table.snapshot()
-    assert (mine.object_id, mine.owner, mine.local, mine.borrowers, mine.registration) == (A, None, 2, 1, "")
+    assert (mine.object_id, mine.owner, mine.registration) == (A, None, "")
     assert mine.reasons == ("2 local references", "borrowed by a process")
     assert (borrowed.owner, borrowed.registration) == (OWNER, "registering")
     assert borrowed.reasons == ("waits for the answer of its owner",)
