@@ -122,7 +122,6 @@ class ActorCalls:
         return True
 
     def submit(self, task: TaskRecord) -> None:
-        """Queues a call."""
         if self._enter(task, self.out_of_order):
             self._queue_of(task).append(task)
 
@@ -321,7 +320,6 @@ class ActorCalls:
 
     @property
     def full(self) -> bool:
-        """Whether one more call would be more than `pending_max`."""
         return 0 <= self.pending_max <= self.unfinished
 
     @property

@@ -86,8 +86,6 @@ class _Suspect(Struct, eq=False):
 
 
 class FailureDetector:
-    """Decides which peers are dead, from connection failures and the reports of the node and the GCS."""
-
     __slots__ = ("_suspects", "dead", "effects")
 
     def __init__(self) -> None:
@@ -97,7 +95,6 @@ class FailureDetector:
         self.effects: list[Effect] = []
 
     def take_effects(self) -> list[Effect]:
-        """The effects queued since the last call."""
         effects, self.effects = self.effects, []
         return effects
 

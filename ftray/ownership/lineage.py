@@ -39,8 +39,6 @@ ALL_RETURNS = Yielded()
 
 
 class LineageEntry(Struct, eq=False):
-    """A finished task in the lineage."""
-
     task_id: bytes
     task: Any
     size: int

@@ -131,7 +131,6 @@ def pack_tasks(entries: Iterable[LineageEntry], not_held: Collection[bytes] = ()
 
 
 def unpack(data: bytes) -> PackedLineage:
-    """The inverse of `pack`."""
     return msgspec.msgpack.decode(data, type=PackedLineage)
 
 

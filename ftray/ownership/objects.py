@@ -93,7 +93,6 @@ class ObjectTable:
         return entry is not None and entry.state is PENDING
 
     def location(self, object_id: bytes) -> Location | None:
-        """The location of a stored object; None for any other."""
         return location_of(self.entries.get(object_id))
 
     def resolve(self, object_id: bytes, entry: Entry, value: Resolution, wake: bool = True) -> None:

@@ -40,7 +40,6 @@ class Outbox(Generic[M]):
         return len(self._buffered) >= ASK_EVERY and not self._marks
 
     def asked(self) -> None:
-        """Records that a request was sent."""
         self._marks.append(self._first + len(self._buffered))
 
     def answered(self) -> None:

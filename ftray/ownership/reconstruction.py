@@ -62,8 +62,6 @@ class Missing(NamedTuple):
 
 
 class Reconstruction:
-    """The recovery of one owner's objects."""
-
     def __init__(self, table: ReferenceTable, states: ObjectTable, tasks: TaskResubmitter) -> None:
         self._table = table
         self._entries = table.entries
@@ -89,7 +87,6 @@ class Reconstruction:
         self._precaution_until_ms = 0.0
 
     def enable(self, lineage_bytes_max: int) -> None:
-        """Starts to record lineage."""
         self.enabled = True
         self.lineage.bytes_max = lineage_bytes_max
 

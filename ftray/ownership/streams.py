@@ -43,8 +43,6 @@ def item_index(object_id: bytes, num_returns: int) -> int:
 
 
 class Verdict(Enum):
-    """How to handle an item."""
-
     TAKE = 0
     SKIP = 1
     """A duplicate, or from an ended attempt: release its value and change nothing else."""
@@ -136,7 +134,6 @@ class Stream:
     # --- from the worker ---------------------------------------------------------------------------------------------
 
     def item(self, attempt: int, index: int, size: int) -> Verdict:
-        """Records an arriving item."""
         if attempt != self.attempt:
             if attempt < self.attempt or self.over:
                 return SKIP

@@ -94,8 +94,6 @@ class BundleRow(NamedTuple):
 
 
 class NodeBundles:
-    """The state machine of a node's reservations."""
-
     __slots__ = ("_by_group", "_node_id", "_reservations", "_returning", "_scheduler")
 
     def __init__(self, scheduler: LeaseScheduler, node_id: bytes) -> None:
@@ -115,7 +113,6 @@ class NodeBundles:
         return tuple(self._reservations)
 
     def rows(self) -> list[BundleRow]:
-        """For status."""
         return [
             BundleRow(*token, each.stage.name, each.bundles, each.reason) for token, each in self._reservations.items()
         ]

@@ -142,13 +142,11 @@ class ClusterView:
         return node
 
     def add(self, node_id: bytes, total: Mapping[str, float], labels: Mapping[str, str]) -> None:
-        """Records a node that has joined."""
         self.label(node_id, labels)
         node = self._nodes[node_id]
         node.recorded = node.total = node.free = _shared_units(tuple(total.items()))
 
     def label(self, node_id: bytes, labels: Mapping[str, str]) -> None:
-        """Records a node's startup labels."""
         node = self._node(node_id)
         if labels and node.labels != labels:
             node.labels = labels

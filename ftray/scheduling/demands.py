@@ -104,7 +104,6 @@ class Demands:
     def declare(
         self, key: Key, request: ResourceSet, prefer: bytes = b"", spread: bool = False, where: Where | None = None
     ) -> None:
-        """Registers a client's new scheduling class."""
         self._demands[key] = _Demand(request, prefer, where, {} if spread else None)
 
     def want(

@@ -69,7 +69,6 @@ class Devices:
         return share
 
     def give_back(self, share: Share) -> None:
-        """Releases a lease's share."""
         for number, amount in share:
             free = self._free.get(number, 0) + amount
             if free or number in self._capacities:

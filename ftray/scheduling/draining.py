@@ -47,16 +47,12 @@ class Bundles(NamedTuple):
 
 
 class Primary(NamedTuple):
-    """A primary copy."""
-
     size: int
     copies: Collection[bytes] = ()
     """Nodes that have fetched it."""
 
 
 class NodeContents(NamedTuple):
-    """A snapshot of the node's contents."""
-
     tasks: Collection[int] = ()
     """Leases under which tasks run."""
     actors: Mapping[Hashable, bool] = {}

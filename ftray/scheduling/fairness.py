@@ -82,7 +82,6 @@ class Fairness:
     # --- events from the scheduler -----------------------------------------------------------------------------------
 
     def begins(self, waiter: DemandClass | Dedicated) -> None:
-        """Records that a waiter has started to wait."""
         if isinstance(waiter, Dedicated):
             self._time(waiter, waiter.since_ms + FAIR_AFTER_MS)
         elif not waiter.fresh:
@@ -156,7 +155,6 @@ class Fairness:
     # --- queries from the scheduler ----------------------------------------------------------------------------------
 
     def reclaims(self, now_ms: float) -> list[Reclaim]:
-        """Returns the reclaim requests to send to clients."""
         found: list[Reclaim] = []
         self.stamp(now_ms)
         waits = False

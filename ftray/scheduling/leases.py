@@ -130,7 +130,6 @@ class LeaseScheduler:
 
     @property
     def total(self) -> dict[str, float]:
-        """The node's total resources."""
         return self._node.total
 
     @property

@@ -55,7 +55,6 @@ class Usage(NamedTuple):
 
 
 def is_short(usage: Usage, threshold_percent: float) -> bool:
-    """Whether memory in use has passed the threshold."""
     return usage.used_bytes * 100.0 > usage.limit_bytes * threshold_percent
 
 

@@ -184,7 +184,6 @@ class Shape:
         self._sweep()
 
     def dequeue(self, demand: DemandClass) -> None:
-        """Removes the class from the queue."""
         client = demand.client
         count = self.waiting[client] - 1
         if count:

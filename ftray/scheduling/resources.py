@@ -151,7 +151,6 @@ class ResourceSet:
         return {name: units / UNITS_PER_ONE for name, units in self.units.items()}
 
     def items(self) -> ItemsView[str, int]:
-        """Name and units of each entry."""
         return self.units.items()
 
     def __bool__(self) -> bool:
@@ -183,7 +182,6 @@ class NodeResources:
 
     @property
     def total(self) -> dict[str, float]:
-        """Total amounts by name."""
         return {name: units / UNITS_PER_ONE for name, units in self._total.items()}
 
     @property

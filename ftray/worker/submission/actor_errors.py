@@ -32,7 +32,6 @@ from ftray.serialization.errors import describe_error, load_task_error
 
 
 def cause_of(record: DeathCauseRecord | None) -> DeathCause | None:
-    """Converts a death record to the form that exceptions carry."""
     if record is None:
         return None
     return DeathCause(

@@ -28,8 +28,6 @@ FORCE_OWNER_MS = 2_000.0
 
 
 class AttemptCanceller:
-    """Sends cancellations to workers, and enforces the forced ones."""
-
     def __init__(self, runtime: Runtime, raylet: RayletClient, peers: Peers, dispatcher: TaskDispatcher) -> None:
         self._runtime = runtime
         self._raylet = raylet

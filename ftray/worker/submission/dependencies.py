@@ -56,8 +56,6 @@ class DependencyWaiter:
 
 
 class DependencyResolver:
-    """Resolves a task's top-level references, and inlines the small values."""
-
     def __init__(
         self, runtime: Runtime, objects: ObjectAccess, streams: StreamManager, tasks: TaskManager,
         reconstruction: Reconstruction, recovery: Recovery,

@@ -34,8 +34,6 @@ TRACEBACK_CHARS_MAX = 2_000
 
 
 class OwnerHistory:
-    """The history of one driver or worker."""
-
     def __init__(self, runtime: Runtime, raylet: RayletClient) -> None:
         self._runtime, self._raylet = runtime, raylet
         self._buffer = Buffer()

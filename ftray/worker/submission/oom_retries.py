@@ -30,8 +30,6 @@ class Drained(str):
 
 
 class OomRetries:
-    """Counts OOM kills per task, and schedules the retries."""
-
     def __init__(self, runtime: Runtime, raylet: RayletClient, tasks: TaskManager, submitter: TaskSubmitter) -> None:
         self._runtime = runtime
         self._raylet = raylet
@@ -47,7 +45,6 @@ class OomRetries:
         self._runtime.reactor.flush_dirty()
 
     def on_killed(self, lease: Lease, task: TaskRecord) -> None:
-        """Retries or fails a task whose worker was killed."""
         history, drained = self._tasks.history, isinstance(lease.kill_pending, Drained)
         fault = history.fault_of(lease.node_id) if drained else worker_fault(lease.worker_id)
         history.on_interrupted([task], fault, lease.node_id)

@@ -64,8 +64,6 @@ pin_name(EntrySnapshot, "ftray.ownership.succession", "Left")
 
 
 class OwnershipTransfer:
-    """Packs the state of an exiting owner, and unpacks it in the successor."""
-
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
         functions: FunctionTable, dispatcher: TaskDispatcher, reconstruction: Reconstruction, recovery: Recovery,

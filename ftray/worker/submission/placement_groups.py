@@ -68,7 +68,6 @@ class GroupWatcher:
             watched.waiters.append(callback)
 
     def use(self, cls: ClassQueue) -> None:
-        """Associates a task class with its group."""
         self._watch(cls.group).classes.append(cls)
 
     def _watch(self, group_id: bytes) -> _WatchedGroup:

@@ -44,8 +44,6 @@ class _Retired(Struct, eq=False):
 
 
 class Retirement:
-    """Ends retired actors and creates their replacements."""
-
     def __init__(
         self, runtime: Runtime, actors: ActorRegistry, creator: ActorCreator, unanswered: Collection[bytes]
     ) -> None:

@@ -147,7 +147,6 @@ class StreamManager:
     # --- items arrive ------------------------------------------------------------------------------------------------
 
     def item(self, message: TaskYield, payload: bytes | bytearray, worker_id: bytes, endpoint: str) -> None:
-        """Handles an item of a task submitted here."""
         record = self.records.get(message.task_id)
         value = message.value
         if record is None or record.task is None or message.attempt != record.task.attempt:

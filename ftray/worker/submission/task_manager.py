@@ -44,8 +44,6 @@ class CheckpointedTasks(Protocol):
 
 
 class TaskManager:
-    """Records task results and errors, and releases task arguments."""
-
     def __init__(
         self, runtime: Runtime, objects: ObjectAccess, borrowing: Borrowing, dispatcher: TaskDispatcher,
         streams: StreamManager, reconstruction: Reconstruction, recovery: Recovery, history: OwnerHistory, log: TaskLog,

@@ -31,8 +31,6 @@ AWAITS_CAUSE = "waits for its worker's exit status"
 
 
 class WorkerFailures:
-    """Gives up the leases of dead or unreachable workers, and decides the fate of their tasks."""
-
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, dispatcher: TaskDispatcher, retries: Retries, tasks: TaskManager,
         reconstruction: Reconstruction, recovery: Recovery, groups: GroupWatcher, attempts: AttemptCanceller,
