@@ -258,9 +258,9 @@ class FreesWithHandoffsPending(ReferenceTable):
             entry.handoffs = handoffs
 
     def handed_off(self, token: Token) -> None:
-        receiver, object_ids = self._handoffs.get(token, (b"", ()))
+        receiver, object_ids = self.handoffs.get(token, (b"", ()))
         if receiver:
-            self._handoffs[token] = (receiver, tuple(ref for ref in object_ids if ref in self.entries))
+            self.handoffs[token] = (receiver, tuple(ref for ref in object_ids if ref in self.entries))
         super().handed_off(token)
 
 
@@ -347,7 +347,7 @@ class KeepsDeadBorrowers(ReferenceTable):
 
 class KeepsHandoffsToTheDead(ReferenceTable):
     def process_died(self, worker_id: bytes) -> None:
-        for object_id in self._borrowed_by.pop(worker_id, ()):
+        for object_id in self.borrowed_by.pop(worker_id, ()):
             self._drop_borrower(object_id, worker_id)
 
 
