@@ -77,20 +77,15 @@ class Died(Struct, frozen=True):
 Effect: TypeAlias = QueryNode | WatchGcs | RetryConnection | Died
 
 
-class _Suspect:
-    __slots__ = ("endpoint", "node_id", "refusals", "why", "word")
-
-    def __init__(self, endpoint: str) -> None:
-        self.endpoint = endpoint
-        self.node_id = b""
-        self.why = ""
-        self.refusals = 0
-        self.word: ProcessStatus | None = None
+class _Suspect(Struct, eq=False):
+    endpoint: str
+    node_id: bytes = b""
+    why: str = ""
+    refusals: int = 0
+    word: ProcessStatus | None = None
 
 
 class FailureDetector:
-    """Decides which peers are dead, from connection failures and the reports of the node and the GCS."""
-
     __slots__ = ("_suspects", "dead", "effects")
 
     def __init__(self) -> None:
@@ -100,7 +95,6 @@ class FailureDetector:
         self.effects: list[Effect] = []
 
     def take_effects(self) -> list[Effect]:
-        """The effects queued since the last call."""
         effects, self.effects = self.effects, []
         return effects
 

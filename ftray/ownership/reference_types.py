@@ -1,4 +1,4 @@
-"""The types of a reference table: object entries, effects, and the rows of `ftray memory`.
+"""The types of a reference table: object entries, effects, and rows for reports.
 
 `ftray.ownership.references` has the rules and re-exports these names; import them from there.
 """
@@ -129,26 +129,18 @@ Due: TypeAlias = AckReturns | TaskMayReply | AllRegistered
 Effect: TypeAlias = AddBorrower | RemoveBorrower | PinAtOwner | Freed | FreedValues | Forgot | BorrowLost | Due
 
 
-class Wait:
+class Wait(msgspec.Struct, eq=False):
     """An effect that is due when `remaining` registrations have been answered."""
 
-    __slots__ = ("effect", "remaining")
-
-    def __init__(self, effect: Due) -> None:
-        self.remaining = 0
-        self.effect = effect
+    effect: Due
+    remaining: int = 0
 
 
 class Row(NamedTuple):
-    """One row of `ftray memory`. For an object owned here, `owner` is None and `registration` is empty."""
+    """An entry, for reports of leaks. For an object owned here, `owner` is None and `registration` is empty."""
 
     object_id: bytes
     owner: bytes | None
-    local: int
-    submitted: int
-    contained: int
-    handoffs: int
-    borrowers: int
     registration: str
     reasons: tuple[str, ...]
 

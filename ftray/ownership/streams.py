@@ -29,7 +29,7 @@ DROPPED: Final = -1
 FREE: Final = -2
 """In `StreamRead`: items count as read on arrival, and the configured limit replaces the task's own."""
 REPORT_SHARE: Final = 8
-"""Reads are reported when they reach 1/TELL_SHARE of the window."""
+"""Reads are reported when they reach 1/REPORT_SHARE of the window."""
 
 
 def item_id(task_id: bytes, num_returns: int, index: int) -> bytes:
@@ -43,8 +43,6 @@ def item_index(object_id: bytes, num_returns: int) -> int:
 
 
 class Verdict(Enum):
-    """How to handle an item."""
-
     TAKE = 0
     SKIP = 1
     """A duplicate, or from an ended attempt: release its value and change nothing else."""
@@ -136,7 +134,6 @@ class Stream:
     # --- from the worker ---------------------------------------------------------------------------------------------
 
     def item(self, attempt: int, index: int, size: int) -> Verdict:
-        """Records an arriving item."""
         if attempt != self.attempt:
             if attempt < self.attempt or self.over:
                 return SKIP

@@ -24,7 +24,7 @@ still being killed.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
@@ -65,25 +65,22 @@ class Stage(enum.IntEnum):
     RETURNING = 4
 
 
-class Reservation:
+class Reservation(Struct, eq=False):
     """The bundles held for one attempt of one group."""
 
-    __slots__ = ("bundles", "ends", "lease_id", "offered", "preempted", "reason", "since_ms", "stage", "token")
-
-    def __init__(self, token: BundleToken, bundles: dict[int, dict[str, float]], now_ms: float) -> None:
-        self.token = token
-        self.bundles = bundles
-        """Resources by index of the bundle."""
-        self.stage = Stage.QUEUED
-        self.since_ms = now_ms
-        self.lease_id = 0
-        self.offered: dict[str, int] = {}
-        """Units on offer, by name."""
-        self.ends: tuple[int, ...] = ()
-        """While returning: the leases in these bundles that must end first."""
-        self.reason = ""
-        """Why it is being returned."""
-        self.preempted = False
+    token: BundleToken
+    bundles: dict[int, dict[str, float]]
+    """Resources by index of the bundle."""
+    since_ms: float
+    stage: Stage = Stage.QUEUED
+    lease_id: int = 0
+    offered: dict[str, int] = {}
+    """Units on offer, by name."""
+    ends: tuple[int, ...] = ()
+    """While returning: the leases in these bundles that must end first."""
+    reason: str = ""
+    """Why it is being returned."""
+    preempted: bool = False
 
 
 class BundleRow(NamedTuple):
@@ -97,8 +94,6 @@ class BundleRow(NamedTuple):
 
 
 class NodeBundles:
-    """The state machine of a node's reservations."""
-
     __slots__ = ("_by_group", "_node_id", "_reservations", "_returning", "_scheduler")
 
     def __init__(self, scheduler: LeaseScheduler, node_id: bytes) -> None:
@@ -118,7 +113,6 @@ class NodeBundles:
         return tuple(self._reservations)
 
     def rows(self) -> list[BundleRow]:
-        """For status."""
         return [
             BundleRow(*token, each.stage.name, each.bundles, each.reason) for token, each in self._reservations.items()
         ]
@@ -152,7 +146,7 @@ class NodeBundles:
             effects += self._give_back(other, "its bundles are being rescheduled")
         reservation = Reservation(token, {index: dict(each) for index, each in bundles.items()}, now_ms)
         try:
-            self._scheduler.allocate_dedicated(token, _sum(reservation.bundles), now_ms)
+            self._scheduler.allocate_dedicated(token, _sum(reservation.bundles.values()).amounts(), now_ms)
         except (TypeError, ValueError) as error:  # includes DemandError
             return [*effects, BundlesRefused(*token, self._node_id, str(error))]
         self._reservations[token] = reservation
@@ -171,13 +165,10 @@ class NodeBundles:
             return []  # answered when it is returned
         if reservation.stage is Stage.PREPARED:
             reservation.stage = Stage.COMMITTED
-            offered: dict[str, int] = {}
-            for index, resources in reservation.bundles.items():
-                for name, units in ResourceSet.of(bundle_resources(group_id, index, resources)).items():
-                    offered[name] = offered.get(name, 0) + units
-            reservation.offered = offered
-            self._scheduler.change_total(offered, 1)
-            self._scheduler.open_group(group_id, reservation.lease_id, _gpus(reservation))
+            named = (bundle_resources(group_id, index, each) for index, each in reservation.bundles.items())
+            reservation.offered = _sum(named).units
+            self._scheduler.change_total(reservation.offered, 1)
+            self._scheduler.open_group(group_id, reservation.lease_id, _gpus(reservation), 1)
             self._scheduler.accelerators.open_group(group_id, reservation.lease_id, reservation.offered, 1)
         return [BundlesCommitted(*token, self._node_id)]
 
@@ -323,10 +314,9 @@ def _gpus(reservation: Reservation) -> dict[str, int]:
     return {name: reservation.offered[name] for name in names if name in reservation.offered}
 
 
-def _sum(bundles: Mapping[int, Mapping[str, float]]) -> dict[str, float]:
-    """The total resources of all bundles."""
+def _sum(bundles: Iterable[Mapping[str, float]]) -> ResourceSet:
     units: dict[str, int] = {}
-    for resources in bundles.values():
+    for resources in bundles:
         for name, amount in ResourceSet.of(resources).items():
             units[name] = units.get(name, 0) + amount
-    return ResourceSet(units).amounts()
+    return ResourceSet(units)

@@ -64,7 +64,7 @@ def parse_resources(
             raise ValueError(f"num_gpus={num_gpus!r}: above 1, GPUs are allocated whole; request {math.ceil(gpus)}")
         amounts[GPU] = gpus
     if memory is not None:
-        amounts[MEMORY] = _whole_bytes(memory)
+        amounts[MEMORY] = float(math.ceil(_checked("memory", memory)))
     if resources is not None:
         if not isinstance(resources, Mapping):
             raise UsageTypeError(
@@ -110,10 +110,6 @@ def _amount(what: str, value: Any) -> float:
         raise ValueError(f"{what}={value!r} is finer than 1/{UNITS_PER_ONE:,}, the smallest step") from None
 
 
-def _whole_bytes(value: Any) -> float:
-    return float(math.ceil(_checked("memory", value)))
-
-
 def _to_units(amount: float) -> int:
     """Fixed point of a checked amount. Raises ValueError when it has digits below one unit, rounding errors aside."""
     scaled = amount * UNITS_PER_ONE
@@ -155,7 +151,6 @@ class ResourceSet:
         return {name: units / UNITS_PER_ONE for name, units in self.units.items()}
 
     def items(self) -> ItemsView[str, int]:
-        """Name and units of each entry."""
         return self.units.items()
 
     def __bool__(self) -> bool:
@@ -187,7 +182,6 @@ class NodeResources:
 
     @property
     def total(self) -> dict[str, float]:
-        """Total amounts by name."""
         return {name: units / UNITS_PER_ONE for name, units in self._total.items()}
 
     @property

@@ -15,6 +15,8 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from msgspec import Struct
+
 from ftray.exceptions import TaskPlacementGroupRemoved
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
@@ -33,13 +35,10 @@ OnSettled = Callable[[bool], None]
 """Called once: True when all of a group's bundles are placed, False when it is removed."""
 
 
-class _WatchedGroup:
-    __slots__ = ("classes", "created", "waiters")
-
-    def __init__(self) -> None:
-        self.created = False
-        self.waiters: list[OnSettled] = []
-        self.classes: list[ClassQueue] = []
+class _WatchedGroup(Struct, eq=False):
+    created: bool = False
+    waiters: list[OnSettled] = []
+    classes: list[ClassQueue] = []
 
 
 class GroupWatcher:
@@ -69,7 +68,6 @@ class GroupWatcher:
             watched.waiters.append(callback)
 
     def use(self, cls: ClassQueue) -> None:
-        """Associates a task class with its group."""
         self._watch(cls.group).classes.append(cls)
 
     def _watch(self, group_id: bytes) -> _WatchedGroup:
@@ -126,10 +124,6 @@ class GroupWatcher:
         """Whether all bundles of this class's group are placed. True if it has no group."""
         return not cls.group or (cls.group in self._watched and self._watched[cls.group].created)
 
-    def is_removed(self, cls: ClassQueue) -> bool:
-        """Whether the group of these tasks was removed."""
-        return cls.group_removed is not None
-
     def error(self, task: TaskRecord) -> TaskPlacementGroupRemoved:
         """The error of a task whose group was removed."""
         group, why = task.cls.group.hex(), task.cls.group_removed
@@ -147,7 +141,7 @@ class GroupWatcher:
         """`fail_queued` for each class that requests leases: tasks may since have become ready, or be retrying."""
         if self._any_removed:
             for cls in list(self._dispatcher.demands.values()):
-                if cls.queue and self.is_removed(cls):
+                if cls.queue and cls.group_removed is not None:
                     self.fail_queued(cls)
 
     def on_worker_died(self, tasks: list[TaskRecord], otherwise: Callable[[list[TaskRecord]], None]) -> None:
@@ -157,7 +151,7 @@ class GroupWatcher:
 
         def on_read(record: GroupRecord | None) -> None:
             self._if_removed(cls.group, record)
-            if self.is_removed(cls):
+            if cls.group_removed is not None:
                 for task in tasks:
                     self._tasks.fail(task, self.error(task))
             else:

@@ -31,8 +31,6 @@ AWAITS_CAUSE = "waits for its worker's exit status"
 
 
 class WorkerFailures:
-    """Gives up the leases of dead or unreachable workers, and decides the fate of their tasks."""
-
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, dispatcher: TaskDispatcher, retries: Retries, tasks: TaskManager,
         reconstruction: Reconstruction, recovery: Recovery, groups: GroupWatcher, attempts: AttemptCanceller,
@@ -153,7 +151,7 @@ class WorkerFailures:
             self._retries.requeue_unstarted([task for task in tasks if task is not running])
             if running is not None and not self._retries.on_crash(lease, running, self._runtime.reactor.now_ms()):
                 failing = [running]
-        if self._groups.is_removed(lease.cls):
+        if lease.cls.group_removed is not None:
             self._groups.fail_queued(lease.cls)
         self._tasks.pause(failing, AWAITS_CAUSE)
         if failing and lease.cls.group:
