@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ftray.store.ledger import LEDGER_BYTES, RECORDS_MAX, SLOT_BYTES, Ledger, Record
-from ftray.store.table import Created, Loan, MemoryLocation, ObjectTable, StoreError
+from ftray.store.records import Created, Loan, MemoryLocation, StoreError
+from ftray.store.table import ObjectTable
 
 P = 4096
 ids = st.sampled_from([b"x", b"y", b"z"])

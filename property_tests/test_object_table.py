@@ -13,7 +13,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftray.store.table import UNSEALED, Created, Exists, Full, MemoryLocation, ObjectTable, StoreError
+from ftray.store.records import UNSEALED, Created, Exists, Full, MemoryLocation, StoreError
+from ftray.store.table import ObjectTable
 
 P = 4096
 CAPACITY = 5

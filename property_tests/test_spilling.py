@@ -20,6 +20,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ftray.store.records import Created, CreatedFile, FileLocation, Full, Job, Lost, MemoryLocation, StoreError
 from ftray.store.spilling import (
     AskPinningClients,
     CreateAnswer,
@@ -32,7 +33,6 @@ from ftray.store.spilling import (
     SpillingStore,
     Unlink,
 )
-from ftray.store.table import Created, CreatedFile, FileLocation, Full, Job, Lost, MemoryLocation, StoreError
 
 P = 4096
 PAGES = 6

@@ -1,6 +1,6 @@
 """The result types and per-object records of the object table.
 
-Role: pure data. `table.py` has the rules and re-exports these names.
+Role: pure data. `table.py` has the rules.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ import msgspec
 
 from ftray.backoff import Backoff
 from ftray.store.fair_queue import FairQueue
-from ftray.store.table import (
+from ftray.store.records import (
     ON_DISK,
     UNSEALED,
     Created,
@@ -49,9 +49,9 @@ from ftray.store.table import (
     Loan,
     Lost,
     MemoryLocation,
-    ObjectTable,
     StoreError,
 )
+from ftray.store.table import ObjectTable
 
 WRITES_MAX: Final = 4
 """Concurrent jobs per lane: enough to keep it busy, few enough that decisions do not go stale."""

@@ -63,12 +63,6 @@ from ftray.store.records import (
     Unsealed,
 )
 
-__all__ = [
-    "ON_DISK", "UNSEALED", "Created", "CreatedFile", "Dropped", "Exists", "FileLocation", "Full", "Job", "Loan",
-    "Lost", "ObjectRow", "ObjectTable", "OnDisk", "MemoryLocation", "StoreError", "StoreStats", "Unsealed",
-]  # fmt: skip
-"""Re-exported names."""
-
 
 class ObjectTable:
     """The objects of one node's store.

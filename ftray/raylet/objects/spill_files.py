@@ -21,8 +21,8 @@ import trio
 
 from ftray.raylet.base.services import Services
 from ftray.store.arena import Arena
+from ftray.store.records import Job
 from ftray.store.spill_io import FULL_ERRORS, SpillDamagedError, SpillStoppedError, read_file, unlink_file, write_file
-from ftray.store.table import Job
 from ftray.wire.threads import NoThreadError
 
 BATCH_BYTES = 4 << 20

@@ -33,6 +33,7 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.objects.spill_files import Done, SpillFiles
 from ftray.store.arena import Arena
 from ftray.store.ledger import LEDGER_BYTES, RECORDS_MAX, Ledger
+from ftray.store.records import Created, CreatedFile, Exists, FileLocation, Loan, Lost, MemoryLocation, StoreError
 from ftray.store.spilling import (
     AskPinningClients,
     CreateAnswer,
@@ -45,7 +46,6 @@ from ftray.store.spilling import (
     SpillingStore,
     Unlink,
 )
-from ftray.store.table import Created, CreatedFile, Exists, FileLocation, Loan, Lost, MemoryLocation, StoreError
 from ftray.wire import messages as m
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED, LoanTerms

@@ -22,6 +22,7 @@ from ftray.raylet.objects import spill_files
 from ftray.raylet.objects.spill_files import Done, SpillFiles
 from ftray.session import folders
 from ftray.store.arena import Arena
+from ftray.store.records import Job
 from ftray.store.spill_io import (
     CHUNK_BYTES,
     FULL_ERRORS,
@@ -31,7 +32,6 @@ from ftray.store.spill_io import (
     unlink_file,
     write_file,
 )
-from ftray.store.table import Job
 
 SIZE = 2 * CHUNK_BYTES + 777
 LIMIT_S = 20.0

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ftray.store.table import (
+from ftray.store.records import (
     ON_DISK,
     UNSEALED,
     Created,
@@ -16,10 +16,10 @@ from ftray.store.table import (
     Full,
     MemoryLocation,
     ObjectRow,
-    ObjectTable,
     StoreError,
     StoreStats,
 )
+from ftray.store.table import ObjectTable
 
 P = 4096
 A, B, OWNER = b"a", b"b", b"owner"

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from ftray.store.records import Created, CreatedFile, Exists, FileLocation, Job, Lost, MemoryLocation
 from ftray.store.spilling import (
     ASK_PAUSE_MS,
     ASK_TIMEOUT_MS,
@@ -24,7 +25,6 @@ from ftray.store.spilling import (
     SpillingStore,
     Unlink,
 )
-from ftray.store.table import Created, CreatedFile, Exists, FileLocation, Job, Lost, MemoryLocation
 
 P = 4096
 A, B, C, OWNER = b"a", b"b", b"c", b"owner"
