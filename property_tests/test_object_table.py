@@ -93,15 +93,16 @@ class Twin:
             self.live.remove(mine)
         assert isinstance(result, Created | Full)
         cached = sorted((one for one in self.live if one.cached), key=lambda one: one.cached_at)
-        assert list(result.evicted) == [one.object_id for one in cached[: len(result.evicted)]], "not the least recent"
+        evicted = [one for one in cached if one.object_id not in self.table]
+        assert evicted == cached[: len(evicted)], "not the least recent"
         pages = (size + P - 1) // P
-        for one in cached[: len(result.evicted)]:
+        for one in evicted:
             assert self.longest_gap() < pages, "evicted though there was room"
             self.live.remove(one)
         if isinstance(result, Full):
             assert self.longest_gap() < pages
             free = CAPACITY - sum(len(one.pages) for one in self.live)
-            left = cached[len(result.evicted) :]
+            left = cached[len(evicted) :]
             assert not left or free + sum(len(one.pages) for one in left) < pages, "refused though room can be made"
             return
         if (older := self.current(object_id)) is not None:
@@ -111,21 +112,21 @@ class Twin:
         assert not new.pages or new.pages[-1] < CAPACITY
         self.live.append(new)
 
-    def release(self, object_id: bytes, client: bytes, n: int) -> None:
+    def release(self, object_id: bytes, client: bytes) -> None:
         pinned = [one for one in self.live if one.object_id == object_id and one.sealed and one.pins[client]]
-        released = self.releases[object_id, client] + n
+        released = self.releases[object_id, client] + 1
         held = sum(one.pins[client] for one in pinned)
         if released > held:
             with pytest.raises(StoreError):
-                self.table.release(object_id, client, n)
+                self.table.release(object_id, client)
             return
-        self.table.release(object_id, client, n)
+        self.table.release(object_id, client)
         if released == held:
             for one in pinned:
                 self.unpin(one, client)
             released = 0
         elif len(pinned) == 1:
-            pinned[0].pins[client] -= n
+            pinned[0].pins[client] -= 1
             released = 0
         self.releases[object_id, client] = released
 
@@ -161,17 +162,19 @@ class Twin:
                     assert result == MemoryLocation(one.offset, one.size)
                     one.pins[client] += 1
             case ("release", object_id, client, n):
-                self.release(object_id, client, n)
+                for _ in range(n):
+                    self.release(object_id, client)
             case ("free", object_id):
                 self.table.free(object_id)
                 if (one := self.current(object_id)) is not None:
                     one.current = False
             case ("drop", client):
-                dropped = self.table.drop_client(client)
+                held = [entry.object_id for entry in self.table._clients.get(client, ()) if entry.sealed]
+                aborted = self.table.drop_client(client)
                 pinned = [one for one in self.live if one.pins[client]]
-                assert Counter(dropped.aborted) == Counter(one.object_id for one in pinned if not one.sealed)
-                assert Counter(dropped.released) == Counter(one.object_id for one in pinned if one.sealed)
-                order = {object_id: index for index, object_id in enumerate(dropped.released)}
+                assert Counter(aborted) == Counter(one.object_id for one in pinned if not one.sealed)
+                assert Counter(held) == Counter(one.object_id for one in pinned if one.sealed)
+                order = {object_id: index for index, object_id in enumerate(held)}
                 for one in pinned:
                     self.unpin(one, client)
                     one.cached_at = self.step + order.get(one.object_id, 0) / 100

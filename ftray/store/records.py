@@ -22,10 +22,9 @@ class StoreError(Exception):
 
 
 class Created(NamedTuple):
-    """Space allocated at `offset`, and the cached copies evicted for it."""
+    """Space allocated at `offset`."""
 
     offset: int
-    evicted: tuple[bytes, ...] = ()
 
 
 class CreatedFile(NamedTuple):
@@ -47,7 +46,7 @@ class Exists(NamedTuple):
 class Full(NamedTuple):
     """Out of space. In bytes: needed, total free, largest free block and evictable.
 
-    With `needed` above `capacity`, it will never fit. Evicting `evicted` did not help, because of fragmentation.
+    With `needed` above `capacity`, it will never fit.
     """
 
     needed: int
@@ -55,7 +54,6 @@ class Full(NamedTuple):
     biggest: int
     evictable: int
     capacity: int
-    evicted: tuple[bytes, ...] = ()
 
 
 class MemoryLocation(NamedTuple):
@@ -106,13 +104,6 @@ class OnDisk(Enum):
 
 
 ON_DISK: Final = OnDisk.ON_DISK
-
-
-class Dropped(NamedTuple):
-    """Cleanup after a dead client: its aborted creations and released objects."""
-
-    aborted: list[bytes]
-    released: list[bytes]
 
 
 class StoreStats(NamedTuple):

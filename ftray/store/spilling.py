@@ -229,7 +229,7 @@ class SpillingStore:
             outcome: Outcome | None = self._try_create(creation)
             if outcome is None and size > self.table.capacity_bytes:
                 outcome = self._try_file(creation, now_ms)
-                if outcome is None and self._can_never_fit(full := self._full_for(size)):
+                if outcome is None and self._can_never_fit(full := self.table.full_for(size)):
                     outcome = self._refuse(full)
             if outcome is not None:
                 self._answer_creation(creation, outcome)
@@ -302,12 +302,12 @@ class SpillingStore:
         given_up = [creation.object_id for creation in self._creations.drop(client)]
         for request in self._pending.pop(client, ()):
             request.dead = True
-        dropped = self.table.drop_client(client)
+        aborted = self.table.drop_client(client)
         self._answered(client)
         owned = self.table.owned_by(client) if not has_successor else []
         for object_id in owned:
             self.table.free(object_id)
-        for object_id in (*dropped.aborted, *owned, *given_up):
+        for object_id in (*aborted, *owned, *given_up):
             self._wake(object_id)
 
     # --- disk events -------------------------------------------------------------------------------------------------
@@ -425,7 +425,7 @@ class SpillingStore:
         for client, creation in self._creations.heads():
             outcome: Outcome | None = self._try_create(creation)
             if outcome is None:
-                full = self._full_for(creation.size)
+                full = self.table.full_for(creation.size)
                 if full.needed <= full.capacity:
                     self._short = True
                     if self._spilling_suffices(full):
@@ -495,12 +495,6 @@ class SpillingStore:
                 self._wake(object_id)
             return _Lane.SERVED
         return _Lane.IDLE
-
-    def _full_for(self, size: int) -> Full:
-        stats = self.table.stats()
-        allocated_bytes = self.table.rounded(size)
-        free = stats.capacity_bytes - stats.used_bytes
-        return Full(allocated_bytes, free, stats.biggest_free_bytes, stats.evictable_bytes, stats.capacity_bytes)
 
     def _spilling_suffices(self, full: Full) -> bool:
         """Whether spilling alone will free enough space."""

@@ -47,7 +47,6 @@ from ftray.store.records import (
     UNSEALED,
     Created,
     CreatedFile,
-    Dropped,
     Exists,
     FileLocation,
     Full,
@@ -72,10 +71,10 @@ class ObjectTable:
     """
 
     __slots__ = (
-        "_allocator", "_cached", "_clients", "_creating_bytes", "_freed", "_evictable_bytes", "_evicted_total",
+        "_allocator", "_cached", "_clients", "creating_bytes", "_freed", "_evictable_bytes", "_evicted_total",
         "_file_bytes", "_files", "_loans",
         "_freed_count", "_jobs", "_jobs_total", "_objects", "_owned", "_released", "_restored_total", "_spillable",
-        "_spillable_bytes", "_spilled_bytes", "_spilled_count", "_spilled_total", "_spilling_bytes", "_unlinks",
+        "spillable_bytes", "_spilled_bytes", "_spilled_count", "_spilled_total", "spilling_bytes", "_unlinks",
     )  # fmt: skip
 
     def __init__(self, capacity_bytes: int) -> None:
@@ -85,7 +84,8 @@ class ObjectTable:
         self._freed: dict[bytes, list[StoredObject]] = {}
         """Freed or superseded generations that are still pinned."""
         self._freed_count = 0
-        self._creating_bytes = 0
+        self.creating_bytes = 0
+        """Bytes of unsealed objects, which may leave memory once sealed."""
         self._clients: dict[bytes, dict[StoredObject, None]] = {}
         """The objects that each client has pinned."""
         self._owned: dict[bytes, dict[bytes, None]] = {}
@@ -100,11 +100,11 @@ class ObjectTable:
         """Releases counted by (client, id) where the client has pins on several generations."""
         self._spillable: OrderedDict[bytes, StoredObject] = OrderedDict()
         """Sealed primaries without a file or client pins, least recently released first."""
-        self._spillable_bytes = 0
+        self.spillable_bytes = 0
         self._jobs: dict[int, StoredObject] = {}
         """Objects being spilled or restored."""
         self._jobs_total = 0
-        self._spilling_bytes = 0
+        self.spilling_bytes = 0
         self._spilled_count = self._spilled_bytes = self._spilled_total = self._restored_total = 0
         self._files = self._file_bytes = 0
         self._unlinks: list[int] = []
@@ -138,13 +138,12 @@ class ObjectTable:
             self._undo(mine)
             found = self._objects.get(object_id)
         allocated_bytes = self._allocator.rounded(size)
-        evicted: list[bytes] = []
-        offset = self._take(allocated_bytes, evicted)
+        offset = self._take(allocated_bytes)
         if offset is None:
-            return self._full(allocated_bytes, evicted)
-        self._creating_bytes += allocated_bytes
+            return self.full_for(size)
+        self.creating_bytes += allocated_bytes
         self._enter(StoredObject(object_id, offset, size, allocated_bytes, owner, client, primary, attempt))
-        return Created(offset, tuple(evicted))
+        return Created(offset)
 
     def promote(self, object_id: bytes) -> bool:
         """Makes this copy the primary. False if there is no complete copy here."""
@@ -201,7 +200,7 @@ class ObjectTable:
             entry.checksum = checksum
             self._spilled_total += entry.size
         else:
-            self._creating_bytes -= entry.allocated_bytes
+            self.creating_bytes -= entry.allocated_bytes
 
     def abort(self, object_id: bytes, client: bytes) -> None:
         """Aborts a creation, so the object may be created again. Raises StoreError if the client is not writing it."""
@@ -303,23 +302,18 @@ class ObjectTable:
         self._add_pin(entry, client)
         return FileLocation(entry.file, entry.size, entry.checksum)
 
-    def release(self, object_id: bytes, client: bytes, n: int = 1) -> bool:
-        """Drops `n` of the client's pins. Returns whether space became free or evictable.
-
-        Raises StoreError if the client has fewer pins, or is still writing the object.
-        """
-        if n < 1:
-            raise StoreError(f"can't release {n} pins")
+    def release(self, object_id: bytes, client: bytes) -> None:
+        """Drops one of the client's pins. Raises StoreError if it has none, or is still writing the object."""
         if object_id in self._freed:
-            return self._release_of_several(object_id, client, n)
+            self._release_of_several(object_id, client)
+            return
         entry = self._objects.get(object_id)
-        held = entry.pins.get(client, 0) if entry is not None else 0
-        if entry is None or not entry.sealed or held < n:
-            raise self._not_released(object_id, client, held, n)
-        if held > n:
-            entry.pins[client] = held - n
-            return False
-        return self._drop_pins(entry, client)
+        if entry is None or not entry.sealed or client not in entry.pins:
+            raise self._not_released(object_id, client)
+        if entry.pins[client] > 1:
+            entry.pins[client] -= 1
+        else:
+            self._drop_pins(entry, client)
 
     # --- spilling and restoring --------------------------------------------------------------------------------------
 
@@ -338,13 +332,13 @@ class ObjectTable:
         if not self._spillable:
             return None
         entry = next(iter(self._spillable.values()))
-        self._spilling_bytes += entry.allocated_bytes
+        self.spilling_bytes += entry.allocated_bytes
         return self._begin(entry, SPILLING)
 
     def spilled(self, number: int, checksum: int) -> None:
         """Records a completed spill. Raises StoreError for an unknown job."""
         entry = self._end(number, SPILLING)
-        self._spilling_bytes -= entry.allocated_bytes
+        self.spilling_bytes -= entry.allocated_bytes
         entry.file, entry.checksum = number, checksum
         self._files += 1
         self._file_bytes += entry.size
@@ -354,7 +348,7 @@ class ObjectTable:
     def spill_failed(self, number: int) -> None:
         """Records a failed spill; other objects are tried first. Raises StoreError."""
         entry = self._end(number, SPILLING)
-        self._spilling_bytes -= entry.allocated_bytes
+        self.spilling_bytes -= entry.allocated_bytes
         self._drop_pins(entry, DISK)
 
     def begin_restore(self, object_id: bytes) -> Job | Full | None:
@@ -362,10 +356,9 @@ class ObjectTable:
         entry = self._objects.get(object_id)
         if entry is None or not entry.is_spilled or not entry.sealed:
             return None
-        evicted: list[bytes] = []
-        offset = self._take(entry.allocated_bytes, evicted)
+        offset = self._take(entry.allocated_bytes)
         if offset is None:
-            return self._full(entry.allocated_bytes, evicted)
+            return self.full_for(entry.size)
         self._spilled_count -= 1
         self._spilled_bytes -= entry.size
         entry.offset = offset
@@ -400,20 +393,19 @@ class ObjectTable:
 
     # --- deaths ------------------------------------------------------------------------------------------------------
 
-    def drop_client(self, client: bytes) -> Dropped:
-        """Releases a dead client's pins, aborts its creations and ends its loans."""
+    def drop_client(self, client: bytes) -> list[bytes]:
+        """Releases a dead client's pins, ends its loans, and aborts its creations, whose ids it returns."""
         for loan in [loan for loan in self._loans if loan.client == client]:
             self.end_loan(loan)
-        dropped = Dropped([], [])
+        aborted = []
         for entry in list(self._clients.get(client, ())):
             self._released.pop((client, entry.object_id), None)
             if entry.sealed:
-                dropped.released.append(entry.object_id)
                 self._drop_pins(entry, client)
             else:
-                dropped.aborted.append(entry.object_id)
+                aborted.append(entry.object_id)
                 self._undo(entry)
-        return dropped
+        return aborted
 
     def owners(self) -> Iterable[bytes]:
         return self._owned.keys()
@@ -431,7 +423,7 @@ class ObjectTable:
 
     def is_spilled(self, object_id: bytes) -> bool:
         """Whether the object is here and has a file."""
-        return object_id in self and self._objects[object_id].row().on_disk
+        return object_id in self and self._objects[object_id].file != 0
 
     def primaries(self) -> Iterator[tuple[bytes, int, bytes]]:
         """Id, size and owner of each complete primary copy."""
@@ -448,9 +440,10 @@ class ObjectTable:
         """The size of a current object. Raises KeyError for others."""
         return self._objects[object_id].size
 
-    def rounded(self, size: int) -> int:
-        """`size` rounded up to pages."""
-        return self._allocator.rounded(size)
+    def full_for(self, size: int) -> Full:
+        """The figures for an object of this size that does not fit."""
+        a = self._allocator
+        return Full(a.rounded(size), a.free_bytes, a.biggest_free_bytes, self._evictable_bytes, a.capacity_bytes)
 
     @property
     def capacity_bytes(self) -> int:
@@ -459,25 +452,12 @@ class ObjectTable:
     @property
     def unevictable_bytes(self) -> int:
         """Bytes in memory that are neither evictable nor being spilled."""
-        return self._allocator.used_bytes - self._evictable_bytes - self._spilling_bytes
-
-    @property
-    def creating_bytes(self) -> int:
-        """Bytes of unsealed objects, which may leave memory once sealed."""
-        return self._creating_bytes
-
-    @property
-    def spillable_bytes(self) -> int:
-        return self._spillable_bytes
-
-    @property
-    def spilling_bytes(self) -> int:
-        return self._spilling_bytes
+        return self._allocator.used_bytes - self._evictable_bytes - self.spilling_bytes
 
     @property
     def file_bytes(self) -> int:
         """The total size of all files, including those being written."""
-        return self._file_bytes + self._spilling_bytes
+        return self._file_bytes + self.spilling_bytes
 
     def stats(self) -> StoreStats:
         """Totals, without a scan."""
@@ -491,7 +471,7 @@ class ObjectTable:
             objects=len(self._objects),
             freed_objects=self._freed_count,
             evicted_total=self._evicted_total,
-            spillable_bytes=self._spillable_bytes,
+            spillable_bytes=self.spillable_bytes,
             spilled_objects=self._spilled_count,
             spilled_bytes=self._spilled_bytes,
             spill_files=self._files,
@@ -531,13 +511,13 @@ class ObjectTable:
             for client in entry.pins:
                 pinned.setdefault(client, set()).add(entry)
         assert {client: set(held) for client, held in self._clients.items()} == pinned
-        assert self._creating_bytes == sum(
+        assert self.creating_bytes == sum(
             entry.allocated_bytes for entry in entries if not entry.sealed and not entry.file
         )
         assert self._evictable_bytes == sum(entry.allocated_bytes for entry in self._cached.values())
         assert self._freed_count == sum(entry.freed for entry in entries)
-        assert self._spillable_bytes == sum(entry.allocated_bytes for entry in self._spillable.values())
-        assert self._spilling_bytes == sum(entry.allocated_bytes for entry in entries if entry.busy == SPILLING)
+        assert self.spillable_bytes == sum(entry.allocated_bytes for entry in self._spillable.values())
+        assert self.spilling_bytes == sum(entry.allocated_bytes for entry in entries if entry.busy == SPILLING)
         files = {entry.file: entry.size for entry in entries if entry.file}
         assert self._files == len(files) == sum(entry.file > 0 for entry in entries), "two objects in one file"
         assert self._file_bytes == sum(files.values())
@@ -570,34 +550,23 @@ class ObjectTable:
                 return entry
         return None
 
-    def _full(self, allocated_bytes: int, evicted: list[bytes]) -> Full:
-        a = self._allocator
-        evictable = self._evictable_bytes
-        return Full(allocated_bytes, a.free_bytes, a.biggest_free_bytes, evictable, a.capacity_bytes, tuple(evicted))
-
-    def _not_released(self, object_id: bytes, client: bytes, held: int, n: int) -> StoreError:
-        if held and self._writing(object_id, client) is not None:
+    def _not_released(self, object_id: bytes, client: bytes) -> StoreError:
+        if self._writing(object_id, client) is not None:
             return StoreError(f"object {object_id.hex()} is not sealed: seal or abort it, then release it")
-        return StoreError(f"object {object_id.hex()}: released {n} pins, this client has {held}")
+        return StoreError(f"object {object_id.hex()}: released 1 pins, this client has 0")
 
-    def _release_of_several(self, object_id: bytes, client: bytes, n: int) -> bool:
+    def _release_of_several(self, object_id: bytes, client: bytes) -> None:
         pinned = [entry for entry in self._generations(object_id) if entry.sealed and client in entry.pins]
-        counted = self._released.get((client, object_id), 0) + n
-        held = sum(entry.pins[client] for entry in pinned)
-        if counted > held:
-            writing = self._writing(object_id, client) is not None
-            raise self._not_released(object_id, client, int(writing) if not held else held - counted + n, n)
-        if counted < held:
-            if len(pinned) == 1:
-                pinned[0].pins[client] -= n
-            else:
-                self._released[client, object_id] = counted
-            return False
-        self._released.pop((client, object_id), None)
-        made_room = False
-        for entry in pinned:
-            made_room |= self._drop_pins(entry, client)
-        return made_room
+        if not pinned:
+            raise self._not_released(object_id, client)
+        counted = self._released.pop((client, object_id), 0) + 1
+        if counted == sum(entry.pins[client] for entry in pinned):
+            for entry in pinned:
+                self._drop_pins(entry, client)
+        elif len(pinned) == 1:
+            pinned[0].pins[client] -= 1
+        else:
+            self._released[client, object_id] = counted
 
     def _add_pin(self, entry: StoredObject, client: bytes) -> None:
         if not entry.pins:
@@ -607,41 +576,38 @@ class ObjectTable:
         if not count:
             self._clients.setdefault(client, {})[entry] = None
 
-    def _drop_pins(self, entry: StoredObject, client: bytes) -> bool:
-        """Drops all the client's pins on a sealed generation. Returns whether space became free or evictable."""
+    def _drop_pins(self, entry: StoredObject, client: bytes) -> None:
+        """Drops all the client's pins on a generation."""
         del entry.pins[client]
         held = self._clients[client]
         del held[entry]
         if not held:
             del self._clients[client]
         if entry.pins:
-            return False
+            return
         if entry.freed:
             self._dispose(entry)
-            return True
-        return self._queue_unpinned(entry)
+        else:
+            self._queue_unpinned(entry)
 
-    def _queue_unpinned(self, entry: StoredObject) -> bool:
-        """Queues an unpinned object in memory for eviction or spilling. Returns whether it is evictable."""
+    def _queue_unpinned(self, entry: StoredObject) -> None:
+        """Queues an object for eviction or spilling, unless it is pinned."""
         if entry.pins:
-            return False
+            return
         if entry.offset == NOWHERE:
-            if not entry.primary and not entry.freed and not entry.lost:
+            if not entry.primary and not entry.lost:
                 self._mark_freed(entry)  # a cached copy on disk is kept only while it is read
-            return False
-        if not entry.primary or entry.file:
+        elif not entry.primary or entry.file:
             self._cached[entry.object_id] = entry
             self._evictable_bytes += entry.allocated_bytes
-            return True
-        if entry.allocated_bytes:
+        elif entry.allocated_bytes:
             self._spillable[entry.object_id] = entry
-            self._spillable_bytes += entry.allocated_bytes
-        return False
+            self.spillable_bytes += entry.allocated_bytes
 
     def _undo(self, entry: StoredObject) -> None:
         """Aborts a creation, whose only pin is its creator's."""
         if not entry.file:
-            self._creating_bytes -= entry.allocated_bytes
+            self.creating_bytes -= entry.allocated_bytes
         if not entry.freed:
             self._mark_freed(entry)
         self._drop_pins(entry, entry.creator)
@@ -679,9 +645,9 @@ class ObjectTable:
             self._evictable_bytes -= entry.allocated_bytes
         elif self._spillable.get(entry.object_id) is entry:
             del self._spillable[entry.object_id]
-            self._spillable_bytes -= entry.allocated_bytes
+            self.spillable_bytes -= entry.allocated_bytes
 
-    def _take(self, allocated_bytes: int, evicted: list[bytes]) -> int | None:
+    def _take(self, allocated_bytes: int) -> int | None:
         """Allocates space, evicting if needed. Returns None, without evicting, if eviction cannot help."""
         if not allocated_bytes:
             return 0
@@ -689,20 +655,19 @@ class ObjectTable:
             return None
         offset = self._allocator.allocate(allocated_bytes)
         while offset is None and self._cached:
-            evicted.append(self._evict())
+            self._evict()
             offset = self._allocator.allocate(allocated_bytes)
         return offset
 
-    def _evict(self) -> bytes:
+    def _evict(self) -> None:
         """Evicts the least recently released object; a primary's file stays."""
-        object_id, entry = next(iter(self._cached.items()))
+        entry = next(iter(self._cached.values()))
         if entry.primary:
             self._uncache(entry)
             self._leave_memory(entry)
         else:
             self._mark_freed(entry)
         self._evicted_total += 1
-        return object_id
 
     # --- files -------------------------------------------------------------------------------------------------------
 

@@ -10,7 +10,6 @@ from ftray.store.records import (
     ON_DISK,
     UNSEALED,
     Created,
-    Dropped,
     Exists,
     FileLocation,
     Full,
@@ -48,11 +47,11 @@ def test_an_object_is_created_sealed_pinned_released_and_freed() -> None:
     table.seal(X, A)
     assert X in table
     assert table.pin(X, B) == MemoryLocation(0, 5000)
-    assert not table.release(X, A)
+    table.release(X, A)
     table.free(X)
     assert table.pin(X, B) is None
     assert used(table) == 2 * P
-    assert table.release(X, B)
+    table.release(X, B)
     assert used(table) == 0
     table.check()
 
@@ -63,7 +62,7 @@ def test_the_creator_holds_a_pin_until_it_releases_it() -> None:
     table.seal(X, A)
     table.free(X)
     assert used(table) == P
-    assert table.release(X, A)
+    table.release(X, A)
     assert used(table) == 0
 
 
@@ -73,10 +72,10 @@ def test_pins_are_counted() -> None:
     for _ in range(3):
         table.pin(X, B)
     table.free(X)
-    assert not table.release(X, B, 2)
-    with pytest.raises(StoreError, match="released 2 pins, this client has 1"):
-        table.release(X, B, 2)
-    assert table.release(X, B)
+    for _ in range(2):
+        table.release(X, B)
+    assert used(table) == P
+    table.release(X, B)
     assert used(table) == 0
     table.check()
 
@@ -85,13 +84,10 @@ def test_one_client_can_not_drop_the_pins_of_another() -> None:
     table = ObjectTable(10 * P)
     sealed(table, X)
     table.pin(X, A)
-    for attempt in (1, 7):
-        with pytest.raises(StoreError, match="this client has 0"):
-            table.release(X, B, attempt)
+    with pytest.raises(StoreError, match="this client has 0"):
+        table.release(X, B)
     with pytest.raises(StoreError):
         table.release(Y, B)
-    with pytest.raises(StoreError, match="can't release 0"):
-        table.release(X, A, 0)
     table.free(X)
     assert used(table) == P
     table.check()
@@ -134,7 +130,7 @@ def test_empty_objects_take_no_space() -> None:
     table.release(X, A)
     table.free(X)
     table.check()
-    assert table.release(X, B)
+    table.release(X, B)
     assert table.stats().objects == 1
     sealed(table, Z, 0, primary=False)
     table.check()
@@ -156,8 +152,8 @@ def test_cached_copies_go_least_recently_used_first() -> None:
     table.pin(X, B)
     table.release(X, B)
     # Z goes as well: only with its neighbour is Y large enough.
-    assert table.create(b"1", 2 * P, A, OWNER) == Created(P, (Y, Z))
-    assert Y not in table
+    assert table.create(b"1", 2 * P, A, OWNER) == Created(P)
+    assert Y not in table and Z not in table
     assert X in table
     assert table.pin(Y, B) is None
     table.check()
@@ -173,7 +169,8 @@ def test_eviction_spares_pinned_and_primary_objects_and_takes_no_more_than_neede
     assert table.create(b"1", 3 * P, A, OWNER) == Full(3 * P, P, P, P, 4 * P)
     assert X in table
     # X goes, and what is free is in two pieces.
-    assert table.create(b"1", 2 * P, A, OWNER) == Full(2 * P, 2 * P, P, 0, 4 * P, (X,))
+    assert table.create(b"1", 2 * P, A, OWNER) == Full(2 * P, 2 * P, P, 0, 4 * P)
+    assert X not in table
     assert table.stats().evicted_total == 1
     table.check()
 
@@ -219,7 +216,7 @@ def test_a_newer_attempt_supersedes_an_older_one_that_still_writes() -> None:
     table.seal(X, B)
     assert table.pin(X, b"c") == MemoryLocation(P, P)
     table.check()
-    assert table.release(X, A)
+    table.release(X, A)
     assert used(table) == P
     table.check()
     # And the older attempt may be aborted or die as well.
@@ -227,7 +224,7 @@ def test_a_newer_attempt_supersedes_an_older_one_that_still_writes() -> None:
     table.create(Y, P, B, OWNER)
     table.abort(Y, A)
     table.create(Y, P, A, OWNER)
-    assert table.drop_client(B) == Dropped([Y], [X])
+    assert table.drop_client(B) == [Y]
     table.seal(Y, A)
     table.check()
 
@@ -294,7 +291,7 @@ def test_an_object_freed_while_it_is_written() -> None:
     assert table.pin(X, B) is None
     table.seal(X, A)
     assert used(table) == P
-    assert table.release(X, A)
+    table.release(X, A)
     assert used(table) == 0
     table.check()
 
@@ -309,12 +306,11 @@ def test_bytes_of_a_freed_generation_stay_until_all_of_a_clients_pins_are_releas
     assert new != old
     assert table.pin(X, B) == MemoryLocation(new, P)
     # Which of the three goes is not known: all stay until all are released.
-    assert not table.release(X, B, 2)
+    for _ in range(2):
+        table.release(X, B)
     table.check()
-    with pytest.raises(StoreError, match="released 2 pins, this client has 1"):
-        table.release(X, B, 2)
     assert used(table) == 2 * P
-    assert table.release(X, B)
+    table.release(X, B)
     assert used(table) == P
     table.check()
     table.free(X)
@@ -329,8 +325,9 @@ def test_a_pin_on_an_old_generation_alone_is_released_by_itself() -> None:
     table.free(X)
     sealed(table, X)
     table.pin(X, A)
-    assert not table.release(X, B)
-    assert table.release(X, B)
+    table.release(X, B)
+    assert used(table) == 2 * P
+    table.release(X, B)
     assert used(table) == P
     with pytest.raises(StoreError):
         table.release(X, B)
@@ -338,7 +335,7 @@ def test_a_pin_on_an_old_generation_alone_is_released_by_itself() -> None:
     # The creator of a third one, still writing, can release its old pin, and no more.
     table.free(X)
     table.create(X, P, A, OWNER)
-    assert table.release(X, A)
+    table.release(X, A)
     with pytest.raises(StoreError, match="seal or abort"):
         table.release(X, A)
     table.check()
@@ -353,9 +350,8 @@ def test_a_dead_client_leaves_nothing_behind() -> None:
     table.pin(Y, A)
     table.create(Z, P, A, OWNER)
     table.free(X)
-    dropped = table.drop_client(A)
-    assert dropped == Dropped([Z], [X, Y])
-    assert table.drop_client(A) == Dropped([], [])
+    assert table.drop_client(A) == [Z]
+    assert table.drop_client(A) == []
     assert table.stats().evictable_bytes == P
     assert used(table) == 2 * P
     table.release(X, B)

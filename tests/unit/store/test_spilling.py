@@ -115,7 +115,7 @@ def test_space_is_freed_by_spilling_the_least_recently_used() -> None:
     effects = world.create("n", 2)
     assert outcomes(effects) == []
     assert [job.offset // P for job in world.jobs(effects)] == [1, 2]  # x and y
-    assert outcomes(world.spill(effects)) == [Created(P, (b"x", b"y"))]
+    assert outcomes(world.spill(effects)) == [Created(P)]
     assert world.on_disk() == ["x", "y"]
 
 
@@ -142,7 +142,7 @@ def test_beyond_the_threshold_objects_are_written_ahead_and_stay_in_memory() -> 
     assert world.store.table.stats().evictable_bytes == P
     # Its room is there at once when it is needed.
     assert outcomes(world.create("n", 1)) == [Created(3 * P)]
-    assert outcomes(world.create("o", 1)) == [Created(0, (b"w",))]
+    assert outcomes(world.create("o", 1)) == [Created(0)]
     assert world.on_disk() == ["w"]
 
 
@@ -162,7 +162,7 @@ def test_a_restored_object_is_dropped_without_being_written_again() -> None:
     world.release("x")
     assert write.file == 0
     effects = world.create("z", 2)
-    assert outcomes(effects) == [Created(0, (b"x",))]
+    assert outcomes(effects) == [Created(0)]
     assert not world.jobs(effects)
 
 
@@ -249,7 +249,7 @@ def test_a_creation_waits_for_a_moment_for_others_that_are_being_written() -> No
     assert world.settle(ASK_TIMEOUT_MS / 2) == []
     world.store.seal(b"x", A)
     world.store.release(b"x", A)
-    assert outcomes(world.spill(world.settle())) == [Created(0, (b"x",))]
+    assert outcomes(world.spill(world.settle())) == [Created(0)]
     # But not for ever: B does not get on.
     asked_ms = world.now_ms
     effects = world.create("z", 2, C)
@@ -296,7 +296,7 @@ def test_no_creation_is_refused_while_writes_make_progress() -> None:
     effects = world.create("y", 2)
     for _ in range(10):
         assert world.settle(10 * WAIT_MS) == []
-    assert outcomes(world.spill(effects)) == [Created(0, (b"x",))]
+    assert outcomes(world.spill(effects)) == [Created(0)]
 
 
 def test_a_queue_is_refused_together_not_one_wait_after_another() -> None:
@@ -460,7 +460,7 @@ def test_a_full_disk_refuses_creators_after_a_while_and_is_tried_again() -> None
     effects = world.create("y", 1)
     assert [type(outcome) for outcome in outcomes(effects)] == [CreatedFile]
     world.spill(effects)
-    assert outcomes(world.create("z", 1)) == [Created(0, (b"x",))]
+    assert outcomes(world.create("z", 1)) == [Created(0)]
 
 
 def test_a_write_that_fails_for_another_reason_is_no_full_disk() -> None:
