@@ -63,7 +63,7 @@ def test_like_an_array_of_pages(steps: list[int]) -> None:
         assert allocator.used_bytes == sum(pages) * ALIGNMENT
         assert allocator.free_bytes == (PAGES - sum(pages)) * ALIGNMENT
         assert allocator.biggest_free_bytes == longest_gap(pages) * ALIGNMENT
-        assert allocator.warm_bytes == touched * ALIGNMENT
+        assert allocator._mark == touched
     for start, _ in live:
         allocator.free(start * ALIGNMENT)
     assert allocator.used_bytes == 0

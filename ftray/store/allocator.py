@@ -136,11 +136,6 @@ class Allocator:
         return (self._pages - self._used_pages) * self.alignment
 
     @property
-    def warm_bytes(self) -> int:
-        """Bytes below the high-water mark: allocated at least once."""
-        return self._mark * self.alignment
-
-    @property
     def biggest_free_bytes(self) -> int:
         """The largest size that `allocate` can satisfy."""
         return max((self._pages - self._ends.get(self._mark, self._mark)) * self.alignment, self.biggest_warm_bytes)

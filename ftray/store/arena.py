@@ -228,11 +228,6 @@ class Arena:
             os.close(fd)
             raise
 
-    @property
-    def live_maps(self) -> int:
-        """The number of large objects' maps that still have views."""
-        return len(self._live)
-
     def write_view(self, offset: int, size: int, fresh: bool = False) -> memoryview:
         """A writable view, for the creator of an object until it is sealed. Raises ValueError outside of the arena.
 

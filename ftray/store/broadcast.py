@@ -5,8 +5,8 @@ started earlier. Every node serves the part that it has, so a chain or tree form
 All nodes finish slightly later than a single one would. When a sender dies, its receivers ask the origin again and
 resume at their offset.
 
-    Takers    at the origin: the requesters in order, and where to redirect the next one
-    Arrival   at a fetching node: its progress, its next source, and whether it may serve another node
+    Requesters  at the origin: the requesters in order, and where to redirect the next one
+    Arrival     at a fetching node: its progress, its next source, and whether it may serve another node
 
 Rules
 - Waits never form a cycle. A node serves a node that is behind it. At equal progress it serves only if neither has any

@@ -18,27 +18,21 @@ T = TypeVar("T")
 class FairQueue(Generic[T]):
     """Round-robin queues by client. Operations take constant time, except `drop`: linear in the items dropped."""
 
-    __slots__ = ("_bytes", "_by_client", "_length")
+    __slots__ = ("waiting_bytes", "_by_client", "_length")
 
     def __init__(self) -> None:
         self._by_client: dict[bytes, deque[tuple[T, int]]] = {}
         """In service order."""
         self._length = 0
-        self._bytes = 0
+        self.waiting_bytes = 0
 
     def __len__(self) -> int:
         return self._length
 
-    @property
-    def waiting_bytes(self) -> int:
-        """The total size of queued items."""
-        return self._bytes
-
     def push(self, client: bytes, item: T, size: int) -> None:
-        """Appends an item to the client's queue."""
         self._by_client.setdefault(client, deque()).append((item, size))
         self._length += 1
-        self._bytes += size
+        self.waiting_bytes += size
 
     def heads(self) -> Iterator[tuple[bytes, T]]:
         """The first item of each client, in service order. The queue must not change during iteration."""
@@ -52,12 +46,12 @@ class FairQueue(Generic[T]):
         if items:
             self._by_client[client] = items
         self._length -= 1
-        self._bytes -= size
+        self.waiting_bytes -= size
         return item
 
     def drop(self, client: bytes) -> list[T]:
         """Removes and returns all of a client's items."""
         items = self._by_client.pop(client, ())
         self._length -= len(items)
-        self._bytes -= sum(size for _, size in items)
+        self.waiting_bytes -= sum(size for _, size in items)
         return [item for item, _ in items]

@@ -52,11 +52,10 @@ def write_file(path: str, parts: Sequence[bytes | memoryview], is_stopped: Calla
         system.makedirs(system.realpath(os.path.dirname(path)), 0o700, exist_ok=True)
         fd = system.open_fd(path, flags, 0o600)
     try:
-        checksum = _write(fd, [memoryview(part).cast("B") for part in parts], is_stopped)
+        return _write(fd, [memoryview(part).cast("B") for part in parts], is_stopped)
     except BaseException:
         unlink_file(path)
         raise
-    return checksum
 
 
 def _reserve(fd: int, size_bytes: int) -> None:

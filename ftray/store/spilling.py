@@ -258,10 +258,6 @@ class SpillingStore:
                     left -= found.size
         return pinned
 
-    def file_failed(self, disk_full: bool, text: str, now_ms: float) -> None:
-        """A client could not write a file, whose creation it has aborted."""
-        self._failed(disk_full, text, now_ms)
-
     def seal(self, object_id: bytes, client: bytes, checksum: int = 0) -> None:
         """Seals a written object. Raises StoreError if the client is not writing it."""
         self.table.seal(object_id, client, checksum)
@@ -322,7 +318,7 @@ class SpillingStore:
         """A write failed and left no file."""
         self._writes -= 1
         self.table.spill_failed(number)
-        self._failed(disk_full, text, now_ms)
+        self.file_failed(disk_full, text, now_ms)
 
     def read(self, number: int) -> None:
         """A restore is complete."""
@@ -464,9 +460,8 @@ class SpillingStore:
 
     def _refuse(self, full: Full) -> Refused:
         """The cause is always the disk, since objects that do not fit in memory go there."""
-        most = self.limits.file_bytes_max
-        if most and self.table.file_bytes + full.needed > most:
-            return Refused(Refusal.DISK_FULL, full, _over(most))
+        if self._over_limit(full.needed):
+            return Refused(Refusal.DISK_FULL, full, _over(self.limits.file_bytes_max))
         return Refused(Refusal.DISK_FULL if self._disk_full else Refusal.FULL, full, self._disk_text)
 
     def _can_never_fit(self, full: Full) -> bool:
@@ -519,14 +514,15 @@ class SpillingStore:
                 return
             if self._over_limit(size):
                 table.postpone_spill()
-                self._failed(True, _over(self.limits.file_bytes_max), now_ms)
+                self.file_failed(True, _over(self.limits.file_bytes_max), now_ms)
                 return
             job = table.begin_spill()
             assert job is not None
             self._writes += 1
             self._effects.append(Move(job))
 
-    def _failed(self, disk_full: bool, text: str, now_ms: float) -> None:
+    def file_failed(self, disk_full: bool, text: str, now_ms: float) -> None:
+        """A file could not be written, by the store or by a client that has then aborted its creation."""
         self._retry_ms = now_ms + RETRY_MS.pause(self._failures)
         self._failures += 1
         self._disk_full, self._disk_text = disk_full, text
@@ -559,7 +555,7 @@ class SpillingStore:
             self._futile = False
 
     def _reclaimable_bytes(self) -> int:
-        """Free or reclaimable bytes."""
+        """Including the free ones."""
         return self.table.capacity_bytes - self.table.unevictable_bytes + self.table.spillable_bytes
 
     # --- readers -----------------------------------------------------------------------------------------------------
@@ -569,10 +565,7 @@ class SpillingStore:
         found = self.table.pin(object_id, request.client)
         if found is ON_DISK and self.table.owner_of_copy(object_id) is not None:
             # A copy on disk lasts only while it is pinned, so it cannot wait for a restore.
-            place = self.table.pin_file(object_id, request.client)
-            if place is not None:
-                self.read_direct_bytes_total += place.size
-                request.results[position] = place
+            if self._pin_file(request, position, object_id):
                 return True
         if found is not ON_DISK and found is not UNSEALED:
             request.results[position] = found
@@ -583,6 +576,12 @@ class SpillingStore:
             self._restores[object_id] = size
             self._restore_bytes += size
         return False
+
+    def _pin_file(self, request: _PinRequest, position: int, object_id: bytes) -> bool:
+        place = request.results[position] = self.table.pin_file(object_id, request.client)
+        if place is not None:
+            self.read_direct_bytes_total += place.size
+        return place is not None
 
     def _count_answered(self, request: _PinRequest) -> None:
         request.left -= 1
@@ -604,10 +603,5 @@ class SpillingStore:
         for request, position in self._waiters.pop(object_id, ()):
             if request.dead:
                 continue
-            place = self.table.pin_file(object_id, request.client)
-            if place is not None:
-                self.read_direct_bytes_total += place.size
-                request.results[position] = place
-                self._count_answered(request)
-            elif self._try_pin(request, position, object_id):
+            if self._pin_file(request, position, object_id) or self._try_pin(request, position, object_id):
                 self._count_answered(request)

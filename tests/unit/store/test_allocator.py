@@ -40,7 +40,7 @@ def test_the_smallest_block_that_fits_is_taken() -> None:
     allocator.free(small)
     assert taken(allocator, 2 * P) == small
     assert taken(allocator, 4 * P) == large
-    assert allocator.warm_bytes == 13 * P
+    assert allocator._mark == 13
     allocator.check()
 
 
@@ -58,10 +58,10 @@ def test_untouched_space_comes_last() -> None:
     taken(allocator, P)
     allocator.free(first)
     assert taken(allocator, P) == first
-    assert allocator.warm_bytes == 11 * P
+    assert allocator._mark == 11
     # Nothing warm fits: the block goes above the mark.
     assert taken(allocator, 10 * P) == 11 * P
-    assert allocator.warm_bytes == 21 * P
+    assert allocator._mark == 21
 
 
 def test_a_free_block_at_the_mark_is_extended() -> None:
@@ -70,7 +70,7 @@ def test_a_free_block_at_the_mark_is_extended() -> None:
     last = taken(allocator, 4 * P)
     allocator.free(last)
     assert taken(allocator, 6 * P) == last
-    assert allocator.warm_bytes == 7 * P
+    assert allocator._mark == 7
     allocator.free(last)
     assert allocator.biggest_free_bytes == 99 * P
     assert taken(allocator, 99 * P) == last
