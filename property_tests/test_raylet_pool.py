@@ -71,7 +71,9 @@ class PoolMachine(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 20))
     def cancel(self, number: int) -> None:
-        assert self.pool.cancel(self.asked - number) == (self.wanted.pop(self.asked - number, None) is not None)
+        self.pool.cancel(self.asked - number)
+        self.wanted.pop(self.asked - number, None)
+        assert self.pool.requests == len(self.wanted)
 
     @rule()
     def match(self) -> None:

@@ -88,20 +88,18 @@ class GcsHost:
         self._former: _FormerHead | None = None
         self.endpoints: list[str] = []
         """GCS endpoints for local clients, this head first."""
-        fsync = spec.fsync if spec.fsync is not None else spec.port is not None or spec.head_endpoint is not None
-        self.fsync = fsync
+        self.fsync = spec.fsync if spec.fsync is not None else spec.port is not None or spec.head_endpoint is not None
         directory = spec.gcs_dir or os.path.join(session_dir, "gcs")
         if spec.head_endpoint is None:
-            self._host_alone(spec, reactor, session_dir, directory, fsync, cleanups)
+            self._host_alone(spec, reactor, session_dir, directory, cleanups)
         else:
-            self._host_with_others(spec, spec.head_endpoint, reactor, directory, fsync, cleanups, on_failed)
+            self._host_with_others(spec, spec.head_endpoint, reactor, directory, cleanups, on_failed)
             if spec.advertise:  # Behind NAT a machine may be unable to reach its own public address.
                 self.endpoints.append(reactor.listen(f"unix:{session_dir}/sockets/gcs.sock", self._accept))
 
     def _host_alone(
-        self, spec: NodeSpec, reactor: Reactor, session_dir: str, directory: str, fsync: bool,
-        cleanups: list[Callable[[], None]],
-    ) -> None:  # fmt: skip
+        self, spec: NodeSpec, reactor: Reactor, session_dir: str, directory: str, cleanups: list[Callable[[], None]]
+    ) -> None:
         from ftray.gcs.replica import SingleReplica
         from ftray.gcs.server import GcsServer
 
@@ -113,8 +111,8 @@ class GcsHost:
         endpoint = f"unix:{session_dir}/sockets/gcs.sock"
         limit = reactor.config.value_bytes_max
         self.replica = replica = SingleReplica(
-            directory, reactor.cluster_id, fsync=fsync, endpoint=endpoint, value_bytes_max=limit, now_ms=reactor.now_ms,
-            files=self._files,
+            directory, reactor.cluster_id, fsync=self.fsync, endpoint=endpoint, value_bytes_max=limit,
+            now_ms=reactor.now_ms, files=self._files,
         )  # fmt: skip
         cleanups.append(replica.close)
         self.server = server = GcsServer(reactor, replica, reactor.config)
@@ -126,13 +124,13 @@ class GcsHost:
             self.endpoints.append(self.listens)
 
     def _host_with_others(
-        self, spec: NodeSpec, endpoint: str, reactor: Reactor, directory: str, fsync: bool,
+        self, spec: NodeSpec, endpoint: str, reactor: Reactor, directory: str,
         cleanups: list[Callable[[], None]], on_failed: Callable[[Exception], None],
     ) -> None:  # fmt: skip
         from ftray.gcs.raft_host import RaftHost
 
         self.host = host = RaftHost(
-            reactor, directory, endpoint, spec.heads, join=spec.join, fsync=fsync, on_failed=on_failed,
+            reactor, directory, endpoint, spec.heads, join=spec.join, fsync=self.fsync, on_failed=on_failed,
             files=self._files, node_query_handler=self._others,
         )  # fmt: skip
         cleanups.append(host.close)

@@ -191,10 +191,12 @@ class Joiner:
         others = [each for each in self._peers.linked.values() if not each.of_driver]
         reached = any(node_id not in alive or not alive[node_id].of_driver for node_id in self._peers.inbound)
         reaches = any(each.link is not None for each in others)
+        if not others or (reached and reaches):
+            return ""
         if self._spec.head and not (reached or reaches):
             return ""  # After a restart, all nodes on record may be gone.
         explain = driver_reachability_error if self._spec.of_driver else reachability_warning
-        return explain(self._info.address, [each.address for each in others], reached, reaches)
+        return explain(self._info.address, others[0].address, reached)
 
 
 def _launcher_is_gone() -> bool:

@@ -533,7 +533,7 @@ class Raylet:
         self.replicas.on_client_gone(client)
         self.store.on_client_gone(client, has_successor)
         self.copies.on_client_gone(client)
-        self.metrics.on_client_gone(client, reason)
+        self.metrics.on_client_gone(client)
 
     def _on_quarantine(self, reason: str) -> None:
         self.demand.set_avoided(self.info.node_id, reason)

@@ -42,7 +42,7 @@ class NodeMetrics:
     def _on_report(self, client: Client, message: ReportMetrics, payload: bytes) -> None:
         self._reported.add(client.worker_id, decode_payload(decode_report, message, payload), self._reactor.now_ms())
 
-    def on_client_gone(self, client: Client, reason: str) -> None:
+    def on_client_gone(self, client: Client) -> None:
         self._reported.on_process_gone(client.worker_id, self._reactor.now_ms())
 
     def on_query(self, query: Query) -> None:

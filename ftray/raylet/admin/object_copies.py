@@ -13,5 +13,5 @@ from ftray.store.table import ObjectTable
 def on_object_copies(table: ObjectTable, pulls: PullManager, query: Query) -> None:
     """Replies with `[is here, is spilled, nodes]` for each of `object_ids`. Raises ValueError for bad arguments."""
     object_ids = query.argument("object_ids", list[bytes])
-    rows = [[x in table, table.is_spilled(x), [node.hex() for node in pulls.sent_to(x)]] for x in object_ids]
+    rows = [[x in table, table.is_spilled(x), sorted(map(bytes.hex, pulls.requesters_of(x)))] for x in object_ids]
     query.reply({"copies": rows})

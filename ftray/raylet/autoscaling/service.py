@@ -176,13 +176,8 @@ class AutoscalerService:
         if (scaler := self._scaler) is None:
             return
         store, now_ms = self._replica.state.store, self._reactor.now_ms()
-        found = survey(
-            store.nodes.values(),
-            store.actors.values(),
-            store.placement_groups.values(),
-            self._nodes.usage,
-            self._request,
-        )
+        tables = store.nodes.values(), store.actors.values(), store.placement_groups.values()
+        found = survey(*tables, self._nodes.usage, self._request)
         for effect in scaler.step(found, now_ms, system.wall_time()):
             self._run(scaler.launches, effect)
         if self._timer is not None:

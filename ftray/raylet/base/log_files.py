@@ -31,19 +31,17 @@ def rotate(path: str, files_max: int) -> None:
 class RotatedFile:
     """An append-only file that is rotated when too large. Opened on the first write."""
 
-    __slots__ = ("_bytes_max", "_fd", "_files_max", "failed", "path", "sizes")
+    __slots__ = ("_bytes_max", "_fd", "_files_max", "path", "sizes")
 
     def __init__(self, path: str, bytes_max: int, files_max: int) -> None:
         self.path, self._bytes_max, self._files_max = path, bytes_max, files_max
         self._fd = -1
         self.sizes: list[int] = []
         """The bytes in each of its files, newest first."""
-        self.failed = 0
-        """Writes that failed (disk full)."""
 
     def write(self, data: bytes) -> None:
         """Appends; never raises."""
-        try:
+        with contextlib.suppress(OSError):
             if self._fd < 0:
                 self._open()
             elif self.sizes[0] + len(data) > self._bytes_max:
@@ -52,8 +50,6 @@ class RotatedFile:
                 self.sizes = [0, *self.sizes][: max(self._files_max, 1)]
                 self._open()
             self.sizes[0] += system.write(self._fd, data)
-        except OSError:
-            self.failed += 1
 
     def _open(self) -> None:
         self._fd = system.open_fd(self.path, APPEND, 0o600)

@@ -110,10 +110,8 @@ class Admission:
                 )
 
 
-def reachability_warning(own: str, others: Sequence[str], reached: bool, reaches: bool) -> str:
-    """The warning for a node that no other one has connected to (`reached`), or that connects to none; else ''."""
-    if not others or (reached and reaches):
-        return ""
+def reachability_warning(own: str, other: str, reached: bool) -> str:
+    """The warning for a node that no other one has connected to (`reached`), or else that connects to none."""
     if not reached:
         return (
             f"this node has joined, but cannot be reached at its advertised address {own.removeprefix('tcp:')}: no "
@@ -122,14 +120,12 @@ def reachability_warning(own: str, others: Sequence[str], reached: bool, reaches
         )
     return (
         f"this node has joined, but cannot reach any other node at its advertised address, such as "
-        f"{others[0].removeprefix('tcp:')}. Check the firewall, or restart that node with --advertise HOST:PORT"
+        f"{other.removeprefix('tcp:')}. Check the firewall, or restart that node with --advertise HOST:PORT"
     )
 
 
-def driver_reachability_error(own: str, others: Sequence[str], reached: bool, reaches: bool) -> str:
+def driver_reachability_error(own: str, other: str, reached: bool) -> str:
     """As `reachability_warning`, for a driver's private node."""
-    if not others or (reached and reaches):
-        return ""
     if not reached:
         return (
             f"the cluster cannot connect back to this machine at {own.removeprefix('tcp:')}, which workers need for "
@@ -137,6 +133,6 @@ def driver_reachability_error(own: str, others: Sequence[str], reached: bool, re
             "FTRAY_NODE_ADVERTISE=HOST:PORT. Or run the program on the cluster, with `ftray job submit`"
         )
     return (
-        f"this machine cannot reach any node at its advertised address, such as {others[0].removeprefix('tcp:')}. "
+        f"this machine cannot reach any node at its advertised address, such as {other.removeprefix('tcp:')}. "
         "Allow connections to the nodes' ports, or run the program on the cluster, with `ftray job submit`"
     )

@@ -109,9 +109,10 @@ class Jobs:
         """Finishes the driver's job. The cause counts only if it did not announce its exit."""
         if driver.job_id in self._clients.jobs:
             cause = cause if driver.exit_reason is None else None
-            self._gcs.command(FinishJob(driver.job_id, cause), _ignored)
+            # A refusal means that the GCS knows it already.
+            self._gcs.command(FinishJob(driver.job_id, cause), lambda result: None)
             if cause is not None:
-                self._gcs.command(WorkerDied(driver.worker_id, self._info.node_id, cause), _ignored)
+                self._gcs.command(WorkerDied(driver.worker_id, self._info.node_id, cause), lambda result: None)
             self.end(driver.job_id)
 
     # --- jobs of other nodes -----------------------------------------------------------------------------------------
@@ -173,19 +174,12 @@ class Jobs:
         self.on_job_ended.emit(job_id)
 
     def on_gcs_connected(self) -> None:
-        """Rechecks remote jobs, since announcements were lost while disconnected."""
+        """Rechecks remote jobs, since announcements were lost while disconnected. The next connection retries."""
         for job in self._clients.jobs.values():
             if not job.ended and job.driver_id not in self._clients.by_id:
-                self._gcs.read(Table.JOBS, job.job_id, partial(self._on_record, job.job_id), on_error=_no_answer)
+                on_record = partial(self._on_record, job.job_id)
+                self._gcs.read(Table.JOBS, job.job_id, on_record, on_error=lambda code, text: None)
 
     def _on_record(self, job_id: bytes, record: Record | None) -> None:
         if not isinstance(record, JobRecord) or record.state is JobState.FINISHED:
             self.end(job_id)
-
-
-def _ignored(result: Result) -> None:
-    """A refusal means that the GCS knows it already."""
-
-
-def _no_answer(code: str, text: str) -> None:
-    """The next connection retries."""

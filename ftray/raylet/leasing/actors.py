@@ -22,7 +22,6 @@ import enum
 import logging
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import Any
 
 import msgspec
 
@@ -194,7 +193,7 @@ class Actors:
         if actor is None:
             self._report_died(message.actor_id, message.incarnation, self._cause("", message.reason))
             return
-        client = self._clients.by_id.get(actor.worker_id) if actor.worker_id else None
+        client = self._clients.by_id.get(actor.worker_id)
         if actor.stage is Stage.ALIVE and message.graceful and client is not None:
             if not actor.stopping:
                 actor.stopping = message.reason or "it is no longer needed"
@@ -452,7 +451,7 @@ class Actors:
         self._gcs.command(ActorMoved(*actor.token, cause), on_result)
 
     def _report_unplaced(self, actor: HostedActor, reason: str) -> None:
-        self._gcs.command(ActorUnplaced(*actor.token, self._gcs.node_id, reason), _ignored)
+        self._gcs.command(ActorUnplaced(*actor.token, self._gcs.node_id, reason), lambda result: None)
 
 
 def options_in(creation: bytes) -> tuple[str, bool]:
@@ -462,7 +461,3 @@ def options_in(creation: bytes) -> tuple[str, bool]:
     except msgspec.MsgspecError:
         return "", False  # the worker will report the error
     return spec.environment, spec.durable
-
-
-def _ignored(result: Any) -> None:
-    """A refusal means that the GCS has newer information."""

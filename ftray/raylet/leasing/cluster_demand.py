@@ -244,10 +244,9 @@ class ClusterDemand:
 
     def accept_grant(self, node_id: bytes, client: Client, message: LeaseGranted) -> bool:
         """Whether the lease is wanted."""
-        if not self._demands.granted((client.worker_id, message.class_id), node_id, message.lease_id):
-            return False
-        self._divide_soon()
-        return True
+        if wanted := self._demands.granted((client.worker_id, message.class_id), node_id, message.lease_id):
+            self._divide_soon()
+        return wanted
 
     def on_environment_failed(self, node_id: bytes, client: Client, message: LeaseEnvironmentFailed) -> None:
         """The fault may be the node's, such as a full disk: the owner is told only if no other node is worth trying."""
@@ -395,9 +394,7 @@ class ClusterDemand:
             self._declared.pop(level.key, None)
         if level.node_id == self._info.node_id:
             self._leases.demand(client, demand)
-        elif level.node_id in (
-            peers if level.leases else self._peers.linked
-        ):  # an unlinked node has forgotten the class
+        elif level.node_id in (peers if level.leases else self._peers.linked):  # an unlinked one forgot the class
             if traces.jobs and not level.last:
                 node = level.node_id.hex()[:12]
                 traces.note(client.job_id, "leases_asked_of", other_node=node, kind=demand.name, count=level.leases)

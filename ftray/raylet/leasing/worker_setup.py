@@ -97,9 +97,8 @@ class WorkerSetups:
             except ValueError as error:
                 self.fail(client, demand.class_id, str(error))
                 return False
-            known = self.classes.setdefault(client, {})[demand.class_id] = ClassEnvironment(
-                environment, demand.environment
-            )
+            known = ClassEnvironment(environment, demand.environment)
+            self.classes.setdefault(client, {})[demand.class_id] = known
         before = known.held
         if before is not None and demand.resources is None:
             demand.resources = before.resources
@@ -172,11 +171,8 @@ class WorkerSetups:
         """Detaches the setups of this class from their leases, and returns these. `done` gets worker id and error."""
         leases = []
         for setup in self._setups.values():
-            if setup.lease is not None and (setup.lease.client_id, setup.lease.class_id) == (
-                client.worker_id,
-                class_id,
-            ):
-                leases.append(setup.lease)
+            if (lease := setup.lease) is not None and (lease.client_id, lease.class_id) == (client.worker_id, class_id):
+                leases.append(lease)
                 setup.lease, setup.done = None, partial(done, setup.worker_id)
         return leases
 

@@ -100,9 +100,6 @@ class WorkerSupervisor:
             else:
                 self._actors.on_worker_not_started(token, error)
         if self._leases.on_worker_gone(worker_id, None):
-            self._report_failures(outcome, stderr)
-
-    def _report_failures(self, outcome: str, stderr: list[str]) -> None:
-        text = f"workers do not start: {FAILURES_MAX} in a row {outcome}"
-        log.error("%s", text)
-        self.on_start_failures.emit([text, *(f"    {line}" for line in stderr)])
+            text = f"workers do not start: {FAILURES_MAX} in a row {outcome}"
+            log.error("%s", text)
+            self.on_start_failures.emit([text, *(f"    {line}" for line in stderr)])

@@ -84,7 +84,6 @@ SENT_MAX = 10_000
 class _InternalClient:
     """An internal store client, whose replies go to `on_reply`."""
 
-    closed = False
     job_id = b""
 
     def __init__(self, name: bytes, on_reply: Any) -> None:
@@ -579,11 +578,6 @@ class PullManager:
                 self._release_hold(object_id)
         if sent.damaged:
             self._store.damaged(object_id, "its spilled copy was damaged")
-
-    def sent_to(self, object_id: bytes) -> list[bytes]:
-        """The nodes that may have a copy of an object through this node."""
-        requesters = self._requesters.get(object_id)
-        return [] if requesters is None else sorted(requesters.everybody())
 
     def _requesters_of(self, object_id: bytes) -> Requesters:
         requesters = self._requesters.get(object_id)

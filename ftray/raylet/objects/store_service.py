@@ -210,7 +210,7 @@ class StoreService:
     def hold_copy(self, client: Client, object_id: bytes) -> bool:
         """Pins a copy where it is, in memory or on disk, so that it is not evicted. False if it is absent, or is the
         primary, which is never evicted."""
-        table = self._store.table
+        table = self.table
         if object_id not in table or table.owner_of_copy(object_id) is None:
             return False
         self._clients[client.worker_id] = client
@@ -451,8 +451,7 @@ class StoreService:
     @property
     def used_share(self) -> float:
         """The fraction of memory that evicting copies cannot free."""
-        table = self._store.table
-        return table.unevictable_bytes / table.capacity_bytes
+        return self.table.unevictable_bytes / self.table.capacity_bytes
 
     # --- for the CLI --------------------------------------------------------------------------------------------------
 
@@ -470,7 +469,7 @@ class StoreService:
 
     def capacity_and_free(self) -> tuple[int, int]:
         """In bytes. Copies that can be evicted count as free."""
-        stats = self._store.table.stats()
+        stats = self.table.stats()
         return stats.capacity_bytes, stats.capacity_bytes - stats.pinned_bytes
 
     def rows(self) -> list[dict[str, Any]]:

@@ -12,10 +12,11 @@ refusing them, and turns symbolic links into text files).
 
 from __future__ import annotations
 
+import io
 import os
 import stat
 from collections.abc import Callable
-from typing import IO, TYPE_CHECKING
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -93,7 +94,7 @@ def unpack(data: bytes, digest: bytes, folder: str, bytes_max: int, stopped: Cal
     shutil.rmtree(part, ignore_errors=True)
     try:
         os.makedirs(part, mode=0o700)
-        with zipfile.ZipFile(_readable(data)) as archive:
+        with zipfile.ZipFile(io.BytesIO(data)) as archive:
             check_members(archive, bytes_max)
             for info in archive.infolist():
                 if stopped():
@@ -101,17 +102,9 @@ def unpack(data: bytes, digest: bytes, folder: str, bytes_max: int, stopped: Cal
                 _extract(archive, info, part)
         os.rename(part, folder)
     except (zipfile.BadZipFile, NotImplementedError, RuntimeError, EOFError) as error:
-        shutil.rmtree(part, ignore_errors=True)
         raise PackageError(f"it is no usable zip file: {error}") from None
-    except BaseException:
+    finally:
         shutil.rmtree(part, ignore_errors=True)
-        raise
-
-
-def _readable(data: bytes) -> IO[bytes]:
-    import io
-
-    return io.BytesIO(data)
 
 
 def _extract(archive: zipfile.ZipFile, info: zipfile.ZipInfo, folder: str) -> None:

@@ -61,10 +61,8 @@ class ExitRecords:
             what or (partial.what if partial is not None else ""), process.stderr_tail(), reason,
         )  # fmt: skip
         _keep(self._complete, process.worker_id, record)
-        waiters = self._waiters.pop(process.worker_id, ())
-        for waiter in waiters:
+        for waiter in self._waiters.pop(process.worker_id, ()):
             waiter.timer.cancel()
-        for waiter in waiters:
             waiter.callback(record)
         return record
 

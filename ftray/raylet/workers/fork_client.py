@@ -52,7 +52,7 @@ class ForkServerProcess(NamedTuple):
 def start_by_fork(spec: ForkServerSpec) -> ForkServerProcess:
     """Forks a fork server. Only safe before threads start. Raises OSError."""
     ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    kept = (spec.arena_fd,) if spec.arena_fd >= 0 else ()
+    kept = (spec.arena_fd,)
     child = partial(run_fork_server, theirs.fileno(), system.getpid(), spec.entry, spec.start_type, kept, spec.log_path)
     try:
         pid = system.fork(child)
@@ -68,15 +68,14 @@ def start_by_exec(spec: ForkServerSpec) -> ForkServerProcess:
     """Executes a fork server, when forking is unsafe. Raises OSError."""
     ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     top = max(theirs.fileno(), spec.arena_fd, 2) + 1
-    inherited: list[tuple[int, ...]] = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), top)]
-    if spec.arena_fd >= 0:
+    inherited = [
+        (os.POSIX_SPAWN_DUP2, theirs.fileno(), top),
         # The arena keeps its descriptor number for workers. The detour clears close-on-exec, which dup2 onto itself
         # does only since glibc 2.29.
-        inherited += [
-            (os.POSIX_SPAWN_DUP2, spec.arena_fd, top + 1),
-            (os.POSIX_SPAWN_DUP2, top + 1, spec.arena_fd),
-            (os.POSIX_SPAWN_CLOSE, top + 1),
-        ]
+        (os.POSIX_SPAWN_DUP2, spec.arena_fd, top + 1),
+        (os.POSIX_SPAWN_DUP2, top + 1, spec.arena_fd),
+        (os.POSIX_SPAWN_CLOSE, top + 1),
+    ]
     # Pass the current `sys.path`, since the launcher may have got it from anywhere.
     code = f"import sys; sys.path[:] = {sys.path!r}; from {fork_server.__name__} import main; main(sys.argv[1:])"
     command = [

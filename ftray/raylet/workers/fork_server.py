@@ -55,7 +55,6 @@ EXIT_POLL_MS = 20
 """The poll period for exiting workers."""
 ENDING = "ftray:ending"
 """The process name of a worker that has begun to exit."""
-_FDS = array("i")
 
 
 class Fork(msgspec.Struct, array_like=True, tag=1):
@@ -344,9 +343,9 @@ def receive(sock: system.Socket) -> tuple[bytes, tuple[int, ...]]:
 
     Not `socket.recv_fds`: it ignores its flags.
     """
-    flags = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
-    data, ancillary, _, _ = sock.recvmsg(MESSAGE_BYTES_MAX, socket.CMSG_SPACE(2 * _FDS.itemsize), flags)
     fds = array("i")
+    flags = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
+    data, ancillary, _, _ = sock.recvmsg(MESSAGE_BYTES_MAX, socket.CMSG_SPACE(2 * fds.itemsize), flags)
     for level, kind, content in ancillary:
         if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
             fds.frombytes(content[: len(content) - len(content) % fds.itemsize])
@@ -378,5 +377,4 @@ def run_fork_server(
 def main(arguments: list[str]) -> NoReturn:
     """Runs a replacement fork server, which is executed because the node can no longer fork safely."""
     fd, parent_pid, entry, start_type, arena_fd, log_path = arguments
-    kept = (int(arena_fd),) if int(arena_fd) >= 0 else ()
-    run_fork_server(int(fd), int(parent_pid), entry, start_type, kept, log_path)
+    run_fork_server(int(fd), int(parent_pid), entry, start_type, (int(arena_fd),), log_path)

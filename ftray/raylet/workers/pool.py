@@ -201,7 +201,9 @@ class WorkerPool:
         if worker is None:
             return None
         self._take_idle(worker)
-        self._make_busy(worker, job_id, dedicated, environment)
+        worker.state, worker.job_id, worker.environment = State.BUSY, job_id, environment
+        worker.dedicated, worker.blocked = dedicated, False
+        self._count_busy(worker, 1)
         return worker
 
     def request(
@@ -215,15 +217,11 @@ class WorkerPool:
                 self._launch_requests[token] = request
             self._task_requests += not dedicated
 
-    def cancel(self, token: Hashable) -> bool:
-        """Leaves the queue. False if the token is not in it."""
-        request = self._requests.pop(token, None)
-        if request is None:
-            return False
-        if request.python:
-            del self._launch_requests[token]
-        self._task_requests -= not request.dedicated
-        return True
+    def cancel(self, token: Hashable) -> None:
+        """Leaves the queue, if the token is in it."""
+        if (request := self._requests.pop(token, None)) is not None:
+            self._launch_requests.pop(token, None)
+            self._task_requests -= not request.dedicated
 
     def match(self) -> list[tuple[Hashable, Worker]]:
         """Assigns idle workers to requests, first come first served as far as jobs allow."""
@@ -419,14 +417,6 @@ class WorkerPool:
         if worker.state is State.IDLE:
             self._take_idle(worker)
         self._count_busy(worker, -1)
-
-    def _make_busy(self, worker: Worker, job_id: bytes, dedicated: bool, environment: str) -> None:
-        worker.state = State.BUSY
-        worker.job_id = job_id
-        worker.environment = environment
-        worker.dedicated = dedicated
-        worker.blocked = False
-        self._count_busy(worker, 1)
 
     def _count_busy(self, worker: Worker, change: int) -> None:
         """Updates the counts of owners and of workers that use a CPU for tasks."""

@@ -92,7 +92,7 @@ def test_files_rotate(tmp_path: Path) -> None:
 def test_a_file_that_cannot_be_written_costs_lines_only(tmp_path: Path) -> None:
     file = RotatedFile(str(tmp_path / "missing" / "w.out"), 10, 2)
     file.write(b"a\n")
-    assert file.failed == 1
+    assert file.sizes == []
 
 
 # --- the hub ----------------------------------------------------------------------------------------------------------
