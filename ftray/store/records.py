@@ -150,18 +150,15 @@ class ObjectRow(NamedTuple):
     """It has a file."""
 
 
-class Loan:
+class Loan(msgspec.Struct, eq=False):
     """Space in which a client stores objects without asking (`ledger.py`). Compared by identity."""
 
-    __slots__ = ("client", "end", "next", "offset")
-
-    def __init__(self, client: bytes, offset: int, first: int, end: int) -> None:
-        self.client = client
-        self.offset = offset
-        """Where its ledger is."""
-        self.next = first
-        """Where the next object begins. The space from here to `end` is one allocated block."""
-        self.end = end
+    client: bytes
+    offset: int
+    """Where its ledger is."""
+    next: int
+    """Where the next object begins. The space from here to `end` is one allocated block."""
+    end: int
 
 
 class StoredObject(msgspec.Struct, eq=False):

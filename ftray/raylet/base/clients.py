@@ -10,6 +10,8 @@ import enum
 from collections import OrderedDict, deque
 from typing import Any, Protocol
 
+import msgspec
+
 from ftray import system
 from ftray.wire.messages import Message, RegisterClient
 
@@ -24,17 +26,15 @@ class ClientLink(Protocol):
     def send(self, message: Message, payload: bytes = b"") -> None: ...
 
 
-class Job:
+class Job(msgspec.Struct, eq=False):
     """A job as this node knows it."""
 
-    __slots__ = ("cwd", "driver_id", "ended", "job_id", "namespace", "sys_path")
-
-    def __init__(
-        self, job_id: bytes, driver_id: bytes, namespace: str, sys_path: tuple[str, ...] = (), cwd: str = ""
-    ) -> None:
-        self.job_id, self.driver_id, self.namespace, self.sys_path = job_id, driver_id, namespace, sys_path
-        self.cwd = cwd
-        self.ended = False
+    job_id: bytes
+    driver_id: bytes
+    namespace: str
+    sys_path: tuple[str, ...] = ()
+    cwd: str = ""
+    ended: bool = False
 
 
 UNREPORTED_MAX = 2_048

@@ -25,9 +25,10 @@ import os
 import re
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
+
+import msgspec
 
 from ftray import system
 from ftray.raylet.base.clients import ClientLink
@@ -137,17 +138,16 @@ class LineSplitter:
             self.source = Source(name.decode("utf-8", "replace"), caller)
 
 
-class Stream:
+class Stream(msgspec.Struct, eq=False):
     """One pipe of a worker."""
 
-    __slots__ = ("fd", "file", "number", "opened", "splitter", "timer")
-
-    def __init__(self, number: int, fd: int, file: RotatedFile) -> None:
-        self.number, self.fd, self.file = number, fd, file
-        self.splitter = LineSplitter()
-        self.opened = ""
-        """The forwarded text of the unterminated line."""
-        self.timer: Timer | None = None
+    number: int
+    fd: int
+    file: RotatedFile
+    splitter: LineSplitter = msgspec.field(default_factory=LineSplitter)
+    opened: str = ""
+    """The forwarded text of the unterminated line."""
+    timer: Timer | None = None
 
 
 class WorkerLogs:
@@ -163,19 +163,15 @@ class WorkerLogs:
         self.tail: deque[str] = deque(maxlen=max(tail_lines, 0))
 
 
-class _Outlet:
+class _Outlet(msgspec.Struct, eq=False):
     """Lines queued for one driver."""
 
-    __slots__ = ("dropped", "lines", "link")
-
-    def __init__(self, link: ClientLink) -> None:
-        self.link = link
-        self.lines: list[Line] = []
-        self.dropped = 0
+    link: ClientLink
+    lines: list[Line] = []
+    dropped: int = 0
 
 
-@dataclass(slots=True)
-class _Held:
+class _Held(msgspec.Struct):
     """Lines for a calling job that is being looked up, each with the job that created the actor."""
 
     lines: list[tuple[bytes, Line]]

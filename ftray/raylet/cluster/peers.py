@@ -26,6 +26,8 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable
 from functools import partial
 
+import msgspec
+
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.health import Suspicion
 from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table
@@ -52,32 +54,28 @@ HELD_MESSAGES_MAX = 1_000
 _NOTHING_SENT = ResendBuffer()
 
 
-class Peer:
+class Peer(msgspec.Struct, eq=False):
     """A live peer node. Most peers of a large cluster are not linked, and must take little memory."""
 
-    __slots__ = (
-        "address", "failed_dials", "incarnation", "link", "needed_ms", "needs_us", "node_id", "of_driver",
-        "opening", "received_ms", "recent", "routine_exit", "told_needed",
-    )  # fmt: skip
-
-    def __init__(self, node_id: bytes, address: str, incarnation: int, of_driver: bool = False) -> None:
-        self.node_id, self.address, self.incarnation = node_id, address, incarnation
-        self.of_driver = of_driver
-        """It is a driver's private node."""
-        self.link: Link | None = None
-        """None while it is not open."""
-        self.opening = False
-        """It has just become linked, and nothing suggests that its link will fail to open."""
-        self.needed_ms = -math.inf
-        """When this node last needed it."""
-        self.needs_us = False
-        self.told_needed = False
-        """What this node's last report told it. If the links closed before that is withdrawn, it would redial."""
-        self.failed_dials = 0
-        self.routine_exit = False
-        """Set at its death: it was drained, or had no CPUs."""
-        self.received_ms = 0.0
-        self.recent = _NOTHING_SENT
+    node_id: bytes
+    address: str
+    incarnation: int
+    of_driver: bool = False
+    """It is a driver's private node."""
+    link: Link | None = None
+    """None while it is not open."""
+    opening: bool = False
+    """It has just become linked, and nothing suggests that its link will fail to open."""
+    needed_ms: float = -math.inf
+    """When this node last needed it."""
+    needs_us: bool = False
+    told_needed: bool = False
+    """What this node's last report told it. If the links closed before that is withdrawn, it would redial."""
+    failed_dials: int = 0
+    routine_exit: bool = False
+    """Set at its death: it was drained, or had no CPUs."""
+    received_ms: float = 0.0
+    recent: ResendBuffer = _NOTHING_SENT
 
 
 class ProxyLink:

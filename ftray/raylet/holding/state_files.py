@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
+import msgspec
+
 from ftray.gcs.files import Files
 from ftray.holding import file_format
 from ftray.holding.copies import Copy, Tag
@@ -32,17 +34,15 @@ SLACK_BYTES, GROWTH_MAX = 1 << 20, 3
 """A file is compacted when it exceeds this many times its state, plus the slack."""
 
 
-class _File:
-    __slots__ = ("busy", "copy", "length", "pending", "slot", "tag")
-
-    def __init__(self) -> None:
-        self.copy: Copy | None = None
-        """None: the file is to be removed."""
-        self.pending: list[Commit] = []
-        self.tag: Tag | None = None
-        """That of the file's header; None if the file must be replaced."""
-        self.length = self.slot = 0
-        self.busy = False
+class _File(msgspec.Struct, eq=False):
+    copy: Copy | None = None
+    """None: the file is to be removed."""
+    pending: list[Commit] = []
+    tag: Tag | None = None
+    """That of the file's header; None if the file must be replaced."""
+    length: int = 0
+    slot: int = 0
+    busy: bool = False
 
 
 class StateFiles:

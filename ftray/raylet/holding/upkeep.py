@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence, Set
 from functools import partial
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from ftray.backoff import Backoff
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state import replica_records as records
@@ -49,19 +51,16 @@ def replica_candidates(
     return tuple(addresses[each] for each in ranked[:CANDIDATES_MAX])
 
 
-class _Kept:
-    __slots__ = ("actor", "directory", "pause_ms", "repair", "repair_ms", "repaired_ms", "reviewing", "timer")
-
-    def __init__(self, directory: Directory) -> None:
-        self.directory = directory
-        self.actor: ActorRecord | None = None
-        self.timer: Timer | None = None
-        self.reviewing = False
-        self.pause_ms = REVIEW_MS.first
-        self.repair: Repair | None = None
-        self.repair_ms = 0.0
-        """No repair starts earlier."""
-        self.repaired_ms = -REPAIR_PAUSE_MS
+class _Kept(msgspec.Struct, eq=False):
+    directory: Directory
+    actor: ActorRecord | None = None
+    timer: Timer | None = None
+    reviewing: bool = False
+    pause_ms: float = REVIEW_MS.first
+    repair: Repair | None = None
+    repair_ms: float = 0.0
+    """No repair starts earlier."""
+    repaired_ms: float = -REPAIR_PAUSE_MS
 
 
 class Upkeep:

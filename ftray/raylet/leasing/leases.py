@@ -363,12 +363,12 @@ class Leases:
         """The scheduler has allocated a lease's resources: requests a worker for it."""
         owner = self._clients.owner(grant.client)
         retriable = owner is None or grant.class_id not in owner.not_retriable
-        lease = TaskLease(grant.lease_id, grant.client, grant.class_id, grant.job_id, retriable)
-        self.by_id[grant.lease_id] = lease
-        lease.num_cpus, lease.gpus = cpus_of(grant.resources), grant.gpus
-        lease.environment = self._setups.of_class(owner, grant.class_id)
-        key = pool_key(lease.environment, grant.gpus, lease.num_cpus) + self.devices_key(grant.lease_id)
-        python = lease.environment.python if lease.environment is not None else ""
+        cpus, environment = cpus_of(grant.resources), self._setups.of_class(owner, grant.class_id)
+        self.by_id[grant.lease_id] = TaskLease(
+            grant.lease_id, grant.client, grant.class_id, grant.job_id, retriable, cpus, grant.gpus, environment
+        )
+        key = pool_key(environment, grant.gpus, cpus) + self.devices_key(grant.lease_id)
+        python = environment.python if environment is not None else ""
         self.pool.request(grant.lease_id, grant.job_id, False, key, self._excluded(grant.client), python)
 
     def on_worker_not_started(self, lease_id: int, error: str) -> None:

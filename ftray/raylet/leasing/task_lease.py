@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import msgspec
+
 from ftray.raylet.runtime_envs.environments import Environment
 
 
@@ -22,19 +24,17 @@ def pool_key(environment: Environment | None, gpus: tuple[int, ...], num_cpus: f
     return f"{key} with GPUs {gpus}" if gpus else key
 
 
-class TaskLease:
+class TaskLease(msgspec.Struct, eq=False):
     """A lease, with its client and its worker (empty until one is found)."""
 
-    __slots__ = (
-        "class_id", "client_id", "environment", "gpus", "job_id", "lease_id", "num_cpus", "retriable", "worker_id",
-    )  # fmt: skip
-
-    def __init__(self, lease_id: int, client_id: bytes, class_id: int, job_id: bytes, retriable: bool = True) -> None:
-        self.lease_id, self.client_id, self.class_id, self.job_id = lease_id, client_id, class_id, job_id
-        self.worker_id = b""
-        self.retriable = retriable
-        """Its tasks may be retried if the memory monitor kills the worker."""
-        self.num_cpus = 0.0
-        self.gpus: tuple[int, ...] = ()
-        """Its device numbers."""
-        self.environment: Environment | None = None
+    lease_id: int
+    client_id: bytes
+    class_id: int
+    job_id: bytes
+    retriable: bool
+    """Its tasks may be retried if the memory monitor kills the worker."""
+    num_cpus: float
+    gpus: tuple[int, ...]
+    """Its device numbers."""
+    environment: Environment | None
+    worker_id: bytes = b""

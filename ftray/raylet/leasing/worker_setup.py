@@ -21,6 +21,8 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+import msgspec
+
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.ids import short
@@ -42,30 +44,25 @@ CAUSE_WAIT_MS = 500
 Resume = Callable[[Client, LeaseDemand], None]
 
 
-class ClassEnvironment:
+class ClassEnvironment(msgspec.Struct, eq=False):
     """The environment of one scheduling class of one client."""
 
-    __slots__ = ("environment", "held", "preparing", "text")
-
-    def __init__(self, environment: Environment, text: str) -> None:
-        self.environment, self.text = environment, text
-        self.held: LeaseDemand | None = None
-        """The demand that waits for the packages."""
-        self.preparing = False
+    environment: Environment
+    text: str
+    held: LeaseDemand | None = None
+    """The demand that waits for the packages."""
+    preparing: bool = False
 
 
-class Setup:
+class Setup(msgspec.Struct, eq=False):
     """A worker that is applying its environment."""
 
-    __slots__ = ("done", "environment", "lease", "timer", "worker_id")
-
-    def __init__(
-        self, worker_id: bytes, environment: Environment, done: Callable[[str], None], lease: TaskLease | None
-    ) -> None:
-        self.worker_id, self.environment, self.done = worker_id, environment, done
-        self.lease = lease
-        """None for an actor, whose death is handled elsewhere, or if the lease is no longer wanted."""
-        self.timer: Timer | None = None
+    worker_id: bytes
+    environment: Environment
+    done: Callable[[str], None]
+    lease: TaskLease | None
+    """None for an actor, whose death is handled elsewhere, or if the lease is no longer wanted."""
+    timer: Timer | None = None
 
 
 class WorkerSetups:

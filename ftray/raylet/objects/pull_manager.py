@@ -27,6 +27,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from ftray import system
@@ -93,45 +94,36 @@ class _InternalClient:
         self.send = on_reply
 
 
-class _Request:
+class _Request(msgspec.Struct, eq=False):
     """A wait for objects that are not all local. `done` is called when each has arrived or is lost."""
 
-    __slots__ = ("client", "done", "fetched", "lost", "missing")
-
-    def __init__(self, client: Client, done: Callable[[dict[bytes, PullFailure]], None]) -> None:
-        self.client = client
-        self.done = done
-        self.missing: dict[bytes, None] = {}
-        self.fetched: list[bytes] = []
-        """Copies that are here, and are held until the others have arrived."""
-        self.lost: dict[bytes, PullFailure] = {}
+    client: Client
+    done: Callable[[dict[bytes, PullFailure]], None]
+    missing: dict[bytes, None] = {}
+    fetched: list[bytes] = []
+    """Copies that are here, and are held until the others have arrived."""
+    lost: dict[bytes, PullFailure] = {}
 
 
-class _Receiving:
+class _Receiving(msgspec.Struct, eq=False):
     """An object being received into memory, which `readers` nodes read meanwhile. `held`: it is complete, and the
     last of them releases the pin of its creation."""
 
-    __slots__ = ("fetch", "held", "readers")
-
-    def __init__(self, fetch: Fetch) -> None:
-        self.fetch = fetch
-        self.readers = 0
-        self.held = False
+    fetch: Fetch
+    readers: int = 0
+    held: bool = False
 
 
-class _Sending:
+class _Sending(msgspec.Struct, eq=False):
     """An object being sent to another node. `arriving`: it is still being received here."""
 
-    __slots__ = ("arriving", "near", "object_id", "requesters")
+    object_id: bytes
+    requesters: Requesters
+    near: bool
+    arriving: _Receiving | None = None
 
-    def __init__(
-        self, object_id: bytes, requesters: Requesters, near: bool, arriving: _Receiving | None = None
-    ) -> None:
-        self.object_id = object_id
-        self.requesters = requesters
-        self.near = near
-        self.arriving = arriving
-        requesters.sends += not near
+    def __post_init__(self) -> None:
+        self.requesters.sends += not self.near
 
 
 def check_positions(positions: Collection[int], object_ids: tuple[bytes, ...]) -> None:

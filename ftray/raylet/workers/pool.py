@@ -36,6 +36,8 @@ import math
 from collections.abc import Collection, Hashable
 from typing import NamedTuple
 
+import msgspec
+
 from ftray.backoff import Backoff
 
 FAILURES_MAX = 5
@@ -61,25 +63,22 @@ class State(enum.IntEnum):
     KEEPING = 5
 
 
-class Worker:
+class Worker(msgspec.Struct, eq=False):
     """A worker process as the pool sees it."""
 
-    __slots__ = ("blocked", "dedicated", "environment", "job_id", "owns", "since_ms", "state", "worker_id")
-
-    def __init__(self, worker_id: bytes, now_ms: float) -> None:
-        self.worker_id = worker_id
-        self.state = State.STARTING
-        self.job_id = b""
-        """The job that it is permanently bound to; empty while it is fresh."""
-        self.environment = ""
-        """The key of its applied or pending runtime environment; meaningless while it is fresh."""
-        self.since_ms = now_ms
-        self.dedicated = False
-        """It is an actor, or about to become one."""
-        self.blocked = False
-        """It waits in `get` and has lent its CPU."""
-        self.owns = False
-        """It owns something that others need."""
+    worker_id: bytes
+    since_ms: float
+    state: State = State.STARTING
+    job_id: bytes = b""
+    """The job that it is permanently bound to; empty while it is fresh."""
+    environment: str = ""
+    """The key of its applied or pending runtime environment; meaningless while it is fresh."""
+    dedicated: bool = False
+    """It is an actor, or about to become one."""
+    blocked: bool = False
+    """It waits in `get` and has lent its CPU."""
+    owns: bool = False
+    """It owns something that others need."""
 
 
 class Request(NamedTuple):

@@ -35,21 +35,19 @@ DESCRIPTORS_SPARE = 8
 """For drivers, CLI clients and files."""
 
 
-class Process:
+class Process(msgspec.Struct, eq=False):
     """A worker process."""
 
-    __slots__ = ("err_r", "kill_reason", "logs", "out_r", "pid", "status", "worker_id")
-
-    def __init__(self, worker_id: bytes, out_r: int, err_r: int) -> None:
-        self.worker_id = worker_id
-        self.pid = 0
-        """0 until it is known to be forked."""
-        self.out_r, self.err_r = out_r, err_r
-        self.logs: WorkerLogs | None = None
-        self.status: int | None = None
-        """The exit code, or the negated signal number."""
-        self.kill_reason = ""
-        """Why this node killed it, if it did."""
+    worker_id: bytes
+    out_r: int
+    err_r: int
+    pid: int = 0
+    """0 until it is known to be forked."""
+    logs: WorkerLogs | None = None
+    status: int | None = None
+    """The exit code, or the negated signal number."""
+    kill_reason: str = ""
+    """Why this node killed it, if it did."""
 
     def stderr_tail(self) -> list[str]:
         """The last lines that it wrote to stderr."""
