@@ -142,7 +142,6 @@ class GcsHost:
         self.endpoints += [endpoint, *(each for each in host.endpoints() if each != endpoint)]
 
     def adopt_config(self, config: Config) -> None:
-        """Applies the cluster's settings."""
         if self.host is not None:
             self.host.server.config = config
 

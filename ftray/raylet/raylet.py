@@ -91,8 +91,6 @@ log = logging.getLogger("ftray.raylet")
 
 
 class Raylet:
-    """The components of one node."""
-
     def __init__(
         self, reactor: Reactor, services: Services, control: NodeControl, info: NodeInfo, gcs: GcsClient,
         arena: Arena, directory: HeadDirectory | None, forked: ForkServerProcess, fork_server_spec: ForkServerSpec,

@@ -24,8 +24,6 @@ GET, ARGUMENT, AHEAD = 0, 1, 2
 
 
 class Pull(msgspec.Struct, eq=False):
-    """A queued or running pull."""
-
     object_id: bytes
     size: int
     urgency: int

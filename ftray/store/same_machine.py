@@ -82,7 +82,6 @@ class Neighbour:
             _libc().memmove(target, self._address + offset, view.nbytes)
 
     def close(self) -> None:
-        """Unmaps the arena."""
         size, self._size = self._size, 0
         if size:
             _libc().munmap(self._address, size)

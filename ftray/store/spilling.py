@@ -71,8 +71,6 @@ RETRY_MS: Final = Backoff(100.0, 30_000.0)
 
 
 class Limits(NamedTuple):
-    """Thresholds and timeouts for spilling."""
-
     threshold_bytes: int
     """When more than this is only in memory, primaries are written in advance."""
     file_bytes_max: int
@@ -82,8 +80,6 @@ class Limits(NamedTuple):
 
 
 class Refusal(Enum):
-    """Why a creation was refused."""
-
     INVALID = "invalid"
     FULL = "full"
     DISK_FULL = "disk full"

@@ -481,7 +481,6 @@ class ObjectTable:
         )
 
     def rows(self) -> Iterator[ObjectRow]:
-        """Every object here, with its pins."""
         for entry in self._all():
             yield entry.row()
 

@@ -43,8 +43,6 @@ class Reply(NamedTuple):
 
 
 class WorkerQueries:
-    """The pending queries to local processes."""
-
     def __init__(self, reactor: Reactor, router: Router[Client]) -> None:
         self._reactor = reactor
         self._pending: PendingRequests[bytes | None, str] = PendingRequests()

@@ -27,8 +27,6 @@ class ClientLink(Protocol):
 
 
 class Job(msgspec.Struct, eq=False):
-    """A job as this node knows it."""
-
     job_id: bytes
     driver_id: bytes
     namespace: str
@@ -94,8 +92,6 @@ class Client:
 
 
 class Clients:
-    """All registered clients and known jobs."""
-
     def __init__(self) -> None:
         self.by_id: dict[bytes, Client] = {}
         """Local clients."""

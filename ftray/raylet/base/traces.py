@@ -28,7 +28,6 @@ class Traces:
         """Local objects of traced jobs -> the job, which the owner's free message does not name."""
 
     def begin(self, job_id: bytes, link: ClientLink) -> None:
-        """Starts sending the job's events to `link`."""
         self.jobs[job_id] = link
 
     def end(self, job_id: bytes) -> None:
@@ -53,7 +52,6 @@ class Traces:
             self.note(job_id, "object_freed", object=short_object(object_id))
 
     def on_worker_events(self, client: Client, message: TraceEvents) -> None:
-        """Forwards a worker's events."""
         if client.job_id in self.jobs:
             self._send(client.job_id, message.lines)
 

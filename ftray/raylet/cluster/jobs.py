@@ -39,8 +39,6 @@ class JobSettings(msgspec.Struct, array_like=True):
 
 
 class Jobs:
-    """Registers, looks up and finishes jobs."""
-
     def __init__(
         self, reactor: Reactor, info: NodeInfo, gcs: GcsClient, clients: Clients, peers: PeerNodes, logs: LogHub,
         traces: Traces,

@@ -194,7 +194,6 @@ class PeerNodes:
             peer.link.send(FromRemoteClient(client.worker_id, client.job_id, encode(message)))
 
     def broadcast(self, message: Message) -> None:
-        """Sends a message to the connected peers."""
         for peer in self.linked.values():
             if peer.link is not None:
                 peer.link.send(message)

@@ -90,8 +90,6 @@ class HostedActor:
 
 
 class Actors:
-    """The actors hosted on this node."""
-
     def __init__(
         self, reactor: Reactor, status: NodeStatus, gcs: GcsClient, clients: Clients, processes: Processes,
         exits: ExitRecords, environments: Environments, setups: WorkerSetups, leases: Leases,

@@ -51,8 +51,6 @@ BURST = 8
 
 
 class ClusterDemand:
-    """Tracks local clients' demand, and sends each node its share."""
-
     def __init__(
         self, reactor: Reactor, info: NodeInfo, status: NodeStatus, clients: Clients, traces: Traces, peers: PeerNodes,
         store: StoreService, leases: Leases, gcs: GcsClient, far: FarNodes,

@@ -43,8 +43,6 @@ IDLE_EXIT = "idle"
 
 
 class Leases:
-    """Grants, reclaims and ends this node's leases."""
-
     def __init__(
         self, reactor: Reactor, info: NodeInfo, status: NodeStatus, clients: Clients, traces: Traces,
         processes: Processes, pool: WorkerPool, scheduler: LeaseScheduler, pulls: PullManager, setups: WorkerSetups,

@@ -41,8 +41,6 @@ FAR_PERCENT = 30.0
 
 
 class MemoryMonitor:
-    """Polls memory usage, and kills a worker when it exceeds the threshold."""
-
     def __init__(
         self, reactor: Reactor, services: Services, clients: Clients, processes: Processes, leases: Leases,
         actors: Actors, supervisor: WorkerSupervisor,
@@ -56,9 +54,7 @@ class MemoryMonitor:
         self._reason = ""
         self._nothing_to_kill = False
         self._read_failed = False
-        """The last reading failed."""
         self.kills = 0
-        """The number of killed workers, for status."""
         self.last: Usage | None = None
 
     async def run(self) -> None:

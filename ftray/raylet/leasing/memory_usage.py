@@ -24,8 +24,6 @@ def process_bytes(pid: int) -> int:
 
 
 class MemoryGauge:
-    """Reads the usage of the tightest limit."""
-
     def __init__(self, limit_bytes: int) -> None:
         """`limit_bytes` applies to the sum of all workers; 0 for no limit."""
         self.limit_bytes = limit_bytes

@@ -66,8 +66,6 @@ class Setup(msgspec.Struct, eq=False):
 
 
 class WorkerSetups:
-    """Tracks demand that waits for packages, and workers that are applying an environment."""
-
     def __init__(
         self, reactor: Reactor, clients: Clients, processes: Processes, pool: WorkerPool, exits: ExitRecords,
         environments: Environments,

@@ -27,8 +27,6 @@ Done = Callable[[dict[bytes, Copy], set[bytes]], None]
 
 
 class CopySearches:
-    """The searches in progress on one node."""
-
     def __init__(self, reactor: Reactor) -> None:
         self._reactor = reactor
         self._pending: PendingRequests[ObjectsFound | None] = PendingRequests()

@@ -41,8 +41,6 @@ class Fetch(NamedTuple):
 
 
 class PartialObject:
-    """Receives one object and forwards its chunks."""
-
     def __init__(self, fetch: Fetch, arena: Arena, services: Services) -> None:
         self.fetch = fetch
         self.plan = Arrival(fetch.size, fetch.node_id)
@@ -112,7 +110,6 @@ class PartialObject:
         self._changed.unpark_all()
 
     def end(self, whole: bool) -> None:
-        """Ends the transfer in success or failure."""
         self.whole = whole
         self._changed.unpark_all()
 

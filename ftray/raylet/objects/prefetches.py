@@ -31,7 +31,6 @@ class Prefetches:
         """Unanswered requests, by node, then by local client and request number."""
 
     def on_request(self, client: Client, message: PrefetchObjects) -> None:
-        """Handles a local client's prefetch request."""
         node_id, peers = message.node_id, self._peers
         if node_id == self._node_id:
             self._prefetch(client, message)
@@ -58,7 +57,6 @@ class Prefetches:
             client.link.send(message)
 
     def on_node_death(self, node_id: bytes, why: str) -> None:
-        """Fails the dead node's pending requests."""
         for worker_id, request in self._open.pop(node_id, {}):
             self._clients.by_id[worker_id].link.send(ObjectsPrefetched(request, gone=why))
 

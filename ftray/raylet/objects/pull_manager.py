@@ -541,7 +541,6 @@ class PullManager:
             self._on_sent(event)
 
     def _on_requested(self, request: Requested) -> None:
-        """Handles another node's request for an object."""
         object_id = request.object_id
         arriving = self._arriving.get(object_id) if request.origin else None
         if arriving is not None:
@@ -557,7 +556,6 @@ class PullManager:
             self._store.pin(self._sender, PinObjects(request.number, (object_id,)))
 
     def _on_sent(self, sent: Sent) -> None:
-        """A transfer to another node has ended."""
         sending = self._sending.pop(sent.number)
         object_id = sending.object_id
         sending.requesters.sends -= not sending.near

@@ -30,12 +30,9 @@ BATCH_BYTES = 4 << 20
 
 
 class Done(NamedTuple):
-    """The result of a job."""
-
     job: Job
     checksum: int = 0
     error: str = ""
-    """The error, if any."""
     disk_full: bool = False
     """A write found the disk full."""
     damaged: bool = False

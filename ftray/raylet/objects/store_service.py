@@ -125,7 +125,6 @@ class StoreService:
         self._run_effects()
 
     def abort(self, client: Client, message: m.AbortObject) -> None:
-        """Discards an unsealed object."""
         try:
             self._store.abort(message.object_id, client.worker_id)
         except StoreError as error:
@@ -414,7 +413,6 @@ class StoreService:
                 client.link.send(m.StorePressure(effect.request))
 
     def damaged(self, object_id: bytes, why: str) -> None:
-        """Records that a spilled object's file is damaged."""
         self.table.damaged(object_id, why)
         self._run_effects()
 
@@ -488,7 +486,6 @@ class StoreService:
 
 
 def limits_of(config: Config, capacity_bytes: int) -> Limits:
-    """The spilling limits for a store of this size, from the settings."""
     percent = config.spill_threshold_percent
     threshold = int(capacity_bytes * percent / 100) if 0 <= percent <= 100 else capacity_bytes
     return Limits(threshold, config.spill_bytes_max, config.store_room_wait_ms)

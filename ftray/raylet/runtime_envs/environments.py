@@ -145,8 +145,6 @@ class Environment:
 
 
 class Environments:
-    """The node's cache of runtime environments and their parts."""
-
     def __init__(self, reactor: Reactor, services: Services, gcs: GcsClient, session_dir: str) -> None:
         self._reactor, self._services, self._gcs = reactor, services, gcs
         self.by_key: dict[str, Environment] = {}
@@ -176,11 +174,9 @@ class Environments:
         return environment
 
     def retain(self, environment: Environment) -> None:
-        """Adds a user."""
         environment.users += 1
 
     def drop(self, environment: Environment) -> None:
-        """Removes a user."""
         environment.users -= 1
         if environment.users:
             return

@@ -42,7 +42,6 @@ class Manifest(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def chunks(self) -> int:
-        """The number of chunks."""
         return -(-self.size_bytes // self.chunk_bytes)
 
 
@@ -52,7 +51,6 @@ def package_uri(data: bytes, suffix: str) -> str:
 
 
 def chunk_key(digest: bytes, number: int) -> bytes:
-    """The key of a chunk."""
     return digest + number.to_bytes(4, "big")
 
 

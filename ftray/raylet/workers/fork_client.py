@@ -34,8 +34,6 @@ CLOSE_MS = END_MS + 1_000
 
 
 class ForkServerSpec(NamedTuple):
-    """The arguments for starting a fork server."""
-
     arena_fd: int
     log_path: str
     entry: str
@@ -115,7 +113,6 @@ class ForkClient:
 
     @property
     def pid(self) -> int:
-        """The fork server's pid."""
         return self._process.pid
 
     def _watch(self) -> None:

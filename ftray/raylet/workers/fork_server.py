@@ -292,7 +292,6 @@ class ForkServer:
             system.kill(pid, signal.SIGTERM)
 
     def _kill_overdue(self) -> None:
-        """Kills workers that take too long to exit."""
         now = system.monotonic()
         for pid, asked in self._ending.items():
             passed_ms = (now - asked) * 1000.0

@@ -355,7 +355,6 @@ class WorkerPool:
         return found
 
     def late(self, now_ms: float, start_timeout_ms: float) -> list[bytes]:
-        """Workers that have exceeded the start timeout."""
         return [
             worker.worker_id
             for worker in self.workers.values()
@@ -368,7 +367,6 @@ class WorkerPool:
 
     @property
     def requests(self) -> int:
-        """The number of queued requests."""
         return len(self._requests)
 
     # --- internals ---------------------------------------------------------------------------------------------------

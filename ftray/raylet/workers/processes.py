@@ -36,8 +36,6 @@ DESCRIPTORS_SPARE = 8
 
 
 class Process(msgspec.Struct, eq=False):
-    """A worker process."""
-
     worker_id: bytes
     out_r: int
     err_r: int
