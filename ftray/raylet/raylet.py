@@ -91,8 +91,6 @@ log = logging.getLogger("ftray.raylet")
 
 
 class Raylet:
-    """The components of one node."""
-
     def __init__(
         self, reactor: Reactor, services: Services, control: NodeControl, info: NodeInfo, gcs: GcsClient,
         arena: Arena, directory: HeadDirectory | None, forked: ForkServerProcess, fork_server_spec: ForkServerSpec,
@@ -533,7 +531,7 @@ class Raylet:
         self.replicas.on_client_gone(client)
         self.store.on_client_gone(client, has_successor)
         self.copies.on_client_gone(client)
-        self.metrics.on_client_gone(client, reason)
+        self.metrics.on_client_gone(client)
 
     def _on_quarantine(self, reason: str) -> None:
         self.demand.set_avoided(self.info.node_id, reason)

@@ -1,6 +1,6 @@
 """The result types and per-object records of the object table.
 
-Role: pure data. `table.py` has the rules and re-exports these names.
+Role: pure data. `table.py` has the rules.
 """
 
 from __future__ import annotations
@@ -22,10 +22,9 @@ class StoreError(Exception):
 
 
 class Created(NamedTuple):
-    """Space allocated at `offset`, and the cached copies evicted for it."""
+    """Space allocated at `offset`."""
 
     offset: int
-    evicted: tuple[bytes, ...] = ()
 
 
 class CreatedFile(NamedTuple):
@@ -47,7 +46,7 @@ class Exists(NamedTuple):
 class Full(NamedTuple):
     """Out of space. In bytes: needed, total free, largest free block and evictable.
 
-    With `needed` above `capacity`, it will never fit. Evicting `evicted` did not help, because of fragmentation.
+    With `needed` above `capacity`, it will never fit.
     """
 
     needed: int
@@ -55,7 +54,6 @@ class Full(NamedTuple):
     biggest: int
     evictable: int
     capacity: int
-    evicted: tuple[bytes, ...] = ()
 
 
 class MemoryLocation(NamedTuple):
@@ -108,13 +106,6 @@ class OnDisk(Enum):
 ON_DISK: Final = OnDisk.ON_DISK
 
 
-class Dropped(NamedTuple):
-    """Cleanup after a dead client: its aborted creations and released objects."""
-
-    aborted: list[bytes]
-    released: list[bytes]
-
-
 class StoreStats(NamedTuple):
     """Bytes in memory, in whole pages: `used` is `pinned` (by clients or as primaries) and `evictable`."""
 
@@ -159,18 +150,15 @@ class ObjectRow(NamedTuple):
     """It has a file."""
 
 
-class Loan:
+class Loan(msgspec.Struct, eq=False):
     """Space in which a client stores objects without asking (`ledger.py`). Compared by identity."""
 
-    __slots__ = ("client", "end", "next", "offset")
-
-    def __init__(self, client: bytes, offset: int, first: int, end: int) -> None:
-        self.client = client
-        self.offset = offset
-        """Where its ledger is."""
-        self.next = first
-        """Where the next object begins. The space from here to `end` is one allocated block."""
-        self.end = end
+    client: bytes
+    offset: int
+    """Where its ledger is."""
+    next: int
+    """Where the next object begins. The space from here to `end` is one allocated block."""
+    end: int
 
 
 class StoredObject(msgspec.Struct, eq=False):

@@ -37,7 +37,7 @@ import msgspec
 
 from ftray.backoff import Backoff
 from ftray.store.fair_queue import FairQueue
-from ftray.store.table import (
+from ftray.store.records import (
     ON_DISK,
     UNSEALED,
     Created,
@@ -49,9 +49,9 @@ from ftray.store.table import (
     Loan,
     Lost,
     MemoryLocation,
-    ObjectTable,
     StoreError,
 )
+from ftray.store.table import ObjectTable
 
 WRITES_MAX: Final = 4
 """Concurrent jobs per lane: enough to keep it busy, few enough that decisions do not go stale."""
@@ -71,8 +71,6 @@ RETRY_MS: Final = Backoff(100.0, 30_000.0)
 
 
 class Limits(NamedTuple):
-    """Thresholds and timeouts for spilling."""
-
     threshold_bytes: int
     """When more than this is only in memory, primaries are written in advance."""
     file_bytes_max: int
@@ -82,8 +80,6 @@ class Limits(NamedTuple):
 
 
 class Refusal(Enum):
-    """Why a creation was refused."""
-
     INVALID = "invalid"
     FULL = "full"
     DISK_FULL = "disk full"
@@ -229,7 +225,7 @@ class SpillingStore:
             outcome: Outcome | None = self._try_create(creation)
             if outcome is None and size > self.table.capacity_bytes:
                 outcome = self._try_file(creation, now_ms)
-                if outcome is None and self._can_never_fit(full := self._full_for(size)):
+                if outcome is None and self._can_never_fit(full := self.table.full_for(size)):
                     outcome = self._refuse(full)
             if outcome is not None:
                 self._answer_creation(creation, outcome)
@@ -257,10 +253,6 @@ class SpillingStore:
                     pinned[object_id] = found
                     left -= found.size
         return pinned
-
-    def file_failed(self, disk_full: bool, text: str, now_ms: float) -> None:
-        """A client could not write a file, whose creation it has aborted."""
-        self._failed(disk_full, text, now_ms)
 
     def seal(self, object_id: bytes, client: bytes, checksum: int = 0) -> None:
         """Seals a written object. Raises StoreError if the client is not writing it."""
@@ -302,12 +294,12 @@ class SpillingStore:
         given_up = [creation.object_id for creation in self._creations.drop(client)]
         for request in self._pending.pop(client, ()):
             request.dead = True
-        dropped = self.table.drop_client(client)
+        aborted = self.table.drop_client(client)
         self._answered(client)
         owned = self.table.owned_by(client) if not has_successor else []
         for object_id in owned:
             self.table.free(object_id)
-        for object_id in (*dropped.aborted, *owned, *given_up):
+        for object_id in (*aborted, *owned, *given_up):
             self._wake(object_id)
 
     # --- disk events -------------------------------------------------------------------------------------------------
@@ -322,7 +314,7 @@ class SpillingStore:
         """A write failed and left no file."""
         self._writes -= 1
         self.table.spill_failed(number)
-        self._failed(disk_full, text, now_ms)
+        self.file_failed(disk_full, text, now_ms)
 
     def read(self, number: int) -> None:
         """A restore is complete."""
@@ -425,7 +417,7 @@ class SpillingStore:
         for client, creation in self._creations.heads():
             outcome: Outcome | None = self._try_create(creation)
             if outcome is None:
-                full = self._full_for(creation.size)
+                full = self.table.full_for(creation.size)
                 if full.needed <= full.capacity:
                     self._short = True
                     if self._spilling_suffices(full):
@@ -464,9 +456,8 @@ class SpillingStore:
 
     def _refuse(self, full: Full) -> Refused:
         """The cause is always the disk, since objects that do not fit in memory go there."""
-        most = self.limits.file_bytes_max
-        if most and self.table.file_bytes + full.needed > most:
-            return Refused(Refusal.DISK_FULL, full, _over(most))
+        if self._over_limit(full.needed):
+            return Refused(Refusal.DISK_FULL, full, _over(self.limits.file_bytes_max))
         return Refused(Refusal.DISK_FULL if self._disk_full else Refusal.FULL, full, self._disk_text)
 
     def _can_never_fit(self, full: Full) -> bool:
@@ -496,12 +487,6 @@ class SpillingStore:
             return _Lane.SERVED
         return _Lane.IDLE
 
-    def _full_for(self, size: int) -> Full:
-        stats = self.table.stats()
-        allocated_bytes = self.table.rounded(size)
-        free = stats.capacity_bytes - stats.used_bytes
-        return Full(allocated_bytes, free, stats.biggest_free_bytes, stats.evictable_bytes, stats.capacity_bytes)
-
     def _spilling_suffices(self, full: Full) -> bool:
         """Whether spilling alone will free enough space."""
         moving = self.table.spillable_bytes + self.table.spilling_bytes
@@ -525,14 +510,15 @@ class SpillingStore:
                 return
             if self._over_limit(size):
                 table.postpone_spill()
-                self._failed(True, _over(self.limits.file_bytes_max), now_ms)
+                self.file_failed(True, _over(self.limits.file_bytes_max), now_ms)
                 return
             job = table.begin_spill()
             assert job is not None
             self._writes += 1
             self._effects.append(Move(job))
 
-    def _failed(self, disk_full: bool, text: str, now_ms: float) -> None:
+    def file_failed(self, disk_full: bool, text: str, now_ms: float) -> None:
+        """A file could not be written, by the store or by a client that has then aborted its creation."""
         self._retry_ms = now_ms + RETRY_MS.pause(self._failures)
         self._failures += 1
         self._disk_full, self._disk_text = disk_full, text
@@ -565,7 +551,7 @@ class SpillingStore:
             self._futile = False
 
     def _reclaimable_bytes(self) -> int:
-        """Free or reclaimable bytes."""
+        """Including the free ones."""
         return self.table.capacity_bytes - self.table.unevictable_bytes + self.table.spillable_bytes
 
     # --- readers -----------------------------------------------------------------------------------------------------
@@ -575,10 +561,7 @@ class SpillingStore:
         found = self.table.pin(object_id, request.client)
         if found is ON_DISK and self.table.owner_of_copy(object_id) is not None:
             # A copy on disk lasts only while it is pinned, so it cannot wait for a restore.
-            place = self.table.pin_file(object_id, request.client)
-            if place is not None:
-                self.read_direct_bytes_total += place.size
-                request.results[position] = place
+            if self._pin_file(request, position, object_id):
                 return True
         if found is not ON_DISK and found is not UNSEALED:
             request.results[position] = found
@@ -589,6 +572,12 @@ class SpillingStore:
             self._restores[object_id] = size
             self._restore_bytes += size
         return False
+
+    def _pin_file(self, request: _PinRequest, position: int, object_id: bytes) -> bool:
+        place = request.results[position] = self.table.pin_file(object_id, request.client)
+        if place is not None:
+            self.read_direct_bytes_total += place.size
+        return place is not None
 
     def _count_answered(self, request: _PinRequest) -> None:
         request.left -= 1
@@ -610,10 +599,5 @@ class SpillingStore:
         for request, position in self._waiters.pop(object_id, ()):
             if request.dead:
                 continue
-            place = self.table.pin_file(object_id, request.client)
-            if place is not None:
-                self.read_direct_bytes_total += place.size
-                request.results[position] = place
-                self._count_answered(request)
-            elif self._try_pin(request, position, object_id):
+            if self._pin_file(request, position, object_id) or self._try_pin(request, position, object_id):
                 self._count_answered(request)

@@ -39,8 +39,6 @@ class JobSettings(msgspec.Struct, array_like=True):
 
 
 class Jobs:
-    """Registers, looks up and finishes jobs."""
-
     def __init__(
         self, reactor: Reactor, info: NodeInfo, gcs: GcsClient, clients: Clients, peers: PeerNodes, logs: LogHub,
         traces: Traces,
@@ -109,9 +107,10 @@ class Jobs:
         """Finishes the driver's job. The cause counts only if it did not announce its exit."""
         if driver.job_id in self._clients.jobs:
             cause = cause if driver.exit_reason is None else None
-            self._gcs.command(FinishJob(driver.job_id, cause), _ignored)
+            # A refusal means that the GCS knows it already.
+            self._gcs.command(FinishJob(driver.job_id, cause), lambda result: None)
             if cause is not None:
-                self._gcs.command(WorkerDied(driver.worker_id, self._info.node_id, cause), _ignored)
+                self._gcs.command(WorkerDied(driver.worker_id, self._info.node_id, cause), lambda result: None)
             self.end(driver.job_id)
 
     # --- jobs of other nodes -----------------------------------------------------------------------------------------
@@ -173,19 +172,12 @@ class Jobs:
         self.on_job_ended.emit(job_id)
 
     def on_gcs_connected(self) -> None:
-        """Rechecks remote jobs, since announcements were lost while disconnected."""
+        """Rechecks remote jobs, since announcements were lost while disconnected. The next connection retries."""
         for job in self._clients.jobs.values():
             if not job.ended and job.driver_id not in self._clients.by_id:
-                self._gcs.read(Table.JOBS, job.job_id, partial(self._on_record, job.job_id), on_error=_no_answer)
+                on_record = partial(self._on_record, job.job_id)
+                self._gcs.read(Table.JOBS, job.job_id, on_record, on_error=lambda code, text: None)
 
     def _on_record(self, job_id: bytes, record: Record | None) -> None:
         if not isinstance(record, JobRecord) or record.state is JobState.FINISHED:
             self.end(job_id)
-
-
-def _ignored(result: Result) -> None:
-    """A refusal means that the GCS knows it already."""
-
-
-def _no_answer(code: str, text: str) -> None:
-    """The next connection retries."""

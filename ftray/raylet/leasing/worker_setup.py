@@ -21,6 +21,8 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+import msgspec
+
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.ids import short
@@ -42,35 +44,28 @@ CAUSE_WAIT_MS = 500
 Resume = Callable[[Client, LeaseDemand], None]
 
 
-class ClassEnvironment:
+class ClassEnvironment(msgspec.Struct, eq=False):
     """The environment of one scheduling class of one client."""
 
-    __slots__ = ("environment", "held", "preparing", "text")
-
-    def __init__(self, environment: Environment, text: str) -> None:
-        self.environment, self.text = environment, text
-        self.held: LeaseDemand | None = None
-        """The demand that waits for the packages."""
-        self.preparing = False
+    environment: Environment
+    text: str
+    held: LeaseDemand | None = None
+    """The demand that waits for the packages."""
+    preparing: bool = False
 
 
-class Setup:
+class Setup(msgspec.Struct, eq=False):
     """A worker that is applying its environment."""
 
-    __slots__ = ("done", "environment", "lease", "timer", "worker_id")
-
-    def __init__(
-        self, worker_id: bytes, environment: Environment, done: Callable[[str], None], lease: TaskLease | None
-    ) -> None:
-        self.worker_id, self.environment, self.done = worker_id, environment, done
-        self.lease = lease
-        """None for an actor, whose death is handled elsewhere, or if the lease is no longer wanted."""
-        self.timer: Timer | None = None
+    worker_id: bytes
+    environment: Environment
+    done: Callable[[str], None]
+    lease: TaskLease | None
+    """None for an actor, whose death is handled elsewhere, or if the lease is no longer wanted."""
+    timer: Timer | None = None
 
 
 class WorkerSetups:
-    """Tracks demand that waits for packages, and workers that are applying an environment."""
-
     def __init__(
         self, reactor: Reactor, clients: Clients, processes: Processes, pool: WorkerPool, exits: ExitRecords,
         environments: Environments,
@@ -97,9 +92,8 @@ class WorkerSetups:
             except ValueError as error:
                 self.fail(client, demand.class_id, str(error))
                 return False
-            known = self.classes.setdefault(client, {})[demand.class_id] = ClassEnvironment(
-                environment, demand.environment
-            )
+            known = ClassEnvironment(environment, demand.environment)
+            self.classes.setdefault(client, {})[demand.class_id] = known
         before = known.held
         if before is not None and demand.resources is None:
             demand.resources = before.resources
@@ -172,11 +166,8 @@ class WorkerSetups:
         """Detaches the setups of this class from their leases, and returns these. `done` gets worker id and error."""
         leases = []
         for setup in self._setups.values():
-            if setup.lease is not None and (setup.lease.client_id, setup.lease.class_id) == (
-                client.worker_id,
-                class_id,
-            ):
-                leases.append(setup.lease)
+            if (lease := setup.lease) is not None and (lease.client_id, lease.class_id) == (client.worker_id, class_id):
+                leases.append(lease)
                 setup.lease, setup.done = None, partial(done, setup.worker_id)
         return leases
 

@@ -21,8 +21,8 @@ import trio
 
 from ftray.raylet.base.services import Services
 from ftray.store.arena import Arena
+from ftray.store.records import Job
 from ftray.store.spill_io import FULL_ERRORS, SpillDamagedError, SpillStoppedError, read_file, unlink_file, write_file
-from ftray.store.table import Job
 from ftray.wire.threads import NoThreadError
 
 BATCH_BYTES = 4 << 20
@@ -30,12 +30,9 @@ BATCH_BYTES = 4 << 20
 
 
 class Done(NamedTuple):
-    """The result of a job."""
-
     job: Job
     checksum: int = 0
     error: str = ""
-    """The error, if any."""
     disk_full: bool = False
     """A write found the disk full."""
     damaged: bool = False

@@ -33,6 +33,7 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.objects.spill_files import Done, SpillFiles
 from ftray.store.arena import Arena
 from ftray.store.ledger import LEDGER_BYTES, RECORDS_MAX, Ledger
+from ftray.store.records import Created, CreatedFile, Exists, FileLocation, Loan, Lost, MemoryLocation, StoreError
 from ftray.store.spilling import (
     AskPinningClients,
     CreateAnswer,
@@ -45,7 +46,6 @@ from ftray.store.spilling import (
     SpillingStore,
     Unlink,
 )
-from ftray.store.table import Created, CreatedFile, Exists, FileLocation, Loan, Lost, MemoryLocation, StoreError
 from ftray.wire import messages as m
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED, LoanTerms
@@ -125,7 +125,6 @@ class StoreService:
         self._run_effects()
 
     def abort(self, client: Client, message: m.AbortObject) -> None:
-        """Discards an unsealed object."""
         try:
             self._store.abort(message.object_id, client.worker_id)
         except StoreError as error:
@@ -210,7 +209,7 @@ class StoreService:
     def hold_copy(self, client: Client, object_id: bytes) -> bool:
         """Pins a copy where it is, in memory or on disk, so that it is not evicted. False if it is absent, or is the
         primary, which is never evicted."""
-        table = self._store.table
+        table = self.table
         if object_id not in table or table.owner_of_copy(object_id) is None:
             return False
         self._clients[client.worker_id] = client
@@ -414,7 +413,6 @@ class StoreService:
                 client.link.send(m.StorePressure(effect.request))
 
     def damaged(self, object_id: bytes, why: str) -> None:
-        """Records that a spilled object's file is damaged."""
         self.table.damaged(object_id, why)
         self._run_effects()
 
@@ -451,8 +449,7 @@ class StoreService:
     @property
     def used_share(self) -> float:
         """The fraction of memory that evicting copies cannot free."""
-        table = self._store.table
-        return table.unevictable_bytes / table.capacity_bytes
+        return self.table.unevictable_bytes / self.table.capacity_bytes
 
     # --- for the CLI --------------------------------------------------------------------------------------------------
 
@@ -470,7 +467,7 @@ class StoreService:
 
     def capacity_and_free(self) -> tuple[int, int]:
         """In bytes. Copies that can be evicted count as free."""
-        stats = self._store.table.stats()
+        stats = self.table.stats()
         return stats.capacity_bytes, stats.capacity_bytes - stats.pinned_bytes
 
     def rows(self) -> list[dict[str, Any]]:
@@ -489,7 +486,6 @@ class StoreService:
 
 
 def limits_of(config: Config, capacity_bytes: int) -> Limits:
-    """The spilling limits for a store of this size, from the settings."""
     percent = config.spill_threshold_percent
     threshold = int(capacity_bytes * percent / 100) if 0 <= percent <= 100 else capacity_bytes
     return Limits(threshold, config.spill_bytes_max, config.store_room_wait_ms)

@@ -36,6 +36,8 @@ import math
 from collections.abc import Collection, Hashable
 from typing import NamedTuple
 
+import msgspec
+
 from ftray.backoff import Backoff
 
 FAILURES_MAX = 5
@@ -61,25 +63,22 @@ class State(enum.IntEnum):
     KEEPING = 5
 
 
-class Worker:
+class Worker(msgspec.Struct, eq=False):
     """A worker process as the pool sees it."""
 
-    __slots__ = ("blocked", "dedicated", "environment", "job_id", "owns", "since_ms", "state", "worker_id")
-
-    def __init__(self, worker_id: bytes, now_ms: float) -> None:
-        self.worker_id = worker_id
-        self.state = State.STARTING
-        self.job_id = b""
-        """The job that it is permanently bound to; empty while it is fresh."""
-        self.environment = ""
-        """The key of its applied or pending runtime environment; meaningless while it is fresh."""
-        self.since_ms = now_ms
-        self.dedicated = False
-        """It is an actor, or about to become one."""
-        self.blocked = False
-        """It waits in `get` and has lent its CPU."""
-        self.owns = False
-        """It owns something that others need."""
+    worker_id: bytes
+    since_ms: float
+    state: State = State.STARTING
+    job_id: bytes = b""
+    """The job that it is permanently bound to; empty while it is fresh."""
+    environment: str = ""
+    """The key of its applied or pending runtime environment; meaningless while it is fresh."""
+    dedicated: bool = False
+    """It is an actor, or about to become one."""
+    blocked: bool = False
+    """It waits in `get` and has lent its CPU."""
+    owns: bool = False
+    """It owns something that others need."""
 
 
 class Request(NamedTuple):
@@ -201,7 +200,9 @@ class WorkerPool:
         if worker is None:
             return None
         self._take_idle(worker)
-        self._make_busy(worker, job_id, dedicated, environment)
+        worker.state, worker.job_id, worker.environment = State.BUSY, job_id, environment
+        worker.dedicated, worker.blocked = dedicated, False
+        self._count_busy(worker, 1)
         return worker
 
     def request(
@@ -215,15 +216,11 @@ class WorkerPool:
                 self._launch_requests[token] = request
             self._task_requests += not dedicated
 
-    def cancel(self, token: Hashable) -> bool:
-        """Leaves the queue. False if the token is not in it."""
-        request = self._requests.pop(token, None)
-        if request is None:
-            return False
-        if request.python:
-            del self._launch_requests[token]
-        self._task_requests -= not request.dedicated
-        return True
+    def cancel(self, token: Hashable) -> None:
+        """Leaves the queue, if the token is in it."""
+        if (request := self._requests.pop(token, None)) is not None:
+            self._launch_requests.pop(token, None)
+            self._task_requests -= not request.dedicated
 
     def match(self) -> list[tuple[Hashable, Worker]]:
         """Assigns idle workers to requests, first come first served as far as jobs allow."""
@@ -358,7 +355,6 @@ class WorkerPool:
         return found
 
     def late(self, now_ms: float, start_timeout_ms: float) -> list[bytes]:
-        """Workers that have exceeded the start timeout."""
         return [
             worker.worker_id
             for worker in self.workers.values()
@@ -371,7 +367,6 @@ class WorkerPool:
 
     @property
     def requests(self) -> int:
-        """The number of queued requests."""
         return len(self._requests)
 
     # --- internals ---------------------------------------------------------------------------------------------------
@@ -419,14 +414,6 @@ class WorkerPool:
         if worker.state is State.IDLE:
             self._take_idle(worker)
         self._count_busy(worker, -1)
-
-    def _make_busy(self, worker: Worker, job_id: bytes, dedicated: bool, environment: str) -> None:
-        worker.state = State.BUSY
-        worker.job_id = job_id
-        worker.environment = environment
-        worker.dedicated = dedicated
-        worker.blocked = False
-        self._count_busy(worker, 1)
 
     def _count_busy(self, worker: Worker, change: int) -> None:
         """Updates the counts of owners and of workers that use a CPU for tasks."""
