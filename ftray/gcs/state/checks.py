@@ -9,7 +9,7 @@ import math
 
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.store import Store
-from ftray.gcs.state.tables import Code
+from ftray.gcs.state.tables import Code, JobRecord, JobState
 
 ID_BYTES = 16
 NAME_CHARS_MAX = 1_000
@@ -37,6 +37,20 @@ def check_owner(store: Store, worker_id: bytes, node_id: bytes) -> None:
     if not store.node_alive(node_id):
         where = f"node {node_id.hex()}, which is not a live member"
         raise Refusal(Code.OWNER_DIED, f"worker {worker_id.hex()} is on {where}")
+
+
+def known_job(store: Store, job_id: bytes) -> JobRecord:
+    job = store.jobs.get(job_id)
+    if job is None:
+        raise Refusal(Code.NOT_FOUND, f"no job {job_id.hex()} is known")
+    return job
+
+
+def check_may_create(store: Store, job_id: bytes, worker_id: bytes | None) -> None:
+    """A finished job creates no actors or placement groups, except through an actor that has outlived it."""
+    job = known_job(store, job_id)
+    if job.state is JobState.FINISHED and (worker_id is None or store.actor_in(worker_id) is None):
+        raise Refusal(Code.ENDED, f"job {job_id.hex()} has finished{because(job.cause)}")
 
 
 def check_not_draining(store: Store, node_id: bytes) -> None:

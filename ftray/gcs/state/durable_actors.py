@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ftray.gcs.state import replica_records as records
-from ftray.gcs.state.commands import ActorDied, DeathCauseRecord, KvDelete
+from ftray.gcs.state.commands import ActorDied, KvDelete
 from ftray.gcs.state.effects import Effect, Submit
 from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.state import GcsState
@@ -67,7 +67,6 @@ class DurableActors:
                 self._on_key(key, True)
 
     def on_changes(self, changes: Iterable[Change]) -> None:
-        """The tables have changed."""
         for change in changes:
             if change.table is Table.KV:
                 if change.key.startswith(records.PREFIX):
@@ -111,7 +110,7 @@ class DurableActors:
             return []
         store = state.store
         return [
-            Submit(ActorDied(actor.actor_id, actor.incarnation, _cause(actor)))
+            Submit(ActorDied(actor.actor_id, actor.incarnation, actor.death(SUSPECT)))
             for node_id in suspects
             for actor in store.actors_on(node_id)
             if actor.actor_id in self._keys
@@ -132,9 +131,3 @@ class DurableActors:
             and (each.on_disk or (store.node_alive(each.node_id) and each.node_id not in suspects))
             for each in replicas.members
         )
-
-
-def _cause(actor: ActorRecord) -> DeathCauseRecord:
-    return DeathCauseRecord(
-        actor.node_id.hex(), actor.pid, actor.worker_id.hex(), what=actor.class_name, reason=SUSPECT
-    )

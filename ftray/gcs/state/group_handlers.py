@@ -21,6 +21,7 @@ from ftray.gcs.state.checks import (
     Value,
     because,
     check_id,
+    check_may_create,
     check_name,
     check_not_draining,
     check_owner,
@@ -36,7 +37,6 @@ from ftray.gcs.state.tables import (
     DeathKind,
     GroupRecord,
     GroupState,
-    JobState,
     Strategy,
 )
 from ftray.ids import BUNDLE
@@ -80,13 +80,7 @@ def create_group(store: Store, command: c.CreateGroup) -> Value:
         maker = store.actor_in(command.owner_worker_id)
         if maker is not None and maker.job_id != command.job_id:
             raise Refusal(Code.INVALID, f"actor {maker.actor_id.hex()} is not of job {command.job_id.hex()}")
-    job = store.jobs.get(command.job_id)
-    if job is None:
-        raise Refusal(Code.NOT_FOUND, f"no job {command.job_id.hex()} is known")
-    if job.state is JobState.FINISHED:
-        # A detached actor outlives its job, and may still create groups.
-        if maker is None:
-            raise Refusal(Code.ENDED, f"job {command.job_id.hex()} has finished{because(job.cause)}")
+    check_may_create(store, command.job_id, command.owner_worker_id)
     store.put(
         GroupRecord(
             command.group_id,
@@ -104,7 +98,7 @@ def create_group(store: Store, command: c.CreateGroup) -> Value:
     return command.group_id
 
 
-def group_placing(store: Store, command: c.GroupPlacing) -> Value:
+def group_placing(store: Store, command: c.GroupPlacing) -> None:
     group = _group(store, command.group_id, command.attempt)
     if group.state is GroupState.PREPARING:
         if all(
@@ -113,7 +107,7 @@ def group_placing(store: Store, command: c.GroupPlacing) -> Value:
             and group.bundles[index].attempt == command.attempt
             for index, node_id in command.nodes.items()
         ):
-            return None
+            return
         raise Refusal(Code.ILLEGAL, f"placement group {group.group_id.hex()} has been placed otherwise")
     if group.leftovers:
         left = group.leftovers[0]
@@ -133,22 +127,15 @@ def group_placing(store: Store, command: c.GroupPlacing) -> Value:
     if wrong:
         raise Refusal(Code.INVALID, wrong)
     store.put(groups.placed(group, command.nodes))
-    return None
 
 
-def bundles_prepared(store: Store, command: c.BundlesPrepared) -> Value:
+def bundles_prepared(store: Store, command: c.BundlesPrepared) -> None:
     group, bundles = _held(store, command.group_id, command.attempt, command.node_id)
     if bundles[0].state is BundleState.PREPARING:
         store.put(groups.prepared(group, command.node_id))
-    return None
 
 
-def bundles_refused(store: Store, command: c.BundlesRefused) -> Value:
-    _gone(store, command.group_id, command.attempt, command.node_id, command.reason)
-    return None
-
-
-def bundles_committed(store: Store, command: c.BundlesCommitted) -> Value:
+def bundles_committed(store: Store, command: c.BundlesCommitted) -> None:
     group, bundles = _held(store, command.group_id, command.attempt, command.node_id)
     if bundles[0].state in groups.UNDECIDED:
         raise Refusal(
@@ -156,30 +143,40 @@ def bundles_committed(store: Store, command: c.BundlesCommitted) -> Value:
         )
     if bundles[0].state is BundleState.COMMITTING:
         store.put(groups.committed(group, command.node_id, command.attempt))
-    return None
 
 
-def bundles_returned(store: Store, command: c.BundlesReturned) -> Value:
-    _gone(store, command.group_id, command.attempt, command.node_id, command.reason)
-    return None
+def bundles_gone(store: Store, command: c.BundlesRefused | c.BundlesReturned) -> None:
+    """The node holds nothing of the attempt: its bundles were returned or lost."""
+    group_id, attempt, node_id = command.group_id, command.attempt, command.node_id
+    group = _known(store, group_id)
+    if any((left.node_id, left.attempt) == (node_id, attempt) for left in group.leftovers):
+        store.put(groups.returned(group, node_id, attempt))
+        return
+    if not _bundles(group, attempt, node_id):
+        raise Refusal(
+            Code.STALE_INCARNATION,
+            f"placement group {group_id.hex()} has no bundle of attempt {attempt} on node {node_id.hex()}",
+        )
+    cause = failures.shortened(DeathCauseRecord(node_id=node_id.hex(), what="placement group", reason=command.reason))
+    store.put(
+        groups.lost(
+            group, lambda bundle: (bundle.node_id, bundle.attempt) == (node_id, attempt), cause, store.node_alive
+        )
+    )
 
 
-def remove_group(store: Store, command: c.RemoveGroup) -> Value:
-    group = _known(store, command.group_id)
-    if group.state is not GroupState.REMOVED:
-        cause = DeathCauseRecord(what="placement group", reason=command.reason or "removed by request")
-        failures.end_group(store, group, DeathKind.REMOVED, failures.shortened(cause))
-    return None
+def remove_group(store: Store, command: c.RemoveGroup) -> None:
+    cause = DeathCauseRecord(what="placement group", reason=command.reason or "removed by request")
+    failures.end_group(store, _known(store, command.group_id), DeathKind.REMOVED, failures.shortened(cause))
 
 
-def group_infeasible(store: Store, command: c.GroupInfeasible) -> Value:
+def group_infeasible(store: Store, command: c.GroupInfeasible) -> None:
     group = _group(store, command.group_id, command.attempt)
     if group.state not in groups.WAITING_GROUP:
         raise Refusal(Code.STALE_INCARNATION, "the placement group has been placed since that was found")
     missing = command.missing[: failures.CAUSE_CHARS_MAX]
     if group.missing != missing:
         store.put(replace(group, missing=missing))
-    return None
 
 
 # --- checks ---------------------------------------------------------------------------------------------------------
@@ -262,34 +259,14 @@ def _held(store: Store, group_id: bytes, attempt: int, node_id: bytes) -> tuple[
     return group, bundles
 
 
-def _gone(store: Store, group_id: bytes, attempt: int, node_id: bytes, reason: str) -> None:
-    """The node holds nothing of the attempt: its bundles were returned or lost."""
-    group = _known(store, group_id)
-    if any((left.node_id, left.attempt) == (node_id, attempt) for left in group.leftovers):
-        store.put(groups.returned(group, node_id, attempt))
-        return
-    if not _bundles(group, attempt, node_id):
-        raise Refusal(
-            Code.STALE_INCARNATION,
-            f"placement group {group_id.hex()} has no bundle of attempt {attempt} on node {node_id.hex()}",
-        )
-    cause = DeathCauseRecord(node_id=node_id.hex(), what="placement group", reason=reason)
-    cause = failures.shortened(cause)
-    store.put(
-        groups.lost(
-            group, lambda bundle: (bundle.node_id, bundle.attempt) == (node_id, attempt), cause, store.node_alive
-        )
-    )
-
-
 GROUP_HANDLERS: dict[type, Callable[[Store, Any], Value]] = {
     c.CreateGroup: create_group,
     c.CreateGroupWhere: create_group,
     c.GroupPlacing: group_placing,
     c.BundlesPrepared: bundles_prepared,
-    c.BundlesRefused: bundles_refused,
+    c.BundlesRefused: bundles_gone,
     c.BundlesCommitted: bundles_committed,
-    c.BundlesReturned: bundles_returned,
+    c.BundlesReturned: bundles_gone,
     c.RemoveGroup: remove_group,
     c.GroupInfeasible: group_infeasible,
 }

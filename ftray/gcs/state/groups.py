@@ -19,7 +19,7 @@ returned them.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -82,9 +82,8 @@ def nodes_of(group: GroupRecord) -> list[bytes]:
     return list(dict.fromkeys(bundle.node_id for bundle in group.bundles if bundle.node_id))
 
 
-def breaks_strategy(strategy: Strategy, nodes: Iterable[bytes]) -> str:
+def breaks_strategy(strategy: Strategy, nodes: Sequence[bytes]) -> str:
     """Why these nodes, one per bundle, violate the strategy; '' if they do not."""
-    nodes = list(nodes)
     different = len(set(nodes))
     if strategy is Strategy.STRICT_PACK and different > 1:
         return f"STRICT_PACK puts all bundles on one node, not on {different}"

@@ -16,13 +16,18 @@ from msgspec.structs import replace
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import failures, job_keys, lifecycle, packages
-from ftray.gcs.state.checks import Refusal, Value
-from ftray.gcs.state.checks import because as _because
-from ftray.gcs.state.checks import check_id as _check_id
-from ftray.gcs.state.checks import check_name as _check_name
-from ftray.gcs.state.checks import check_not_draining as _check_not_draining
-from ftray.gcs.state.checks import check_owner as _check_owner
-from ftray.gcs.state.checks import check_resources as _check_resources
+from ftray.gcs.state.checks import (
+    Refusal,
+    Value,
+    because,
+    check_id,
+    check_may_create,
+    check_name,
+    check_not_draining,
+    check_owner,
+    check_resources,
+    known_job,
+)
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.group_handlers import GROUP_HANDLERS
 from ftray.gcs.state.store import Store
@@ -53,22 +58,20 @@ INCARNATION_MAX = (1 << 63) - 1
 # --- nodes ----------------------------------------------------------------------------------------------------------
 
 
-def register_node(store: Store, command: c.RegisterNode) -> Value:
-    _check_id(command.node_id, "node_id")
-    _check_resources(command.resources)
+def register_node(store: Store, command: c.RegisterNode) -> None:
+    check_id(command.node_id, "node_id")
+    check_resources(command.resources)
     if not 0 <= command.incarnation <= INCARNATION_MAX:
         raise Refusal(Code.INVALID, f"incarnation {command.incarnation} is not in 0..2**63-1")
     known = store.nodes.get(command.node_id)
     if known is not None:
-        if command.incarnation < known.incarnation or (
-            known.state is NodeState.DEAD and command.incarnation == known.incarnation
-        ):
-            stale = command.incarnation < known.incarnation
+        stale = command.incarnation < known.incarnation
+        if stale or (known.state is NodeState.DEAD and command.incarnation == known.incarnation):
             what = "a later incarnation of it is known" if stale else "it was declared dead"
             raise Refusal(
                 Code.FENCED,
                 f"node {command.node_id.hex()} (incarnation {command.incarnation}) may not join: {what}"
-                f"{_because(known.cause)}; start it again under a new node id",
+                f"{because(known.cause)}; start it again under a new node id",
             )
         if known.state is NodeState.ALIVE and command.incarnation > known.incarnation:
             reason = f"started again with incarnation {command.incarnation}"
@@ -87,34 +90,20 @@ def register_node(store: Store, command: c.RegisterNode) -> Value:
         record = replace(record, draining=known.draining)
     if known != record:
         store.put(record)
-    return None
 
 
-def mark_node_dead(store: Store, command: c.MarkNodeDead) -> Value:
-    node = store.nodes.get(command.node_id)
-    if node is None:
-        raise Refusal(Code.NOT_FOUND, f"no node {command.node_id.hex()} is known")
-    if command.incarnation != node.incarnation:
-        raise Refusal(
-            Code.STALE_INCARNATION,
-            f"node {command.node_id.hex()} is at incarnation {node.incarnation}, not {command.incarnation}",
-        )
+def mark_node_dead(store: Store, command: c.MarkNodeDead) -> None:
+    node = _known_node(store, command.node_id)
+    _check_incarnation(node, command.incarnation)
     if node.state is NodeState.ALIVE:
         failures.node_gone(store, node, command.cause)
-    return None
 
 
-def drain_node(store: Store, command: c.DrainNode) -> Value:
-    node = store.nodes.get(command.node_id)
-    if node is None:
-        raise Refusal(Code.NOT_FOUND, f"no node {command.node_id.hex()} is known")
+def drain_node(store: Store, command: c.DrainNode) -> None:
+    node = _known_node(store, command.node_id)
     if node.state is NodeState.DEAD:
-        raise Refusal(Code.ENDED, f"node {command.node_id.hex()} is dead{_because(node.cause)}")
-    if command.incarnation != node.incarnation:
-        raise Refusal(
-            Code.STALE_INCARNATION,
-            f"node {command.node_id.hex()} is at incarnation {node.incarnation}, not {command.incarnation}",
-        )
+        raise Refusal(Code.ENDED, f"node {command.node_id.hex()} is dead{because(node.cause)}")
+    _check_incarnation(node, command.incarnation)
     if not node.draining:
         stay = {each.endpoint for each in store.nodes.values() if each.state is NodeState.ALIVE and not each.draining}
         left = len(stay.intersection(command.heads) - {node.endpoint})
@@ -124,25 +113,24 @@ def drain_node(store: Store, command: c.DrainNode) -> Value:
             )
         reason = command.reason[: failures.CAUSE_CHARS_MAX] or "by request"
         store.put(replace(node, draining=reason))
-    return None
 
 
 # --- jobs -----------------------------------------------------------------------------------------------------------
 
 
-def add_job(store: Store, command: c.AddJob) -> Value:
+def add_job(store: Store, command: c.AddJob) -> None:
     if len(command.job_id) != JOB_ID_BYTES:
         raise Refusal(Code.INVALID, f"job_id has {len(command.job_id)} bytes instead of {JOB_ID_BYTES}")
-    _check_id(command.driver_worker_id, "driver_worker_id")
-    _check_name(command.namespace, "namespace")
+    check_id(command.driver_worker_id, "driver_worker_id")
+    check_name(command.namespace, "namespace")
     known = store.jobs.get(command.job_id)
     if known is not None:
         if known.driver_worker_id != command.driver_worker_id:
             raise Refusal(Code.EXISTS, f"job id {command.job_id.hex()} is another driver's: draw another")
         if known.state is JobState.FINISHED:
-            raise Refusal(Code.ENDED, f"job {command.job_id.hex()} has finished{_because(known.cause)}")
-        return None
-    _check_owner(store, command.driver_worker_id, command.node_id)
+            raise Refusal(Code.ENDED, f"job {command.job_id.hex()} has finished{because(known.cause)}")
+        return
+    check_owner(store, command.driver_worker_id, command.node_id)
     store.put(
         JobRecord(
             command.job_id,
@@ -153,38 +141,31 @@ def add_job(store: Store, command: c.AddJob) -> Value:
             command.namespace,
         )
     )
-    return None
 
 
-def finish_job(store: Store, command: c.FinishJob) -> Value:
-    job = store.jobs.get(command.job_id)
-    if job is None:
-        raise Refusal(Code.NOT_FOUND, f"no job {command.job_id.hex()} is known")
-    failures.finish_job(store, job, command.cause)
-    return None
+def finish_job(store: Store, command: c.FinishJob) -> None:
+    failures.finish_job(store, known_job(store, command.job_id), command.cause)
 
 
-def worker_died(store: Store, command: c.WorkerDied) -> Value:
-    _check_id(command.worker_id, "worker_id")
+def worker_died(store: Store, command: c.WorkerDied) -> None:
+    check_id(command.worker_id, "worker_id")
     if command.worker_id not in store.worker_failures:
         store.put(WorkerFailureRecord(command.worker_id, command.node_id, command.cause))
         failures.worker_gone(store, command.worker_id, command.cause)
-    return None
 
 
-def owner_moved(store: Store, command: c.OwnerMoved) -> Value:
-    _check_owner(store, command.worker_id, command.node_id)
+def owner_moved(store: Store, command: c.OwnerMoved) -> None:
+    check_owner(store, command.worker_id, command.node_id)
     for actor in store.actors_owned_by(command.worker_id):
         if actor.owner_node_id != command.node_id:
             store.put(replace(actor, owner_node_id=command.node_id))
-    return None
 
 
 # --- key-value ------------------------------------------------------------------------------------------------------
 
 
 def kv_put(store: Store, command: c.KvPut) -> Value:
-    _check_name(command.namespace, "namespace")
+    check_name(command.namespace, "namespace")
     if not 1 <= len(command.key) <= KEY_BYTES_MAX:
         raise Refusal(Code.INVALID, f"a key of {len(command.key)} bytes: 1 to {KEY_BYTES_MAX} are allowed")
     if command.namespace == packages.USERS:
@@ -200,15 +181,12 @@ def kv_put(store: Store, command: c.KvPut) -> Value:
 
 
 def kv_delete(store: Store, command: c.KvDelete) -> Value:
-    _check_name(command.namespace, "namespace")
+    check_name(command.namespace, "namespace")
     key = kv_key(command.namespace, command.key)
-    if not command.prefix:
-        if key not in store.kv:
-            return 0
-        store.delete(Table.KV, key)
-        job_keys.deleted(store, key)
-        return 1
-    to_delete = [each for each in store.kv if each.startswith(key)]
+    if command.prefix:
+        to_delete = [each for each in store.kv if each.startswith(key)]
+    else:
+        to_delete = [key] if key in store.kv else []
     for each in to_delete:
         store.delete(Table.KV, each)
     for each in to_delete:
@@ -217,8 +195,7 @@ def kv_delete(store: Store, command: c.KvDelete) -> Value:
 
 
 def job_kv_put(store: Store, command: c.JobKvPut) -> Value:
-    if command.job_id not in store.jobs:
-        raise Refusal(Code.NOT_FOUND, f"no job {command.job_id.hex()} is known")
+    known_job(store, command.job_id)
     _check_not_over(store, command.job_id)
     value = kv_put(store, c.KvPut(command.namespace, command.key, command.value, command.overwrite))
     job_keys.note(store, command.job_id, kv_key(command.namespace, command.key))
@@ -228,17 +205,17 @@ def job_kv_put(store: Store, command: c.JobKvPut) -> Value:
 def _check_not_over(store: Store, job_id: bytes) -> None:
     if job_keys.is_over(store, job_id):
         job = store.jobs[job_id]
-        raise Refusal(Code.ENDED, f"job {job_id.hex()} has finished{_because(job.cause)}: nothing is kept for it")
+        raise Refusal(Code.ENDED, f"job {job_id.hex()} has finished{because(job.cause)}: nothing is kept for it")
 
 
 # --- actors ---------------------------------------------------------------------------------------------------------
 
 
 def register_actor(store: Store, command: c.RegisterActor) -> Value:
-    _check_id(command.actor_id, "actor_id")
-    _check_name(command.name, "name")
-    _check_name(command.namespace, "namespace")
-    _check_resources(command.resources)
+    check_id(command.actor_id, "actor_id")
+    check_name(command.name, "name")
+    check_name(command.namespace, "namespace")
+    check_resources(command.resources)
     if command.max_restarts < -1:
         raise Refusal(Code.INVALID, f"max_restarts is {command.max_restarts}: -1 (no limit), 0 or more are allowed")
     if command.detached != (command.owner_worker_id is None):
@@ -256,9 +233,11 @@ def register_actor(store: Store, command: c.RegisterActor) -> Value:
     known = store.actors.get(command.actor_id)
     if known is not None and known.owner_worker_id == command.owner_worker_id:
         if known.state is ActorState.DEAD:
-            raise Refusal(Code.ENDED, f"actor {known.actor_id.hex()} has ended ({known.kind}){_because(known.cause)}")
+            raise Refusal(Code.ENDED, f"actor {known.actor_id.hex()} has ended ({known.kind}){because(known.cause)}")
         return known.actor_id
-    _check_may_own(store, command)
+    if command.owner_worker_id is not None:
+        check_owner(store, command.owner_worker_id, command.owner_node_id)
+    check_may_create(store, command.job_id, command.owner_worker_id)
     incarnation, leftover = 0, None
     if known is not None:
         reason = "the task that created it ran again, and created it anew"
@@ -295,13 +274,13 @@ def register_actor(store: Store, command: c.RegisterActor) -> Value:
     return command.actor_id
 
 
-def actor_placing(store: Store, command: c.ActorPlacing) -> Value:
+def actor_placing(store: Store, command: c.ActorPlacing) -> None:
     actor = _actor(store, command.actor_id, command.incarnation)
     if actor.state is ActorState.PLACING and actor.node_id == command.node_id:
-        return None
+        return
     if not store.node_alive(command.node_id):
         raise Refusal(Code.NOT_FOUND, f"no live node {command.node_id.hex()} to place actor {actor.actor_id.hex()} on")
-    _check_not_draining(store, command.node_id)
+    check_not_draining(store, command.node_id)
     if actor.leftover is not None:
         raise Refusal(
             Code.ILLEGAL,
@@ -309,11 +288,10 @@ def actor_placing(store: Store, command: c.ActorPlacing) -> Value:
             f"{actor.leftover.incarnation} on node {actor.leftover.node_id.hex()} is gone",
         )
     store.put(lifecycle.placed(actor, command.node_id))
-    return None
 
 
-def actor_alive(store: Store, command: c.ActorAlive) -> Value:
-    _check_id(command.worker_id, "worker_id")
+def actor_alive(store: Store, command: c.ActorAlive) -> None:
+    check_id(command.worker_id, "worker_id")
     node = store.nodes.get(command.node_id)
     if node is None or node.state is NodeState.DEAD:
         raise Refusal(Code.FENCED, f"node {command.node_id.hex()} is not a live member: what it starts does not count")
@@ -323,11 +301,10 @@ def actor_alive(store: Store, command: c.ActorAlive) -> Value:
     if actor.node_id != command.node_id:
         raise Refusal(Code.ILLEGAL, f"actor {actor.actor_id.hex()} was not placed on node {command.node_id.hex()}")
     if actor.state is ActorState.ALIVE and actor.worker_id == command.worker_id:
-        return None
+        return
     if store.actor_in(command.worker_id) is not None:
         raise Refusal(Code.ILLEGAL, f"worker {command.worker_id.hex()} is another actor already")
     store.put(lifecycle.started(actor, command.worker_id, command.endpoint, command.pid))
-    return None
 
 
 def _cleared_leftover(store: Store, command: c.ActorDied | c.ActorLoadFailed | c.ActorMoved) -> bool:
@@ -339,9 +316,9 @@ def _cleared_leftover(store: Store, command: c.ActorDied | c.ActorLoadFailed | c
     return True
 
 
-def actor_died(store: Store, command: c.ActorDied) -> Value:
+def actor_died(store: Store, command: c.ActorDied) -> None:
     if _cleared_leftover(store, command):
-        return None
+        return
     actor = _actor(store, command.actor_id, command.incarnation)
     if actor.state in lifecycle.WAITING:
         raise Refusal(Code.ILLEGAL, f"actor {actor.actor_id.hex()} is {actor.state.name}: it has no life to lose")
@@ -352,58 +329,46 @@ def actor_died(store: Store, command: c.ActorDied) -> Value:
     else:
         kind = DeathKind.CREATION_FAILED if actor.state is ActorState.PLACING else DeathKind.EXITED
         failures.end_incarnation(store, actor, kind, command.cause)
-    return None
 
 
-def expect_load(store: Store, command: c.ExpectLoad) -> Value:
+def expect_load(store: Store, command: c.ExpectLoad) -> None:
     actor = _actor(store, command.actor_id, command.incarnation)
     if actor.expected_load != actor.incarnation:
         store.put(replace(actor, expected_load=actor.incarnation))
-    return None
 
 
-def actor_load_failed(store: Store, command: c.ActorLoadFailed) -> Value:
+def actor_load_failed(store: Store, command: c.ActorLoadFailed) -> None:
     if not _cleared_leftover(store, command):
         failures.fail_load(store, _actor(store, command.actor_id, command.incarnation), command.cause)
-    return None
 
 
-def actor_moved(store: Store, command: c.ActorMoved) -> Value:
+def actor_moved(store: Store, command: c.ActorMoved) -> None:
     if not _cleared_leftover(store, command):
         failures.move_actor(store, _actor(store, command.actor_id, command.incarnation), command.cause)
-    return None
 
 
-def actor_unplaced(store: Store, command: c.ActorUnplaced) -> Value:
+def actor_unplaced(store: Store, command: c.ActorUnplaced) -> None:
     actor = _actor(store, command.actor_id, command.incarnation)
     if actor.node_id != command.node_id:
         raise Refusal(Code.ILLEGAL, f"actor {actor.actor_id.hex()} was not placed on node {command.node_id.hex()}")
     cause = DeathCauseRecord(node_id=command.node_id.hex(), what="node", reason=command.reason)
     store.put(lifecycle.unplaced(actor, cause))
-    return None
 
 
-def actor_out_of_scope(store: Store, command: c.ActorOutOfScope) -> Value:
+def actor_out_of_scope(store: Store, command: c.ActorOutOfScope) -> None:
     actor = _known_actor(store, command.actor_id)
     if actor.detached:
         raise Refusal(Code.ILLEGAL, f"actor {actor.actor_id.hex()} is detached: only a kill ends it")
     if command.owner_worker_id is not None and command.owner_worker_id != actor.owner_worker_id:
         raise Refusal(Code.STALE_INCARNATION, f"actor {actor.actor_id.hex()} has another owner by now")
     if actor.state is not ActorState.DEAD:
-        cause = DeathCauseRecord(what=actor.class_name, reason="all handles to it went out of scope")
+        cause = DeathCauseRecord(what=actor.class_name, reason=c.OUT_OF_SCOPE)
         failures.end_actor(store, actor, DeathKind.OUT_OF_SCOPE, cause, graceful=True)
-    return None
 
 
-def kill_actor(store: Store, command: c.KillActor) -> Value:
+def kill_actor(store: Store, command: c.KillActor) -> None:
     actor = _known_actor(store, command.actor_id)
-    cause = DeathCauseRecord(
-        node_id=actor.node_id.hex(),
-        pid=actor.pid,
-        worker_id=actor.worker_id.hex(),
-        what=actor.class_name,
-        reason=command.reason or "killed by request",
-    )
+    cause = actor.death(command.reason or "killed by request")
     if command.no_restart:
         failures.end_actor(store, actor, DeathKind.KILLED, cause)
     elif actor.state in lifecycle.ON_NODE:
@@ -412,13 +377,12 @@ def kill_actor(store: Store, command: c.KillActor) -> Value:
         store.put(lifecycle.restarted(actor, cause))
     elif actor.state in lifecycle.WAITING and actor.leftover is not None and actor.leftover.graceful:
         store.put(replace(actor, leftover=lifecycle.leftover_of(actor, graceful=False)))
-    return None
 
 
 def restart_actor(store: Store, command: c.RestartActor) -> Value:
     actor = _known_actor(store, command.actor_id)
     if actor.state is ActorState.DEAD:
-        raise Refusal(Code.ENDED, f"actor {actor.actor_id.hex()} has ended ({actor.kind}){_because(actor.cause)}")
+        raise Refusal(Code.ENDED, f"actor {actor.actor_id.hex()} has ended ({actor.kind}){because(actor.cause)}")
     if actor.parked is Parked.RESTORING and not command.restored:
         raise Refusal(Code.ILLEGAL, RESTORING)
     if command.restored and actor.parked is not Parked.RESTORING:
@@ -445,7 +409,7 @@ def _with_code(store: Store, actor: ActorRecord, code: c.NewCode) -> ActorRecord
     return replace(actor, job_id=code.job_id, class_name=code.class_name, creation=code.creation)
 
 
-def actor_unschedulable(store: Store, command: c.ActorUnschedulable) -> Value:
+def actor_unschedulable(store: Store, command: c.ActorUnschedulable) -> None:
     actor = _known_actor(store, command.actor_id)
     if actor.incarnation != command.incarnation or not lifecycle.waits_for_node(actor):
         raise Refusal(Code.STALE_INCARNATION, "the actor has been placed, or has ended, since that was found")
@@ -454,10 +418,23 @@ def actor_unschedulable(store: Store, command: c.ActorUnschedulable) -> Value:
         store.put(lifecycle.parked(actor, Parked.FAILED, DeathKind.UNSCHEDULABLE, cause))
     else:
         failures.end_actor(store, actor, DeathKind.UNSCHEDULABLE, cause)
-    return None
 
 
 # --- checks ---------------------------------------------------------------------------------------------------------
+
+
+def _known_node(store: Store, node_id: bytes) -> NodeRecord:
+    node = store.nodes.get(node_id)
+    if node is None:
+        raise Refusal(Code.NOT_FOUND, f"no node {node_id.hex()} is known")
+    return node
+
+
+def _check_incarnation(node: NodeRecord, incarnation: int) -> None:
+    if incarnation != node.incarnation:
+        raise Refusal(
+            Code.STALE_INCARNATION, f"node {node.node_id.hex()} is at incarnation {node.incarnation}, not {incarnation}"
+        )
 
 
 def _known_actor(store: Store, actor_id: bytes) -> ActorRecord:
@@ -476,18 +453,6 @@ def _actor(store: Store, actor_id: bytes, incarnation: int) -> ActorRecord:
             f"actor {actor_id.hex()} is {actor.state.name} at incarnation {actor.incarnation}, not {incarnation}",
         )
     return actor
-
-
-def _check_may_own(store: Store, command: c.RegisterActor) -> None:
-    if command.owner_worker_id is not None:
-        _check_owner(store, command.owner_worker_id, command.owner_node_id)
-    job = store.jobs.get(command.job_id)
-    if job is None:
-        raise Refusal(Code.NOT_FOUND, f"no job {command.job_id.hex()} is known")
-    if job.state is JobState.FINISHED:
-        # A detached actor outlives its job, and may go on creating actors.
-        if command.owner_worker_id is None or store.actor_in(command.owner_worker_id) is None:
-            raise Refusal(Code.ENDED, f"job {command.job_id.hex()} has finished{_because(job.cause)}")
 
 
 HANDLERS: dict[type, Callable[[Store, Any], Value]] = {

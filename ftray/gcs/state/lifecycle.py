@@ -104,9 +104,9 @@ def started(actor: ActorRecord, worker_id: bytes, endpoint: str, pid: int) -> Ac
     return replace(actor, state=state, worker_id=worker_id, endpoint=endpoint, pid=pid, failed_loads=0)
 
 
-def unplaced(actor: ActorRecord, cause: DeathCauseRecord | None) -> ActorRecord:
+def unplaced(actor: ActorRecord, cause: DeathCauseRecord) -> ActorRecord:
     """PLACING -> PENDING: it never ran there."""
-    return _next_incarnation(replace(actor, state=step(actor, ActorEvent.UNPLACE), cause=cause or actor.cause))
+    return _next_incarnation(replace(actor, state=step(actor, ActorEvent.UNPLACE), cause=cause))
 
 
 def restarts_left(actor: ActorRecord) -> bool:

@@ -11,9 +11,7 @@ from collections.abc import Callable
 import msgspec
 
 from ftray.gcs.state.commands import AnyCommand, CreateGroup, RegisterActor, RegisterNode, decode_command
-from ftray.gcs.state.errors import (
-    CommandError,
-)
+from ftray.gcs.state.errors import CommandError
 from ftray.gcs.state.sessions import checksum_of
 from ftray.gcs.state.state import GcsState, admit, admit_to
 from ftray.gcs.state.tables import Code, Result

@@ -15,7 +15,6 @@ death would cost a pass over all actors).
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TypeVar
 
 from ftray.gcs.state import user_keys
 from ftray.gcs.state.commands import DeathCauseRecord
@@ -51,7 +50,6 @@ ENDED_MAX: dict[Table, int] = {
 """How many ended records are kept. Part of the state machine: all replicas must agree."""
 
 IndexKey = tuple[str, bytes] | tuple[str, str, str]
-R = TypeVar("R", bound=Record)
 
 
 class Store:
@@ -166,8 +164,7 @@ class Store:
 
     def load(self, record: Record) -> None:
         """Adds a record from a snapshot, without producing a change."""
-        table, key = _place(record)
-        self._write(table, key, record)
+        self._write(*_place(record), record)
 
     # --- reading -----------------------------------------------------------------------------------------------------
 

@@ -238,6 +238,10 @@ class ActorRecord(msgspec.Struct, array_like=True, frozen=True, tag=3):
         """Its state for display."""
         return "PARKED" if self.parked else self.state.name
 
+    def death(self, reason: str) -> DeathCauseRecord:
+        """The cause to record when the GCS itself ends the current incarnation."""
+        return DeathCauseRecord(self.node_id.hex(), self.pid, self.worker_id.hex(), what=self.class_name, reason=reason)
+
 
 class KvRecord(msgspec.Struct, array_like=True, frozen=True, tag=4):
     namespace: str
