@@ -37,7 +37,6 @@ class AbandonedGroups:
             self._on_group(group_id, group)
 
     def on_changes(self, changes: Iterable[Change]) -> None:
-        """The tables have changed."""
         for change in changes:
             if change.table is Table.ACTORS:
                 self._on_actor(change.key, change.record)

@@ -267,9 +267,7 @@ class GroupManager:
     def _reconcile(self, group: GroupRecord, tracked: _Tracked, now_ms: float, effects: list[Effect]) -> None:
         """Sends the requests that the nodes have not received yet."""
         needed = self._needed(group)
-        for ask, effect in needed.items():
-            if ask not in tracked.sent:
-                effects.append(effect)
+        effects += [effect for ask, effect in needed.items() if ask not in tracked.sent]
         tracked.sent = set(needed)
         if group.state in WAITING_GROUP and not group.leftovers:
             self._wait(group, tracked, now_ms)

@@ -45,6 +45,7 @@ SEARCH_MAX = 5_000
 SEARCH_BUNDLES_MAX = 64
 
 Units = dict[str, int]
+_Shape = tuple[tuple[str, int], ...]
 
 
 class _Capacity:
@@ -52,11 +53,11 @@ class _Capacity:
 
     __slots__ = ("bundles", "free", "node_id", "total")
 
-    def __init__(self, node_id: bytes, free: Units, total: Units) -> None:
+    def __init__(self, node_id: bytes, free: Units, total: Units, bundles: int = 0) -> None:
         self.node_id = node_id
         self.free = free
         self.total = total
-        self.bundles = 0
+        self.bundles = bundles
         """The group's bundles on this node."""
 
     def holds(self, asked: Units) -> bool:
@@ -92,9 +93,9 @@ class _Kind:
 
     __slots__ = ("asked", "indices")
 
-    def __init__(self, asked: Units) -> None:
+    def __init__(self, asked: Units, indices: Iterable[int]) -> None:
         self.asked = asked
-        self.indices: deque[int] = deque()
+        self.indices = deque(indices)
 
 
 def choose_nodes(placement: Placement, group: GroupRecord) -> dict[int, bytes] | None:
@@ -140,7 +141,7 @@ def choose_some(placement: Placement, group: GroupRecord) -> dict[int, bytes]:
 def search_cost(placement: Placement, group: GroupRecord) -> int:
     """An estimate of the work in one `choose_nodes`: nodes times distinct bundles, plus bundles."""
     shapes = {(tuple(bundle.resources.items()), bundle.where) for bundle in group.bundles}
-    return sum(1 for _ in placement.nodes()) * len(shapes) + len(group.bundles)
+    return len(placement.nodes()) * len(shapes) + len(group.bundles)
 
 
 def missing(placement: Placement, group: GroupRecord) -> str:
@@ -217,7 +218,10 @@ def _solve(group: GroupRecord, kinds: list[_Kind], rooms: list[_Capacity], repor
         case Strategy.SPREAD:
             heuristics = (_spread, _pack)
     for heuristic in heuristics:
-        chosen = heuristic([_copy(kind) for kind in kinds], [_copy_capacity(room) for room in rooms])
+        chosen = heuristic(  # on copies, because it uses them up
+            [_Kind(kind.asked, kind.indices) for kind in kinds],
+            [_Capacity(room.node_id, dict(room.free), room.total, room.bundles) for room in rooms],
+        )
         if chosen is not None:
             return chosen
     return None if reported else _search(kinds, rooms, group.strategy)
@@ -252,35 +256,18 @@ def _kept(group: GroupRecord) -> list[bytes]:
 
 def _kinds(asked: Mapping[int, Units], rooms: Sequence[_Capacity]) -> list[_Kind]:
     """The different bundles, the largest first."""
-    kinds: dict[tuple[tuple[str, int], ...], _Kind] = {}
+    by_shape: dict[_Shape, list[int]] = {}
     for index, each in asked.items():
-        shape = tuple(sorted(each.items()))
-        kind = kinds.get(shape)
-        if kind is None:
-            kind = kinds[shape] = _Kind(each)
-        kind.indices.append(index)
+        by_shape.setdefault(tuple(sorted(each.items())), []).append(index)
     there: Units = {}
     for room in rooms:
         for name, amount in room.free.items():
             there[name] = there.get(name, 0) + max(0, amount)
 
-    def size(item: tuple[tuple[tuple[str, int], ...], _Kind]) -> tuple[float, tuple[tuple[str, int], ...]]:
-        shape = item[0]
+    def size(shape: _Shape) -> tuple[float, _Shape]:
         return -max((amount / there[name] if there.get(name) else inf for name, amount in shape), default=0.0), shape
 
-    return [kind for _, kind in sorted(kinds.items(), key=size)]
-
-
-def _copy(kind: _Kind) -> _Kind:
-    copied = _Kind(kind.asked)
-    copied.indices.extend(kind.indices)
-    return copied
-
-
-def _copy_capacity(room: _Capacity) -> _Capacity:
-    copied = _Capacity(room.node_id, dict(room.free), room.total)
-    copied.bundles = room.bundles
-    return copied
+    return [_Kind(asked[by_shape[shape][0]], by_shape[shape]) for shape in sorted(by_shape, key=size)]
 
 
 def _fill(room: _Capacity, kinds: list[_Kind], chosen: dict[int, bytes]) -> bool:
@@ -365,7 +352,7 @@ def _search(kinds: list[_Kind], rooms: list[_Capacity], strategy: Strategy) -> d
         return None
     if any(sum(max(0, room.free[name]) for room in rooms) < amount for name, amount in total.items()):
         return None
-    heuristic: list[_Capacity] = []
+    hosts: list[_Capacity] = []
     seen: set[tuple[int, tuple[tuple[int, ...], ...]]] = set()
     """Dead ends: the number of bundles placed, and the nodes' free resources."""
     visits = 0
@@ -389,17 +376,17 @@ def _search(kinds: list[_Kind], rooms: list[_Capacity], strategy: Strategy) -> d
                 continue
             tried.add(like)
             room.take(asked)
-            heuristic.append(room)
+            hosts.append(room)
             if place(at + 1):
                 return True
-            heuristic.pop()
+            hosts.pop()
             room.release(asked)
         seen.add(state)
         return False
 
     if not place(0):
         return None
-    return {index: room.node_id for (_, index), room in zip(bundles, heuristic)}
+    return {index: room.node_id for (_, index), room in zip(bundles, hosts)}
 
 
 def _strict_spread(kinds: list[_Kind], rooms: list[_Capacity]) -> dict[int, bytes] | None:
@@ -431,10 +418,9 @@ def _augment(bundle: int, wanted: list[int], fitting: list[list[int]], taken: di
     """Finds a node for one more bundle, moving others if needed (a shortest augmenting path)."""
     came_from: dict[int, int] = {}
     """By visited node: the bundle that would move to it."""
-    had = dict(taken)
     kinds_seen: set[int] = set()
     queue = deque([bundle])
-    home = {each: node for node, each in had.items()}
+    home = {each: node for node, each in taken.items()}
     while queue:
         mover = queue.popleft()
         kind = wanted[mover]
@@ -445,8 +431,8 @@ def _augment(bundle: int, wanted: list[int], fitting: list[list[int]], taken: di
             if node in came_from:
                 continue
             came_from[node] = mover
-            if node in had:
-                queue.append(had[node])
+            if node in taken:
+                queue.append(taken[node])
                 continue
             while True:
                 each = came_from[node]

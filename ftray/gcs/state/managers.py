@@ -17,10 +17,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 
 from ftray.backoff import Backoff
-from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorDied, ActorPlacing, AnyCommand, DeathCauseRecord, ExpectLoad
+from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorDied, ActorPlacing, AnyCommand, ExpectLoad
 from ftray.gcs.state.durable_actors import durable_where, is_durable
 from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode
-from ftray.gcs.state.lifecycle import ON_NODE, WAITING, waits_for_node
+from ftray.gcs.state.lifecycle import ON_NODE, WAITING, restarts_left, waits_for_node
 from ftray.gcs.state.lost_resources import LostResources, never_fitted
 from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.state import GcsState
@@ -87,7 +87,7 @@ class ActorManager:
     """Places actors, and asks nodes to start and stop them."""
 
     __slots__ = (
-        "_dirty", "_infeasible_after_ms", "_lost", "_placement", "_queued", "_capacity_freed", "_seen", "_waiting",
+        "_dirty", "_infeasible_after_ms", "_lost", "placement", "_queued", "_capacity_freed", "_seen", "_waiting",
         "_tracked", "_wake_at_ms", "_hides_load", "is_connected",
     )  # fmt: skip
 
@@ -100,7 +100,8 @@ class ActorManager:
         self._hides_load = hides_load
         """Whether the actor has a saved state, and the node would report a failure to load it as a death."""
         self._infeasible_after_ms = infeasible_after_ms
-        self._placement = Placement()
+        self.placement = Placement()
+        """The resource holds by node; `GroupManager` shares it."""
         self._lost = LostResources()
         self._tracked: dict[bytes, _Tracked] = {}
         self._dirty: dict[bytes, None] = {}
@@ -118,15 +119,9 @@ class ActorManager:
         for actor in state.store.actors.values():
             self._on_actor(actor.actor_id, actor)
 
-    @property
-    def placement(self) -> Placement:
-        """The resource holds by node; `GroupManager` shares it."""
-        return self._placement
-
     # --- events ------------------------------------------------------------------------------------------------------
 
     def on_changes(self, changes: Iterable[Change]) -> None:
-        """The tables have changed."""
         for change in changes:
             if change.table is Table.ACTORS:
                 assert change.record is None or isinstance(change.record, ActorRecord)
@@ -139,7 +134,7 @@ class ActorManager:
 
     def on_load(self, node_id: bytes, available: Mapping[str, float], avoided: bool = False) -> None:
         """A node's available resources, from a heartbeat. Used to rank nodes, and lost with the leader."""
-        self._placement.report(node_id, available, avoided)
+        self.placement.report(node_id, available, avoided)
 
     def set_launchable(self, types: tuple[Launchable, ...]) -> None:
         """Actors that one of the autoscaler's node types fits wait for it."""
@@ -151,7 +146,7 @@ class ActorManager:
             tracked = self._tracked.get(command.actor_id)
             if tracked is not None and tracked.proposed == command.incarnation:
                 tracked.proposed = -1
-                self._capacity_freed |= self._placement.release(command.actor_id)
+                self._capacity_freed |= self.placement.release(command.actor_id)
                 self._dirty[command.actor_id] = None
 
     def on_node_report(self, state: GcsState, node_id: bytes, hosted: Sequence[tuple[bytes, int]]) -> None:
@@ -163,13 +158,7 @@ class ActorManager:
         store = state.store
         for actor in store.actors_on(node_id):
             if actor.state is ActorState.ALIVE and (actor.actor_id, actor.incarnation) not in here:
-                cause = DeathCauseRecord(
-                    node_id=node_id.hex(),
-                    pid=actor.pid,
-                    worker_id=actor.worker_id.hex(),
-                    what=actor.class_name,
-                    reason="its node does not have it any more",
-                )
+                cause = actor.death("its node does not have it any more")
                 self._queued.append(Submit(ActorDied(actor.actor_id, actor.incarnation, cause)))
             elif actor.state is ActorState.PLACING:
                 self._resend(actor.actor_id)
@@ -193,35 +182,33 @@ class ActorManager:
 
     def _on_node(self, node_id: bytes, node: NodeRecord | None) -> None:
         if node is not None and node.state is NodeState.ALIVE:
-            self._placement.set_node(node_id, node.resources, node.labels)
-            self._placement.leave(node_id, bool(node.draining))
+            self.placement.set_node(node_id, node.resources, node.labels)
+            self.placement.leave(node_id, bool(node.draining))
         else:
-            self._placement.drop_node(node_id)
+            self.placement.drop_node(node_id)
             if node is not None:
                 self._lost.on_node(node)
         self._capacity_freed = True  # A node that left may also have made actors infeasible.
 
     def _on_actor(self, actor_id: bytes, actor: ActorRecord | None) -> None:
         if actor is not None and actor.state in ON_NODE:
-            self._placement.hold(actor_id, actor.node_id, to_units(actor.resources))
-        elif actor is None or self._proposal_of(actor) is None:
-            self._capacity_freed |= self._placement.release(actor_id)
+            self.placement.hold(actor_id, actor.node_id, to_units(actor.resources))
+        elif actor is None or not self._is_proposed(actor):
+            self._capacity_freed |= self.placement.release(actor_id)
         last_life = actor_id + b"/last"
         if actor is not None and actor.leftover is not None:
-            self._placement.hold(last_life, actor.leftover.node_id, to_units(actor.resources))
+            self.placement.hold(last_life, actor.leftover.node_id, to_units(actor.resources))
         else:
-            self._capacity_freed |= self._placement.release(last_life)
+            self._capacity_freed |= self.placement.release(last_life)
         if actor is None:
             self._forget(actor_id)
         else:
             self._dirty[actor_id] = None
 
-    def _proposal_of(self, actor: ActorRecord) -> _Tracked | None:
-        """The actor's state if a node has been proposed for its next incarnation."""
+    def _is_proposed(self, actor: ActorRecord) -> bool:
+        """Whether a node has been proposed for the actor's next incarnation."""
         tracked = self._tracked.get(actor.actor_id)
-        if tracked is None or not waits_for_node(actor) or tracked.proposed != actor.incarnation:
-            return None
-        return tracked
+        return tracked is not None and waits_for_node(actor) and tracked.proposed == actor.incarnation
 
     def _forget(self, actor_id: bytes) -> None:
         self._tracked.pop(actor_id, None)
@@ -236,19 +223,16 @@ class ActorManager:
         effects, self._queued = self._queued, []
         no_room: dict[Shape, str] = {}  # with `Placement.missing`
         to_reconcile: dict[bytes, None] = {}
-        room = self._capacity_freed or self._placement.changes != self._seen
+        room = self._capacity_freed or self.placement.changes != self._seen
         if self._waiting and (room or self._is_due(now_ms)):
             to_reconcile.update(self._waiting)
-        self._capacity_freed, self._seen = False, self._placement.changes
+        self._capacity_freed, self._seen = False, self.placement.changes
         to_reconcile.update(self._dirty)
         self._dirty.clear()
         for actor_id in to_reconcile:
             self._wake_at_ms = None
             actor = state.store.actors.get(actor_id)
-            if actor is None:
-                self._forget(actor_id)
-                continue
-            if actor.state is ActorState.DEAD and actor.leftover is None:
+            if actor is None or (actor.state is ActorState.DEAD and actor.leftover is None):
                 self._forget(actor_id)
                 continue
             tracked = self._tracked.get(actor_id)
@@ -260,24 +244,23 @@ class ActorManager:
     def next_wake_ms(self) -> float | None:
         """When `plan` has work without a further event, or None."""
         if self._wake_at_ms is None:
-            times = (self._wake_ms(self._tracked[actor_id]) for actor_id in self._waiting)
-            self._wake_at_ms = min((time_ms for time_ms in times if time_ms is not None), default=inf)
+            self._wake_at_ms = min((self._wake_ms(self._tracked[each]) for each in self._waiting), default=inf)
         return self._wake_at_ms if self._wake_at_ms < inf else None
 
     @property
     def tracked_count(self) -> int:
         """For leak checks: the number of actors, sent requests and resource holds."""
-        return sum(1 + len(each.sent) for each in self._tracked.values()) + self._placement.hold_count
+        return sum(1 + len(each.sent) for each in self._tracked.values()) + self.placement.hold_count
 
     def pending_reason(self, actor_id: bytes) -> str:
         """A human-readable reason why the actor is not running yet; empty if none."""
         tracked = self._tracked.get(actor_id)
         return tracked.reason if tracked is not None else ""
 
-    def _wake_ms(self, tracked: _Tracked) -> float | None:
+    def _wake_ms(self, tracked: _Tracked) -> float:
         if tracked.infeasible_ms is not None:
-            return None if tracked.reported else tracked.infeasible_ms + self._infeasible_after_ms
-        return tracked.due_ms or None
+            return inf if tracked.reported else tracked.infeasible_ms + self._infeasible_after_ms
+        return tracked.due_ms or inf
 
     def _is_due(self, now_ms: float) -> bool:
         wake_ms = self.next_wake_ms()
@@ -312,8 +295,7 @@ class ActorManager:
             if _once(tracked, "start", actor.incarnation, False):
                 start = StartActor(
                     actor.actor_id, actor.incarnation, actor.job_id, actor.resources, actor.class_name,
-                    actor.owner_worker_id or b"", actor.max_restarts < 0 or actor.restarts < actor.max_restarts,
-                    actor.where,
+                    actor.owner_worker_id or b"", restarts_left(actor), actor.where,
                 )  # fmt: skip
                 effects.append(ToNode(actor.node_id, start, actor.creation))
         else:
@@ -345,27 +327,27 @@ class ActorManager:
         asked = to_units(actor.resources)
         where = actor.where
         if tracked.durable:
-            where = durable_where(state.store, actor, self._placement, self.is_connected)
+            where = durable_where(state.store, actor, self.placement, self.is_connected)
         shape = (tuple(sorted(asked.items())), where)
         node_id = None
         if shape not in no_room:
             crashed = actor.kind is DeathKind.WORKER_DIED or actor.failed_loads > 0
             crashed_on = actor.cause.node_id if actor.cause is not None and crashed else ""
-            node_id = self._placement.choose(asked, actor.owner_node_id, where, crashed_on)
+            node_id = self.placement.choose(asked, actor.owner_node_id, where, crashed_on)
             if node_id is None and actor.namespace == SUBMISSIONS and actor.where is not None:
                 # A submitted job prefers the nodes that are no heads, but does not wait for them.
-                node_id = self._placement.choose(asked, actor.owner_node_id, Where(hard=actor.where.hard), crashed_on)
+                node_id = self.placement.choose(asked, actor.owner_node_id, Where(hard=actor.where.hard), crashed_on)
         if node_id is not None:
             tracked.proposed = actor.incarnation
             tracked.infeasible_ms, tracked.reported, tracked.reason = None, False, "is being placed"
-            self._placement.hold(actor.actor_id, node_id, asked)
+            self.placement.hold(actor.actor_id, node_id, asked)
             self._waiting.pop(actor.actor_id, None)
             if tracked.durable and self._hides_load(actor.actor_id, node_id):
                 effects.append(Submit(ExpectLoad(actor.actor_id, actor.incarnation)))
             effects.append(Submit(ActorPlacing(actor.actor_id, actor.incarnation, node_id)))
             return
         if shape not in no_room:
-            no_room[shape] = self._placement.missing(asked, actor.where)
+            no_room[shape] = self.placement.missing(asked, actor.where)
         self._waiting[actor.actor_id] = None
         missing = no_room[shape]
         group_id = group_among(asked) if missing else None
@@ -379,7 +361,7 @@ class ActorManager:
                 return
         if not missing:
             tracked.infeasible_ms, tracked.reported = None, False
-            silent = self._placement.silent()
+            silent = self.placement.silent()
             tracked.reason = "waits until other actors or placement groups release resources" + (
                 f", or until the {silent} silent nodes respond" if silent else ""
             )
@@ -430,7 +412,6 @@ class JobManager:
         self._finished = {job.job_id for job in state.store.jobs.values() if job.state is JobState.FINISHED}
 
     def on_changes(self, changes: Iterable[Change]) -> None:
-        """The tables have changed."""
         for change in changes:
             record = change.record
             if change.table is Table.NODES:

@@ -22,7 +22,7 @@ Rejected: two random choices (needs randomness, and ignores most of the order ab
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 
 from ftray.wire.placement import LabelRule, Where, is_driver_node, labels_of
@@ -56,6 +56,10 @@ class _Node:
         self.silent = False
         self.leaving = False
         self.avoided = False
+
+    def count(self, asked: dict[str, int], sign: int) -> None:
+        _add(self.used, asked, sign)
+        self.actors += sign
 
     def could_hold(self, asked: dict[str, int]) -> bool:
         for name, amount in asked.items():
@@ -185,7 +189,7 @@ class Placement:
             self._nodes[node_id] = node = _Node(own)
             for held_at, asked in self._holds.values():
                 if held_at == node_id:
-                    self._count(node, asked, 1)
+                    node.count(asked, 1)
         node.own, node.total, node.labels = own, dict(own), labels
         for offered_at, offered in self._offers.values():
             if offered_at == node_id:
@@ -256,7 +260,7 @@ class Placement:
         self._holds[holder] = (node_id, asked)
         node = self._nodes.get(node_id)
         if node is not None:
-            self._count(node, asked, 1)
+            node.count(asked, 1)
             self._rerank(node_id)
 
     def release(self, holder: Hashable) -> bool:
@@ -267,7 +271,7 @@ class Placement:
         self.changes += 1
         node = self._nodes.get(held[0])
         if node is not None:
-            self._count(node, held[1], -1)
+            node.count(held[1], -1)
             self._rerank(held[0])
         return True
 
@@ -344,11 +348,6 @@ class Placement:
     def _most(self, name: str) -> int:
         return max(node.total.get(name, 0) for node in self._nodes.values())
 
-    @staticmethod
-    def _count(node: _Node, asked: dict[str, int], sign: int) -> None:
-        _add(node.used, asked, sign)
-        node.actors += sign
-
     def fulfils(self, node_id: bytes, rule: LabelRule) -> bool:
         """Whether a live node's labels satisfy the rule."""
         return rule.holds(self._nodes[node_id].labels)
@@ -371,11 +370,11 @@ class Placement:
         return self._nodes[node_id].own
 
     def used(self, node_id: bytes) -> dict[str, float]:
-        """The resources that actors and bundles hold on the node, for status pages."""
+        """For checks: the resources that actors and bundles hold on the node."""
         node = self._nodes.get(node_id)
         return {} if node is None else {name: amount / UNITS for name, amount in node.used.items() if amount}
 
-    def nodes(self) -> Iterable[bytes]:
+    def nodes(self) -> Collection[bytes]:
         return self._nodes.keys()
 
 
