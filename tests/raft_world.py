@@ -185,7 +185,7 @@ class Host:
         if data is None:
             link.open = False
             self.links.discard(link)
-            self.replica.link_closed(link, "closed by the peer")
+            self.replica.link_closed(link)
         else:
             self.replica.link_message(link, data)
         self.turn()

@@ -31,9 +31,6 @@ from typing import Any
 
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.codec import code_of, decode_changes, decode_result
-from ftray.gcs.leader_search import NO_LEADER_MS as NO_LEADER_MS
-from ftray.gcs.leader_search import RECONNECT_MAX_MS as RECONNECT_MAX_MS
-from ftray.gcs.leader_search import SILENCE_MS as SILENCE_MS
 from ftray.gcs.links import HeadLinks
 from ftray.gcs.state.commands import AnyCommand, encode_command
 from ftray.gcs.state.tables import Change, Code, Record, Result, Table
@@ -202,7 +199,7 @@ class GcsClient:
             watches, _ = self._whole.get(table, ([], False))
             self._whole[table] = ([*watches, watch], False)
             self._known.setdefault(table, set())
-        if not self._closed and self._ready():
+        if not self._closed and self._links.ready():
             self._link_send(GcsWatch(tuple(table.value for table in watch.tables), seen=self.seen))
         return watch
 
@@ -216,7 +213,7 @@ class GcsClient:
         for table in watch.tables:
             watches, _ = self._keyed.get((table, key), ([], False))
             self._keyed[table, key] = ([*watches, watch], False)
-        if not self._closed and self._ready():
+        if not self._closed and self._links.ready():
             keys = tuple((table.value, key) for table in watch.tables)
             self._link_send(GcsWatch((), keys=keys, seen=self.seen))
 
@@ -274,7 +271,7 @@ class GcsClient:
     def served_by(self) -> str:
         """The linked head, leader or not; empty if there is none."""
         link = self._links.link
-        return str(link.peer) if link is not None and self._links.open else ""
+        return str(link.peer) if link is not None else ""
 
     @property
     def endpoints(self) -> list[str]:
@@ -345,7 +342,7 @@ class GcsClient:
         read.message.request = self._request
         if not self._refuse_closed(lambda code, text: self._fail_read(read, code, text)):
             self._reads[self._request] = read
-            if self._ready() and (read.message.cached or self._links.leads):
+            if self._links.ready() and (read.message.cached or self._links.leads):
                 self._send_read(read)
                 self._links.wait_for_answer()
         return read.message.request
@@ -354,10 +351,6 @@ class GcsClient:
         if self._closed:
             answer(Code.SESSION_EXPIRED, "the client is closed")
         return self._closed
-
-    def _ready(self) -> bool:
-        """Whether there is a link. If not, starts to connect; pending requests are sent once it opens."""
-        return self._links.ready()
 
     def _link_send(self, message: Message, payload: bytes = b"") -> None:
         if self._links.link is not None:
@@ -374,17 +367,17 @@ class GcsClient:
             self._send_command()
 
     def _send_command(self) -> None:
-        if self._commands and self._ready() and self._links.leads:
+        if self._commands and self._links.ready() and self._links.leads:
             self._request += 1
             self._sent_request = self._request
             self._sends += 1
             self._link_send(GcsCommand(self._request, self._sequence), self._commands[0][0])
             self._links.wait_for_answer()
 
-    # --- the heads ---------------------------------------------------------------------------------------------------
+    # --- `LinkCallbacks` ----------------------------------------------------------------------------------------------
 
     def on_opened(self, link: Link) -> None:
-        """Link callback: a new link is open. Sends the requests that any head can serve."""
+        """Sends the requests that any head can serve."""
         self._sent_request = 0
         self._resubscribe(link)
         for read in self._reads.values():
@@ -392,7 +385,6 @@ class GcsClient:
                 self._send_read(read)
 
     def on_leader_found(self, link: Link, was_follower: bool) -> None:
-        """Link callback: this head is the leader."""
         for read in list(self._reads.values()):
             if was_follower or not read.message.cached:  # as leader it can also report absent keys
                 self._send_read(read)
@@ -402,13 +394,11 @@ class GcsClient:
             self._call(self.on_connected, True)
 
     def on_leader_lost(self) -> None:
-        """Link callback: the leader is lost."""
         self._sent_request = 0
         if self.on_connected is not None:
             self._call(self.on_connected, False)
 
     def on_all_heads(self, endpoints: Sequence[str]) -> None:
-        """Link callback: the endpoints of all heads."""
         if self.on_heads is not None:
             self._call(self.on_heads, endpoints)
 
@@ -417,11 +407,9 @@ class GcsClient:
         return bool(self._commands)
 
     def needs_link(self) -> bool:
-        """Link callback: whether any request or watch is active."""
         return bool(self._commands or self._reads or self._whole or self._keyed)
 
     def waits(self) -> bool:
-        """Link callback: whether a reply is pending."""
         return bool(self._commands or self._reads)
 
     def _resubscribe(self, link: Link) -> None:
@@ -434,7 +422,6 @@ class GcsClient:
     # --- replies -----------------------------------------------------------------------------------------------------
 
     def on_answer(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        """Link callback: a message that is not about the heads."""
         if type(message) is GcsResult:
             self._on_result(link, message, payload)
         elif type(message) is GcsChanges:
@@ -447,8 +434,7 @@ class GcsClient:
         if message.code == Code.NOT_LEADER:
             self._links.redirect(link, message.leader_hint)
             return
-        if message.revision > self.seen:
-            self.seen = message.revision
+        self.seen = max(self.seen, message.revision)
         if message.request == self._sent_request and self._commands:
             result = decode_result(message, payload)
             self._links.answered(message.revision)
@@ -472,17 +458,13 @@ class GcsClient:
         read = self._reads.get(message.request)
         if read is None:
             return  # cancelled
-        rows: dict[bytes, Record] = {}
-        if not message.code:
-            for change in decode_changes(payload)[1]:
-                if change.record is not None:
-                    rows[change.key] = change.record
+        changes = [] if message.code else decode_changes(payload)[1]
         self._links.answered(message.revision)
         del self._reads[message.request]
         if message.code:
             self._fail_read(read, code_of(message.code), message.message)
         else:
-            self._call(read.done, rows)
+            self._call(read.done, {change.key: change.record for change in changes if change.record is not None})
 
     def _on_changes(self, message: GcsChanges, payload: bytes | bytearray) -> None:
         whole, changes = decode_changes(payload)

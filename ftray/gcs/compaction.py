@@ -72,15 +72,12 @@ class Source(Protocol):
     @property
     def head_bytes(self) -> int:
         """The length of its header."""
-        ...
 
     def read(self, limit_bytes: int) -> bytes:
         """Up to `limit_bytes` more of the body; empty at the end."""
-        ...
 
     def head(self, body_bytes: int, body_crc: int) -> bytes:
         """The header, once the body has been read. `body_crc` is the body's CRC-32."""
-        ...
 
 
 class BytesSource:
@@ -168,8 +165,7 @@ class Compaction:
         self._source: Source | None = source
         self._encode_head = source.head
         self._term = term
-        self._keep = list(keep)
-        self._keep.reverse()
+        self._keep = list(keep)[::-1]
         self._wait = wait
         self._copied_offset = journal.size_bytes
         """The old journal is copied up to this offset."""
@@ -230,7 +226,8 @@ class Compaction:
         self._source = self._last_sync = None
         self._keep.clear()
         if fd >= 0:
-            self._close(fd)
+            close = self._files.close if self._wait else self._files.close_later
+            close(fd)
 
     def _step(self) -> bool:
         if self._last_sync is not None:
@@ -382,12 +379,6 @@ class Compaction:
         if self._journal.fsync:
             self._files.fdatasync(self._fd)
 
-    def _close(self, fd: int) -> None:
-        if self._wait:
-            self._files.close(fd)
-        else:
-            self._files.close_later(fd)
-
 
 class Compacting(Protocol):
     """The interface that `Compactor` drives: a `Compaction` or a test double."""
@@ -440,8 +431,7 @@ class Compactor:
         if self._running is None and self._size_bytes() < self._due_bytes * limit_factor:
             return
         try:
-            if self._running is None:
-                self._running = self._begin(False)
+            self.begin()
             if self._running is not None and self._running.step():
                 self._on_finished(self._running)
         except JournalWriteError as error:

@@ -29,11 +29,9 @@ class Syncing(Protocol):
 
     def done(self) -> bool:
         """Whether all writes before the sync are durable. Poll until true. Raises OSError."""
-        ...
 
     def wait(self, timeout_ms: float | None) -> None:
         """Blocks until it has ended, or for at most `timeout_ms`. `done` gives the outcome."""
-        ...
 
 
 class Files(Protocol):
@@ -48,49 +46,39 @@ class Files(Protocol):
 
     def begin_sync(self, fd: int) -> Syncing:
         """As `fdatasync`, without waiting. The descriptor may be closed meanwhile."""
-        ...
 
     def close_later(self, fd: int) -> None:
         """Closes a large unlinked file without waiting. Raises nothing."""
-        ...
 
     def drop_cached(self, fd: int) -> None:
         """Drops the file's clean pages, so that the next reads come from the disk.
 
         After a failed sync, the page cache may keep data that never reached the disk, and the next sync may succeed.
         """
-        ...
 
     def size(self, fd: int) -> int: ...
     def exists(self, path: Path) -> bool:
         """Also true for a dangling symlink."""
-        ...
 
     def list_directory(self, path: Path) -> list[str]:
         """The names in it; none if it is missing."""
-        ...
 
     def rename(self, source: Path, target: Path) -> None: ...
 
     def unlink(self, path: Path) -> None:
         """A missing file is not an error."""
-        ...
 
     def make_directory(self, path: Path, fsync: bool) -> None:
         """With its parents."""
-        ...
 
     def sync_directory(self, path: Path) -> None:
         """Makes the directory's entries durable, if the file system needs that."""
-        ...
 
     def begin_sync_directory(self, path: Path) -> Syncing:
         """As `sync_directory`, without waiting."""
-        ...
 
     def lock(self, path: Path) -> int:
         """Locks the file at `path` until the descriptor is closed. Raises JournalLockedError."""
-        ...
 
     def urandom(self, count: int) -> bytes: ...
 

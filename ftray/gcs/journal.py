@@ -565,14 +565,9 @@ class Journal:
 
 def _pread_all(files: Files, fd: int, length: int, offset: int) -> bytes:
     data = files.pread(fd, length, offset)
-    if len(data) == length or not data:
-        return data
-    parts = [data]  # Linux reads at most 2 GiB at once.
-    got = len(data)
-    while got < length:
+    parts, got = [data], len(data)
+    while data and got < length:  # Linux reads at most 2 GiB at once.
         data = files.pread(fd, length - got, offset + got)
-        if not data:
-            break
         parts.append(data)
         got += len(data)
     return b"".join(parts)

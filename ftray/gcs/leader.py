@@ -43,11 +43,11 @@ PROBE_RETRY_MS = 20.0
 PROBES_MAX = 25
 PROBE_TIMEOUT_MS = 3_000.0
 
-SendToNode = Callable[[bytes, m.Message, bytes], bool]
+SendToNode = Callable[[bytes, m.Message, bytes], None]
 
 
 class Leader:
-    """Runs the managers. `send_to_node` returns whether the node is connected; `wake` schedules a server turn."""
+    """Runs the managers. `send_to_node` drops messages to disconnected nodes; `wake` schedules a server turn."""
 
     def __init__(
         self,
@@ -93,7 +93,6 @@ class Leader:
     # --- events -------------------------------------------------------------------------------------------------------
 
     def on_changes(self, changes: Sequence[Change]) -> None:
-        """The state has changed."""
         self.actors.on_changes(changes)
         self.groups.on_changes(changes)
         self.jobs.on_changes(changes)
@@ -123,8 +122,7 @@ class Leader:
 
     def on_node_closed(self, node_id: bytes) -> None:
         """The raylet's link has closed."""
-        for effect in self.health.on_closed(node_id, self._reactor.now_ms()):
-            self._run_effects(effect)
+        self._run_effects(self.health.on_closed(node_id, self._reactor.now_ms()))
 
     def on_heartbeat(self, node_id: bytes, available: dict[str, float], avoided: bool) -> bool:
         """False if the node is not a live member."""
@@ -157,13 +155,11 @@ class Leader:
         if checks_health:  # scans all nodes, so only when due
             self._health_due = False
             effects += self.health.plan(now_ms)
-        proposed = False
-        for effect in effects:
-            proposed = self._run_effects(effect) or proposed
+        proposed = self._run_effects(effects)
         if checks_health and (suspects := self.health.suspects()):  # after the effects, which mark them as silent
             actors, nodes = self.actors, self.health.tracked_count
-            for effect in self.durable_actors.fail_over(state, suspects, nodes, actors.placement, actors.is_connected):
-                proposed = self._run_effects(effect) or proposed
+            failovers = self.durable_actors.fail_over(state, suspects, nodes, actors.placement, actors.is_connected)
+            proposed |= self._run_effects(failovers)
         return proposed
 
     def next_wake_ms(self) -> float:
@@ -171,23 +167,26 @@ class Leader:
         times = (self.actors.next_wake_ms(), self.groups.next_wake_ms(), self.health.next_wake_ms())
         return min(time_ms for time_ms in times if time_ms is not None)
 
-    def _run_effects(self, effect: e.Effect) -> bool:
-        match effect:
-            case e.Submit(command):
-                return self._submit(command)
-            case e.ToNode(node_id, message, payload):
-                self._send_to_node(node_id, message, payload)
-            case e.ReportInfeasible(actor_id, incarnation, missing):
-                log.warning("no node can ever run actor %s: %s", actor_id.hex(), missing)
-                kind = ParkUnschedulable if self.durable_actors.has_state(actor_id) else ActorUnschedulable
-                return self._submit(kind(actor_id, incarnation, missing))
-            case e.Probe():
-                _Probe(self._reactor, effect, self._on_probe_result)
-            case e.Suspect(node_id):
-                log.warning("node %s is suspect: it gets no new work until its next heartbeat", node_id.hex())
-                self.actors.placement.silence(node_id)
-                self._on_suspect(node_id)
-        return False
+    def _run_effects(self, effects: Sequence[e.Effect]) -> bool:
+        """Returns whether commands were proposed."""
+        proposed = False
+        for effect in effects:
+            match effect:
+                case e.Submit(command):
+                    proposed |= self._submit(command)
+                case e.ToNode(node_id, message, payload):
+                    self._send_to_node(node_id, message, payload)
+                case e.ReportInfeasible(actor_id, incarnation, missing):
+                    log.warning("no node can ever run actor %s: %s", actor_id.hex(), missing)
+                    kind = ParkUnschedulable if self.durable_actors.has_state(actor_id) else ActorUnschedulable
+                    proposed |= self._submit(kind(actor_id, incarnation, missing))
+                case e.Probe():
+                    _Probe(self._reactor, effect, self._on_probe_result)
+                case e.Suspect(node_id):
+                    log.warning("node %s is suspect: it gets no new work until its next heartbeat", node_id.hex())
+                    self.actors.placement.silence(node_id)
+                    self._on_suspect(node_id)
+        return proposed
 
     def _submit(self, command: AnyCommand) -> bool:
         try:

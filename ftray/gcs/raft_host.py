@@ -26,7 +26,7 @@ from ftray.exceptions import ProtocolError
 from ftray.gcs.files import OS_FILES, Files
 from ftray.gcs.journal import Journal
 from ftray.gcs.raft.errors import MembershipMismatchError
-from ftray.gcs.raft.membership import Table, find, show
+from ftray.gcs.raft.membership import Table, show
 from ftray.gcs.raft.replica import RaftReplica
 from ftray.gcs.replica import JOURNAL_NAME, ReplicaClosedError
 from ftray.gcs.server import GcsServer
@@ -171,7 +171,6 @@ class RaftHost(FailsAlone):
         return len(self._links) + self.server.link_count
 
     def why_no_leader(self) -> str:
-        """Describes which heads are reachable."""
         others = [each for each in self.endpoints() if each != self.endpoint]
         linked = set(others).difference(self.replica.wanted())
         there = [self.endpoint, *(each for each in others if each in linked)]
@@ -189,7 +188,6 @@ class RaftHost(FailsAlone):
         )
 
     def beat(self) -> bool:
-        """Sends heartbeats if this head is an idle leader. False if a full turn is needed instead."""
         return self.replica.beat()
 
     def failed(self, error: Exception) -> None:
@@ -217,7 +215,7 @@ class RaftHost(FailsAlone):
 
     def on_closed(self, link: Link, reason: str) -> None:
         if self._links.pop(link, 0) is None:  # it was open
-            self.replica.link_closed(link, reason)
+            self.replica.link_closed(link)
             self.server.wake()
         self._ended(link, reason)
 
@@ -353,9 +351,7 @@ class HeadAdmin(FailsAlone):
         ids = {each.replica_id for each in found}
         if len(ids) != 1:
             raise ValueError(f"{text!r} matches {len(ids) or 'none'} of the heads, which are {show(members)}")
-        member = find(members, ids.pop())
-        assert member is not None
-        return member.replica_id
+        return ids.pop()
 
     def _on_transfer_ended(self, link: Link, request: int, result: Result, began_ms: float) -> None:
         took_ms = round(self._host.reactor.now_ms() - began_ms, 1)

@@ -78,48 +78,38 @@ class Replica(Protocol):
     @property
     def state(self) -> GcsState:
         """The state, to read."""
-        ...
 
     @property
     def is_leader(self) -> bool:
         """Whether this replica accepts commands."""
-        ...
 
     @property
     def leader_hint(self) -> str:
         """The leader's endpoint if known, or ''."""
-        ...
 
     def propose(self, request: Request, reply: ReplyCallback) -> None:
         """Queues a command; `reply` gets its result from a `flush`. Raises ReplicaClosedError."""
-        ...
 
     def flush(self) -> None:
         """Executes proposed commands. Call it at the end of each batch of messages."""
-        ...
 
     def next_wake_ms(self) -> float:
         """The deadline for the next `flush`, on the shell's clock; infinity if nothing is due."""
-        ...
 
     def confirm(self, confirmed: Confirmed) -> None:
         """Calls back from a `flush`: True once `state` has every write acknowledged before this call.
 
         Calls back with False if this replica is not the leader. Raises ReplicaClosedError.
         """
-        ...
 
     def on_change(self, callback: ChangeCallback) -> Callable[[], None]:
         """Subscribes to batches of changes. Returns a function that unsubscribes."""
-        ...
 
     def on_reset(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Calls back when `state` is replaced without changes. Returns a function that unsubscribes."""
-        ...
 
     def close(self) -> None:
         """Stops the replica. Idempotent."""
-        ...
 
 
 def subscribe(callbacks: list[T], callback: T) -> Callable[[], None]:
@@ -205,7 +195,6 @@ class SingleReplica:
     # --- commands ----------------------------------------------------------------------------------------------------
 
     def propose(self, request: Request, reply: ReplyCallback) -> None:
-        """Queues a command; `reply` gets its result from a `flush`. Raises ReplicaClosedError."""
         self._open_journal()
         self._queue.append((request, reply))
 
@@ -340,7 +329,6 @@ class SingleReplica:
     # --- changes -----------------------------------------------------------------------------------------------------
 
     def on_change(self, callback: ChangeCallback) -> Callable[[], None]:
-        """Subscribes to batches of changes. Returns a function that unsubscribes."""
         return subscribe(self._callbacks, callback)
 
     def on_reset(self, callback: Callable[[], None]) -> Callable[[], None]:

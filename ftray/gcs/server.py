@@ -24,7 +24,7 @@ has enough state); spreading clients over all heads (each would see its own writ
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -68,19 +68,15 @@ class Heads(Protocol):
 
     def endpoints(self) -> tuple[str, ...]:
         """The endpoints of all heads."""
-        ...
 
     def why_no_leader(self) -> str:
         """Describes which heads are reachable."""
-        ...
 
     def beat(self) -> bool:
         """Sends heartbeats if this head is an idle leader. False if a full turn is needed instead."""
-        ...
 
     def failed(self, error: Exception) -> None:
         """The replica has stopped."""
-        ...
 
 
 class GcsObserver:
@@ -128,7 +124,7 @@ class GcsServer(FailsAlone):
         """The leader last announced to clients, or why there is none. None forces an announcement."""
         self._announced_heads: tuple[str, ...] = ()
         self._unsubscribers = (replica.on_change(self._on_changes), replica.on_reset(self._on_reset))
-        self._wake()
+        self.wake()
 
     def observe(self, observer: GcsObserver) -> None:
         self._observers.append(observer)
@@ -170,11 +166,8 @@ class GcsServer(FailsAlone):
     def status(self) -> dict[str, Any]:
         """For the CLI: the leader, the client count, why each pending actor waits, and `ReadService.status`."""
         state, leader = self.replica.state, self._leader
-        reasons = {} if leader is None else {
-            actor.actor_id.hex(): reason
-            for actor in state.store.actors.values()
-            if (reason := leader.actors.pending_reason(actor.actor_id))
-        }  # fmt: skip
+        actors = {} if leader is None else _reasons(state.store.actors, leader.actors.pending_reason)
+        groups = {} if leader is None else _reasons(state.store.placement_groups, leader.groups.pending_reason)
         return {
             "leads": self.replica.is_leader,
             "leader": self.replica.leader_hint,
@@ -183,14 +176,8 @@ class GcsServer(FailsAlone):
             "connected_nodes": sorted(node_id.hex() for node_id in self._nodes),
             "available": {node_id.hex(): dict(load) for node_id, load in self.loads.items()},
             "silent_nodes": [] if leader is None else sorted(node_id.hex() for node_id in leader.health.suspects()),
-            "pending_actors": reasons,
-            "pending_placement_groups": {}
-            if leader is None
-            else {
-                group_id.hex(): reason
-                for group_id in state.store.placement_groups
-                if (reason := leader.groups.pending_reason(group_id))
-            },
+            "pending_actors": actors,
+            "pending_placement_groups": groups,
             **self.serving.status(),
         }
 
@@ -272,14 +259,10 @@ class GcsServer(FailsAlone):
 
     def _known_leader(self) -> str:
         """The head that leads; '' if none is known."""
-        own, hint = self._own_hint(), self.replica.leader_hint
+        own, hint = str(getattr(self.replica, "endpoint", "")), self.replica.leader_hint
         if self.replica.is_leader:
             return own
         return "" if hint == own else hint
-
-    def _own_hint(self) -> str:
-        """This head's advertised endpoint."""
-        return str(getattr(self.replica, "endpoint", ""))
 
     def _on_command(self, link: Link, client: Client, message: GcsCommand, payload: bytes | bytearray) -> None:
         reply = partial(self._reply, link, message.request)
@@ -288,7 +271,7 @@ class GcsServer(FailsAlone):
         if self.replica.is_leader:
             try:
                 self.replica.propose(Request(client.client_id, message.sequence, bytes(payload)), reply)
-                self._wake()
+                self.wake()
                 return
             except ReplicaClosedError:
                 pass
@@ -309,7 +292,7 @@ class GcsServer(FailsAlone):
                 observer.on_heartbeat(client.node_id)
             if self.loads.get(client.node_id) != message.available:
                 self.loads[client.node_id] = message.available
-                self._wake()  # work that waits for resources may fit now
+                self.wake()  # work that waits for resources may fit now
             return
         node = self.replica.state.node(client.node_id)
         if node is not None and node.state is NodeState.DEAD:
@@ -344,13 +327,9 @@ class GcsServer(FailsAlone):
 
     def _when_confirmed(self, link: Link, read: GcsRead | None) -> None:
         self._reads.append((link, read))
-        self._wake()
+        self.wake()
 
     def wake(self) -> None:
-        """Schedules a turn because a message from another head has reached the replica."""
-        self._wake()
-
-    def _wake(self) -> None:
         """Schedules a turn at the end of this reactor batch."""
         if not self._iteration_due and not self._closed:
             self._iteration_due = True
@@ -379,7 +358,7 @@ class GcsServer(FailsAlone):
             self._flush()
             self._update_leadership()
         else:
-            self._wake()
+            self.wake()
         self.serving.answer_deferred()
         reads, self._confirmed = self._confirmed, []
         for link, read in reads:
@@ -401,7 +380,7 @@ class GcsServer(FailsAlone):
         if fresh or self.heads is None:  # a single replica still serves reads after its disk has failed
             self._confirmed += reads
             if not self._iterating:
-                self._wake()
+                self.wake()
             return
         role = self._role()
         for link in dict.fromkeys(link for link, _ in reads):
@@ -456,7 +435,7 @@ class GcsServer(FailsAlone):
             if self.heads is not None:  # raylets that are already connected
                 self._nodes |= {link.peer.node_id: link for link in self._links if link.peer and link.peer.node_id}
             self._leader = Leader(
-                self.reactor, self.replica, self.config, self._send_to_node, self._wake, self._on_suspect,
+                self.reactor, self.replica, self.config, self._send_to_node, self.wake, self._on_suspect,
                 self._nodes.__contains__, lambda x: x in self._nodes and self._nodes[x].peer.reports_loads,
             )  # fmt: skip
             for node_id in self._nodes:
@@ -499,8 +478,7 @@ class GcsServer(FailsAlone):
         if self._closed:
             return
         now_ms = self.reactor.now_ms()
-        due_ms = now_ms + self.config.node_late_ms / 5.0
-        due_ms = min(due_ms, self.replica.next_wake_ms())
+        due_ms = min(now_ms + self.config.node_late_ms / 5.0, self.replica.next_wake_ms())
         if self._leader is not None:
             due_ms = min(due_ms, self._leader.next_wake_ms())
         if self.watchers.has_lagging:
@@ -512,12 +490,10 @@ class GcsServer(FailsAlone):
         self._tick_due_ms = due_ms
         self._tick_timer = self.reactor.call_later(max(1.0, due_ms - now_ms), self._tick)
 
-    def _send_to_node(self, node_id: bytes, message: Message, payload: bytes) -> bool:
+    def _send_to_node(self, node_id: bytes, message: Message, payload: bytes) -> None:
         link = self._nodes.get(node_id)
-        if link is None:
-            return False
-        link.send(message, payload)
-        return True
+        if link is not None:
+            link.send(message, payload)
 
     # --- the state ----------------------------------------------------------------------------------------------------
 
@@ -536,6 +512,10 @@ class GcsServer(FailsAlone):
         """The state was replaced, as on a follower. Discards everything derived from the old one."""
         self._end_leader()
         self.serving.reset()
+
+
+def _reasons(ids: Iterable[bytes], reason_of: Callable[[bytes], str]) -> dict[str, str]:
+    return {each.hex(): reason for each in ids if (reason := reason_of(each))}
 
 
 def _is_own_death(payload: bytes | bytearray, node_id: bytes) -> bool:

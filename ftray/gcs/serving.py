@@ -191,13 +191,10 @@ class ReadService:
         if read.named is not None:
             found: list[Change] = []
             if table is Table.PLACEMENT_GROUPS:
-                group = state.store.named_group(*read.named)
-                if group is not None:
+                if (group := state.named_group(*read.named)) is not None:
                     found.append(Change(state.revision, table, group.group_id, group))
-            else:
-                actor = state.store.named_actor(*read.named)
-                if actor is not None:
-                    found.append(Change(state.revision, Table.ACTORS, actor.actor_id, actor))
+            elif (actor := state.named_actor(*read.named)) is not None:
+                found.append(Change(state.revision, Table.ACTORS, actor.actor_id, actor))
             self._send_rows(link, read.request, found)
             return
         record = state.store.rows(table).get(read.key)

@@ -75,18 +75,13 @@ class Elections:
         self._retries = 0
         self._voters: frozenset[bytes] = frozenset()
         """The other voters."""
-        self._votes = False
+        self.votes = False
         """Whether this replica votes."""
         self._term_of_votes = -1
         self._votes_seen: set[bytes] = set()
 
     def set_voters(self, others: Collection[bytes], votes: bool) -> None:
-        self._voters, self._votes = frozenset(others), votes
-
-    @property
-    def votes(self) -> bool:
-        """Whether this replica has a vote."""
-        return self._votes
+        self._voters, self.votes = frozenset(others), votes
 
     def next_wake_ms(self) -> float:
         return self._lost_at_ms
@@ -138,7 +133,7 @@ class Elections:
             self._asked_ms.clear()
             self._promises, self._lost_at_ms, self._granted = None, NEVER_MS, False
             return
-        if not self._votes:
+        if not self.votes:
             if engine.election_due():
                 engine.postpone()
             self._lost_at_ms = NEVER_MS

@@ -119,9 +119,8 @@ class LeaderRole:
             checked = check_request(request, self._state(), self._value_bytes_max, self._check_edition)
             if isinstance(checked, Result):
                 pending.queue_result(reply, checked)
-                continue
-            payload = encode_request(request)
-            pending.wait(*engine.append(_REGULAR + payload), reply)
+            else:
+                pending.wait(*engine.append(_REGULAR + encode_request(request)), reply)
         for change, reply in pending.take_table_requests():
             if self._log.members_index > engine.commit_index:
                 pending.answer(reply, Code.UNAVAILABLE, "another membership change is under way: try again")

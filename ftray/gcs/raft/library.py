@@ -146,24 +146,19 @@ class EngineCallbacks(Protocol):
     @property
     def round(self) -> int:
         """The round to put on the leader's messages."""
-        ...
 
     @property
     def round_seen(self) -> int:
         """The round to put on replies to the leader."""
-        ...
 
     def on_send(self, peer: bytes, message: m.PeerMessage) -> None:
         """A message for a peer."""
-        ...
 
     def on_snapshot_needed(self, peer: bytes) -> None:
         """The peer needs entries that are not in the log any more."""
-        ...
 
     def on_apply(self, index: int, term: int, command: bytes) -> None:
         """An entry is committed. An exception ends the tick, and must end the replica."""
-        ...
 
 
 class _Transport(_lib.Transport):  # type: ignore[misc]
@@ -258,7 +253,7 @@ class _Raft(_lib.SyncObj):  # type: ignore[misc]
         raise UnsupportedLibraryError("pysyncobj tried to compact the log, which ftray does itself: please report it")
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        """Nothing: see `RaftLog.compact`."""
+        """Nothing: see `RaftLog.begin_compaction`."""
 
 
 class Engine:

@@ -156,7 +156,8 @@ class RaftLog:
                         "know: run the version that wrote it, or a later one"
                     )
             except (msgspec.DecodeError, ValueError) as error:
-                raise self._corrupt(f"record {record.index}: {error}") from error
+                path = str(getattr(self.journal, "path", ""))
+                raise JournalCorruptError(path, 0, f"record {record.index}: {error}") from error
         if self._entries:
             self.commit = max(self.snapshot_index, min(self.commit, self._entries[-1][1]), 1)
         return state
@@ -173,9 +174,6 @@ class RaftLog:
                 raise ValueError(f"it follows entry {last} of a log that begins with {first}")
             self._cut_after(record.index - 1)
         self._push((record.payload, record.index, record.term))
-
-    def _corrupt(self, what: str) -> JournalCorruptError:
-        return JournalCorruptError(str(getattr(self.journal, "path", "")), 0, what)
 
     # --- interface for the library ------------------------------------------------------------------------------------
 

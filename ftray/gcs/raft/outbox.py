@@ -4,7 +4,7 @@ Role: logic. A message waits for the first sync that starts after it was queued.
 messages that claim nothing about the log may overtake the others; Raft tolerates reordering.
 
 Rejected: sending entries while the leader still syncs them. Peers refuse a head that restarts with fewer entries than
-it has sent (`memory.py`).
+it has sent (`rollback_detection.py`).
 """
 
 from __future__ import annotations

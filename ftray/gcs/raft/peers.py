@@ -12,7 +12,7 @@ Rules
 - A head that is not in the table is refused with the reason: it was removed, its disk was emptied, or it belongs to
   another cluster. A `joining` head may keep its link, and adopts the table once it is listed.
 - A peer with a later table overrides ours on membership.
-- A head whose disk was rolled back is refused, and stops (`memory.py`).
+- A head whose disk was rolled back is refused, and stops (`rollback_detection.py`).
 - Of two links between the same heads, the one dialled by the smaller id stays. But a restarted head's new link always
   replaces that of its previous process.
 
@@ -50,27 +50,21 @@ class PeerCallbacks(Protocol):
 
     def queue(self, link: Link, message: PeerMessage) -> None:
         """Sends, after the next sync."""
-        ...
 
     def queue_close(self, link: Link, reason: str) -> None:
         """Closes, after what was queued."""
-        ...
 
     def send_now(self, link: Link, message: Refused) -> None:
         """Sends at once: a refusal needs nothing durable."""
-        ...
 
     def on_peer(self, peer: bytes) -> None:
         """A link to that member has opened."""
-        ...
 
     def on_peer_lost(self, peer: bytes) -> None:
         """The link to that member is gone."""
-        ...
 
     def on_active(self) -> None:
         """This replica has become active."""
-        ...
 
 
 class _Peer:
@@ -332,9 +326,7 @@ class Peers:
             )
             self._owner.send_now(link, Refused(text, 0, False))  # so that both heads report it, in either order
             raise MembershipMismatchError(text)
-        ours = self._log.first_members
-        if not ours:
-            ours = self._prepare()
+        ours = self._log.first_members or self._prepare()
         if hello is not None and ours and hello.members and hello.members != ours:
             raise ReplicaRefusedError(
                 f"this head and {hello.endpoint} have seen different heads while the cluster was formed ({show(ours)}; "

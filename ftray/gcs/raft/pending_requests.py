@@ -132,9 +132,7 @@ class PendingRequests:
 
     def end_reads(self, reached: int) -> None:
         """A majority has acknowledged that round."""
-        for round, confirmed in self._reading:
-            if round <= reached:
-                self._confirmed.append((confirmed, True))
+        self._confirmed += [(confirmed, True) for round, confirmed in self._reading if round <= reached]
         self._reading = [each for each in self._reading if each[0] > reached]
 
     def refuse_reads(self) -> None:

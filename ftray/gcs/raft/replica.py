@@ -151,24 +151,17 @@ class RaftReplica:
         return "" if member is None else member.endpoint
 
     def propose(self, request: Request, reply: ReplyCallback) -> None:
-        """Queues a command; `reply` gets its result from a `flush`. Raises ReplicaClosedError."""
         self._require_open()
         self.pending.requests.append((request, reply))
 
     def confirm(self, confirmed: Confirmed) -> None:
-        """Calls back from a `flush`: True once `state` has every write acknowledged before this call.
-
-        Calls back with False if this replica is not the leader. Raises ReplicaClosedError.
-        """
         self._require_open()
         self.pending.reads.append(confirmed)
 
     def on_change(self, callback: ChangeCallback) -> Callable[[], None]:
-        """Subscribes to batches of changes. Returns a function that unsubscribes."""
         return subscribe(self.pending.on_change, callback)
 
     def on_reset(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Calls back when a snapshot replaces `state`, without changes. Returns a function that unsubscribes."""
         return subscribe(self.pending.on_reset, callback)
 
     def close(self) -> None:
@@ -270,7 +263,7 @@ class RaftReplica:
         except msgspec.DecodeError as error:
             log.warning("a head sent an invalid message: %s", error)
             self._transport.close(link, f"an invalid message: {error}")
-            self.link_closed(link, "it sent an invalid message")
+            self.link_closed(link)
             return True
         if self._idle is not None and self._is_idle:
             answer = self._idle.answer(self._peers.sender(link), event)
@@ -297,14 +290,12 @@ class RaftReplica:
         self._release()
         return True
 
-    def link_closed(self, link: Link, reason: str) -> None:
-        """The link is closed."""
-        self._inbound.append((link, Closed(reason)))
+    def link_closed(self, link: Link) -> None:
+        self._inbound.append((link, Closed()))
 
     # --- turns --------------------------------------------------------------------------------------------------------
 
     def next_wake_ms(self) -> float:
-        """The deadline for the next `flush`, on the given clock; infinity if nothing is due."""
         if self._journal is None:
             return NEVER_MS
         if self._stalled_ms is not None:
@@ -393,7 +384,7 @@ class RaftReplica:
         except JournalWriteError as error:
             if self._stalled_ms is None:
                 self._stalled_ms = now_ms
-                self._snapshot_writer.defer()  # the compaction may be using the missing space
+                self._snapshot_writer.compactor.defer()  # the compaction may be using the missing space
                 log.error("%s; this head sends nothing until it can write", error)
             return False
         if self._stalled_ms is not None:
@@ -466,8 +457,6 @@ class RaftReplica:
                 elections.on_answer(peer, event, now_ms)
             case m.TimeoutNow() if elections.votes:
                 engine.on_timeout_now(peer, event.term)
-            case _:
-                pass
 
     def _follow(
         self, engine: Engine, elections: Elections, peer: bytes, event: m.Append | m.Ping | m.SnapshotPart,
@@ -499,7 +488,6 @@ class RaftReplica:
 
     @property
     def round(self) -> int:
-        """For the engine."""
         return self.pending.round
 
     def on_send(self, peer: bytes, message: m.PeerMessage) -> None:
@@ -509,7 +497,6 @@ class RaftReplica:
             self._outbox.add(link, message)
 
     def on_snapshot_needed(self, peer: bytes) -> None:
-        """For the engine: the peer needs entries that were compacted."""
         now_ms = self._now_ms()
         self._sender.needed(peer, now_ms, self.raft_log[0][1], self._timeouts.replication_ms(now_ms))
 
@@ -557,8 +544,9 @@ class RaftReplica:
         elections.set_voters(others, me is not None and me.voter)
         self._peers.table_changed()
 
+    # --- `PeerCallbacks` ----------------------------------------------------------------------------------------------
+
     def on_active(self) -> None:
-        """For `Peers`: this replica has become active."""
         if self.engine is None:
             self.engine = Engine(self, self.raft_log, self.replica_id, self._now_ms, self._rng, self._timeouts)
             self._elections = Elections(self.engine, self._rng, self._timeouts, self.on_send)
@@ -573,12 +561,10 @@ class RaftReplica:
         self._follow_table()
 
     def on_peer(self, peer: bytes) -> None:
-        """For `Peers`: a link to that member has opened."""
         if self.engine is not None:
             self.engine.connected(peer)
 
     def on_peer_lost(self, peer: bytes) -> None:
-        """For `Peers`: the link to that member is gone."""
         engine, elections = self.engine, self._elections
         self._sender.drop(peer)
         if engine is not None and elections is not None:
@@ -587,15 +573,12 @@ class RaftReplica:
                 elections.on_leader_lost(self._now_ms())
 
     def queue(self, link: Link, message: m.PeerMessage) -> None:
-        """For `Peers`: sends after the next sync."""
         self._outbox.add(link, message)
 
     def queue_close(self, link: Link, reason: str) -> None:
-        """For `Peers`: closes after the queued messages."""
         self._outbox.add(link, reason)
 
     def send_now(self, link: Link, message: m.Refused) -> None:
-        """For `Peers`: sends at once."""
         self._transport.send(link, m.encode(message))
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
@@ -624,7 +607,7 @@ class RaftReplica:
 
         Raises UnreadableSnapshotError (this head can't follow; its data is unchanged) and DivergedError.
         """
-        self._snapshot_writer.abort()
+        self._snapshot_writer.compactor.abort()
         body, state = sent(data, self.raft_log.journal.cluster_id)
         try:
             self.raft_log.install(body, data, part.index, part.index_term)

@@ -27,8 +27,8 @@ class Opened(NamedTuple):
     dialled: bool
 
 
-class Closed(NamedTuple):
-    reason: str
+class Closed:
+    """The last event of a link."""
 
 
 class PeerTransport(Protocol):
@@ -36,8 +36,6 @@ class PeerTransport(Protocol):
 
     def send(self, link: Link, data: bytes) -> None:
         """Sends a message. One to a link that has closed is dropped."""
-        ...
 
     def close(self, link: Link, reason: str) -> None:
         """Closes the link after flushing its messages. `link_closed` need not follow."""
-        ...

@@ -88,14 +88,6 @@ class SnapshotWriter:
         if self.compactor.running:
             self.compactor.advance()
 
-    def defer(self) -> None:
-        """The disk is full."""
-        self.compactor.defer()
-
-    def abort(self) -> None:
-        """The state is about to be replaced."""
-        self.compactor.abort()
-
     def end(self) -> None:
         """The replica is closed."""
         self.sender.drop_all()

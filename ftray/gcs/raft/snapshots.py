@@ -45,7 +45,6 @@ class ReadableSnapshot(Protocol):
 
     def read(self, offset: int, length: int) -> bytes:
         """Raises OSError."""
-        ...
 
     def close(self) -> None: ...
 

@@ -9,7 +9,8 @@ import pytest
 from gcs_world import CLIENT, NODE, Events, World, gcs_world, put
 from wire_hosts import CLUSTER, make_reactor
 
-from ftray.gcs.client import RECONNECT_MAX_MS, GcsClient
+from ftray.gcs.client import GcsClient
+from ftray.gcs.leader_search import RECONNECT_MAX_MS
 from ftray.gcs.server import GcsServer
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState

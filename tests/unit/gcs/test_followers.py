@@ -12,9 +12,10 @@ from heads_world import Head, HeadsWorld
 from wire_hosts import Recorder, install_clock, make_reactor
 
 from ftray.gcs import deferred_requests as held_module
-from ftray.gcs.client import NO_LEADER_MS, GcsClient
+from ftray.gcs.client import GcsClient
 from ftray.gcs.codec import decode_changes
 from ftray.gcs.deferred_requests import DeferredRequests
+from ftray.gcs.leader_search import NO_LEADER_MS
 from ftray.gcs.raft import log as raft_log
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.tables import Change, KvRecord, Table, kv_key

@@ -14,8 +14,9 @@ from gcs_world import CLIENT, Events, put
 from heads_world import Head, HeadsWorld
 from wire_hosts import Clock, install_clock, make_reactor, settle
 
-from ftray.gcs.client import SILENCE_MS, GcsClient
+from ftray.gcs.client import GcsClient
 from ftray.gcs.codec import encode_change, encode_result, join_changes
+from ftray.gcs.leader_search import SILENCE_MS
 from ftray.gcs.raft.library import BATCH_BYTES
 from ftray.gcs.state.tables import Change, Code, KvRecord, Result, Table, kv_key
 from ftray.wire import messages as m

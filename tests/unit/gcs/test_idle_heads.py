@@ -199,7 +199,7 @@ def test_the_fast_path_never_overtakes_pending_work_or_a_sync(cluster: Cluster) 
         replica.pending.reads.clear()
         replica.pending._waiting.clear()
         replica.pending.transfer_requests.clear()
-    replica._snapshot_writer.abort()
+    replica._snapshot_writer.compactor.abort()
     assert beats()
 
 

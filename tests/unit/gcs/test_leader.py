@@ -10,7 +10,7 @@ import pytest
 from gcs_world import ACTOR, JOB, NODE, WORKER, Events, World, gcs_world, raylet, register_actor
 
 from ftray.gcs import journal as journal_module
-from ftray.gcs.client import RECONNECT_MAX_MS
+from ftray.gcs.leader_search import RECONNECT_MAX_MS
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.commands import encode_command
 from ftray.gcs.state.tables import ActorState, Change, Code, NodeState, Table

@@ -11,7 +11,7 @@ from gcs_world import NODE, Events, put
 from heads_world import HeadsWorld
 from wire_hosts import install_clock
 
-from ftray.gcs.client import NO_LEADER_MS, SILENCE_MS
+from ftray.gcs.leader_search import NO_LEADER_MS, SILENCE_MS
 from ftray.gcs.raft import log as raft_log
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError, ReplicaRemovedError
 from ftray.gcs.replica import JOURNAL_NAME

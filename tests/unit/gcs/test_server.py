@@ -12,7 +12,8 @@ from gcs_world import ACTOR, NODE, Events, RawClient, World, gcs_world, put, ray
 from wire_hosts import RawPeer
 
 from ftray.gcs import journal as journal_module
-from ftray.gcs.client import RECONNECT_MAX_MS, RETRIES_MAX, RETRY_MS
+from ftray.gcs.client import RETRIES_MAX, RETRY_MS
+from ftray.gcs.leader_search import RECONNECT_MAX_MS
 from ftray.gcs.state.commands import encode_command
 from ftray.gcs.state.tables import ActorRecord, Code, Result, Table, kv_key
 from ftray.wire import messages as m

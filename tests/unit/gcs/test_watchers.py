@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 from gcs_world import Events, RawClient, World, gcs_world, put
 
-from ftray.gcs.client import RECONNECT_MAX_MS, GcsClient
+from ftray.gcs.client import GcsClient
 from ftray.gcs.codec import decode_changes
+from ftray.gcs.leader_search import RECONNECT_MAX_MS
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import state as state_module
 from ftray.gcs.state.commands import encode_command
