@@ -72,7 +72,6 @@ class FrameDecoder:
         while end - position >= PREFIX_BYTES:
             header_len, payload_len = unpack(data, position)
             if header_len > self.frame_bytes_max or payload_len > self.frame_bytes_max:
-                self._buffer = b""
                 raise ProtocolError(
                     f"a frame announces {header_len} header and {payload_len} payload bytes; "
                     f"the limit for each is {self.frame_bytes_max}"

@@ -51,9 +51,8 @@ class Handover:
     """
 
     def __init__(
-        self, reactor: Reactor, socket_of: Callable[[bytes], str],
-        awaits_successor: Callable[[bytes], bool] = lambda x: False,
-    ) -> None:  # fmt: skip
+        self, reactor: Reactor, socket_of: Callable[[bytes], str], awaits_successor: Callable[[bytes], bool]
+    ) -> None:
         self._reactor = reactor
         self._socket_of = socket_of
         self._awaits_successor = awaits_successor
@@ -99,14 +98,12 @@ class Handover:
             return
         channel = self._channels.get(link.process)
         if channel is None:
-            channel = self._channels[link.process] = _Channel()
             try:
                 opening = self._reactor.connect(endpoint, ROLE_HANDOVER, self, on_open=self._on_open)
             except (OSError, ValueError):  # its backlog is full, or its death is not yet detected: the peer redials
-                del self._channels[link.process]
                 self._reactor.drop(link, BUSY)
                 return
-            opening.tag = channel
+            channel = opening.tag = self._channels[link.process] = _Channel()
         if channel.sock is None:
             channel.waiting.append(link)
         else:

@@ -195,15 +195,12 @@ class ServerHandshake:
         self.rest = b""
         self.refusal = b""
 
-    def _refuse(self, status: int) -> None:
-        self.refusal = refusal_of(status)
-
     def receive(self, data: bytes) -> bytes:
         self._buffer += data
         out = b""
         if self._hello is None:
             if self._buffer.startswith(_TLS_HANDSHAKE):
-                self._refuse(NO_TLS)
+                self.refusal = refusal_of(NO_TLS)
                 raise ProtocolError("a peer connected with TLS, which this node does not use (wrong magic)")
             if self._buffer[:4] != MAGIC[: len(self._buffer)]:
                 raise ProtocolError("the peer does not use ftray's protocol (wrong magic)")
@@ -212,12 +209,12 @@ class ServerHandshake:
             _, version, role, for_process, cluster, client_nonce = HELLO.unpack_from(self._buffer)
             self._buffer = self._buffer[HELLO.size :]
             if version != PROTOCOL_VERSION:
-                self._refuse(WRONG_VERSION)
+                self.refusal = refusal_of(WRONG_VERSION)
                 raise ProtocolVersionError(
                     f"a peer uses protocol version {version}, and this process {PROTOCOL_VERSION}"
                 )
             if cluster not in (ANY_CLUSTER, self._cluster):
-                self._refuse(WRONG_CLUSTER)
+                self.refusal = refusal_of(WRONG_CLUSTER)
                 raise AuthenticationError("a peer belongs to a different cluster")
             self.role = role
             self._process_bytes = WORKER_ID_BYTES if for_process else 0

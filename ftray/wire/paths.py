@@ -14,7 +14,6 @@ _MARK = "\0"
 
 
 def encode_path(path: str) -> str:
-    """Encodes a path for a message."""
     return path if is_text(path) else _MARK + os.fsencode(path).hex()
 
 

@@ -14,8 +14,6 @@ from typing import NamedTuple
 
 
 class ProcessEndpoint(NamedTuple):
-    """A parsed endpoint."""
-
     socket: str
     """`unix:PATH`."""
     address: str = ""
@@ -29,7 +27,6 @@ def worker_socket(session_dir: str, worker_id: bytes, successor: bool) -> str:
 
 
 def format_process_endpoint(place: ProcessEndpoint) -> str:
-    """Formats an endpoint."""
     return f"{place.address};{place.node_id.hex()};{place.socket}" if place.address else place.socket
 
 

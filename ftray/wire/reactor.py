@@ -86,14 +86,12 @@ def wake(lock: system.Lock) -> None:
 class Timer:
     """A pending `call_later`; `cancel` is idempotent."""
 
-    __slots__ = ("cancelled", "fn")
+    __slots__ = ("fn",)
 
     def __init__(self, fn: Callable[[], None]) -> None:
         self.fn: Callable[[], None] | None = fn
-        self.cancelled = False
 
     def cancel(self) -> None:
-        self.cancelled = True
         self.fn = None
 
 
@@ -385,10 +383,7 @@ class Reactor:
             raise
         self._listeners[sock.fileno()] = (sock, accept_handler)
         self._epoll.register(sock.fileno(), EPOLLIN)
-        if family == socket.AF_UNIX:
-            return endpoint
-        host, port = sock.getsockname()[:2]
-        return tcp_endpoint(host, port)
+        return endpoint if family == socket.AF_UNIX else tcp_endpoint(*sock.getsockname()[:2])
 
     def connect(
         self, endpoint: str, role: int, handler: Handler, on_open: Callable[[Link], None] | None = None
@@ -629,8 +624,7 @@ class Reactor:
             self._on_tls_failed(link, error)
         except (ProtocolError, ProtocolVersionError, AuthenticationError) as error:
             self.refused += 1
-            refusal = getattr(link.handshake, "refusal", b"")
-            if refusal:
+            if refusal := getattr(link.handshake, "refusal", b""):
                 try:
                     link.sock.send(refusal)
                 except OSError:

@@ -171,8 +171,6 @@ class ObjectsMoved(Message, tag=119):
 
 
 class ObjectsMovedAck(Message, tag=120):
-    """Acknowledges `ObjectsMoved`."""
-
     from_node: bytes
     object_ids: tuple[bytes, ...]
 

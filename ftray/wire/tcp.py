@@ -55,7 +55,6 @@ class TcpInfo(NamedTuple):
 
 
 def tcp_info(sock: system.Socket) -> TcpInfo:
-    """Reads a socket's counters."""
     try:
         raw = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
     except OSError:

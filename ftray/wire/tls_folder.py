@@ -103,10 +103,9 @@ def load(folder: str) -> Contexts:
     except ssl.SSLError as error:
         raise TlsError(_diagnose(folder, error)) from None
     issuers = [ssl.cert_time_to_seconds(str(each["notAfter"])) for each in client.get_ca_certs()]
-    expiries = [
-        (ssl.cert_time_to_seconds(own["notAfter"]), certificate),
-        *((x, authority) for x in sorted(issuers)[-1:]),
-    ]
+    expiries = [(ssl.cert_time_to_seconds(own["notAfter"]), certificate)]
+    if issuers:
+        expiries.append((max(issuers), authority))
     return Contexts(client, server, https, *min(expiries))
 
 

@@ -11,7 +11,6 @@ import os
 import socket
 import time
 from collections.abc import Iterator
-from types import TracebackType
 from typing import Any
 
 from ftray.config import Config
@@ -107,31 +106,25 @@ class ToolClient:
             self._frames = self._decoder.feed(self._receive())
 
     def _receive(self) -> bytes:
-        while True:
-            with contextlib.suppress(BlockingIOError):  # A part of a TLS record.
-                return self._receive_once()
-
-    def _receive_once(self) -> bytes:
-        left_s = self._deadline - time.monotonic()
-        if left_s <= 0:
-            raise TimeoutError(f"no answer from {self.endpoint} within {self._timeout_s:g} s")
-        self._socket.settimeout(left_s)
-        try:
-            data: bytes = self._socket.recv(65536)
-        except TimeoutError:
-            raise TimeoutError(f"no answer from {self.endpoint} within {self._timeout_s:g} s") from None
-        if not data:
-            raise ProtocolError(f"{self.endpoint} closed the connection: it is not an ftray node, or is stopping")
-        return data
+        while (left_s := self._deadline - time.monotonic()) > 0:
+            self._socket.settimeout(left_s)
+            try:
+                data: bytes = self._socket.recv(65536)
+            except BlockingIOError:  # A part of a TLS record.
+                continue
+            except TimeoutError:
+                break
+            if not data:
+                raise ProtocolError(f"{self.endpoint} closed the connection: it is not an ftray node, or is stopping")
+            return data
+        raise TimeoutError(f"no answer from {self.endpoint} within {self._timeout_s:g} s")
 
     def until_closed(self) -> None:
         """Waits until the node has closed the connection, as it does when it ends. Raises TimeoutError."""
         self._deadline = time.monotonic() + self._timeout_s
-        try:
+        with contextlib.suppress(ProtocolError, ConnectionError):
             while True:
                 self._receive()
-        except (ProtocolError, ConnectionError):
-            pass
 
     def close(self) -> None:
         self._socket.close()
@@ -139,7 +132,5 @@ class ToolClient:
     def __enter__(self) -> ToolClient:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()

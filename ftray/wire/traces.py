@@ -8,10 +8,8 @@ import msgspec
 
 from ftray import system
 
-_encode = msgspec.json.encode
-
 
 def event_line(event: str, node_id: bytes, process: str, facts: dict[str, Any]) -> bytes:
     """Formats an event that just happened in this process. `process` is the kind of process."""
     head = {"time": f"{system.wall_time():.6f}", "event": event, "node": node_id.hex()[:12], "process": process}
-    return _encode({**head, "pid": system.getpid(), **facts}) + b"\n"
+    return msgspec.json.encode({**head, "pid": system.getpid(), **facts}) + b"\n"

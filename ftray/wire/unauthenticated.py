@@ -40,7 +40,6 @@ class UnauthenticatedLinks:
         return next(iter(self._links)) if len(self._links) > UNAUTHENTICATED_MAX else None
 
     def on_authenticated(self, link: Any) -> None:
-        """Records that a connection has authenticated."""
         self._links.pop(link, None)
 
     def on_closed(self, link: Any, reason: str, now_ms: float) -> str:

@@ -201,7 +201,7 @@ class Ends:
 
     def dial(self, client: Reactor, tls_dir: str, socket_of: Callable[[bytes], str]) -> Any:
         node = self.reactor(tls_dir)
-        handover = Handover(node, socket_of)
+        handover = Handover(node, socket_of, lambda process: False)
         endpoint = node.listen("tcp:127.0.0.1:0", handover.accept)
         link = client.dial(
             endpoint, ROLE_PEER, self, lambda _, why, refused: self.events.append((why, refused)), PROCESS
