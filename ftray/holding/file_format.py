@@ -16,7 +16,7 @@ from zlib import crc32
 import msgspec
 
 from ftray.holding.copies import Copy, Tag
-from ftray.holding.parts import PART_BYTES, Part
+from ftray.holding.parts import PART_BYTES, Part, numbered
 
 MAGIC, VERSION = b"FTRAYACT", 1
 _PREAMBLE, _MARK, _RECORD, _CRC = Struct("<8sI"), Struct("<Q"), Struct("<IBQ"), Struct("<I")
@@ -56,9 +56,9 @@ def header(actor_id: bytes, copy_id: bytes, tag: Tag) -> Commit:
 
 def records(commits: Iterable[Commit], offset: int) -> Iterator[bytes]:
     """The records to write from this offset on."""
-    for parts, number in commits:
-        for index, (flags, data) in enumerate(parts, 1):
-            head = _RECORD.pack(len(data), flags, number if index == len(parts) else 0)
+    for commit in commits:
+        for (flags, data), number in numbered(*commit):
+            head = _RECORD.pack(len(data), flags, number)
             record = b"".join((head, _CRC.pack(_checksum(offset, head, data)), data))
             offset += len(record)
             yield record

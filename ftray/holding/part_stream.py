@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Iterator
 from functools import partial
 
-from ftray.holding.parts import Part
+from ftray.holding.parts import Part, numbered
 from ftray.wire.reactor import Link
 from ftray.wire.state_replica_messages import StatePart
 
@@ -29,11 +29,11 @@ class PartStream:
     def send(self, parts: list[Part], number: int) -> None:
         """The list must not change afterwards."""
         if self._queue:
-            self._queue.append(_numbered(parts, number))
+            self._queue.append(numbered(parts, number))
         elif len(parts) == 1:
             self._link.send(StatePart(parts[0][0], number), parts[0][1])
         else:
-            self._queue.append(_numbered(parts, number))
+            self._queue.append(numbered(parts, number))
             self._send_burst()
 
     def _resume(self, link: Link) -> None:
@@ -57,8 +57,3 @@ class PartStream:
                 queue.popleft()
         if queue:
             link.reactor.call_later(0, partial(self._resume, link))
-
-
-def _numbered(parts: list[Part], number: int) -> Iterator[tuple[Part, int]]:
-    for index, part in enumerate(parts, 1):
-        yield part, number if index == len(parts) else 0

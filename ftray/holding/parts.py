@@ -5,7 +5,7 @@ Role: pure. Replicas store and send parts as they are, so none of their steps ta
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
 PART_BYTES = 60 << 10
@@ -27,6 +27,12 @@ def split(data: bytes, is_snapshot: bool) -> list[Part]:
         ((0 if at else first) | (CONTINUES if at < last else 0), view[at : at + PART_BYTES])
         for at in range(0, len(data), PART_BYTES)
     ]
+
+
+def numbered(parts: list[Part], number: int) -> Iterator[tuple[Part, int]]:
+    """The parts of a commit. The last has its number, which makes all take effect, and the others have 0."""
+    for index, part in enumerate(parts, 1):
+        yield part, number if index == len(parts) else 0
 
 
 def join(parts: Iterable[Part]) -> list[bytes]:
