@@ -20,7 +20,7 @@ KNOWN_MAX = 4_096
 _ALIGNED = 64
 _PICKLE_BYTES_MAX = 4_096
 _HEAD_BYTES = 24
-"""Header of a packed value with one buffer (`serialization.py`): pickle length, then buffer length."""
+"""Header of a packed value with one buffer (`codec.py`): pickle length, then buffer length."""
 _pickle_bytes = Struct("<8xQ").unpack_from
 
 _known: dict[bytes, tuple[Any, ...]] = {}

@@ -1,6 +1,6 @@
 """Chunked unpickling for a thread beside an event loop: releases the GIL every few milliseconds.
 
-Role: replaces `pickle.loads` in `serialization.deserialize` where other threads must keep running. The C unpickler
+Role: replaces `pickle.loads` in `codec.deserialize` where other threads must keep running. The C unpickler
 holds the GIL throughout, about a second for ten million objects. When it reads from a file written in Python, it calls
 back for each 64 KB frame, and the interpreter can switch threads. For the same reason, large bytes are copied in
 chunks. A long string is still decoded in one step.

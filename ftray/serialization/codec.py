@@ -236,7 +236,7 @@ def _is_plain(value: Any, kind: type, depth: int = 2) -> bool:
         return (
             value.dtype.kind in _NUMBER_KINDS and (flags.c_contiguous or flags.f_contiguous) and kind not in registered
         )
-    elif kind.__module__ == "numpy" and _ndarray is not kind:
+    elif kind.__module__ == "numpy":
         _cache_numpy_types(kind)
         return (kind is _ndarray or kind in _numpy_scalars) and _is_plain(value, kind)
     else:

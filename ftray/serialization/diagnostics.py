@@ -29,6 +29,7 @@ from ftray.exceptions import SerializationError
 from ftray.serialization.by_value import TABLE
 from ftray.serialization.deferred_names import annotations_of
 from ftray.serialization.pickler import registered
+from ftray.serialization.sources import codes_of
 
 Part = tuple[str, Any]
 """What to append to the path, and the value there."""
@@ -244,13 +245,8 @@ def _function_parts(function: FunctionType) -> Iterator[Part]:
 
 def _global_names(code: CodeType) -> dict[str, None]:
     """Globals that a function uses, those of functions inside it too, in order of use."""
-    names = {
-        str(step.argval): None for step in dis.get_instructions(code) if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")
-    }
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            names |= _global_names(constant)
-    return names
+    steps = (step for each in codes_of(code) for step in dis.get_instructions(each))
+    return dict.fromkeys(step.argval for step in steps if step.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
 
 
 def _reduced_parts(value: Any) -> Iterator[Part]:

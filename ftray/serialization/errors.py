@@ -207,10 +207,7 @@ def _load_chain(links: list[Link], text: str) -> BaseException:
     first = previous = _load_link(links[0], text)
     for link in links[1:]:
         loaded = _load_link(link, "")
-        if link[0] == "cause":
-            BaseException.__setattr__(previous, "__cause__", loaded)
-        else:
-            BaseException.__setattr__(previous, "__context__", loaded)
+        BaseException.__setattr__(previous, "__cause__" if link[0] == "cause" else "__context__", loaded)
         previous = loaded
     return first
 
@@ -246,7 +243,7 @@ def _guarded(make: Callable[[], Any]) -> str:
 
 
 def _text_of(exc: BaseException) -> str:
-    return _guarded(lambda: str(exc)) or ""
+    return _guarded(lambda: str(exc))
 
 
 def _type_name(exc: BaseException) -> str:

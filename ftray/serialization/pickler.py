@@ -1,6 +1,6 @@
 """A faster cloudpickle pickler that round-trips exceptions and memoryviews, and tracks references.
 
-Role: the inside of one pickle or unpickle operation. `serialization.py` decides what to pickle and how to pack it.
+Role: the inside of one pickle or unpickle operation. `codec.py` decides what to pickle and how to pack it.
 
 Values are not scanned for references. An `ObjectRef` calls `note_ref` when pickled and `load_ref` when unpickled, and
 both use thread-local fields that are set for the duration.

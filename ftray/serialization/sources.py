@@ -15,6 +15,7 @@ import itertools
 import linecache
 import os
 import sys
+from collections.abc import Iterator
 from types import CodeType
 
 TEXT_CHARS_MAX = 200_000
@@ -56,6 +57,14 @@ def file_of(code: CodeType) -> str:
     return COMMAND if name == GENERIC_NAMES and _position(code) in _command()[1] else name
 
 
+def codes_of(code: CodeType) -> Iterator[CodeType]:
+    """The code, and all that is nested in it."""
+    yield code
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            yield from codes_of(constant)
+
+
 def learn(source: Source | None) -> None:
     """Adds a received function's source to `linecache`."""
     if source is None:
@@ -75,15 +84,10 @@ def _command() -> tuple[str, frozenset[object]]:
         return "", frozenset()
     texts = [text for option, text in itertools.pairwise(sys.orig_argv) if option[:1] == "-" and option[-1:] == "c"]
     try:
-        ahead = [compile(texts[0], GENERIC_NAMES, "exec", dont_inherit=True)]
+        program = compile(texts[0], GENERIC_NAMES, "exec", dont_inherit=True)
     except (IndexError, SyntaxError, ValueError):
         return "", frozenset()
-    positions = set()
-    while ahead:
-        code = ahead.pop()
-        positions.add(_position(code))
-        ahead += [constant for constant in code.co_consts if type(constant) is CodeType]
-    return texts[0], frozenset(positions)
+    return texts[0], frozenset(map(_position, codes_of(program)))
 
 
 def _position(code: CodeType) -> object:

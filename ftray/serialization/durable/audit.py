@@ -35,7 +35,7 @@ from typing import Any
 
 from ftray.serialization.durable import background
 from ftray.serialization.durable.memory_table import Loss
-from ftray.serialization.durable.paths import paths_of
+from ftray.serialization.durable.paths import SCALARS, paths_of
 from ftray.serialization.durable.sentinels import is_sentinel
 from ftray.serialization.durable.variables import Reach, UserCode, Variable, functions_in
 from ftray.serialization.durable.writes import Writes
@@ -52,7 +52,6 @@ ITEMS_MAX, DEPTH_MAX, BYTES_MAX = 64, 3, 4 << 10
 """Of a fingerprint."""
 
 _CONTAINERS = (list, dict, set, deque, bytearray, array.array)
-_SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
 _RESTORERS = ("__setstate__", "__reduce__", "__reduce_ex__")
 _NOT_CALLED = ("__getstate__", "__init_subclass__", "__new__", "__del__", *_RESTORERS)
 _TASK_STARTERS = frozenset(("create_task", "ensure_future"))
@@ -214,14 +213,13 @@ class Audit:
             return True
         if issubclass(kind, type | enum.Enum | tuple | str | int) or not self._user.has_class(kind):
             return False
-        frozen = getattr(vars(kind).get("__dataclass_params__"), "frozen", False)
-        return not frozen
+        return not getattr(vars(kind).get("__dataclass_params__"), "frozen", False)
 
     def _fingerprint(self, value: Any, depth: int = 0) -> Any:
         """Changes with the value, if the change is near its start or alters a length."""
         self._work += 1
         kind = type(value)
-        if kind in _SCALARS:
+        if kind in SCALARS:
             return value if value == value else "nan"
         if depth == DEPTH_MAX or not (kind is tuple or self._is_mutable(value)):
             return id(value)

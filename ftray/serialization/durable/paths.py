@@ -13,8 +13,8 @@ from typing import Any
 from ftray.serialization.diagnostics import parts_of
 
 PARTS_MAX = 100_000
-_SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
-_LEAVES = _SCALARS | {bytearray, memoryview, FunctionType, ModuleType}
+SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
+_LEAVES = SCALARS | {bytearray, memoryview, FunctionType, ModuleType}
 
 
 def paths_of(instance: Any, wanted: list[Any]) -> tuple[dict[int, str], bool]:
@@ -30,7 +30,7 @@ def paths_of(instance: Any, wanted: list[Any]) -> tuple[dict[int, str], bool]:
         parts = list(islice(parts_of(value), share := budget // 2 + 1))
         budget, complete = budget - len(parts), complete and len(parts) < share
         for step, part in parts:
-            if id(part) in seen or type(part) in _SCALARS:
+            if id(part) in seen or type(part) in SCALARS:
                 continue
             seen[id(part)] = part
             below = path if inside else path + step
@@ -44,8 +44,8 @@ def paths_of(instance: Any, wanted: list[Any]) -> tuple[dict[int, str], bool]:
 
 def _has_only_scalars(value: Any) -> bool:
     if type(value) is dict:
-        return _SCALARS.issuperset(map(type, value.values())) and _SCALARS.issuperset(map(type, value))
-    return type(value) in (list, tuple, set) and _SCALARS.issuperset(map(type, value))
+        return SCALARS.issuperset(map(type, value.values())) and SCALARS.issuperset(map(type, value))
+    return type(value) in (list, tuple, set) and SCALARS.issuperset(map(type, value))
 
 
 def _is_numeric_array(value: Any) -> bool:

@@ -13,9 +13,11 @@ import enum
 import functools
 import os
 import sys
-from collections.abc import Iterable, Iterator
-from types import CodeType, FunctionType, MethodType, ModuleType
+from collections.abc import Iterable
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
+
+from ftray.serialization.sources import codes_of
 
 FUNCTIONS_MAX = 1_000
 MISSING = object()
@@ -66,13 +68,6 @@ def closure_of(function: FunctionType) -> dict[str, Variable]:
     cells = zip(function.__code__.co_freevars, function.__closure__ or ())
     scope = function.__qualname__.rpartition(".<locals>")[0]
     return {name: Variable("closure variable", scope, name, cell) for name, cell in cells if name[:2] != "__"}
-
-
-def codes_of(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if type(constant) is CodeType:
-            yield from codes_of(constant)
 
 
 def names_of(function: FunctionType) -> list[str]:
@@ -188,5 +183,5 @@ class Reach:
             self._ahead.append(value)
             return
         with contextlib.suppress(AttributeError):  # a module without a name
-            if spaces is not None and self._user.has_module(value.__name__):
-                spaces += [] if any(each is vars(value) for each in spaces) else [vars(value)]
+            if spaces and self._user.has_module(value.__name__) and all(x is not vars(value) for x in spaces):
+                spaces.append(vars(value))

@@ -15,7 +15,8 @@ from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from ftray.serialization.durable.variables import UserCode, Variable, attribute_of, closure_of, codes_of, global_of
+from ftray.serialization.durable.variables import UserCode, Variable, attribute_of, closure_of, global_of
+from ftray.serialization.sources import codes_of
 
 _MUTATORS = frozenset((
     "append", "appendleft", "extend", "extendleft", "insert", "remove", "pop", "popleft", "popitem", "clear", "add",
