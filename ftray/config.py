@@ -146,6 +146,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _FIELDS = msgspec.structs.fields(Config)
+_NAMES = Config.__struct_fields__
 
 
 def settings_of_cluster(stored: Mapping[str, object]) -> dict[str, object]:
@@ -155,8 +156,7 @@ def settings_of_cluster(stored: Mapping[str, object]) -> dict[str, object]:
     default of `heartbeat_timeout_ms`, which was short because one limit served both purposes. Releases without
     `heartbeat_timeout_protected_ms` stored their default timeout too. Neither counts as the user's choice.
     """
-    known = {field.name for field in _FIELDS}
-    settings = {name: value for name, value in stored.items() if name in known}
+    settings = {name: value for name, value in stored.items() if name in _NAMES}
     if "heartbeat_late_ms" not in stored and settings.get("heartbeat_timeout_ms") == 1_000:
         del settings["heartbeat_timeout_ms"]
     if "heartbeat_timeout_protected_ms" not in stored and settings.get("heartbeat_timeout_ms") == 10_000:
@@ -177,10 +177,9 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
                 values[field.name] = float(raw) if field.type is float else int(raw)
             except ValueError:
                 raise ValueError(f"FTRAY_{field.name.upper()}={raw!r} is not a number") from None
-    known = {field.name for field in _FIELDS}
     for name, value in (overrides or {}).items():
-        if name not in known:
-            raise ValueError(f"unknown setting {name!r} in _system_config; valid settings: {', '.join(sorted(known))}")
+        if name not in _NAMES:
+            raise ValueError(f"unknown setting {name!r} in _system_config; valid settings: {', '.join(sorted(_NAMES))}")
         values[name] = value
     if "heartbeat_timeout_ms" in values:
         values.setdefault("heartbeat_timeout_protected_ms", values["heartbeat_timeout_ms"])

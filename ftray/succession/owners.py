@@ -128,7 +128,7 @@ class Owners:
 
     def _move(self, worker_id: bytes, phase: OwnerPhase, start: Start | None = None) -> Owner:
         step(TRANSITIONS, self.phase_of(worker_id), phase)
-        owner = self.by_id.get(worker_id) or self.by_id.setdefault(worker_id, Owner())
+        owner = self.by_id.setdefault(worker_id, Owner())
         owner.phase, owner.start, owner.delegate, owner.delegate_died = phase, start, b"", False
         self._gone.pop(worker_id, None)
         if phase in (ORIGINAL, GONE):

@@ -114,8 +114,7 @@ class Replication:
 
     def on_process_gone(self, worker_id: bytes) -> None:
         """Its successor must not get the answers."""
-        if self._waiting:
-            self._waiting = deque(each for each in self._waiting if each[1] != worker_id)
+        self._waiting = deque(each for each in self._waiting if each[1] != worker_id)
 
     def put(self, worker_id: bytes, records: Records) -> None:
         """Adds the records of an owner whose successor is pending here."""

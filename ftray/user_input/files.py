@@ -89,10 +89,9 @@ class Document:
 
     def __init__(self, data: bytes) -> None:
         self._text = text_of(data)
-        self.value: Any = None
-        """`read_as` reports invalid numbers, non-JSON constants and duplicate keys."""
         try:
-            self.value = self._decoded()
+            self.value: Any = self._decoded()
+            """`read_as` reports invalid numbers, non-JSON constants and duplicate keys."""
         except json.JSONDecodeError:
             self._text = _TRAILING_COMMA.sub(lambda match: match[1] or " " * len(match[0]), self._text)
             try:
@@ -112,8 +111,8 @@ class Document:
             steps = found[1].partition("[...]")[0] if found else ""  # msgspec does not name dict keys
             path = tuple(name or int(index) for name, index in _STEP.findall(steps))
             reason = str(error)[: found.start()] if found else str(error)
-            if path:
-                reason = f"{path[-1]!r}: {reason}" if isinstance(path[-1], str) else reason
+            if path and isinstance(path[-1], str):
+                reason = f"{path[-1]!r}: {reason}"
             raise self.error(path, reason) from None
 
     def error(self, path: Path, reason: str) -> UserFileError:

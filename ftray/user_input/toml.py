@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 import tomllib
-from typing import Any
 
 from ftray.user_input.files import QUOTES, Document, Path, text_of
 
@@ -43,7 +42,6 @@ class TomlDocument(Document):
 
     def __init__(self, data: bytes) -> None:
         self._text = text_of(data)
-        self.value: Any = None
         for pattern, reason in _EXCESSES:
             for match in pattern.finditer(self._text):
                 if match["excess"]:
