@@ -123,42 +123,20 @@ class _Absent:
 sys.meta_path.append(_Absent)
 
 if TYPE_CHECKING:
-    from ftray.api.actor import (
-        ActorHandle as ActorHandle,
-    )
-    from ftray.api.actor import (
-        exit_actor as exit_actor,
-    )
-    from ftray.api.actor import (
-        get_actor as get_actor,
-    )
-    from ftray.api.actor import (
-        kill as kill,
-    )
-    from ftray.api.actor import (
-        list_named_actors as list_named_actors,
-    )
-    from ftray.api.actor import (
-        method as method,
-    )
+    from ftray.api.actor import ActorHandle as ActorHandle
+    from ftray.api.actor import exit_actor as exit_actor
+    from ftray.api.actor import get_actor as get_actor
+    from ftray.api.actor import kill as kill
+    from ftray.api.actor import list_named_actors as list_named_actors
+    from ftray.api.actor import method as method
     from ftray.api.actor_restart import restart_actor as restart_actor
     from ftray.api.cancel import cancel as cancel
     from ftray.api.cancel import cancel_all as cancel_all
-    from ftray.api.context import (
-        available_resources as available_resources,
-    )
-    from ftray.api.context import (
-        cluster_resources as cluster_resources,
-    )
-    from ftray.api.context import (
-        get_gpu_ids as get_gpu_ids,
-    )
-    from ftray.api.context import (
-        get_runtime_context as get_runtime_context,
-    )
-    from ftray.api.context import (
-        nodes as nodes,
-    )
+    from ftray.api.context import available_resources as available_resources
+    from ftray.api.context import cluster_resources as cluster_resources
+    from ftray.api.context import get_gpu_ids as get_gpu_ids
+    from ftray.api.context import get_runtime_context as get_runtime_context
+    from ftray.api.context import nodes as nodes
     from ftray.api.generators import DynamicObjectRefGenerator as DynamicObjectRefGenerator
     from ftray.api.generators import ObjectRefGenerator as ObjectRefGenerator
     from ftray.api.lifecycle import init as init
