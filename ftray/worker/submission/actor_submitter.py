@@ -217,8 +217,6 @@ class ActorSubmitter:
         else:
             task.args = payload
         with runtime.lock:
-            if runtime.released:
-                runtime.process_releases()
             if runtime.closed:
                 runtime.check_open()
             if calls.pending_max >= 0 and calls.full:
@@ -263,6 +261,8 @@ class ActorSubmitter:
                 calls.submit(task)
                 if task.group and link is not None:
                     self.pump(calls)
+            if runtime.released:  # last, while the actor is already busy
+                runtime.process_releases()
             if runtime.table.effects or self._objects.resolving:
                 runtime.flush()
 

@@ -141,8 +141,6 @@ class TaskSubmitter:
         else:
             task.args = payload
         with runtime.lock:
-            if runtime.released:
-                runtime.process_releases()
             if runtime.closed:
                 runtime.check_open()
             if task.num_returns == 1:
@@ -160,13 +158,7 @@ class TaskSubmitter:
             if self._objects.sites is not None:
                 note_site(self._objects.sites, task_id + INDEX0)
             dispatcher = self.dispatcher
-            if task.deps:
-                if self.waits(task):
-                    runtime.flush()
-                    return
-                if self._reconstruction.enabled:
-                    self._prefer_argument_node(task)
-            elif runtime.observer is None and (lease := dispatcher.try_push(task)) is not None:
+            if not task.deps and runtime.observer is None and (lease := dispatcher.try_push(task)) is not None:
                 link = lease.link
                 link.out += task.frame
                 if len(lease.inflight) == 1 or len(link.out) > FLUSH_BYTES:
@@ -174,7 +166,17 @@ class TaskSubmitter:
                 elif not link.dirty:
                     link.dirty = True
                     runtime.reactor.dirty.append(link)
+                if runtime.released:  # last, while the worker is already busy
+                    runtime.process_releases()
                 return
+            if runtime.released:
+                runtime.process_releases()
+            if task.deps:
+                if self.waits(task):
+                    runtime.flush()
+                    return
+                if self._reconstruction.enabled:
+                    self._prefer_argument_node(task)
             if task.cls.want:
                 dispatcher.enqueue(task)
             else:
