@@ -36,10 +36,7 @@ CloudPickler = Pickler
 
 
 def dump(
-    obj: Any,
-    file: IO[bytes],
-    protocol: int | None = None,
-    buffer_callback: Callable[[PickleBuffer], Any] | None = None,
+    obj: Any, file: IO[bytes], protocol: int | None = None, buffer_callback: Callable[[PickleBuffer], Any] | None = None
 ) -> None:
     """Writes the pickle of `obj` to a file. The protocol is always 5, which every supported Python reads."""
     Pickler(file, protocol, buffer_callback).dump(obj)

@@ -14,13 +14,7 @@ from ftray import system
 from ftray.api.actor_facts import HandleFacts, MethodFacts, unknown_group
 from ftray.api.arguments import NOTHING, pack
 from ftray.api.generators import generator_result
-from ftray.api.options import (
-    METHOD_OPTIONS,
-    backpressure_limit,
-    check_options,
-    exception_names,
-    return_count,
-)
+from ftray.api.options import METHOD_OPTIONS, backpressure_limit, check_options, exception_names, return_count
 from ftray.api.signatures import arity_from, text_of
 from ftray.api.typed import Method, Of, P, R, T_co, remote_attribute
 from ftray.ids import ActorID, return_ids

@@ -48,9 +48,7 @@ HEADS_JOURNAL = "heads.journal"
     help="With --head: all heads of the cluster, the same list for each; --host and --port select this one.",
 )
 @click.option(
-    "--gcs-dir",
-    type=Folder(),
-    help="With --head: the folder for cluster state, from which a restarted head resumes.",
+    "--gcs-dir", type=Folder(), help="With --head: the folder for cluster state, from which a restarted head resumes."
 )
 @click.option(
     "--port",

@@ -44,16 +44,7 @@ from ftray.wire.group_messages import BundlesHeld
 from ftray.wire.handshake import ROLE_GCS
 from ftray.wire.head_messages import GcsFollower, GcsHeads, GcsPing
 from ftray.wire.internal_errors import FailsAlone
-from ftray.wire.messages import (
-    GcsCommand,
-    GcsHeartbeat,
-    GcsHello,
-    GcsRead,
-    GcsUnwatch,
-    GcsWatch,
-    Message,
-    NodeFenced,
-)
+from ftray.wire.messages import GcsCommand, GcsHeartbeat, GcsHello, GcsRead, GcsUnwatch, GcsWatch, Message, NodeFenced
 from ftray.wire.reactor import Handler, Link, Reactor, Timer
 from ftray.wire.releases import too_old
 

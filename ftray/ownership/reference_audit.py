@@ -10,16 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 
-from ftray.ownership.reference_types import (
-    COVERED,
-    REGISTERING,
-    REGISTRATION_NAMES,
-    Entry,
-    Row,
-    Token,
-    Wait,
-    is_held,
-)
+from ftray.ownership.reference_types import COVERED, REGISTERING, REGISTRATION_NAMES, Entry, Row, Token, Wait, is_held
 
 
 def _require(condition: bool, object_id: bytes, problem: str) -> None:

@@ -139,12 +139,7 @@ def _row_object(row: Row) -> dict[str, Any]:
 
 
 def _figures_object(row: Row, system: str, each: Figures) -> dict[str, Any]:
-    made: dict[str, Any] = {
-        "median": each.median,
-        "min": each.least,
-        "max": each.most,
-        "samples": list(each.samples),
-    }
+    made: dict[str, Any] = {"median": each.median, "min": each.least, "max": each.most, "samples": list(each.samples)}
     reached = row.ratio_to(system)
     if reached is not None:
         made |= {"ratio": reached, "verdict": row.target_verdict(system)}

@@ -143,12 +143,7 @@ class LeaseScheduler:
         return bool(self._waiting)
 
     def set_demand(
-        self,
-        client: bytes,
-        class_id: int,
-        want: int,
-        resources: Mapping[str, float] | None = None,
-        job_id: bytes = b"",
+        self, client: bytes, class_id: int, want: int, resources: Mapping[str, float] | None = None, job_id: bytes = b""
     ) -> None:
         """Sets the total leases that the client wants of the class, including those it holds.
 

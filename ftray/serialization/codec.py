@@ -321,9 +321,7 @@ def serialize(value: Any, what: str = "value") -> Serialized:
 
 
 def deserialize(
-    payload: bytes | bytearray | memoryview,
-    on_ref: Callable[..., Any] | None = None,
-    load: Callable[..., Any] = loads,
+    payload: bytes | bytearray | memoryview, on_ref: Callable[..., Any] | None = None, load: Callable[..., Any] = loads
 ) -> Any:
     """The value of a packed payload. Buffers in it are read-only views of the payload, not copies.
 

@@ -30,17 +30,7 @@ from ftray.gcs.raft.shell import Timing
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.errors import JournalCorruptError, JournalFailedError, JournalOpenError, JournalWriteError
 from ftray.sim.checks import Checks
-from ftray.sim.clients import (
-    DRIVER,
-    JOB,
-    NODE,
-    Client,
-    CounterClient,
-    Histories,
-    NamesClient,
-    TableClient,
-    WatchClient,
-)
+from ftray.sim.clients import DRIVER, JOB, NODE, Client, CounterClient, Histories, NamesClient, TableClient, WatchClient
 from ftray.sim.engine import Event, LogHandler, Simulation
 from ftray.sim.faults import KINDS, LEADER, Fault, apply, schedule
 from ftray.sim.heads import Head, Hooks

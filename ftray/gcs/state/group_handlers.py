@@ -30,15 +30,7 @@ from ftray.gcs.state.checks import (
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.placement import UNITS
 from ftray.gcs.state.store import Store
-from ftray.gcs.state.tables import (
-    Bundle,
-    BundleState,
-    Code,
-    DeathKind,
-    GroupRecord,
-    GroupState,
-    Strategy,
-)
+from ftray.gcs.state.tables import Bundle, BundleState, Code, DeathKind, GroupRecord, GroupState, Strategy
 from ftray.ids import BUNDLE
 
 BUNDLES_MAX = 1_000

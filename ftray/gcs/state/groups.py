@@ -109,9 +109,7 @@ def prepared(group: GroupRecord, node_id: bytes) -> GroupRecord:
     if group.state is not GroupState.PREPARING:
         raise IllegalTransition(f"placement group {group.group_id.hex()} is {group.state.name}: nothing is prepared")
     bundles = _changed(
-        group,
-        lambda bundle: bundle.state is BundleState.PREPARING and bundle.node_id == node_id,
-        BundleState.PREPARED,
+        group, lambda bundle: bundle.state is BundleState.PREPARING and bundle.node_id == node_id, BundleState.PREPARED
     )
     group = replace(group, bundles=bundles)
     return decided(group) if all_prepared(group) else group

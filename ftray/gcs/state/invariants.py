@@ -10,15 +10,7 @@ from collections.abc import Iterator
 from ftray.gcs.state.groups import UNDECIDED, WAITING_GROUP, breaks_strategy
 from ftray.gcs.state.lifecycle import ON_NODE, WAITING
 from ftray.gcs.state.store import Store
-from ftray.gcs.state.tables import (
-    ActorRecord,
-    ActorState,
-    BundleState,
-    DeathKind,
-    GroupRecord,
-    GroupState,
-    JobState,
-)
+from ftray.gcs.state.tables import ActorRecord, ActorState, BundleState, DeathKind, GroupRecord, GroupState, JobState
 
 
 def violations(store: Store) -> Iterator[str]:

@@ -38,17 +38,7 @@ from ftray.gcs.state.lifecycle import IllegalTransition
 from ftray.gcs.state.sessions import Sessions
 from ftray.gcs.state.snapshot import StateSnapshot, decode_snapshot, encode_snapshot
 from ftray.gcs.state.store import Store
-from ftray.gcs.state.tables import (
-    ActorRecord,
-    Change,
-    Code,
-    GroupRecord,
-    KvRecord,
-    NodeRecord,
-    Result,
-    Table,
-    kv_key,
-)
+from ftray.gcs.state.tables import ActorRecord, Change, Code, GroupRecord, KvRecord, NodeRecord, Result, Table, kv_key
 
 VALUE_BYTES_MAX = 64 << 20
 RING_CHANGES_MAX = 20_000

@@ -21,12 +21,7 @@ from concurrent.futures import Future
 from copy import copy
 from typing import Any
 
-from joblib.parallel import (
-    AutoBatchingMixin,
-    FallbackToBackend,
-    ParallelBackendBase,
-    SequentialBackend,
-)
+from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
 
 from ftray.api.capacity import reachable_cpus
 from ftray.api.entry import get_core

@@ -66,12 +66,7 @@ class GcsAccess:
         self.client.command(command, callback)
 
     def read_kv(
-        self,
-        namespace: str,
-        key: bytes,
-        callback: Callable[[Any], None],
-        wait: bool = False,
-        immutable: bool = False,
+        self, namespace: str, key: bytes, callback: Callable[[Any], None], wait: bool = False, immutable: bool = False
     ) -> None:
         """`callback(value bytes or None)`; with `wait`, once the key exists. `immutable`: the value never changes, so
         any head that has it may answer."""

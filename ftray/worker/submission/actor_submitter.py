@@ -14,12 +14,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from ftray.exceptions import (
-    ActorDiedError,
-    ActorUnavailableError,
-    GcsUnavailableError,
-    PendingCallsLimitExceeded,
-)
+from ftray.exceptions import ActorDiedError, ActorUnavailableError, GcsUnavailableError, PendingCallsLimitExceeded
 from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import RETURN_INDEX, return_ids

@@ -11,16 +11,7 @@ from collections.abc import Iterable, Mapping
 from ftray import system
 from ftray.gcs.state.tables import ActorRecord
 from ftray.history.buffer import Buffer
-from ftray.history.events import (
-    NAME_CHARS_MAX,
-    Error,
-    Event,
-    Example,
-    FailedTask,
-    actor_fault,
-    clip,
-    node_fault,
-)
+from ftray.history.events import NAME_CHARS_MAX, Error, Event, Example, FailedTask, actor_fault, clip, node_fault
 from ftray.history.losses import Losses
 from ftray.history.storage import encode_batch
 from ftray.ownership.tasks import TaskRecord
