@@ -29,6 +29,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+import msgspec
+
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.codec import code_of, decode_changes, decode_result
 from ftray.gcs.links import HeadLinks
@@ -48,31 +50,19 @@ OnOther = Callable[[Message, "bytes | bytearray"], None]
 OnError = Callable[[Code, str], None]
 
 
-class Watch:
+class Watch(msgspec.Struct, eq=False):
     """One subscription made by `watch`. `keys` is None for whole tables."""
 
-    __slots__ = ("keys", "on_change", "tables")
-
-    def __init__(self, tables: tuple[Table, ...], keys: set[bytes] | None, on_change: Callable[[Change], None]) -> None:
-        self.tables = tables
-        self.keys = keys
-        self.on_change = on_change
+    tables: tuple[Table, ...]
+    keys: set[bytes] | None
+    on_change: Callable[[Change], None]
 
 
-class _Read:
-    __slots__ = ("done", "immutable", "message", "on_error")
-
-    def __init__(
-        self,
-        message: GcsRead,
-        done: Callable[[dict[bytes, Record]], None],
-        on_error: OnError | None,
-        immutable: bool = False,
-    ) -> None:
-        self.message = message
-        self.immutable = immutable
-        self.done = done
-        self.on_error = on_error
+class _Read(msgspec.Struct, eq=False):
+    message: GcsRead
+    done: Callable[[dict[bytes, Record]], None]
+    on_error: OnError | None
+    immutable: bool = False
 
 
 class GcsClient:

@@ -23,6 +23,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
+import msgspec
+
 from ftray.gcs.codec import encode_change, join_changes
 from ftray.gcs.state.state import COMPACTED, GcsState
 from ftray.gcs.state.tables import Change, Table
@@ -39,22 +41,19 @@ PAUSE_MS_MIN = 2.0
 Item = tuple[Table, bytes]
 
 
-class Watcher:
+class Watcher(msgspec.Struct, eq=False):
     """One link's watches, and the revision sent to it."""
 
-    __slots__ = ("behind", "keys", "link", "new_keys", "new_tables", "sent_revision", "tables", "unconfirmed_keys")
-
-    def __init__(self, link: Link) -> None:
-        self.link = link
-        self.tables: set[Table] = set()
-        self.keys: set[Item] = set()
-        self.new_tables: set[Table] = set()
-        """Watched, but the initial snapshot is not sent yet; likewise `new_keys`."""
-        self.new_keys: set[Item] = set()
-        self.unconfirmed_keys: set[Item] = set()
-        """Keys that are absent locally and not yet reported as absent."""
-        self.sent_revision = 0
-        self.behind = False
+    link: Link
+    tables: set[Table] = set()
+    keys: set[Item] = set()
+    new_tables: set[Table] = set()
+    """Watched, but the initial snapshot is not sent yet; likewise `new_keys`."""
+    new_keys: set[Item] = set()
+    unconfirmed_keys: set[Item] = set()
+    """Keys that are absent locally and not yet reported as absent."""
+    sent_revision: int = 0
+    behind: bool = False
 
     def wants(self, change: Change) -> bool:
         return change.table in self.tables or (change.table, change.key) in self.keys

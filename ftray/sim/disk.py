@@ -20,6 +20,8 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+
 SECTOR_BYTES = 512
 FSYNC_MS = (0.1, 0.4)
 POLL_MS = 2.0
@@ -34,21 +36,18 @@ class CrashError(BaseException):
         self.power = power
 
 
-class _File:
+class _File(msgspec.Struct, eq=False):
     """An inode."""
 
-    __slots__ = ("data", "failed", "last_write", "undo", "written")
-
-    def __init__(self) -> None:
-        self.data = bytearray()
-        self.undo: list[tuple[int, bytes, int, bytes]] = []
-        """Writes since the last sync: offset, old bytes, old size, new bytes."""
-        self.last_write = 0
-        """The offset of the last write, or 0 if unknown. Earlier bytes count as old."""
-        self.written = 0
-        """How many writes there were."""
-        self.failed = False
-        """A sync has failed: written data is visible but never reaches the disk."""
+    data: bytearray = bytearray()
+    undo: list[tuple[int, bytes, int, bytes]] = []
+    """Writes since the last sync: offset, old bytes, old size, new bytes."""
+    last_write: int = 0
+    """The offset of the last write, or 0 if unknown. Earlier bytes count as old."""
+    written: int = 0
+    """How many writes there were."""
+    failed: bool = False
+    """A sync has failed: written data is visible but never reaches the disk."""
 
     def write(self, data: bytes, offset: int) -> None:
         size = len(self.data)

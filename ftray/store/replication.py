@@ -78,34 +78,32 @@ class Report(Struct, frozen=True):
 Effect: TypeAlias = Take | Clear | Search | Report
 
 
-class CopySet:
+class CopySet(Struct, eq=False):
     """The copies of one object. The dictionaries without values are ordered sets of nodes."""
 
-    __slots__ = (
-        "asked", "attempt", "cleared", "count", "deadline_ms", "nodes", "owner", "refused", "reported", "request",
-        "retry_ms", "rounds", "searched", "searching", "size", "touched", "value", "why",
-    )  # fmt: skip
-
-    def __init__(self, owner: bytes, size: int, value: int, attempt: int) -> None:
-        self.owner, self.size = owner, size
-        self.value = value
-        """Tells this value from those of other attempts of the object's task."""
-        self.attempt = attempt
-        """The attempt that made the value."""
-        self.cleared: dict[bytes, None] = {}
-        self.count = self.request = self.rounds = 0
-        self.nodes: dict[bytes, None] = {}
-        """Those that have a copy."""
-        self.asked: dict[bytes, None] = {}
-        self.refused: dict[bytes, None] = {}
-        self.touched: dict[bytes, None] = {}
-        """All nodes that may have a pinned copy."""
-        self.reported: tuple[bytes, ...] = ()
-        self.deadline_ms: float | None = None
-        """None once the latest declaration is settled."""
-        self.retry_ms: float | None = None
-        self.searched = self.searching = False
-        self.why = ""
+    owner: bytes
+    size: int
+    value: int
+    """Tells this value from those of other attempts of the object's task."""
+    attempt: int
+    """The attempt that made the value."""
+    cleared: dict[bytes, None] = {}
+    count: int = 0
+    request: int = 0
+    rounds: int = 0
+    nodes: dict[bytes, None] = {}
+    """Those that have a copy."""
+    asked: dict[bytes, None] = {}
+    refused: dict[bytes, None] = {}
+    touched: dict[bytes, None] = {}
+    """All nodes that may have a pinned copy."""
+    reported: tuple[bytes, ...] = ()
+    deadline_ms: float | None = None
+    """None once the latest declaration is settled."""
+    retry_ms: float | None = None
+    searched: bool = False
+    searching: bool = False
+    why: str = ""
 
 
 class Replication:

@@ -23,6 +23,8 @@ import contextlib
 from collections.abc import Callable
 from functools import partial
 
+import msgspec
+
 from ftray import system
 from ftray.wire.descriptors import receive_fds
 from ftray.wire.handshake import ACCEPTED, HANDED_OVER, NO_PROCESS, ROLE_HANDOVER
@@ -34,15 +36,12 @@ SOCKETS_MAX = 16
 BUSY = "the process is not accepting connections"
 
 
-class _Channel:
+class _Channel(msgspec.Struct, eq=False):
     """The connection to one process of this node."""
 
-    __slots__ = ("sock", "waiting")
-
-    def __init__(self) -> None:
-        self.sock: system.Socket | None = None
-        """None until it is open."""
-        self.waiting: list[Link] = []
+    sock: system.Socket | None = None
+    """None until it is open."""
+    waiting: list[Link] = []
 
 
 class Handover:

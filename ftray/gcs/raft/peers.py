@@ -26,6 +26,8 @@ import logging
 from collections.abc import Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
+import msgspec
+
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError, ReplicaRemovedError
 from ftray.gcs.raft.membership import Member, Table, find, show
 from ftray.gcs.raft.messages import PEER_VERSION, Hello, PeerMessage, Refused, TermMessage
@@ -67,13 +69,10 @@ class PeerCallbacks(Protocol):
         """This replica has become active."""
 
 
-class _Peer:
-    __slots__ = ("accepted", "dialled", "hello")
-
-    def __init__(self, dialled: bool) -> None:
-        self.dialled = dialled
-        self.hello: Hello | None = None
-        self.accepted = False
+class _Peer(msgspec.Struct, eq=False):
+    dialled: bool
+    hello: Hello | None = None
+    accepted: bool = False
 
 
 class Peers:

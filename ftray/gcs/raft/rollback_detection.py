@@ -24,6 +24,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from ftray.gcs.raft.messages import Ack, Append, Hello, TermMessage
 
 if TYPE_CHECKING:
@@ -34,18 +36,15 @@ RETURNS_MAX = 3
 """How often each of two processes may replace the other."""
 
 
-class _Known:
-    __slots__ = ("boot", "boots", "index", "returns", "term")
-
-    def __init__(self, boot: int) -> None:
-        self.term = 0
-        self.index = 0
-        """The last entry that it must have while it stays in that term."""
-        self.boot = boot
-        self.boots: dict[int, int] = {}
-        """Earlier boot numbers, latest last, and how often each has returned."""
-        self.returns = 0
-        """How often the current one has returned."""
+class _Known(msgspec.Struct, eq=False):
+    boot: int
+    term: int = 0
+    index: int = 0
+    """The last entry that it must have while it stays in that term."""
+    boots: dict[int, int] = {}
+    """Earlier boot numbers, latest last, and how often each has returned."""
+    returns: int = 0
+    """How often the current one has returned."""
 
 
 class RollbackDetector:

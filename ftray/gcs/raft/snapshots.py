@@ -26,6 +26,8 @@ import zlib
 from collections.abc import Callable
 from typing import Protocol
 
+import msgspec
+
 from ftray.gcs.raft.messages import SnapshotAck, SnapshotPart
 
 PART_BYTES = 256 << 10
@@ -49,14 +51,11 @@ class ReadableSnapshot(Protocol):
     def close(self) -> None: ...
 
 
-class _Sending:
-    __slots__ = ("snapshot", "offset", "refused", "sent_ms")
-
-    def __init__(self, snapshot: ReadableSnapshot) -> None:
-        self.snapshot = snapshot
-        self.offset = 0
-        self.refused = 0
-        self.sent_ms = 0.0
+class _Sending(msgspec.Struct, eq=False):
+    snapshot: ReadableSnapshot
+    offset: int = 0
+    refused: int = 0
+    sent_ms: float = 0.0
 
 
 class Sender:

@@ -19,6 +19,8 @@ from collections.abc import Hashable, Iterable, Sequence
 from itertools import groupby
 from math import inf
 
+import msgspec
+
 from ftray.backoff import Backoff
 from ftray.gcs.state.commands import AnyCommand, GroupInfeasible, GroupPlacing
 from ftray.gcs.state.effects import Effect, Submit, ToNode
@@ -47,31 +49,26 @@ _Key = tuple[bytes, int, int]
 """A bundle's key in `Placement`: group, index, attempt."""
 
 
-class _Tracked:
+class _Tracked(msgspec.Struct, eq=False):
     """The manager's state for one group. Lost with the leader, at the cost of a duplicate effect."""
 
-    __slots__ = (
-        "due_ms", "failures", "holds", "kind", "offers", "proposal", "proposed", "reason", "report_ms", "sent", "waits",
-    )  # fmt: skip
-
-    def __init__(self) -> None:
-        self.sent: set[NodeRequest] = set()
-        self.proposed = -1
-        """The attempt for which nodes have been proposed."""
-        self.proposal: dict[int, bytes] = {}
-        self.waits = -1
-        """The attempt that was found waiting last."""
-        self.failures = 0
-        """Consecutive failed attempts."""
-        self.due_ms = 0.0
-        self.report_ms: float | None = None
-        """When to write the reason for waiting into the record."""
-        self.holds: set[_Key] = set()
-        """The group's entries in `Placement`."""
-        self.offers: set[_Key] = set()
-        self.reason = ""
-        self.kind: Hashable | None = None
-        """Cached `_kind`; None if stale."""
+    sent: set[NodeRequest] = set()
+    proposed: int = -1
+    """The attempt for which nodes have been proposed."""
+    proposal: dict[int, bytes] = {}
+    waits: int = -1
+    """The attempt that was found waiting last."""
+    failures: int = 0
+    """Consecutive failed attempts."""
+    due_ms: float = 0.0
+    report_ms: float | None = None
+    """When to write the reason for waiting into the record."""
+    holds: set[_Key] = set()
+    """The group's entries in `Placement`."""
+    offers: set[_Key] = set()
+    reason: str = ""
+    kind: Hashable | None = None
+    """Cached `_kind`; None if stale."""
 
 
 class GroupManager:

@@ -35,6 +35,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from heapq import heapify, heappop, heappush
 from math import inf
 
+import msgspec
+
 from ftray.gcs.state.placement import GPU, Placement, show_units, to_units
 from ftray.gcs.state.tables import BundleState, GroupRecord, Strategy
 from ftray.wire.placement import LabelRule
@@ -48,17 +50,14 @@ Units = dict[str, int]
 _Shape = tuple[tuple[str, int], ...]
 
 
-class _Capacity:
+class _Capacity(msgspec.Struct, eq=False):
     """One node's free resources during a search."""
 
-    __slots__ = ("bundles", "free", "node_id", "total")
-
-    def __init__(self, node_id: bytes, free: Units, total: Units, bundles: int = 0) -> None:
-        self.node_id = node_id
-        self.free = free
-        self.total = total
-        self.bundles = bundles
-        """The group's bundles on this node."""
+    node_id: bytes
+    free: Units
+    total: Units
+    bundles: int = 0
+    """The group's bundles on this node."""
 
     def holds(self, asked: Units) -> bool:
         free = self.free

@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 
+import msgspec
+
 from ftray.backoff import Backoff
 from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorDied, ActorPlacing, AnyCommand, ExpectLoad
 from ftray.gcs.state.durable_actors import durable_where, is_durable
@@ -61,26 +63,21 @@ Shape = tuple[tuple[tuple[str, int], ...], Where | None]
 """An actor's resources and placement constraints."""
 
 
-class _Tracked:
+class _Tracked(msgspec.Struct, eq=False):
     """The manager's state for one actor. Lost with the leader, at the cost of a duplicate effect."""
 
-    __slots__ = (
-        "alive_ms", "due_ms", "durable", "infeasible_ms", "proposed", "reason", "reported", "quick_failures", "sent",
-        "waits",
-    )  # fmt: skip
-
-    def __init__(self) -> None:
-        self.sent: set[tuple[str, int, bool]] = set()
-        self.proposed = -1
-        """The incarnation for which a node has been proposed."""
-        self.waits = -1
-        """The incarnation that was found waiting last."""
-        self.alive_ms: float | None = None
-        self.due_ms = 0.0
-        self.quick_failures = 0
-        self.infeasible_ms: float | None = None
-        self.reported = self.durable = False
-        self.reason = ""
+    sent: set[tuple[str, int, bool]] = set()
+    proposed: int = -1
+    """The incarnation for which a node has been proposed."""
+    waits: int = -1
+    """The incarnation that was found waiting last."""
+    alive_ms: float | None = None
+    due_ms: float = 0.0
+    quick_failures: int = 0
+    infeasible_ms: float | None = None
+    reported: bool = False
+    durable: bool = False
+    reason: str = ""
 
 
 class ActorManager:

@@ -21,6 +21,8 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable
 
+import msgspec
+
 from ftray.gcs.state.tables import Code, Result
 
 CLIENTS_MAX = 100_000
@@ -35,15 +37,12 @@ def checksum_of(command: bytes) -> int:
     return zlib.crc32(command) or 1
 
 
-class Sessions:
+class Sessions(msgspec.Struct, eq=False):
     """Last sequence number and result of each client."""
 
-    __slots__ = ("forgotten", "last")
-
-    def __init__(self) -> None:
-        self.last: dict[bytes, tuple[int, Result, int]] = {}
-        """Number, result and checksum (0: unknown) of the last command, least recently active client first."""
-        self.forgotten: dict[bytes, None] = {}
+    last: dict[bytes, tuple[int, Result, int]] = {}
+    """Number, result and checksum (0: unknown) of the last command, least recently active client first."""
+    forgotten: dict[bytes, None] = {}
 
     def recall(self, client_id: bytes, sequence: int, revision: int, checksum: int = 0) -> Result | None:
         """The result for a command that must not be applied (again); None if it is new."""

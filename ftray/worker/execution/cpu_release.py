@@ -16,6 +16,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+import msgspec
+
 from ftray import system
 from ftray.ownership.objects import PENDING
 from ftray.wire.messages import PeerPing, PeerPong, RecallTasks, TasksReturned, WorkerBlocked, WorkerUnblocked
@@ -29,16 +31,13 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, block
 
 
-class _Probe:
+class _Probe(msgspec.Struct, eq=False):
     """A waiter used while owners are pinged: done when its own waiter is, or an object proves unfinished."""
 
-    __slots__ = ("pings", "unfinished", "waiter")
-
-    def __init__(self, waiter: Waiter) -> None:
-        self.waiter = waiter
-        self.pings: dict[int, list[bytes]] = {}
-        """Ping number -> the objects requested from that owner."""
-        self.unfinished = False
+    waiter: Waiter
+    pings: dict[int, list[bytes]] = {}
+    """Ping number -> the objects requested from that owner."""
+    unfinished: bool = False
 
     @property
     def lock(self) -> system.Lock:

@@ -18,6 +18,8 @@ from collections import deque
 from collections.abc import Container, Hashable
 from typing import Any
 
+import msgspec
+
 from ftray.ownership.objects import PENDING
 from ftray.wire.messages import IN_STORE, PushActorTask
 from ftray.wire.reactor import Link
@@ -28,17 +30,14 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Callback
 
 
-class _Call:
-    __slots__ = ("key", "link", "message", "payload", "refs", "resumed")
-
-    def __init__(self, key: Hashable, link: Link, message: PushActorTask, payload: Any) -> None:
-        self.key = key
-        self.link = link
-        self.message = message
-        self.payload = payload
-        self.refs: list[Any] = []
-        self.resumed = False
-        """It is on its way from the receiver's queue to `admit`."""
+class _Call(msgspec.Struct, eq=False):
+    key: Hashable
+    link: Link
+    message: PushActorTask
+    payload: Any
+    refs: list[Any] = []
+    resumed: bool = False
+    """It is on its way from the receiver's queue to `admit`."""
 
 
 class DeferredCalls:

@@ -55,17 +55,14 @@ _REPLIES = frozenset((BorrowersAdded, ObjectResolved))
 """Their handlers need the `PeerChannel`, which only an outgoing link has."""
 
 
-class PeerChannel:
+class PeerChannel(msgspec.Struct, eq=False):
     """An ordered message channel to another process that survives reconnects."""
 
-    __slots__ = ("endpoint", "link", "outbox", "worker_id")
-
-    def __init__(self, worker_id: bytes, endpoint: str) -> None:
-        self.worker_id = worker_id
-        self.endpoint = endpoint
-        self.outbox: Outbox[Message] = Outbox()
-        self.link: Link | None = None
-        """None while it is not known whether the other process lives."""
+    worker_id: bytes
+    endpoint: str
+    outbox: Outbox[Message] = msgspec.field(default_factory=Outbox)
+    link: Link | None = None
+    """None while it is not known whether the other process lives."""
 
     def send(self, message: Message) -> None:
         """Sends a message. It arrives, possibly twice, unless the peer dies."""

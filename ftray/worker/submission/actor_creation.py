@@ -58,14 +58,11 @@ class Recipe(NamedTuple):
     holds: tuple[bytes, ...]
 
 
-class CreationWaiter:
+class CreationWaiter(msgspec.Struct, eq=False):
     """Counts down a constructor's reference arguments. A failed one ends the wait."""
 
-    __slots__ = ("left", "on_ready")
-
-    def __init__(self, left: int, on_ready: Callable[[], None]) -> None:
-        self.left = left
-        self.on_ready = on_ready
+    left: int
+    on_ready: Callable[[], None]
 
     def ready(self, object_id: bytes, entry: Entry) -> None:
         if entry.state is FAILED:
