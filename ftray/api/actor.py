@@ -16,17 +16,8 @@ from typing import TYPE_CHECKING, Any, Union, overload
 import msgspec
 
 from ftray import system
-from ftray.api.actor_facts import (
-    ClassFacts,
-    HandleFacts,
-    NamedFacts,
-    check_durable,
-    check_groups,
-    defined_as,
-    needs_instance,
-    out_of_order,
-    restart_limit,
-)
+from ftray.api import actor_facts
+from ftray.api.actor_facts import ClassFacts, HandleFacts, NamedFacts
 from ftray.api.actor_handles import ActorHandle as ActorHandle
 from ftray.api.actor_handles import ActorMethod as ActorMethod
 from ftray.api.actor_handles import _load_handle as _load_handle  # pickled handles use this path
@@ -133,10 +124,10 @@ class ActorClass(Makes[T, P]):
             raise ValueError(f"get_if_exists=True of the remote class {cls.__name__} needs a name by which to look")
         placing_of(options, resource_needs(options, 0.0), f"the remote class {cls.__name__}")
         known = self._ftray_definition.facts or ClassFacts(cls)
-        out_of_order(options, known.asynchronous, cls.__name__)
-        check_durable(options, known.asynchronous, cls.__name__)
+        actor_facts.out_of_order(options, known.asynchronous, cls.__name__)
+        actor_facts.check_durable(options, known.asynchronous, cls.__name__)
         if options.get("concurrency_groups"):
-            check_groups(self._ftray_handle_facts(known))
+            actor_facts.check_groups(self._ftray_handle_facts(known))
 
     def __mro_entries__(self, bases: tuple[Any, ...]) -> tuple[type, ...]:
         name = self.__wrapped__.__name__
@@ -162,7 +153,7 @@ class ActorClass(Makes[T, P]):
         from ftray.api.graphs import ClassNode
 
         cls = self.__wrapped__
-        own = defined_as(cls, "bind")
+        own = actor_facts.defined_as(cls, "bind")
         if own is not None and (not isinstance(own, FunctionType) or (args and isinstance(args[0], cls))):
             return cls.bind(*args, **kwargs)  # type: ignore[no-any-return]  # a local call of the class's own `bind`
         return ClassNode(self, args, kwargs)
@@ -188,7 +179,7 @@ class ActorClass(Makes[T, P]):
         if known is None:
             known = definition.facts = ClassFacts(definition.cls)
         facts = self._ftray_handle_facts(known)
-        check_groups(facts)
+        actor_facts.check_groups(facts)
         known.arity.check(facts.class_name, args, kwargs)
         watched = None
         if core.checkpoints is not None:
@@ -236,10 +227,10 @@ class ActorClass(Makes[T, P]):
         return HandleFacts(
             class_name=name,
             methods=known.methods,
-            max_task_retries=restart_limit(options, "max_task_retries"),
+            max_task_retries=actor_facts.restart_limit(options, "max_task_retries"),
             max_pending_calls=-1 if pending_max is None else pending_max,
             groups=tuple(options.get("concurrency_groups") or ()),
-            out_of_order=out_of_order(options, known.asynchronous, name),
+            out_of_order=actor_facts.out_of_order(options, known.asynchronous, name),
             durable=bool(options.get("durable")),
         )
 
@@ -260,7 +251,7 @@ class ActorClass(Makes[T, P]):
         options = self._ftray_options
         concurrency = options.get("max_concurrency")
         detached = (options.get("lifetime") or default_lifetime(core.runtime.environment)) == "detached"
-        max_restarts = restart_limit(options, "max_restarts")
+        max_restarts = actor_facts.restart_limit(options, "max_restarts")
         name = options.get("name") or ""
         environment = core.runtime.environment
         if options.get("runtime_env"):
@@ -319,7 +310,9 @@ class ActorClass(Makes[T, P]):
         if name == "__mro__":
             raise AttributeError(f"{cls.__name__} is a remote class: put other decorators of it below @ftray.remote")
         member = getattr(cls, name)
-        if not hasattr(type(member), "__get__") or not needs_instance(defined_as(cls, name), member):
+        if not hasattr(type(member), "__get__") or not actor_facts.needs_instance(
+            actor_facts.defined_as(cls, name), member
+        ):
             return member
         return _of_instances(cls, member)
 
@@ -329,7 +322,7 @@ class ActorClass(Makes[T, P]):
             object.__setattr__(self, name, value)
             return
         definition = self._ftray_definition
-        if isinstance(defined_as(definition.cls, name), staticmethod):
+        if isinstance(actor_facts.defined_as(definition.cls, name), staticmethod):
             definition.statics.add(name)
         if isinstance(value, FunctionType):
             value = getattr(value, "__ftray_method__", value)

@@ -14,17 +14,8 @@ import os
 import sys
 import threading
 
+from ftray.api import init_types
 from ftray.api.importing import load
-from ftray.api.init_types import (
-    check_names,
-    check_trace,
-    check_types,
-    checkpoint_location,
-    dashboard_fields,
-    node_options,
-    own_settings,
-    set_level,
-)
 from ftray.session.launcher import STOP_TIMEOUT_S, NodeProcess, NotStartedError
 
 TYPE_CHECKING = False
@@ -192,21 +183,21 @@ def init(
         "progress": progress,
         "include_dashboard": include_dashboard,
     }
-    check_trace(trace, local_mode)
-    dashboard = dashboard_fields(include_dashboard, dashboard_host, dashboard_port)
-    checkpoints = checkpoint_location(checkpoint_dir, os.environ)
+    init_types.check_trace(trace, local_mode)
+    dashboard = init_types.dashboard_fields(include_dashboard, dashboard_host, dashboard_port)
+    checkpoints = init_types.checkpoint_location(checkpoint_dir, os.environ)
     if progress is None:
         progress = os.environ.get("FTRAY_PROGRESS", "").strip().lower() not in ("", "0", "false", "no", "off")
     if others:
-        check_names(others, init)
-    check_types(address, namespace, logging_level, _system_config, flags)
+        init_types.check_names(others, init)
+    init_types.check_types(address, namespace, logging_level, _system_config, flags)
     if logging_level is not None:
-        set_level(logging_level)
-    folders = node_options(others)
+        init_types.set_level(logging_level)
+    folders = init_types.node_options(others)
     if memory is None:
         memory = others.get("_memory")
     if _system_config:
-        _system_config = own_settings(_system_config)
+        _system_config = init_types.own_settings(_system_config)
     if job_config is not None:
         from ftray.api.job_config import apply
 

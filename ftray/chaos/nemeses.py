@@ -12,21 +12,9 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from ftray.chaos import network, resource_faults
+from ftray.chaos import injector, network, resource_faults
 from ftray.chaos.faults import NETWORK_ACTIONS, FaultKind
-from ftray.chaos.injector import (
-    Injection,
-    Nemesis,
-    NoVictimError,
-    Recovered,
-    Victim,
-    busy_node,
-    require_other_nodes,
-    send,
-    tasks_retried,
-    victim_of,
-    write_acknowledged,
-)
+from ftray.chaos.injector import Injection, Nemesis, NoVictimError, Recovered, Victim
 from ftray.chaos.target import FaultContext, name_of
 from ftray.chaos.trace import CONSTRUCTOR, OWNER, clock_ms
 from ftray.cluster_utils import NodeProcess
@@ -78,18 +66,18 @@ def _kill(context: FaultContext, kind: FaultKind) -> Injection:
         return kill_worker(context, *_picked(context, kind.target == "actor"))
     if kill := {"process": _kill_process, "owner": _kill_owner, "driver": _kill_driver}.get(kind.target):
         return kill(context)
-    return kill_node(context, victim_of(context, kind, busy=True))
+    return kill_node(context, injector.victim_of(context, kind, busy=True))
 
 
 def kill_worker(context: FaultContext, node: NodeProcess, row: dict[str, Any]) -> Injection:
     """`row` has the worker's `pid` and `actor_id`."""
     pid, actor_id = row["pid"], row["actor_id"]
-    made = Injection(name_of(pid, row, node), [pid], send(context.kill, pid))
+    made = Injection(name_of(pid, row, node), [pid], injector.send(context.kill, pid))
     if actor_id:
         made.recovered = _actor_restarted(context, actor_id, pid, made.at_ms)
         made.is_moot = lambda: _is_dead(context, actor_id)
     else:
-        made.recovered, made.workers = tasks_retried(context, [pid], made.at_ms), [pid]
+        made.recovered, made.workers = injector.tasks_retried(context, [pid], made.at_ms), [pid]
     return made
 
 
@@ -102,7 +90,7 @@ def kill_node(context: FaultContext, victim: Victim) -> Injection:
         else:
             context.restart_heads([victim.head])
 
-    return victim.hit(context, send(context.kill, victim.process.pid), restore=restore)
+    return victim.hit(context, injector.send(context.kill, victim.process.pid), restore=restore)
 
 
 def _kill_process(context: FaultContext) -> Injection:
@@ -121,7 +109,7 @@ def _kill_owner(context: FaultContext) -> Injection:
         raise NoVictimError("no task of the workload 'owners' was reading")
     node, row = context.rng.choice(owners)
     pid, rounds = row["pid"], [(driver, driver.rounds) for driver in context.drivers]
-    at_ms = send(context.kill, pid)
+    at_ms = injector.send(context.kill, pid)
 
     def look() -> tuple[float, str] | None:
         told_ms = history.retried_at(f"{OWNER}/{pid}", at_ms, pid)
@@ -141,7 +129,7 @@ def _kill_driver(context: FaultContext) -> Injection:
     status = context.ask(context.home) or {"drivers": []}
     job = next((row["job_id"] for row in status["drivers"] if row["pid"] == pid), "")
     driver.killed = True
-    at_ms = send(context.kill, pid)
+    at_ms = injector.send(context.kill, pid)
     cleaned: list[float] = []
 
     def watch() -> None:
@@ -163,13 +151,15 @@ def _freeze(context: FaultContext, kind: FaultKind) -> Injection:
     if kind.target in ("worker", "actor"):
         node, row = _picked(context, kind.target == "actor")
         pid = row["pid"]
-        return Injection(name_of(pid, row, node), [pid], send(context.stop, pid), lambda: context.resume(pid))
-    victim = victim_of(context, kind)
-    return victim.hit(context, send(context.stop, victim.process.pid), lambda: context.resume(victim.process.pid))
+        return Injection(name_of(pid, row, node), [pid], injector.send(context.stop, pid), lambda: context.resume(pid))
+    victim = injector.victim_of(context, kind)
+    return victim.hit(
+        context, injector.send(context.stop, victim.process.pid), lambda: context.resume(victim.process.pid)
+    )
 
 
 def _drain(context: FaultContext, kind: FaultKind) -> Injection:
-    node = busy_node(context).process
+    node = injector.busy_node(context).process
 
     def drain() -> None:
         context.add_like(node)  # first, because the node's work may need all of its resources
@@ -183,12 +173,14 @@ def _power(context: FaultContext, kind: FaultKind) -> Injection:
     at_ms = clock_ms()
     pids = [head.pid for _, head in heads if context.kill(head.pid)]
     back = context.again(lambda: context.restart_heads([index for index, _ in heads]))
-    return Injection(f"all {len(pids)} heads", pids, at_ms, restored=back, recovered=write_acknowledged(context, at_ms))
+    return Injection(
+        f"all {len(pids)} heads", pids, at_ms, restored=back, recovered=injector.write_acknowledged(context, at_ms)
+    )
 
 
 def _restart(context: FaultContext, kind: FaultKind) -> Injection:
     cluster, of_heads = context.cluster, kind.target == "heads"
-    listed = cluster.heads if of_heads else require_other_nodes(context)
+    listed = cluster.heads if of_heads else injector.require_other_nodes(context)
     victims = {index: each for index, each in enumerate(listed) if each is not None}
 
     def one_by_one() -> None:

@@ -19,24 +19,12 @@ from hashlib import blake2b
 
 import msgspec
 
-from ftray.checkpoints import packages
+from ftray.checkpoints import packages, watching
 from ftray.checkpoints.fingerprint import Fingerprinter, UnstableError
 from ftray.checkpoints.outline import CONSTANT, Reference
 from ftray.checkpoints.reach import Reach
 from ftray.checkpoints.sources import Modules, read
-from ftray.checkpoints.watching import (
-    ACTOR,
-    ASSIGNED,
-    LIBRARY_VARIABLE,
-    NAME,
-    SCAN,
-    TELLING,
-    VARIABLE,
-    WORD,
-    Note,
-    Place,
-    Watcher,
-)
+from ftray.checkpoints.watching import Note, Place, Watcher
 from ftray.runtime_env import THREAD_VARIABLES
 
 NOTES_MAX = 10_000
@@ -115,13 +103,13 @@ def gather(watcher: Watcher, uses: Uses, here: Surroundings) -> Evidence:
     loaded = dict(watcher.loaded)
     view = Modules(loaded)
     reach = Reach(view.find, [name for name in loaded if name not in watcher.unseen or not watcher.shared])
-    reach.attributes |= uses.words & TELLING
+    reach.attributes |= uses.words & watching.TELLING
     roots, notes = dict(uses.roots), uses.notes | watcher.common
     if {"sys", "modules"} <= uses.words:
         roots["sys", "modules"] = False
     while True:
-        roots.update((note[1:], False) for note in notes if note[0] == NAME)
-        reach.attributes.update(note[1] for note in notes if note[0] == WORD)
+        roots.update((note[1:], False) for note in notes if note[0] == watching.NAME)
+        reach.attributes.update(note[1] for note in notes if note[0] == watching.WORD)
         for reference, called in roots.items():
             reach.use(reference, called)
         reach.finish()
@@ -138,7 +126,11 @@ def gather(watcher: Watcher, uses: Uses, here: Surroundings) -> Evidence:
         return Evidence(doubt=f"it has used more than {NOTES_MAX:,} variables and modules")
     evidence = _subjects(reach, view, roots, notes, uses.words | reach.strings | reach.attributes, here)
     if not watcher.shared:
-        others = {name for name in watcher.assigned if (VARIABLE, name) in notes and (ASSIGNED, name) not in notes}
+        others = {
+            name
+            for name in watcher.assigned
+            if (watching.VARIABLE, name) in notes and (watching.ASSIGNED, name) not in notes
+        }
         evidence.assigned = sorted(others.intersection(evidence.variables))
         evidence.state = [(module, name) for module, name in reach.set_by_others(roots)]
     changed = [f"the module {name}" for name in sorted(view.unknown & {target.module for target in reach.targets})]
@@ -181,7 +173,7 @@ def _counts(place: Place, reach: Reach) -> bool:
 def _subjects(
     reach: Reach, view: Modules, roots: dict[Reference, bool], notes: set[Note], words: set[str], here: Surroundings
 ) -> Evidence:
-    evidence = Evidence(sorted(roots.items()), sorted(reach.attributes & TELLING), sorted(reach.outlines))
+    evidence = Evidence(sorted(roots.items()), sorted(reach.attributes & watching.TELLING), sorted(reach.outlines))
     by_import, folder = Modules(), ""
     with suppress(FileNotFoundError):  # A task may leave its worker in a temporary folder.
         folder = os.path.join(os.getcwd(), "")
@@ -190,16 +182,16 @@ def _subjects(
             evidence.paths[name] = path.removeprefix(folder)
             evidence.by_path += [name] * (by_import.importable(name) != path)
 
-    names = {note[1] for note in notes if note[0] == VARIABLE}
-    guessed = {note[1] for note in notes if note[0] == LIBRARY_VARIABLE}
+    names = {note[1] for note in notes if note[0] == watching.VARIABLE}
+    guessed = {note[1] for note in notes if note[0] == watching.LIBRARY_VARIABLE}
     if not words.isdisjoint(("environ", "getenv")):  # It may have been read before the hooks.
         guessed.update(filter(_NAMES_VARIABLE.fullmatch, words))
     if words & _LOCAL_TIME:
         guessed.add("TZ")
-    evidence.declared = (SCAN, "all") in notes or "subprocess" in reach.packages
+    evidence.declared = (watching.SCAN, "all") in notes or "subprocess" in reach.packages
     names.update(name for name in guessed if not _OF_THE_SESSION.fullmatch(name))
     evidence.variables = sorted(name for name in names if name.isprintable() and not _OF_THE_WORKER.fullmatch(name))
-    if (SCAN, "all") in notes or (SCAN, "") in notes:
+    if (watching.SCAN, "all") in notes or (watching.SCAN, "") in notes:
         evidence.scanned = sorted({word.upper() for word in words if word.isidentifier()})
 
     files = {word for word in words if word.endswith(".py") and word.isprintable() and os.path.isfile(word)}
@@ -207,9 +199,9 @@ def _subjects(
     if reach.packages & {"dotenv", "pydantic_settings"}:
         evidence.files.append(".env")
     if words & _LISTING:
-        parents = {note[1].rpartition(".")[0] for note in notes if note[0] == NAME}
+        parents = {note[1].rpartition(".")[0] for note in notes if note[0] == watching.NAME}
         evidence.listed = sorted(parents & reach.outlines.keys())
-    evidence.others = sorted(note for note in notes if note[0] == ACTOR) + [(HOOK,)] * bool(here.hook)
+    evidence.others = sorted(note for note in notes if note[0] == watching.ACTOR) + [(HOOK,)] * bool(here.hook)
     return evidence
 
 

@@ -50,16 +50,7 @@ from ftray.gcs.journal_format import (
     encode_record,
     place_crc,
 )
-from ftray.gcs.state.errors import (
-    JournalClosedError,
-    JournalClusterError,
-    JournalCorruptError,
-    JournalFailedError,
-    JournalIdentityError,
-    JournalOpenError,
-    JournalVersionError,
-    JournalWriteError,
-)
+from ftray.gcs.state import errors
 from ftray.gcs.sync_policy import SyncPolicy
 
 _CHUNK_BYTES = 1 << 20
@@ -166,7 +157,7 @@ class Journal:
             lock_fd = files.lock(target.with_name(target.name + ".lock"))
             return cls(target, cluster_id, replica_id, fsync, lock_fd, files, now_ms)
         except OSError as error:
-            raise JournalOpenError(
+            raise errors.JournalOpenError(
                 f"the journal {target} can't be opened or created: {error.strerror or error}"
                 f"{f' ({error.filename})' if error.filename not in (None, str(target)) else ''}; "
                 f"{_OPEN_REMEDIES.get(error.errno or 0, 'check the directory and its disk')}"
@@ -200,7 +191,7 @@ class Journal:
         """
         file = self._file
         if file is None:
-            raise JournalClosedError(f"the journal {self.path} is closed")
+            raise errors.JournalClosedError(f"the journal {self.path} is closed")
         end = self.files.size(file.fd)
         if end < file.initial_bytes:
             raise self._corrupt(end, f"it is shorter than the {file.initial_bytes} bytes that it was created with")
@@ -237,18 +228,18 @@ class Journal:
         if isinstance(header, str):
             raise self._corrupt(0, header)
         if header.version > JOURNAL_VERSION:
-            raise JournalVersionError(
+            raise errors.JournalVersionError(
                 f"the journal {self.path} is in version {header.version} of the format, this ftray reads "
                 f"{JOURNAL_VERSION}: run the version that wrote it, or a later one"
             )
         if header.cluster_id != self.cluster_id:
-            raise JournalClusterError(
+            raise errors.JournalClusterError(
                 f"the journal {self.path} belongs to cluster {header.cluster_id.hex()}, not to "
                 f"{self.cluster_id.hex()}: start this head with the directory and the token of its own cluster, or "
                 "with an empty directory"
             )
         if header.replica_id != self.replica_id and not any_replica:
-            raise JournalIdentityError(
+            raise errors.JournalIdentityError(
                 f"the journal {self.path} belongs to replica {header.replica_id.hex()}, not to "
                 f"{self.replica_id.hex()}: a head must not restart with another head's disk; replace it (ftray heads "
                 "replace)"
@@ -284,7 +275,9 @@ class Journal:
             self.files.ftruncate(file.fd, offset)
             self._make_durable(file.fd)
         except OSError as error:
-            raise JournalWriteError(f"the torn tail of journal {self.path} can't be truncated: {error}") from error
+            raise errors.JournalWriteError(
+                f"the torn tail of journal {self.path} can't be truncated: {error}"
+            ) from error
         self.note = (
             f"the journal {self.path} ended in an unfinished write, which was never acknowledged: {end - offset} bytes "
             f"from byte {offset} on were truncated"
@@ -436,7 +429,7 @@ class Journal:
         try:
             self._compaction = Compaction(self, source, term, index, keep, wait)
         except OSError as error:
-            raise JournalWriteError(f"the journal {self.path} could not be compacted: {error}") from error
+            raise errors.JournalWriteError(f"the journal {self.path} could not be compacted: {error}") from error
         return self._compaction
 
     def on_compaction_closed(self, was_syncing: bool) -> None:
@@ -475,7 +468,7 @@ class Journal:
 
     def _writable(self) -> _File:
         if self._file is None or not self._file.size_bytes:
-            raise JournalClosedError(f"the journal {self.path} is closed, or has not been replayed to its end")
+            raise errors.JournalClosedError(f"the journal {self.path} is closed, or has not been replayed to its end")
         return self._file
 
     def _write_frame(self, file: _File, body: list[bytes], length: int) -> None:
@@ -531,14 +524,14 @@ class Journal:
         except OSError:
             self._fail(f"written ({error}) nor rolled back", error)
         self._file = file._replace(sealed=False)
-        raise JournalWriteError(
+        raise errors.JournalWriteError(
             f"the journal {self.path} could not be written ({error}): nothing of the batch took effect; free some disk "
             "space"
         ) from error
 
     def _fail(self, what: str, error: OSError) -> NoReturn:
         self._release()
-        raise JournalFailedError(
+        raise errors.JournalFailedError(
             f"the journal {self.path} could not be {what}, so its state on disk is unknown: check the disk, then start "
             "this head again, or replace it (ftray heads replace)"
         ) from error
@@ -547,8 +540,8 @@ class Journal:
         if self.fsync:
             self.files.fdatasync(fd)
 
-    def _corrupt(self, offset: int, what: str) -> JournalCorruptError:
-        return JournalCorruptError(str(self.path), offset, what)
+    def _corrupt(self, offset: int, what: str) -> errors.JournalCorruptError:
+        return errors.JournalCorruptError(str(self.path), offset, what)
 
     def _release(self) -> None:
         if self._compaction is not None:

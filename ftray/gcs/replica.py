@@ -33,19 +33,8 @@ from ftray.gcs.compaction import Compaction, Compactor
 from ftray.gcs.files import OS_FILES, Files
 from ftray.gcs.journal import Journal
 from ftray.gcs.journal_format import ENTRY, SNAPSHOT, Record
+from ftray.gcs.state import errors
 from ftray.gcs.state.commands import AnyCommand, decode_command
-from ftray.gcs.state.errors import (
-    CommandError,
-    CommandVersionError,
-    GcsError,
-    JournalCorruptError,
-    JournalFailedError,
-    JournalVersionError,
-    JournalWriteError,
-    SnapshotError,
-    SnapshotVersionError,
-    UnknownCommandError,
-)
 from ftray.gcs.state.requests import Request, check_request, decode_request, encode_request
 from ftray.gcs.state.sessions import checksum_of
 from ftray.gcs.state.state import VALUE_BYTES_MAX, GcsState
@@ -68,7 +57,7 @@ Confirmed = Callable[[bool], None]
 T = TypeVar("T")
 
 
-class ReplicaClosedError(GcsError):
+class ReplicaClosedError(errors.GcsError):
     """The replica is closed, or has stopped because its disk failed."""
 
 
@@ -210,7 +199,7 @@ class SingleReplica:
             if self._journal is not None:
                 self._advance(self._journal)
         except BaseException as error:
-            if self._written or isinstance(error, JournalFailedError):  # Journal and state may differ now.
+            if self._written or isinstance(error, errors.JournalFailedError):  # Journal and state may differ now.
                 self._end(f"this head has stopped: {error}")
             self._fail_batch(Code.NOT_LEADER, f"this head has failed: {error!r}")
             raise
@@ -228,7 +217,7 @@ class SingleReplica:
             self._replies = [reply for _, reply in batch]
             try:
                 self._written = self._write(journal, [request for request, _ in batch])
-            except JournalWriteError as error:
+            except errors.JournalWriteError as error:
                 log.error("%s", error)
                 self._fail_batch(Code.UNAVAILABLE, f"the command was not executed: {error}")
                 continue
@@ -287,7 +276,7 @@ class SingleReplica:
             checked = self._write(journal, requests)
             journal.sync()
             return self._apply(checked)
-        except JournalWriteError:
+        except errors.JournalWriteError:
             raise
         except BaseException:
             self.close()  # The journal and the state in memory may differ now.
@@ -305,7 +294,7 @@ class SingleReplica:
         try:
             journal.append(Record(ENTRY, 0, index, payload) for index, payload in enumerate(payloads, self._index + 1))
             journal.begin_sync()
-        except JournalWriteError:
+        except errors.JournalWriteError:
             self.compactor.defer()  # the compaction may be using the missing space
             raise
         except BaseException as error:
@@ -361,7 +350,7 @@ class SingleReplica:
         try:
             self._wait_for_batch(journal)
             self.compactor.run_blocking()
-        except JournalWriteError:
+        except errors.JournalWriteError:
             raise
         except BaseException:
             self.close()
@@ -401,17 +390,19 @@ class SingleReplica:
                     self._index, snapshot_bytes = record.index, len(record.payload)
                 elif record.kind == ENTRY:
                     self._apply_entry(record)
-            except (SnapshotVersionError, CommandVersionError, UnknownCommandError) as error:
-                raise JournalVersionError(f"journal {journal.path} was written by a newer ftray: {error}") from error
-            except (SnapshotError, CommandError, msgspec.DecodeError) as error:
+            except (errors.SnapshotVersionError, errors.CommandVersionError, errors.UnknownCommandError) as error:
+                raise errors.JournalVersionError(
+                    f"journal {journal.path} was written by a newer ftray: {error}"
+                ) from error
+            except (errors.SnapshotError, errors.CommandError, msgspec.DecodeError) as error:
                 # The checksum matched, so the record was written wrongly. Later records depend on it.
-                raise JournalCorruptError(str(journal.path), 0, f"entry {record.index}: {error}") from error
+                raise errors.JournalCorruptError(str(journal.path), 0, f"entry {record.index}: {error}") from error
         self.state.take_changes()
         return snapshot_bytes
 
     def _apply_entry(self, record: Record) -> None:
         if record.index != self._index + 1:
-            raise CommandError(f"entry {record.index} follows entry {self._index}")
+            raise errors.CommandError(f"entry {record.index} follows entry {self._index}")
         entry = decode_request(record.payload)
         command = decode_command(entry.command)
         self.state.apply(entry.client_id, entry.sequence, command, checksum_of(entry.command))

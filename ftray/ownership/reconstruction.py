@@ -31,21 +31,11 @@ from typing import NamedTuple
 
 from ftray.exceptions import FtrayError
 from ftray.ids import short
+from ftray.ownership import recovery_effects as e
 from ftray.ownership.lineage import ALL_RETURNS, Lineage, Yielded
 from ftray.ownership.lineage_references import LineageReferences, Rerun
 from ftray.ownership.objects import IN_STORE, Location, ObjectTable, Resolution, location_of
-from ftray.ownership.recovery_effects import (
-    Abandon,
-    CopyToOwner,
-    Effect,
-    FreeCopies,
-    RestartGenerator,
-    Resubmit,
-    ScheduleSearch,
-    SearchCopies,
-    TaskResubmitter,
-    Wake,
-)
+from ftray.ownership.recovery_effects import Effect, SearchCopies, TaskResubmitter
 from ftray.ownership.recovery_errors import no_lineage_error, replay_error, retry_error
 from ftray.ownership.references import ReferenceTable
 from ftray.ownership.streams import item_id, item_index
@@ -222,7 +212,7 @@ class Reconstruction:
         repeatable = not task.cancelled and (task.actor is None or task.actor.durable is None)
         results = self._results(task, yielded.items) if self.enabled and repeatable else []
         if results and self._references.remember(task, results, yielded) > 1 and now_ms < self._precaution_until_ms:
-            self.effects.append(CopyToOwner(tuple(results)))
+            self.effects.append(e.CopyToOwner(tuple(results)))
         for object_id in self._take_awaited(task.task_id):
             self._recover(object_id)
 
@@ -239,7 +229,7 @@ class Reconstruction:
         if error is None:
             results = self._results(task, run.yielded.items)
             self._references.remember(task, results, run.yielded)
-            self.effects.append(CopyToOwner(tuple(results)))
+            self.effects.append(e.CopyToOwner(tuple(results)))
         elif not task.cancelled and not run.passed:
             for loss in self._references.losses.values():
                 loss.failed[task.task_id] = error
@@ -276,7 +266,7 @@ class Reconstruction:
         for object_id, value in staged.items():
             old = self._states.location(object_id)
             if isinstance(value, Location) and (old is None or object_id in self.stranded):
-                self.effects.append(FreeCopies(object_id, value.node_id))
+                self.effects.append(e.FreeCopies(object_id, value.node_id))
 
     def _await(self, object_id: bytes) -> None:
         self.awaited.setdefault(object_id[:16], {})[object_id] = None
@@ -302,13 +292,13 @@ class Reconstruction:
         self._references.undo(run)
         self._apply_early_moves(run.task.task_id)
         if run.submitted:
-            self.effects.appendleft(Abandon(run.task))  # first: restored arguments would start it
+            self.effects.appendleft(e.Abandon(run.task))  # first: restored arguments would start it
 
     # --- objects -----------------------------------------------------------------------------------------------------
 
     def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:
         """An object that was stored on this node, or is in `moved`, has no references left."""
-        self.effects.append(FreeCopies(object_id, None if object_id in self.moved else node_id))
+        self.effects.append(e.FreeCopies(object_id, None if object_id in self.moved else node_id))
         if self._references.runs and (run := self._references.runs.get(object_id[:16])) is not None:
             run.staged.pop(object_id, None)
         if object_id in self._entries:
@@ -347,7 +337,7 @@ class Reconstruction:
         entry = self._entries.get(object_id)
         if entry is None or entry.owner is not None:  # freed meanwhile
             self.moved.discard(object_id)
-            self.effects.append(FreeCopies(object_id, to_node))
+            self.effects.append(e.FreeCopies(object_id, to_node))
             return
         location = location_of(entry)
         if from_node or location is None or location.node_id != to_node:
@@ -372,7 +362,7 @@ class Reconstruction:
         """Starts the recovery of a pending object. A revived one has no copies to search for."""
         if object_id in self._missing:
             if not self._to_search:
-                self.effects.append(ScheduleSearch())
+                self.effects.append(e.ScheduleSearch())
             self._to_search[object_id] = None
         elif (error := self._reconstruct(object_id, b"", "it is an input of a lost object")) is not None:
             self._fail(object_id, error)
@@ -385,7 +375,7 @@ class Reconstruction:
     def _resolve(self, object_id: bytes, value: Resolution) -> None:
         entry = self._entries[object_id]
         self._states.resolve(object_id, entry, value, wake=False)
-        self.effects.append(Wake(object_id, entry))
+        self.effects.append(e.Wake(object_id, entry))
 
     def _restore(self, object_id: bytes) -> None:
         """Gives a missing object its old location back."""
@@ -394,10 +384,10 @@ class Reconstruction:
 
     def _fail(self, object_id: bytes, error: object) -> None:
         if object_id in self.moved:
-            self.effects.append(FreeCopies(object_id, None))
+            self.effects.append(e.FreeCopies(object_id, None))
         entry = self._entries[object_id]
         self._states.fail(object_id, entry, error, wake=False)
-        self.effects.append(Wake(object_id, entry))
+        self.effects.append(e.Wake(object_id, entry))
 
     def _on_not_reproduced(self, object_id: bytes, error: object) -> None:
         """A rerun has not made the object. It fails unless its node may come back."""
@@ -480,7 +470,7 @@ class Reconstruction:
                 continue
             self._resolve(object_id, copy)
             if copy.node_id == old.node_id:  # the reader cannot reach that node, but may reach the owner's
-                self.effects.append(CopyToOwner((object_id,)))
+                self.effects.append(e.CopyToOwner((object_id,)))
 
     def _accept_copy(self, object_id: bytes, old: Location, copy: Location) -> bool:
         """A copy may be from another attempt. That is as good as a rerun's result, except for an item of a generator
@@ -493,7 +483,7 @@ class Reconstruction:
             task = found.task if found is not None else self._tasks.find(object_id[:16])
             if task is not None and task.num_returns < 0:
                 if run is None:  # else it may be the replay's item, which is about to be reported
-                    self.effects.append(FreeCopies(object_id, copy.node_id))
+                    self.effects.append(e.FreeCopies(object_id, copy.node_id))
                 return False
         return True
 
@@ -524,7 +514,7 @@ class Reconstruction:
                 if error is not None:
                     return error
             for found in plan:
-                self.effects.append(Resubmit(self._references.begin(found, node_id if provisional else None)))
+                self.effects.append(e.Resubmit(self._references.begin(found, node_id if provisional else None)))
             self._references.retain_results([found.task_id for found in plan])
         self._await(object_id)
         return None
@@ -547,6 +537,6 @@ class Reconstruction:
         if task.saved_retries is None and not self._tasks.will_yield(task, object_id):  # a dropped one ends soon
             if (error := retry_error(object_id, task, node_id, why)) is not None:
                 return error
-            self.effects.append(RestartGenerator(task, task.attempt))
+            self.effects.append(e.RestartGenerator(task, task.attempt))
         self._await(object_id)
         return None

@@ -18,24 +18,8 @@ import msgspec
 
 from ftray.chaos.faults import MESSAGE_EVENTS, Fault, FaultKind
 from ftray.chaos.programs import Program, expected_values, render
-from ftray.chaos.programs.steps import (
-    ALWAYS,
-    ENDLESS,
-    SIZE_MIN,
-    Account,
-    Actor,
-    Audit,
-    Call,
-    Enqueue,
-    Group,
-    Kill,
-    Open,
-    Put,
-    Queue,
-    Step,
-    Transfer,
-    is_box,
-)
+from ftray.chaos.programs import steps as s
+from ftray.chaos.programs.steps import ALWAYS, ENDLESS, SIZE_MIN, Step, is_box
 from ftray.config import Config, config_from
 from ftray.gcs.state.tables import Strategy
 from ftray.sim.cluster import messages
@@ -188,11 +172,11 @@ def _value_problems(step: Step, program: Program) -> Problems:
     for name, (low, high) in _STEP_RANGES.items():
         if name in step.__struct_fields__:
             yield from _outside((name,), getattr(step, name), low, high)
-    if isinstance(step, Put):
+    if isinstance(step, s.Put):
         yield from _outside(("size",), step.size, SIZE_MIN, VALUE_BYTES_MAX)
-    if isinstance(step, Group) and step.strategy not in (names := [each.value for each in Strategy]):
+    if isinstance(step, s.Group) and step.strategy not in (names := [each.value for each in Strategy]):
         yield ("strategy",), f"there is no strategy {step.strategy!r}{suggest_names(step.strategy, names)}"
-    if isinstance(step, Call):
+    if isinstance(step, s.Call):
         if not step.sizes:
             yield ("sizes",), "'sizes' is empty: a call returns at least one value"
         for index, size in enumerate(step.sizes):
@@ -207,18 +191,18 @@ def _value_problems(step: Step, program: Program) -> Problems:
             yield ("kind",), "a 'recall' needs a durable 'actor', and one of its boxes as 'source'"
         if step.checkpoint and not program.shape.checkpoints:
             yield ("checkpoint",), "the shape has no 'checkpoints'"
-    if isinstance(step, Queue | Account) and (step.where.group or step.where.place == "group"):
+    if isinstance(step, s.Queue | s.Account) and (step.where.group or step.where.place == "group"):
         yield ("where",), f"{_VARIABLES[step.defines[0][0]]} cannot be in a placement group"
-    if isinstance(step, Account | Transfer):
+    if isinstance(step, s.Account | s.Transfer):
         for index, payment in enumerate(step.payments):
             for name, (low, high) in _PAYMENT_RANGES.items():
                 yield from _outside(("payments", index, name), getattr(payment, name), low, high)
             if not payment.route or any(a == b for a, b in pairwise((step.payer, *payment.route))):
                 yield ("payments", index, "route"), "a 'route' needs accounts, of which none pays itself"
-    if isinstance(step, Call | Actor):
+    if isinstance(step, s.Call | s.Actor):
         for index, arg in enumerate(step.args):
             yield from _outside(("args", index, "size"), arg.size, 0, VALUE_BYTES_MAX)
-    if isinstance(step, Call | Actor | Queue | Account):
+    if isinstance(step, s.Call | s.Actor | s.Queue | s.Account):
         place = step.where.place
         if place == "group" and not step.where.group:
             yield ("where", "place"), "the place 'group' needs a 'group'"
@@ -228,16 +212,16 @@ def _value_problems(step: Step, program: Program) -> Problems:
 
 def _variable_problems(step: Step, live: dict[str, Step]) -> Problems:
     uses: list[tuple[user_files.Path, str, str]] = []
-    if isinstance(step, Call | Actor):
+    if isinstance(step, s.Call | s.Actor):
         uses += [(("args", index, "ref"), arg.ref, "r") for index, arg in enumerate(step.args)]
         uses.append((("where", "group"), step.where.group, "p"))
-        if isinstance(step, Call):
+        if isinstance(step, s.Call):
             uses += [(("actor",), step.actor, "a"), (("handle",), step.handle, "a")]
         uses = [each for each in uses if each[1]]
-    elif isinstance(step, Account | Transfer):
-        uses += [(("target",), step.payer, "b")] * isinstance(step, Transfer)
+    elif isinstance(step, s.Account | s.Transfer):
+        uses += [(("target",), step.payer, "b")] * isinstance(step, s.Transfer)
         uses += [(("payments", at, "route"), name, "b") for at, each in enumerate(step.payments) for name in each.route]
-    elif isinstance(step, Enqueue):
+    elif isinstance(step, s.Enqueue):
         uses += [(("target",), step.target, "q"), (("ref",), step.ref, "r")]
     else:
         key = "refs" if "refs" in step.__struct_fields__ else "target"
@@ -250,22 +234,22 @@ def _variable_problems(step: Step, live: dict[str, Step]) -> Problems:
         elif name[0] not in letters:
             wanted = " or ".join(_VARIABLES[letter] for letter in letters)
             yield path, f"{name!r} is {_VARIABLES[name[0]]}; this must be {wanted}"
-        elif isinstance(step, Open) and not is_box(live[name]):
+        elif isinstance(step, s.Open) and not is_box(live[name]):
             yield path, f"{name!r} is not a box, so it cannot be opened"
 
 
 def _durability_problems(step: Step, live: dict[str, Step]) -> Problems:
-    if isinstance(step, Call) and step.kind == "view":
+    if isinstance(step, s.Call) and step.kind == "view":
         actor = live.get(step.actor)
-        if not (isinstance(actor, Actor) and actor.durable) or step.args or len(step.sizes) > 1:
+        if not (isinstance(actor, s.Actor) and actor.durable) or step.args or len(step.sizes) > 1:
             yield ("kind",), "a 'view' needs a durable 'actor', takes no 'args', and returns one value"
-    if isinstance(step, Call) and step.concurrency_group:
-        if not isinstance(actor := live.get(step.actor), Actor) or actor.style == "plain":
+    if isinstance(step, s.Call) and step.concurrency_group:
+        if not isinstance(actor := live.get(step.actor), s.Actor) or actor.style == "plain":
             yield ("concurrency_group",), "a 'concurrency_group' needs an 'actor' whose 'style' is not 'plain'"
-    if isinstance(step, Kill) and isinstance(live[step.target], Account) and not step.restart:
+    if isinstance(step, s.Kill) and isinstance(live[step.target], s.Account) and not step.restart:
         yield ("target",), "an account can only be killed with 'restart'"
-    if isinstance(step, Transfer) and step.receipts != "drop":
+    if isinstance(step, s.Transfer) and step.receipts != "drop":
         if any(live[payment.route[0]].id < live[step.target].id for payment in step.payments):
             yield ("receipts",), "an account may wait only for accounts that were opened after it, or it could deadlock"
-    if isinstance(step, Audit) and not any(isinstance(each, Account) for each in live.values()):
+    if isinstance(step, s.Audit) and not any(isinstance(each, s.Account) for each in live.values()):
         yield ("do",), "an 'audit' needs an account"

@@ -15,26 +15,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from ftray.chaos.programs import steps as s
 from ftray.chaos.programs.moves import Drawer, Ref, Swarm
-from ftray.chaos.programs.steps import (
-    ENDLESS,
-    EVENT_LOOPS,
-    SIZE_MIN,
-    Actor,
-    Arg,
-    Audit,
-    Call,
-    Dequeue,
-    Enqueue,
-    Kind,
-    Pause,
-    Program,
-    Put,
-    Queue,
-    Shape,
-    Step,
-    Where,
-)
+from ftray.chaos.programs.steps import ENDLESS, EVENT_LOOPS, SIZE_MIN, Program, Shape, Step
 from ftray.chaos.programs.transfer_moves import TransferDrawer
 
 if TYPE_CHECKING:
@@ -67,10 +50,10 @@ def draw_program(rng: Random, shape: Shape, transfers: Random | None = None, *, 
 
 def with_concurrency_groups(rng: Random, program: Program) -> Program:
     """Puts calls of concurrent actors into groups. A generator that waits for its reader would block its group."""
-    concurrent = {step.defines[0] for step in program.steps if isinstance(step, Actor) and step.style != "plain"}
+    concurrent = {step.defines[0] for step in program.steps if isinstance(step, s.Actor) and step.style != "plain"}
     steps = list(program.steps)
     for position, step in enumerate(steps):
-        if isinstance(step, Call) and step.actor in concurrent and not step.backpressure:
+        if isinstance(step, s.Call) and step.actor in concurrent and not step.backpressure:
             steps[position] = replace(step, concurrency_group=rng.choice(("", "one", "one", "two")))
     return Program(program.shape, tuple(steps))
 
@@ -88,9 +71,9 @@ class _DurableDrawer(Drawer):
             "copies": self._rate(0.5, 0.7), "timeout": self._rate(0.35, 0.5),
             "checkpoint": self._rate(1.0, 0.9) * shape.checkpoints,
         }  # fmt: skip
-        self._made: dict[str, Actor] = {}
-        self._kept: list[Call] = []
-        self._queue: Queue | None = None
+        self._made: dict[str, s.Actor] = {}
+        self._kept: list[s.Call] = []
+        self._queue: s.Queue | None = None
         self._queued: deque[Ref] = deque()
         self._hangs_left = HANGS_MAX
 
@@ -110,9 +93,9 @@ class _DurableDrawer(Drawer):
     # --- options ------------------------------------------------------------------------------------------------------
 
     def _add(self, step: Step) -> None:
-        super()._add(replace(step, copies=2) if isinstance(step, Put) and self._has("copies") else step)
+        super()._add(replace(step, copies=2) if isinstance(step, s.Put) and self._has("copies") else step)
 
-    def _draft_actor(self, args: tuple[Arg, ...], where: Where, cpus: int, own_group: bool) -> Actor:
+    def _draft_actor(self, args: tuple[s.Arg, ...], where: s.Where, cpus: int, own_group: bool) -> s.Actor:
         actor = super()._draft_actor(args, where, cpus, own_group)
         if not own_group and self._has("durable"):
             every = self._rng.choice((2, 3, 100)) if self._has("logged") else 0
@@ -120,7 +103,7 @@ class _DurableDrawer(Drawer):
         self._made[actor.defines[0]] = actor
         return actor
 
-    def _submit(self, call: Call, inputs: list[Ref]) -> list[Ref]:
+    def _submit(self, call: s.Call, inputs: list[Ref]) -> list[Ref]:
         actor = self._made.get(call.actor)
         if actor is not None and actor.durable:
             call = replace(call, retries=None, recut=0)
@@ -132,7 +115,7 @@ class _DurableDrawer(Drawer):
             call = replace(call, copies=2)
         return super()._submit(call, inputs)
 
-    def _with_task_options(self, call: Call, inputs: list[Ref]) -> Call:
+    def _with_task_options(self, call: s.Call, inputs: list[Ref]) -> s.Call:
         if call.kind in ("task", "parts", "nested", "stream", "dynamic") and self._has("copies"):
             call = replace(call, copies=2)
         if call.kind in ("task", "nested") and self._has("checkpoint"):
@@ -154,16 +137,16 @@ class _DurableDrawer(Drawer):
         if self._chance(0.8):
             self._open(box)
         if self._chance(0.5):
-            self._add(Pause(self._next_id))
+            self._add(s.Pause(self._next_id))
 
-    def _make_box(self, actor: Actor | None, kinds: tuple[Kind, ...]) -> tuple[Call, Ref]:
+    def _make_box(self, actor: s.Actor | None, kinds: tuple[s.Kind, ...]) -> tuple[s.Call, Ref]:
         kind = "put_box" if actor is not None and actor.style in EVENT_LOOPS else self._rng.choice(kinds)
         inputs = [ref for ref in self._inputs() if not ref.box]
         may_cycle = self._cycles and actor is not None and actor.durable
         if may_cycle and "pass_box" in kinds and self._chance(0.6):
             kind, inputs = "pass_box", self._submit(replace(self._draft("caller", [], actor), count=1), [])
         if kind == "pass_box" and inputs and actor is not None and (may_cycle or not inputs[0].from_actor):
-            call = Call(self._next_id, kind, (Arg(inputs[0].name, nested=True),), actor=actor.defines[0])
+            call = s.Call(self._next_id, kind, (s.Arg(inputs[0].name, nested=True),), actor=actor.defines[0])
         else:
             call = self._draft("task_box" if kind == "task_box" else "put_box", inputs, actor)
             if kind == "task_box" and self._chance(0.5):  # its result is then still pending at a fault
@@ -185,28 +168,28 @@ class _DurableDrawer(Drawer):
             return self._keep()
         kept = self._kept.pop(self._rng.randrange(len(self._kept)))
         if self._made[kept.actor] in self._actors:
-            self._submit(Call(self._next_id, "recall", actor=kept.actor, source=kept.defines[0]), [])
+            self._submit(s.Call(self._next_id, "recall", actor=kept.actor, source=kept.defines[0]), [])
         return None
 
     def _enqueue(self) -> None:
         if self._queue is None:
             where = self._where()
-            self._queue = Queue(self._next_id, Where() if where.group else where)
+            self._queue = s.Queue(self._next_id, s.Where() if where.group else where)
             self._add(self._queue)
         for ref in [ref for ref in self._inputs() if not ref.box] or [self._apply([])]:
             if ref in self._refs:
-                self._add(Enqueue(self._next_id, self._queue.defines[0], ref.name))
+                self._add(s.Enqueue(self._next_id, self._queue.defines[0], ref.name))
                 self._queued.append(ref)
                 self._calls += 1
                 self._consume([ref])
         if self._chance(0.3):
-            self._add(Pause(self._next_id))
+            self._add(s.Pause(self._next_id))
         while self._queued and self._chance(0.4):
             self._dequeue()
 
     def _dequeue(self) -> None:
         assert self._queue is not None
-        item, step = self._queued.popleft(), Dequeue(self._next_id, self._queue.defines[0])
+        item, step = self._queued.popleft(), s.Dequeue(self._next_id, self._queue.defines[0])
         self._add(step)
         self._refs.append(Ref(step.defines[0], "opened", from_actor=item.from_actor, will_fail=item.will_fail))
 
@@ -226,7 +209,7 @@ class _DrawerWithTransfers(_DurableDrawer):
         while self._transfers.left:
             self._transfer()
         super()._finish()
-        self._add(Audit(self._next_id))
+        self._add(s.Audit(self._next_id))
 
     def _transfer(self) -> None:
         """A transfer, and at times a call of another durable actor that is read-only or has a large result."""
@@ -234,6 +217,6 @@ class _DrawerWithTransfers(_DurableDrawer):
             self._add(step)
         rng, durable = self._extra_rng, [actor for actor in self._actors if actor.durable]
         if durable and rng.random() < 0.4:
-            kind: Kind = "view" if rng.random() < 0.6 else "task"
+            kind: s.Kind = "view" if rng.random() < 0.6 else "task"
             size = SIZE_MIN if kind == "view" and rng.random() < 0.5 else self._transfers.large_size()
-            self._submit(Call(self._next_id, kind, sizes=(size,), actor=rng.choice(durable).defines[0]), [])
+            self._submit(s.Call(self._next_id, kind, sizes=(size,), actor=rng.choice(durable).defines[0]), [])

@@ -12,28 +12,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from ftray.chaos.programs import steps as s
 from ftray.chaos.programs.oracle import item_ranges
 from ftray.chaos.programs.records import FaultSummary, Run
-from ftray.chaos.programs.steps import (
-    ALWAYS,
-    BOXES,
-    Actor,
-    Call,
-    Cancel,
-    Dequeue,
-    Drop,
-    Exit,
-    Group,
-    Kill,
-    Open,
-    Program,
-    Put,
-    Queue,
-    Read,
-    Step,
-    Take,
-    is_box,
-)
+from ftray.chaos.programs.steps import ALWAYS, BOXES, Program, Step, is_box
 from ftray.config import Config
 
 DEFAULT_RETRIES = Config().task_max_retries
@@ -94,7 +76,7 @@ class Expectations:
         self._ranges = item_ranges(program)
         self._dequeued = program.dequeued()
         self._losses = faults.node_deaths + faults.corruptions
-        self._events: list[Cancel | Kill | Exit | Drop] = []
+        self._events: list[s.Cancel | s.Kill | s.Exit | s.Drop] = []
         """Those before the read that is being looked at."""
         self._known: dict[str, Expected] = {}
 
@@ -102,12 +84,12 @@ class Expectations:
         self._events, self._known = [], {}
         expected = {}
         for step in self._program.steps:
-            if isinstance(step, Cancel | Kill | Exit) or (
-                isinstance(step, Drop) and isinstance(self._makers[step.target], Actor | Group)
+            if isinstance(step, s.Cancel | s.Kill | s.Exit) or (
+                isinstance(step, s.Drop) and isinstance(self._makers[step.target], s.Actor | s.Group)
             ):
                 self._events.append(step)
                 self._known.clear()
-            elif isinstance(step, Read):
+            elif isinstance(step, s.Read):
                 if step.id in self._ranges:
                     expected[step.id] = self._of_items(step.refs[0], self._ranges[step.id], to_end=True)
                 else:
@@ -118,16 +100,17 @@ class Expectations:
         """What a step that is no read may raise."""
         faults, steps = self._faults, self._program.steps
         errors = {*NO_ROOM * bool(faults.disk_full), *[NO_HEAD] * bool(faults.head_faults)}
-        if any(isinstance(step, Put | Call) and step.copies > 1 for step in steps):
+        if any(isinstance(step, s.Put | s.Call) and step.copies > 1 for step in steps):
             errors |= self._of_copying().errors
-        if any(isinstance(step, Queue) for step in steps):
+        if any(isinstance(step, s.Queue) for step in steps):
             errors.update([ACTOR_DIED] * self.may_lose_state(0), [CRASHED] * (faults.total >= CRASHES_FATAL))
         return frozenset(errors)
 
-    def must_take_effect(self, call: Call) -> bool:
+    def must_take_effect(self, call: s.Call) -> bool:
         """Whether nothing in the whole program can keep a method from running, if its actor lives."""
         self.of_reads()
-        ends = (Cancel, Drop) if call.kind in ("stream", "dynamic") else (Cancel,)  # a dropped generator is cancelled
+        # A dropped generator is cancelled.
+        ends = (s.Cancel, s.Drop) if call.kind in ("stream", "dynamic") else (s.Cancel,)
         cancelled = any(isinstance(step, ends) and step.uses[0] in call.defines for step in self._program.steps)
         return not (cancelled or self._of_arguments(call).errors or self._faults.total >= CRASHES_FATAL)
 
@@ -137,40 +120,40 @@ class Expectations:
     def is_permanent(self, name: str) -> bool:
         """Whether a value that the driver has read once can be read again."""
         maker = self._makers[name]
-        if isinstance(maker, Open | Dequeue) or is_box(maker):
+        if isinstance(maker, s.Open | s.Dequeue) or is_box(maker):
             return False
-        if isinstance(maker, Call) and not self.is_stored(maker.sizes[maker.defines.index(name)]):
+        if isinstance(maker, s.Call) and not self.is_stored(maker.sizes[maker.defines.index(name)]):
             return True
         return not self._losses and not self._faults.disk_full
 
-    def retries_of(self, call: Call) -> int:
+    def retries_of(self, call: s.Call) -> int:
         """The budget for crashes and exceptions; -1 is unlimited."""
         if call.retries is not None:
             return call.retries
         return self.actor(call.actor).retries if call.actor else DEFAULT_RETRIES
 
-    def planned_retries(self, call: Call) -> int:
+    def planned_retries(self, call: s.Call) -> int:
         """How often it is retried because of its own exceptions and timeouts."""
         wanted = max(call.hangs, 0 if call.retry_exceptions == "no" else call.fails)
         budget = self.retries_of(call)
         return wanted if budget < 0 else min(wanted, budget)
 
-    def may_time_out(self, call: Call) -> bool:
+    def may_time_out(self, call: s.Call) -> bool:
         """Whether attempts that do not hang may exceed the timeout."""
         return bool(call.timeout_ms and (self._faults.stalls or self._faults.silences or self._faults.disk_full))
 
     def own_kills(self) -> int:
         """The most workers that the program itself kills, by timeouts, cancellations and removals of groups."""
         steps = self._program.steps
-        timeouts = sum(ALWAYS if self.may_time_out(x) else x.hangs for x in steps if isinstance(x, Call))
-        return timeouts + sum(isinstance(x, Group) or (isinstance(x, Cancel) and x.force) for x in steps)
+        timeouts = sum(ALWAYS if self.may_time_out(x) else x.hangs for x in steps if isinstance(x, s.Call))
+        return timeouts + sum(isinstance(x, s.Group) or (isinstance(x, s.Cancel) and x.force) for x in steps)
 
     def is_durable(self, actor: str) -> bool:
         return bool(actor) and self.actor(actor).durable
 
-    def actor(self, name: str) -> Actor:
+    def actor(self, name: str) -> s.Actor:
         actor = self._makers[name]
-        assert isinstance(actor, Actor)
+        assert isinstance(actor, s.Actor)
         return actor
 
     # --- objects ------------------------------------------------------------------------------------------------------
@@ -181,18 +164,18 @@ class Expectations:
         return self._known[name]
 
     def _evaluate(self, name: str, maker: Step) -> Expected:
-        if isinstance(maker, Put):
+        if isinstance(maker, s.Put):
             return self._of_put(maker.size)
-        if isinstance(maker, Open):
+        if isinstance(maker, s.Open):
             return self._of(maker.target)
-        if isinstance(maker, Dequeue):
+        if isinstance(maker, s.Dequeue):
             return self._of(self._dequeued[maker.id])
-        if isinstance(maker, Take):
+        if isinstance(maker, s.Take):
             return self._of_items(maker.target, self._ranges[maker.id], to_end=maker.rest)
-        if isinstance(maker, Actor):
+        if isinstance(maker, s.Actor):
             needs_head = maker.own_group and self._faults.head_faults > 0
             return _all_of([self._of_arguments(maker), _may(*[NO_HEAD] * needs_head)])
-        assert isinstance(maker, Call)
+        assert isinstance(maker, s.Call)
         if maker.kind == "dynamic":
             return self._of_items(name, range(maker.count), to_end=True)
         if maker.kind == "recall":
@@ -200,12 +183,12 @@ class Expectations:
         size = maker.padding if maker.kind in BOXES else maker.sizes[maker.defines.index(name)]
         return _all_of([self._of_call(maker, self.is_stored(size)), self._planned(maker)])
 
-    def _of_recall(self, call: Call) -> Expected:
+    def _of_recall(self, call: s.Call) -> Expected:
         """What a durable actor's state refers to survives the actor's restarts, also those by `ftray.kill`."""
         source = self._makers[call.source]
-        assert isinstance(source, Call)
+        assert isinstance(source, s.Call)
         events = self._events
-        self._events = [x for x in events if not (isinstance(x, Kill) and x.restart and x.id < call.id)]
+        self._events = [x for x in events if not (isinstance(x, s.Kill) and x.restart and x.id < call.id)]
         kept = self._of_children(source)
         self._events = events
         made = _all_of([self._of_arguments(source), self._of_cancelling(source, False)])
@@ -224,13 +207,13 @@ class Expectations:
             return Expected()
         return _may(*[LOST] * bool(self._faults.corruptions), *NO_ROOM * bool(self._faults.disk_full))
 
-    def _of_arguments(self, step: Call | Actor) -> Expected:
+    def _of_arguments(self, step: s.Call | s.Actor) -> Expected:
         literals = sum(arg.size for arg in step.args)
         return _all_of([self._of_put(literals), *(self._of(arg.ref) for arg in step.args if arg.ref)])
 
     def _of_items(self, name: str, items: range, *, to_end: bool) -> Expected:
         call = self._makers[name]
-        assert isinstance(call, Call)
+        assert isinstance(call, s.Call)
         stored = self.is_stored(call.sizes[0] * (call.count if call.recut else 1))
         parts = [self._of_call(call, stored)]
         planned = self._planned(call)
@@ -244,7 +227,7 @@ class Expectations:
             parts.append(_may(NOT_REBUILT))
         return _all_of(parts)
 
-    def _planned(self, call: Call) -> Expected:
+    def _planned(self, call: s.Call) -> Expected:
         """The exception that the call raises on purpose, or its timeout."""
         if call.timeout_ms:  # it raises nothing else
             budget, faults = self.retries_of(call), self._faults
@@ -260,7 +243,7 @@ class Expectations:
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    def _of_call(self, call: Call, stored: bool) -> Expected:
+    def _of_call(self, call: s.Call, stored: bool) -> Expected:
         faults = self._faults
         stored = stored and not self.is_durable(call.actor)  # its results are part of its replies
         lost = stored and self._losses > 0
@@ -277,8 +260,8 @@ class Expectations:
             parts.append(_may(*[NO_HEAD] * bool(call.children or call.actor)))
         return _all_of([*parts, self._of_cancelling(call, lost)])
 
-    def _of_cancelling(self, call: Call, lost: bool) -> Expected:
-        if any(isinstance(event, Cancel) and event.target in call.defines for event in self._events):
+    def _of_cancelling(self, call: s.Call, lost: bool) -> Expected:
+        if any(isinstance(event, s.Cancel) and event.target in call.defines for event in self._events):
             return _may(CANCELLED, *[NOT_REBUILT] * lost)
         return Expected()
 
@@ -287,14 +270,14 @@ class Expectations:
         faults = self._faults
         return self._losses + faults.silences + (ALWAYS if faults.disk_full else 0)
 
-    def _cut_by_drain(self, call: Call) -> bool:
+    def _cut_by_drain(self, call: s.Call) -> bool:
         """Whether it may still have been running at the deadline of a drain."""
         faults = self._faults
         waits = call.children or call.backpressure or call.args or faults.total > faults.drains
         seconds = SHORT_CALL_S + (call.sleep_ms * max(1, call.count) + call.hangs * call.timeout_ms) / 1000
         return faults.drains > 0 and (bool(waits) or seconds > faults.drain_deadline_s)
 
-    def _of_task(self, call: Call, lost: bool) -> Expected:
+    def _of_task(self, call: s.Call, lost: bool) -> Expected:
         faults = self._faults
         # With retries, an attempt that has not been reported may have been sent to a node that died.
         spared = call.where.place == "driver" or (call.retries == 0 and self._is_spared(call))
@@ -316,7 +299,7 @@ class Expectations:
             errors += ["TaskPlacementGroupRemoved", *[NOT_REBUILT] * lost]
         return _may(*errors)
 
-    def _is_spared(self, step: Call | Actor) -> bool:
+    def _is_spared(self, step: s.Call | s.Actor) -> bool:
         """Whether it is known that its runs, results and owned objects were on no node that died."""
         dead = self._faults.dead_nodes
         if step.where.place == "driver":
@@ -324,14 +307,14 @@ class Expectations:
         nodes = [run.node for run in self._runs if run.step == step.id]
         return dead is not None and not self._faults.drains and bool(nodes) and not any(x in dead for x in nodes)
 
-    def _of_children(self, call: Call) -> Expected:
+    def _of_children(self, call: s.Call) -> Expected:
         """What a worker has put or submitted, and owns."""
         faults = self._faults
         lost = self._losses > 0 and self.is_stored(call.sizes[0])
         parts = []
         if call.kind == "caller":
             parts.append(
-                self._of_method(Call(call.id, actor=call.handle, count=1, backpressure=1), lost, ordered=False)
+                self._of_method(s.Call(call.id, actor=call.handle, count=1, backpressure=1), lost, ordered=False)
             )
         elif call.children and faults.worker_kills > DEFAULT_RETRIES:
             parts.append(_may(CRASHED))
@@ -345,12 +328,12 @@ class Expectations:
             parts.append(self._of_escaped(call))
         return _all_of(parts)
 
-    def _of_escaped(self, call: Call) -> Expected:
+    def _of_escaped(self, call: s.Call) -> Expected:
         """An object outlives its owner, unless the program kills that actor or all copies are lost together."""
         faults = self._faults
         owner = self.actor(call.actor) if call.actor else call
         errors = []
-        if call.actor and (self._ends(Kill, call.actor) or self._is_removed(owner.where.group)):
+        if call.actor and (self._ends(s.Kill, call.actor) or self._is_removed(owner.where.group)):
             errors.append(OWNER_DIED)
         if faults.may_lose_all_copies:
             moves = faults.worker_kills or self.own_kills() or self.is_durable(call.actor)
@@ -360,20 +343,20 @@ class Expectations:
 
     # --- actors -------------------------------------------------------------------------------------------------------
 
-    def _of_method(self, call: Call, lost: bool, *, ordered: bool = True) -> Expected:
+    def _of_method(self, call: s.Call, lost: bool, *, ordered: bool = True) -> Expected:
         faults, name = self._faults, call.actor
         actor, budget = self.actor(name), self.retries_of(call)
         deaths = faults.worker_kills + self._restarts(name)
         spared = actor.where.place == "driver" or (not deaths and not actor.restarts and self._is_spared(actor))
         if not spared:
             deaths += faults.node_deaths
-        if actor.where.group and faults.node_deaths and sum(isinstance(s, Group) for s in self._program.steps) > 1:
+        if actor.where.group and faults.node_deaths and sum(isinstance(x, s.Group) for x in self._program.steps) > 1:
             deaths += 1  # its bundle may be given up to repair another group
         if actor.durable:  # it is moved as soon as its node is suspect
             deaths += faults.silences
         constructor = self._of(name)
-        kills = [each for each in self._ends(Kill, name) if isinstance(each, Kill) and not each.restart]
-        exits = self._ends(Exit, name)
+        kills = [each for each in self._ends(s.Kill, name) if isinstance(each, s.Kill) and not each.restart]
+        exits = self._ends(s.Exit, name)
         in_order = ordered and actor.style == "plain" and not faults.total and not deaths and not call.fails
         removed = self._is_removed(actor.where.group)
         drained = faults.drains > 0 and actor.where.place != "driver"
@@ -395,7 +378,7 @@ class Expectations:
         if (interruptions or may_be_dead) and _exceeds(spent + may_be_dead, budget):
             errors += [ACTOR_DIED, UNAVAILABLE] if interruptions or actor.restarts else [ACTOR_DIED]
         if lost:
-            if may_be_dead or self._ends(Drop, name):
+            if may_be_dead or self._ends(s.Drop, name):
                 errors += [NOT_REBUILT, ACTOR_DIED]
             if _exceeds(spent, budget):
                 errors += [EXHAUSTED if budget else NOT_REBUILT] + [LOST] * bool(faults.corruptions)
@@ -407,18 +390,18 @@ class Expectations:
         faults = self._faults
         return faults.may_lose_all_copies or bool(faults.node_deaths and faults.worker_kills + restarts)
 
-    def _ends(self, how: type[Kill | Exit | Drop], name: str) -> list[Step]:
+    def _ends(self, how: type[s.Kill | s.Exit | s.Drop], name: str) -> list[Step]:
         return [event for event in self._events if isinstance(event, how) and event.target == name]
 
     def _restarts(self, name: str) -> int:
-        return sum(isinstance(event, Kill) and event.restart for event in self._ends(Kill, name))
+        return sum(isinstance(event, s.Kill) and event.restart for event in self._ends(s.Kill, name))
 
     def _is_removed(self, group: str) -> bool:
-        return bool(group and self._ends(Drop, group))
+        return bool(group and self._ends(s.Drop, group))
 
     def _workers_killed(self) -> bool:
         """Whether the program itself may have killed a worker, which may have owned objects."""
         return any(
-            (isinstance(event, Cancel) and event.force) or isinstance(self._makers[event.target], Group)
+            (isinstance(event, s.Cancel) and event.force) or isinstance(self._makers[event.target], s.Group)
             for event in self._events
         )

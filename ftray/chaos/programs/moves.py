@@ -25,36 +25,8 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from ftray.chaos.programs.steps import (
-    ALWAYS,
-    BOXES,
-    ENDLESS,
-    EVENT_LOOPS,
-    SIZE_MIN,
-    Actor,
-    Arg,
-    Call,
-    Cancel,
-    Drop,
-    Exit,
-    Group,
-    Kill,
-    Kind,
-    Open,
-    Pause,
-    Place,
-    Prefetch,
-    Program,
-    Put,
-    Read,
-    Shape,
-    Step,
-    Style,
-    Take,
-    Wait,
-    Where,
-    is_box,
-)
+from ftray.chaos.programs import steps as s
+from ftray.chaos.programs.steps import ALWAYS, BOXES, ENDLESS, EVENT_LOOPS, SIZE_MIN, Program, Shape, Step, is_box
 
 if TYPE_CHECKING:
     from random import Random
@@ -103,7 +75,7 @@ class Ref:
 
 @dataclass(slots=True)
 class _Stream:
-    call: Call
+    call: s.Call
     from_actor: bool
     taken: int = 0
 
@@ -116,7 +88,7 @@ def _with_amounts(program: Program) -> Program:
         return program
     steps = list(program.steps)
     for position, step in enumerate(steps):
-        if isinstance(step, Call) and not step.actor and step.kind != "straggler":
+        if isinstance(step, s.Call) and not step.actor and step.kind != "straggler":
             if step.where.place in ("default", "remote"):
                 steps[position] = replace(step, memory=(1 + crc32(b"%d" % step.id, key) % 1000) << 14)
     return Program(program.shape, tuple(steps))
@@ -131,8 +103,8 @@ class Drawer:
         self._refs: list[Ref] = []
         self._unread: list[str] = []  # variables that can only be read: lists of items, and histories
         self._streams: list[_Stream] = []
-        self._actors: list[Actor] = []
-        self._groups: list[Group] = []
+        self._actors: list[s.Actor] = []
+        self._groups: list[s.Group] = []
         self._actors_left = ACTORS_MAX
         self._cpus_left = min(shape.nodes, shape.nodes * shape.cpus - 1)
         self._large_bytes_left = LARGE_BYTES_MAX
@@ -153,7 +125,7 @@ class Drawer:
             focus = rng.choices(list(moves), [math.sqrt(weight) for weight in moves.values()], k=2)
             self._move = Swarm(rng, {self._task: 0.5, **dict.fromkeys(focus, 2.0)}, self._task, *focus)
         self._size_class = Swarm(rng, {"stored": 6, "tiny": 2, "small": 1, "edge": 1, "large": 0.4}, "stored")
-        places: dict[Place, float] = {
+        places: dict[s.Place, float] = {
             "default": 2, "remote": 4 * bool(shape.remote), "spread": 2, "node": 3, "driver": 0.7,
         }  # fmt: skip
         self._place = Swarm(rng, places)
@@ -165,7 +137,7 @@ class Drawer:
             self._retries = Swarm[int | None](rng, {None: 1, rng.choice((0, 0, 1)): 1}, None, 0, 1)
         self._restarts = Swarm(rng, {-1: 2, 0: 1, 1: 1.5, 3: 1} if limits else {-1: 1})
         self._method_retries = Swarm(rng, {-1: 2, 0: 1.5, 1: 1, 3: 1} if limits else {-1: 1})
-        self._style = Swarm[Style](rng, {"plain": 2, "threaded": 1, "async": 1, "trio": 0.6})
+        self._style = Swarm[s.Style](rng, {"plain": 2, "threaded": 1, "async": 1, "trio": 0.6})
         self._sleep_ms = Swarm(rng, {0: 5, 1: 1, 5: 1, 30: 1, 80: 0.3}, 0)
         self._arg_count = Swarm(rng, {1: 4, 0: 1, 2: 3, 4: 0.7}, 1)
         self._odds = {
@@ -198,7 +170,7 @@ class Drawer:
                     self._forget(ref)
         if self._chance(0.85):
             self._settle()
-        self._add(Pause(self._next_id))
+        self._add(s.Pause(self._next_id))
         for actor in self._actors:
             self._history(actor)
         names = [ref.name for ref in self._refs if self._chance(0.9)] + self._unread
@@ -207,11 +179,11 @@ class Drawer:
         again = [name for name in names if name.startswith("r") and self._chance(0.15)]
         pause_odds, drop_odds = 1.5 / (len(names) + 1), self._rate(0.5, 1.0)
         for position, name in enumerate(names + again):
-            self._add(Read(self._next_id, (name,)))
+            self._add(s.Read(self._next_id, (name,)))
             if (name not in again or position >= len(names)) and self._chance(drop_odds):
-                self._add(Drop(self._next_id, name))
+                self._add(s.Drop(self._next_id, name))
             if self._chance(pause_odds):
-                self._add(Pause(self._next_id))
+                self._add(s.Pause(self._next_id))
 
     # --- choices ------------------------------------------------------------------------------------------------------
 
@@ -256,12 +228,12 @@ class Drawer:
             return self._rng.choice((1200, 2500))
         return self._sleep_ms()
 
-    def _where(self) -> Where:
+    def _where(self) -> s.Where:
         if self._groups and self._chance(0.5):
             group = self._rng.choice(self._groups)
-            return Where("group", self._rng.randrange(-1, group.bundles), group.defines[0])
+            return s.Where("group", self._rng.randrange(-1, group.bundles), group.defines[0])
         place = self._place()
-        return Where(place, self._rng.randrange(self._shape.nodes) if place == "node" else 0)
+        return s.Where(place, self._rng.randrange(self._shape.nodes) if place == "node" else 0)
 
     def _pick(self, refs: list[Ref]) -> Ref:
         if self._chance(0.9):
@@ -273,14 +245,14 @@ class Drawer:
             return []
         return [self._pick(self._refs) for _ in range(self._arg_count())]
 
-    def _args(self, inputs: list[Ref], *, in_actor: bool) -> tuple[Arg, ...]:
+    def _args(self, inputs: list[Ref], *, in_actor: bool) -> tuple[s.Arg, ...]:
         args = []
         for ref in inputs:
             may_wait = not (in_actor and ref.from_actor)
             if may_wait or not ref.box:
-                args.append(Arg(ref.name, nested=may_wait and self._has("lend" if in_actor else "nested")))
+                args.append(s.Arg(ref.name, nested=may_wait and self._has("lend" if in_actor else "nested")))
         if self._has("literal"):
-            args.append(Arg(size=self._size()))
+            args.append(s.Arg(size=self._size()))
         return tuple(args)
 
     # --- adding steps -------------------------------------------------------------------------------------------------
@@ -288,22 +260,22 @@ class Drawer:
     def _add(self, step: Step) -> None:
         self._steps.append(step)
         self._next_id += 1 + len(step.children)
-        if isinstance(step, Call | Actor | Exit):
+        if isinstance(step, s.Call | s.Actor | s.Exit):
             self._calls += 1 + len(step.children)
 
     def _forget(self, ref: Ref) -> None:
         if ref in self._refs:
             self._refs.remove(ref)
-            self._add(Drop(self._next_id, ref.name))
+            self._add(s.Drop(self._next_id, ref.name))
 
     def _consume(self, inputs: list[Ref]) -> None:
         for ref in inputs:
             if self._has("consume"):
                 self._forget(ref)
 
-    def _draft(self, kind: Kind, inputs: list[Ref], actor: Actor | None = None, copies: int = 1) -> Call:
+    def _draft(self, kind: s.Kind, inputs: list[Ref], actor: s.Actor | None = None, copies: int = 1) -> s.Call:
         """A call with random options, for the next step."""
-        call = Call(
+        call = s.Call(
             self._next_id,
             kind,
             self._args(inputs, in_actor=actor is not None),
@@ -326,7 +298,7 @@ class Drawer:
                 call = replace(call, retry_exceptions="all" if self._chance(0.5) else "listed")
         return call
 
-    def _submit(self, call: Call, inputs: list[Ref]) -> list[Ref]:
+    def _submit(self, call: s.Call, inputs: list[Ref]) -> list[Ref]:
         self._add(call)
         from_actor = bool(call.actor or call.handle) or any(ref.from_actor for ref in inputs)
         if call.kind == "stream":
@@ -341,7 +313,7 @@ class Drawer:
         self._refs += made
         return made
 
-    def _spend(self, call: Call, inputs: list[Ref]) -> list[Ref]:
+    def _spend(self, call: s.Call, inputs: list[Ref]) -> list[Ref]:
         """Submits a call, and then perhaps drops its inputs."""
         made = self._submit(call, inputs)
         self._consume(inputs)
@@ -357,7 +329,7 @@ class Drawer:
     # --- moves: tasks -------------------------------------------------------------------------------------------------
 
     def _put(self) -> None:
-        step = Put(self._next_id, self._size())
+        step = s.Put(self._next_id, self._size())
         self._add(step)
         self._refs.append(Ref(step.defines[0], "put"))
 
@@ -407,7 +379,7 @@ class Drawer:
         if self._afford(2 * size):
             (shared,) = self._submit(replace(self._draft("task", []), sizes=(size,)), [])
             for node in range(self._shape.nodes):
-                self._submit(replace(self._draft("task", [shared]), where=Where("node", node)), [shared])
+                self._submit(replace(self._draft("task", [shared]), where=s.Where("node", node)), [shared])
             self._consume([shared])
 
     def _stragglers(self) -> None:
@@ -418,7 +390,7 @@ class Drawer:
         inputs = self._inputs()
         for sleep_ms in (0, 0, self._rng.choice((130, 400))):
             args = self._args(inputs, in_actor=False)
-            self._submit(Call(self._next_id, "straggler", args, (self._size(),), sleep_ms=sleep_ms), inputs)
+            self._submit(s.Call(self._next_id, "straggler", args, (self._size(),), sleep_ms=sleep_ms), inputs)
         self._consume(inputs)
 
     def _nested(self) -> None:
@@ -426,11 +398,11 @@ class Drawer:
         self._spend(replace(self._draft("nested", inputs, copies=count + 1), count=count), inputs)
 
     def _box(self) -> None:
-        kind: Kind = self._rng.choice(BOXES)
+        kind: s.Kind = self._rng.choice(BOXES)
         inputs = [ref for ref in self._inputs() if not ref.box]
         if kind == "pass_box" and inputs:
-            args = (Arg(inputs[0].name, nested=True),)
-            call = Call(self._next_id, kind, args, retries=self._retries(), where=self._where())
+            args = (s.Arg(inputs[0].name, nested=True),)
+            call = s.Call(self._next_id, kind, args, retries=self._retries(), where=self._where())
         elif self._has("actor_box"):
             actor = self._some_actor()
             inputs = self._inputs()
@@ -442,7 +414,7 @@ class Drawer:
             self._open(box)
 
     def _open(self, box: Ref) -> None:
-        step = Open(self._next_id, box.name)
+        step = s.Open(self._next_id, box.name)
         self._add(step)
         self._refs.append(Ref(step.defines[0], "opened", from_actor=box.from_actor))
         self._consume([box])
@@ -475,46 +447,46 @@ class Drawer:
         call, name = stream.call, stream.call.defines[0]
         left = 0 if call.recut else (8 if call.count == ENDLESS else call.count) - stream.taken
         for _ in range(min(left, self._rng.randint(1, 3))):
-            step = Take(self._next_id, name)
+            step = s.Take(self._next_id, name)
             self._add(step)
             self._refs.append(Ref(step.defines[0], "item", from_actor=stream.from_actor))
             stream.taken += 1
         if left > 0 and self._chance(0.25):  # an item may be lost while its generator still runs
-            self._add(Pause(self._next_id))
-            self._add(Read(self._next_id, (self._refs[-1].name,)))
+            self._add(s.Pause(self._next_id))
+            self._add(s.Read(self._next_id, (self._refs[-1].name,)))
         end = self._rng.choices(("later", "drop", "read", "list"), (6, 2, 1, 1.5))[0]
         if end == "later":
             return
         self._streams.remove(stream)
         if end == "read" and call.count != ENDLESS:
-            self._add(Read(self._next_id, (name,)))
+            self._add(s.Read(self._next_id, (name,)))
         elif end == "list" and call.count != ENDLESS:
-            rest = Take(self._next_id, name, rest=True)
+            rest = s.Take(self._next_id, name, rest=True)
             self._add(rest)
             self._unread += rest.defines
         if end == "drop" or self._chance(0.6):
-            self._add(Drop(self._next_id, name))
+            self._add(s.Drop(self._next_id, name))
 
     # --- moves: actors and groups -------------------------------------------------------------------------------------
 
-    def _some_actor(self) -> Actor | None:
+    def _some_actor(self) -> s.Actor | None:
         """One that the driver holds, or a new one; None if the program has used up its actors."""
         if self._actors_left and (not self._actors or self._chance(0.15)):
             inputs = [ref for ref in self._inputs() if not ref.box and ref.origin != "opened" and self._chance(0.7)]
             where = self._where()
             cpus = int(self._cpus_left > 0 and where.place in ("default", "remote", "spread") and self._has("cpus"))
             self._cpus_left -= cpus
-            args = [Arg(ref.name) for ref in inputs] + [Arg(size=self._size()) for _ in range(self._has("literal"))]
+            args = [s.Arg(ref.name) for ref in inputs] + [s.Arg(size=self._size()) for _ in range(self._has("literal"))]
             actor = self._new_actor(tuple(args), where, cpus)
             self._consume(inputs)
             return actor
         return self._rng.choice(self._actors) if self._actors else None
 
-    def _draft_actor(self, args: tuple[Arg, ...], where: Where, cpus: int, own_group: bool) -> Actor:
+    def _draft_actor(self, args: tuple[s.Arg, ...], where: s.Where, cpus: int, own_group: bool) -> s.Actor:
         style = "plain" if own_group else self._style()
-        return Actor(self._next_id, style, args, self._restarts(), self._method_retries(), cpus, where, own_group)
+        return s.Actor(self._next_id, style, args, self._restarts(), self._method_retries(), cpus, where, own_group)
 
-    def _new_actor(self, args: tuple[Arg, ...], where: Where, cpus: int = 0, *, own_group: bool = False) -> Actor:
+    def _new_actor(self, args: tuple[s.Arg, ...], where: s.Where, cpus: int = 0, *, own_group: bool = False) -> s.Actor:
         actor = self._draft_actor(args, where, cpus, own_group)
         self._add(actor)
         self._actors.append(actor)
@@ -526,11 +498,11 @@ class Drawer:
         if self._scarce_left:
             self._scarce_left = False
             inputs = [ref for ref in self._inputs() if not ref.box]
-            call = replace(self._draft("task", inputs), where=Where("scarce"))
+            call = replace(self._draft("task", inputs), where=s.Where("scarce"))
             self._add(call)
-            actor = self._new_actor((Arg(call.defines[0]),), Where("scarce"))
+            actor = self._new_actor((s.Arg(call.defines[0]),), s.Where("scarce"))
             if self._chance(0.5):
-                self._add(Drop(self._next_id, call.defines[0]))
+                self._add(s.Drop(self._next_id, call.defines[0]))
             self._submit(self._draft("task", [], actor), [])
 
     def _group_actor(self) -> None:
@@ -538,7 +510,7 @@ class Drawer:
         if self._scarce_left:
             self._scarce_left = False
             where = self._where()
-            actor = self._new_actor((), Where() if where.group else where, own_group=True)
+            actor = self._new_actor((), s.Where() if where.group else where, own_group=True)
             self._submit(self._draft("task", [], actor), [])
 
     def _method(self) -> None:
@@ -549,8 +521,8 @@ class Drawer:
         if actor is not None and self._chance(0.2):
             self._history(actor)
 
-    def _history(self, actor: Actor) -> None:
-        call = Call(self._next_id, "history", actor=actor.defines[0])
+    def _history(self, actor: s.Actor) -> None:
+        call = s.Call(self._next_id, "history", actor=actor.defines[0])
         self._add(call)
         self._unread += call.defines
 
@@ -567,20 +539,20 @@ class Drawer:
         if actor.own_group:  # the end of the program retires it
             how = "restart"
         if how == "exit":
-            self._add(Exit(self._next_id, name))
+            self._add(s.Exit(self._next_id, name))
         elif how != "drop":
-            self._add(Kill(self._next_id, name, restart=how == "restart"))
+            self._add(s.Kill(self._next_id, name, restart=how == "restart"))
         if how == "drop" or (how != "restart" and self._chance(0.7)):
             self._actors.remove(actor)
-            self._add(Drop(self._next_id, name))
+            self._add(s.Drop(self._next_id, name))
 
     def _group(self) -> None:
         if self._groups and self._chance(0.3):
-            self._add(Drop(self._next_id, self._groups.pop(0).defines[0]))
+            self._add(s.Drop(self._next_id, self._groups.pop(0).defines[0]))
         elif self._cpus_left > 0:
             strategy = self._rng.choice(("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD"))
             most = min(self._cpus_left, self._shape.cpus if strategy == "STRICT_PACK" else 3)
-            group = Group(self._next_id, self._rng.randint(1, most), strategy, wait=self._chance(0.5))
+            group = s.Group(self._next_id, self._rng.randint(1, most), strategy, wait=self._chance(0.5))
             self._add(group)
             self._groups.append(group)
             self._cpus_left -= group.bundles
@@ -594,7 +566,9 @@ class Drawer:
             name, may_force = self._rng.choice(targets)
             for ref in self._refs:
                 ref.will_fail |= ref.name == name
-            self._add(Cancel(self._next_id, name, force=may_force and self._chance(0.35), recursive=self._chance(0.7)))
+            self._add(
+                s.Cancel(self._next_id, name, force=may_force and self._chance(0.35), recursive=self._chance(0.7))
+            )
 
     def _drop(self) -> None:
         if self._refs:
@@ -603,7 +577,7 @@ class Drawer:
     def _read(self) -> None:
         if self._refs:
             refs = self._rng.sample(self._refs, min(len(self._refs), self._rng.choice((1, 1, 1, 2, 4))))
-            self._add(Read(self._next_id, tuple(ref.name for ref in refs)))
+            self._add(s.Read(self._next_id, tuple(ref.name for ref in refs)))
 
     def _results(self) -> list[str]:
         """Variables that are known to hold different references, as `wait` demands."""
@@ -613,22 +587,22 @@ class Drawer:
         results = self._results()
         if len(results) > 1 and self._chance(0.6):
             names = self._rng.sample(results, self._rng.randint(2, min(len(results), 5)))
-            self._add(Wait(self._next_id, tuple(names), self._rng.randint(1, len(names)), self._chance(0.5)))
+            self._add(s.Wait(self._next_id, tuple(names), self._rng.randint(1, len(names)), self._chance(0.5)))
         elif self._refs:
-            self._add(Wait(self._next_id, (self._pick(self._refs).name,), 1, self._chance(0.5)))
+            self._add(s.Wait(self._next_id, (self._pick(self._refs).name,), 1, self._chance(0.5)))
 
     def _prefetch(self) -> None:
         if self._refs:
             names = dict.fromkeys(self._pick(self._refs).name for _ in range(self._rng.randint(1, 3)))
-            self._add(Prefetch(self._next_id, tuple(names), wait=self._chance(0.5)))
+            self._add(s.Prefetch(self._next_id, tuple(names), wait=self._chance(0.5)))
 
     def _settle(self) -> None:
         """Waits until the results exist, and leaves them where they are."""
         if results := self._results():
-            self._add(Wait(self._next_id, tuple(results), len(results)))
+            self._add(s.Wait(self._next_id, tuple(results), len(results)))
 
     def _pause(self) -> None:
-        if self._calls and not isinstance(self._steps[-1], Pause):
+        if self._calls and not isinstance(self._steps[-1], s.Pause):
             if self._chance(0.6):
                 self._settle()
-            self._add(Pause(self._next_id))
+            self._add(s.Pause(self._next_id))

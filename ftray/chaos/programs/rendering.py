@@ -9,40 +9,12 @@ from collections.abc import Iterator
 from typing import NamedTuple, assert_never
 
 from ftray.chaos.programs import accounts, library
+from ftray.chaos.programs import steps as s
 from ftray.chaos.programs.expectations import Expectations
 from ftray.chaos.programs.ledger import is_reading
 from ftray.chaos.programs.oracle import expected_values, item_ranges
 from ftray.chaos.programs.records import FaultSummary, balances_text
-from ftray.chaos.programs.steps import (
-    BOXES,
-    CONCURRENCY_GROUPS,
-    ENDLESS,
-    Account,
-    Actor,
-    Audit,
-    Call,
-    Cancel,
-    Collect,
-    Dequeue,
-    Drop,
-    Enqueue,
-    Exit,
-    Group,
-    Inspect,
-    Kill,
-    Open,
-    Pause,
-    Prefetch,
-    Program,
-    Put,
-    Queue,
-    Read,
-    Step,
-    Take,
-    Transfer,
-    Wait,
-    is_box,
-)
+from ftray.chaos.programs.steps import BOXES, CONCURRENCY_GROUPS, ENDLESS, Program, Step, is_box
 
 THREADS = 3
 _CLASS_NAMES = {"plain": "Actor", "threaded": "Actor", "async": "AsyncActor", "trio": "TrioActor"}
@@ -76,7 +48,7 @@ def render(program: Program) -> str:
         for step, expected in Expectations(program, FaultSummary()).of_reads().items()
     ]
     for step in filter(is_reading, program.steps):
-        text = balances_text(accounts.expected_balances(program, step)) if isinstance(step, Audit) else "a statement"
+        text = balances_text(accounts.expected_balances(program, step)) if isinstance(step, s.Audit) else "a statement"
         allowed.append(f"    {step.id}: {[text]},")
     cluster = f"heads=1, head_num_cpus={shape.driver_cpus}, object_store_bytes={shape.store_bytes}"
     config = {"inline_bytes_max": shape.inline_bytes}
@@ -110,18 +82,18 @@ class _Renderer:
         self._features = {"mix"}
         self._methods: dict[str, set[str]] = {}  # the name of a class -> the methods that are called
         self._cyclic = _actors_in_cycles(program)
-        self._holds_cpus = any(isinstance(s, Group) or (isinstance(s, Actor) and s.cpus) for s in program.steps)
+        self._holds_cpus = any(isinstance(x, s.Group) or (isinstance(x, s.Actor) and x.cpus) for x in program.steps)
 
     def source(self) -> Source:
         steps = self._program.steps
         body = [(step.id, line) for step in steps for line in self._lines(step)]
-        dropped = {step.target for step in steps if isinstance(step, Drop)}
-        groups = [step for step in steps if isinstance(step, Group) and step.defines[0] not in dropped]
+        dropped = {step.target for step in steps if isinstance(step, s.Drop)}
+        groups = [step for step in steps if isinstance(step, s.Group) and step.defines[0] not in dropped]
         body += [(group.id, f"remove_placement_group({group.defines[0]})") for group in groups]
         body += [(self._makers[name].id, self._forget(name)) for name in self._cyclic if name not in dropped]
-        creators = [step for step in steps if isinstance(step, Actor) and step.own_group]
+        creators = [step for step in steps if isinstance(step, s.Actor) and step.own_group]
         body += [(actor.id, f'retire(a{actor.id}, "a{actor.id}")') for actor in creators]
-        body += [(x.id, f"ftray.kill({x.payer})") for x in steps if isinstance(x, Account) and x.detached]
+        body += [(x.id, f"ftray.kill({x.payer})") for x in steps if isinstance(x, s.Account) and x.detached]
         features = self._features
         blocks = [library.IMPORTS, *(text for name, text in library.DEFINITIONS.items() if name in features)]
         blocks += [self._class(name) for name in sorted(self._methods)]
@@ -154,61 +126,61 @@ class _Renderer:
     def _lines(self, step: Step) -> Iterator[str]:
         names = ", ".join(step.defines)
         match step:
-            case Put():
+            case s.Put():
                 yield f"{names} = ftray.put(mix({step.id}, {step.size}){f', copies={step.copies}' * (step.copies > 1)})"
-            case Call():
+            case s.Call():
                 yield f"{names} = {self._call(step)}"
-            case Actor():
+            case s.Actor():
                 if step.where.place == "scarce":  # the task that makes its argument needs the resource first
                     yield from (f"ftray.wait([{arg.ref}], fetch_local=False)" for arg in step.args if arg.ref)
                 yield f"{names} = {self._actor(step)}"
-            case Group():
+            case s.Group():
                 self._features.add("group")
                 yield f'{names} = placement_group([{{"CPU": 1}}] * {step.bundles}, strategy="{step.strategy}")'
                 if step.wait:
                     yield f"ftray.get({names}.ready())"
-            case Queue():
+            case s.Queue():
                 self._features.add("queue")
                 options = ", ".join(f'"{key}": {value}' for key, value in self._placement(step).items())
                 yield f"{names} = Queue(durable=True, actor_options={{{options}}})"
-            case Account():
+            case s.Account():
                 yield f"{names} = {self._account(step)}"
-            case Transfer() | Collect() | Inspect() | Audit():
+            case s.Transfer() | s.Collect() | s.Inspect() | s.Audit():
                 yield accounts.line_of(self._program, step)
-            case Enqueue():
+            case s.Enqueue():
                 yield f"{step.target}.put([{step.ref}])"
-            case Dequeue():
+            case s.Dequeue():
                 yield f"{names} = {step.target}.get_nowait()[0]"
-            case Take(rest=True):
+            case s.Take(rest=True):
                 yield f"{names} = list({step.target}){self._or_end(step, f'[{step.target}.completed()]')}"
-            case Take():
+            case s.Take():
                 self._features.add("take")
                 yield f"{names} = take({step.target})"
-            case Open():
+            case s.Open():
                 self._features.add("open")
                 yield f"{names} = inner({step.target})"
-            case Cancel():
+            case s.Cancel():
                 how = ", force=True" * step.force + ", recursive=False" * (not step.recursive)
                 yield f"ftray.cancel({step.target}{how})"
-            case Kill():
+            case s.Kill():
                 yield f"ftray.kill({step.target}{', no_restart=False' * step.restart})"
-            case Exit():
+            case s.Exit():
                 self._need_method(step.target, "exit")
                 yield f"{step.target}.exit.remote({step.id})"
-            case Drop():
+            case s.Drop():
                 if step.target in self._cyclic:
                     yield self._forget(step.target)
-                is_group = isinstance(self._makers[step.target], Group)
+                is_group = isinstance(self._makers[step.target], s.Group)
                 yield f"remove_placement_group({step.target})" if is_group else f"del {step.target}"
-            case Read():
+            case s.Read():
                 yield f"probe.read({step.id}, lambda: {self._read(step)})"
-            case Wait():
+            case s.Wait():
                 how = f", num_returns={step.count}" * (step.count > 1) + ", fetch_local=False" * (not step.fetch_local)
                 yield f"ftray.wait([{', '.join(step.refs)}]{how})"
-            case Prefetch():
+            case s.Prefetch():
                 self._features.add("prefetch")
                 yield f"prefetch([{', '.join(step.refs)}]){'.exception()' * step.wait}"
-            case Pause():
+            case s.Pause():
                 yield f"probe.pause({step.id})"
             case _:
                 assert_never(step)
@@ -220,18 +192,18 @@ class _Renderer:
     def _may_be_box(self, name: str) -> bool:
         """Whether the value may be a box; if so, `unbox` is rendered. `inner` returns a box that it cannot read."""
         maker = self._makers[name]
-        if is_box(maker) or isinstance(maker, Open | Dequeue):
+        if is_box(maker) or isinstance(maker, s.Open | s.Dequeue):
             self._features.add("unbox")
             return True
         return False
 
-    def _or_end(self, step: Take | Read, end: str) -> str:
+    def _or_end(self, step: s.Take | s.Read, end: str) -> str:
         """If an earlier step has taken the reference with a generator's error, only its end still tells of that."""
         return f" or {end}" if self._ranges[step.id].start else ""
 
-    def _read(self, step: Read) -> str:
+    def _read(self, step: s.Read) -> str:
         first = self._makers[step.refs[0]]
-        if isinstance(first, Call) and first.kind == "stream":
+        if isinstance(first, s.Call) and first.kind == "stream":
             end = self._or_end(step, f"[ftray.get({step.refs[0]}.completed())]")
             return f"[ftray.get(ref) for ref in {step.refs[0]}]{end}"
         boxes = any(map(self._may_be_box, step.refs))
@@ -242,16 +214,16 @@ class _Renderer:
 
     def _need_method(self, actor: str, method: str) -> None:
         maker = self._makers[actor]
-        assert isinstance(maker, Actor)
+        assert isinstance(maker, s.Actor)
         self._methods[_class_name(maker)].add(method)
 
-    def _args(self, step: Call | Actor) -> Iterator[str]:
+    def _args(self, step: s.Call | s.Actor) -> Iterator[str]:
         for arg in step.args:
             if arg.ref and (self._may_be_box(arg.ref) or arg.nested):
                 self._features.add("unbox")
             yield f"[{arg.ref}]" if arg.nested else arg.ref or f"bytes({arg.size})"
 
-    def _call(self, call: Call) -> str:
+    def _call(self, call: s.Call) -> str:
         several, endless, puts = len(call.sizes) > 1, call.count == ENDLESS, call.kind == "put_box"
         flags = {
             "returns": several, "endless": endless, "sleep": call.sleep_ms or call.hangs, "fails": call.fails,
@@ -291,7 +263,7 @@ class _Renderer:
         args = [str(call.id), *size, *self._args(call), *(f"{key}={value}" for key, value in how.items() if value)]
         return _remote(f"{call.actor}.{function}" if call.actor else function, options, args)
 
-    def _actor(self, actor: Actor) -> str:
+    def _actor(self, actor: s.Actor) -> str:
         name = _class_name(actor)
         self._methods.setdefault(name, set())
         self._features.add(actor.style)
@@ -300,7 +272,7 @@ class _Renderer:
             self._features.update(("group", "own_group"))
             args.append(f'bundle={{"{self._program.shape.scarce}": 1}}')
         default = -1 if actor.durable else 0
-        calls = [step for step in self._program.steps if isinstance(step, Call) and step.actor == actor.defines[0]]
+        calls = [step for step in self._program.steps if isinstance(step, s.Call) and step.actor == actor.defines[0]]
         options = {
             "durable": actor.durable or None,
             "checkpoint_every": actor.checkpoint_every or None,
@@ -314,7 +286,7 @@ class _Renderer:
         }
         return _remote(name, options, args)
 
-    def _account(self, account: Account) -> str:
+    def _account(self, account: s.Account) -> str:
         self._features.update(("accounts", "sleep"))
         options = {
             "checkpoint_every": account.checkpoint_every or None,
@@ -323,10 +295,10 @@ class _Renderer:
         }
         return _remote("Account", options, [str(account.id), *accounts.payment_arguments(account)])
 
-    def _placement(self, step: Call | Actor | Queue | Account) -> dict[str, object]:
+    def _placement(self, step: s.Call | s.Actor | s.Queue | s.Account) -> dict[str, object]:
         shape, where = self._program.shape, step.where
         # A task that is bound to one node must not wait for CPUs that actors and groups hold there.
-        cpus = {"num_cpus": 0} if self._holds_cpus and isinstance(step, Call) else {}
+        cpus = {"num_cpus": 0} if self._holds_cpus and isinstance(step, s.Call) else {}
         match where.place:
             case "default":
                 return {}
@@ -354,16 +326,16 @@ def _actors_in_cycles(program: Program) -> list[str]:
     with_handle: set[str] = set()
     actors: dict[str, None] = {}
     for step in program.steps:
-        inputs = (dequeued[step.id],) if isinstance(step, Dequeue) else step.uses
-        if isinstance(step, Actor) or not with_handle.isdisjoint(inputs):
+        inputs = (dequeued[step.id],) if isinstance(step, s.Dequeue) else step.uses
+        if isinstance(step, s.Actor) or not with_handle.isdisjoint(inputs):
             with_handle.update(step.defines)
-        if isinstance(step, Call) and step.kind == "pass_box" and step.args[0].ref in with_handle:
-            if isinstance(actor := makers.get(step.actor), Actor) and actor.durable:
+        if isinstance(step, s.Call) and step.kind == "pass_box" and step.args[0].ref in with_handle:
+            if isinstance(actor := makers.get(step.actor), s.Actor) and actor.durable:
                 actors[step.actor] = None
     return list(actors)
 
 
-def _class_name(actor: Actor) -> str:
+def _class_name(actor: s.Actor) -> str:
     return DURABLE_CLASS if actor.durable else _CLASS_NAMES[actor.style]
 
 

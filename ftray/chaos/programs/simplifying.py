@@ -10,34 +10,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ftray.chaos.programs.steps import (
-    ENDLESS,
-    SIZE_MIN,
-    Account,
-    Actor,
-    Arg,
-    Call,
-    Cancel,
-    Group,
-    Payment,
-    Prefetch,
-    Program,
-    Put,
-    Read,
-    Step,
-    Take,
-    Transfer,
-    Wait,
-    Where,
-)
+from ftray.chaos.programs import steps as s
+from ftray.chaos.programs.steps import ENDLESS, SIZE_MIN, Program, Step
 
 _FIXED_DEFAULTS: dict[type[Step], list[dict[str, Any]]] = {
-    Account: [{"payments": ()}, {"checkpoint_every": 0}, {"detached": False}],
-    Transfer: [{"receipts": "drop"}, {"sleep_ms": 0}, {"background": False}],
-    Put: [{"copies": 1}],
-    Group: [{"wait": False}, {"strategy": "PACK"}],
-    Prefetch: [{"wait": False}],
-    Cancel: [{"force": False}, {"recursive": True}],
+    s.Account: [{"payments": ()}, {"checkpoint_every": 0}, {"detached": False}],
+    s.Transfer: [{"receipts": "drop"}, {"sleep_ms": 0}, {"background": False}],
+    s.Put: [{"copies": 1}],
+    s.Group: [{"wait": False}, {"strategy": "PACK"}],
+    s.Prefetch: [{"wait": False}],
+    s.Cancel: [{"force": False}, {"recursive": True}],
 }
 
 
@@ -50,7 +32,7 @@ def simpler_steps(program: Program, step: Step) -> list[Step]:
 
 
 def _defaults(program: Program, step: Step) -> list[dict[str, Any]]:
-    if isinstance(step, Call):
+    if isinstance(step, s.Call):
         changes: list[dict[str, Any]] = [{"sleep_ms": 0}, {"fails": 0, "retry_exceptions": "no"}, {"padding": 0}]
         changes += [{"max_calls": 0}, {"copies": 1}, {"timeout_ms": 0, "hangs": 0}, {"checkpoint": False}]
         changes += [{"memory": 0}, {"concurrency_group": ""}]
@@ -61,8 +43,8 @@ def _defaults(program: Program, step: Step) -> list[dict[str, Any]]:
         if step.kind in ("parts", "dynamic", "straggler", "nested", "caller"):
             changes.append({"kind": "task", "count": 0, "handle": "", "recut": 0})
         return changes
-    if isinstance(step, Actor):
-        calls = [each for each in program.steps if isinstance(each, Call) and each.actor == step.defines[0]]
+    if isinstance(step, s.Actor):
+        calls = [each for each in program.steps if isinstance(each, s.Call) and each.actor == step.defines[0]]
         may_be_plain = not any(call.backpressure or call.concurrency_group for call in calls)
         if step.durable:
             needed = any(call.kind in ("recall", "view") for call in calls)
@@ -74,27 +56,27 @@ def _defaults(program: Program, step: Step) -> list[dict[str, Any]]:
 
 def _others(program: Program, step: Step) -> Iterator[dict[str, Any]]:
     stored = program.shape.inline_bytes + 1000
-    if isinstance(step, Put):
+    if isinstance(step, s.Put):
         yield from ({"size": min(step.size, size)} for size in (SIZE_MIN, stored))
-    if isinstance(step, Call):
+    if isinstance(step, s.Call):
         yield from ({"sizes": tuple(min(each, size) for each in step.sizes)} for size in (SIZE_MIN, stored))
         if step.count > 1:
-            taken = sum(isinstance(each, Take) and each.target == step.defines[0] for each in program.steps)
+            taken = sum(isinstance(each, s.Take) and each.target == step.defines[0] for each in program.steps)
             yield {"count": min(step.count, max(taken, 2 if step.recut else 1))}
-    if isinstance(step, Call | Actor):
-        yield {"where": Where()}
-        if not (isinstance(step, Call) and step.kind == "pass_box"):
-            yield {"args": tuple(Arg(arg.ref) for arg in step.args if arg.ref)}
+    if isinstance(step, s.Call | s.Actor):
+        yield {"where": s.Where()}
+        if not (isinstance(step, s.Call) and step.kind == "pass_box"):
+            yield {"args": tuple(s.Arg(arg.ref) for arg in step.args if arg.ref)}
             yield from ({"args": step.args[:at] + step.args[at + 1 :]} for at in range(len(step.args)))
-    if isinstance(step, Account):
-        yield {"where": Where()}
-    if isinstance(step, Account | Transfer):
+    if isinstance(step, s.Account):
+        yield {"where": s.Where()}
+    if isinstance(step, s.Account | s.Transfer):
         payments = step.payments
         if len(payments) > 1:
             yield from ({"payments": payments[:at] + payments[at + 1 :]} for at in range(len(payments)))
-        yield {"payments": tuple(Payment(each.route[:1]) for each in payments)}
+        yield {"payments": tuple(s.Payment(each.route[:1]) for each in payments)}
         yield {"payments": tuple(replace(each, route=each.route[:1]) for each in payments)}
         for change in ({"via": "value"}, {"padding": 0}, {"receipt_bytes": 0}, {"sleep_ms": 0}):
             yield {"payments": tuple(replace(each, **change) for each in payments)}
-    if isinstance(step, Read | Wait | Prefetch) and len(step.refs) > 1:
+    if isinstance(step, s.Read | s.Wait | s.Prefetch) and len(step.refs) > 1:
         yield from ({"refs": step.refs[:at] + step.refs[at + 1 :]} for at in range(len(step.refs)))

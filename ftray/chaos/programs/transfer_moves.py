@@ -12,22 +12,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
+from ftray.chaos.programs import steps as s
 from ftray.chaos.programs.moves import Swarm
-from ftray.chaos.programs.steps import (
-    Account,
-    Collect,
-    Inspect,
-    Kill,
-    Pause,
-    Payment,
-    Place,
-    Receipts,
-    Shape,
-    Step,
-    Transfer,
-    Via,
-    Where,
-)
+from ftray.chaos.programs.steps import Shape, Step
 
 if TYPE_CHECKING:
     from random import Random
@@ -47,10 +34,10 @@ class TransferDrawer:
         self._accounts: list[str] = []
         self._keepers: list[str] = []
         self._kills: Counter[str] = Counter()
-        self._receipts = Swarm[Receipts](rng, {"drop": 3, "wait": 2, "keep": 2}, "drop")
-        self._via = Swarm[Via](rng, {"value": 3, "put": 1, "task": 1}, "value")
+        self._receipts = Swarm[s.Receipts](rng, {"drop": 3, "wait": 2, "keep": 2}, "drop")
+        self._via = Swarm[s.Via](rng, {"value": 3, "put": 1, "task": 1}, "value")
         self._sleep_ms = Swarm(rng, {0: 4, 2: 1, 30: 1, 120: 0.5}, 0)
-        places: dict[Place, float] = {"node": 4, "remote": 2 * bool(shape.remote), "spread": 1, "default": 1}
+        places: dict[s.Place, float] = {"node": 4, "remote": 2 * bool(shape.remote), "spread": 1, "default": 1}
         self._place = Swarm(rng, places, "node")
         most = {
             "logged": 0.8, "detached": 0.8, "opening": 0.7, "chain": 0.6, "several": 0.6, "padding": 0.3,
@@ -72,18 +59,18 @@ class TransferDrawer:
         onward = receivers if receipts == "keep" else self._accounts
         payments = tuple(self._payment(sender, rng.choice(receivers), onward) for _ in range(count))
         background = self._has("background")
-        yield Transfer(self._next_id(), sender, payments, receipts, self._sleep_ms(), background)
+        yield s.Transfer(self._next_id(), sender, payments, receipts, self._sleep_ms(), background)
         self._keepers += [sender] * (receipts == "keep")
         if rng.random() < (0.6 if background else 0.25):
-            yield Pause(self._next_id())
+            yield s.Pause(self._next_id())
         victim = sender if rng.random() < 0.65 else rng.choice(rng.choice(payments).route)
         if self._has("kill") and self._kills[victim] < KILLS_MAX:
             self._kills[victim] += 1
-            yield Kill(self._next_id(), victim, restart=True)
+            yield s.Kill(self._next_id(), victim, restart=True)
         if self._keepers and rng.random() < 0.4:
-            yield Collect(self._next_id(), self._keepers.pop(0))
+            yield s.Collect(self._next_id(), self._keepers.pop(0))
         if self._has("inspect"):
-            yield Inspect(self._next_id(), rng.choice(self._accounts))
+            yield s.Inspect(self._next_id(), rng.choice(self._accounts))
 
     def large_size(self) -> int:
         return self._shape.inline_bytes + self._rng.choice((1_000, 1_000, 200_000, 600_000))
@@ -91,25 +78,25 @@ class TransferDrawer:
     def _has(self, option: str) -> bool:
         return self._rng.random() < self._odds[option]
 
-    def _account(self) -> Account:
+    def _account(self) -> s.Account:
         rng, place = self._rng, self._place()
         pays = self._accounts and self._has("opening")
-        account = Account(
+        account = s.Account(
             self._next_id(),
             (self._payment("", rng.choice(self._accounts), self._accounts),) if pays else (),
-            Where(place, rng.randrange(self._shape.nodes) if place == "node" else 0),
+            s.Where(place, rng.randrange(self._shape.nodes) if place == "node" else 0),
             checkpoint_every=rng.choice((2, 3, 100)) if self._has("logged") else 0,
             detached=self._has("detached"),
         )
         self._accounts += account.defines
         return account
 
-    def _payment(self, sender: str, receiver: str, onward: list[str]) -> Payment:
+    def _payment(self, sender: str, receiver: str, onward: list[str]) -> s.Payment:
         """The receiver may forward a part to one of `onward`: to the sender only if there is no third account."""
         route, others = [receiver], [name for name in onward if name != receiver]
         if others and self._has("chain"):
             route.append(self._rng.choice([name for name in others if name != sender] or others))
-        return Payment(
+        return s.Payment(
             tuple(route),
             self._rng.randint(1, 99),
             self._via(),

@@ -20,18 +20,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from ftray.gcs.state import commands as c
 from ftray.gcs.state import invariants, job_keys, user_keys
 from ftray.gcs.state.checks import Refusal, Value
-from ftray.gcs.state.commands import (
-    AnyCommand,
-    FinishJob,
-    ForgetClients,
-    JobKvPut,
-    KvPut,
-    RegisterActor,
-    RestartActor,
-    WorkerDied,
-)
 from ftray.gcs.state.failures import settle, shortened
 from ftray.gcs.state.handlers import HANDLERS
 from ftray.gcs.state.lifecycle import IllegalTransition
@@ -59,19 +50,19 @@ COMPACTED: Final = _Compacted.COMPACTED
 """The requested changes are no longer all kept: start from the tables."""
 
 
-def admit(command: AnyCommand, value_bytes_max: int = VALUE_BYTES_MAX, command_bytes: int = 0) -> str | None:
+def admit(command: c.AnyCommand, value_bytes_max: int = VALUE_BYTES_MAX, command_bytes: int = 0) -> str | None:
     """Why a command of `command_bytes` in total is too large, or None.
 
     The replica checks this before writing: the limit may differ between replicas, so `apply` must not use it. A command
     rejected here has not used up its sequence number.
     """
-    carrier = command.code if isinstance(command, RestartActor) else command
-    if isinstance(command, (KvPut, JobKvPut)) and len(command.value) > value_bytes_max:
+    carrier = command.code if isinstance(command, c.RestartActor) else command
+    if isinstance(command, (c.KvPut, c.JobKvPut)) and len(command.value) > value_bytes_max:
         size, what = len(command.value), f"the value of key {command.key[:80]!r} (namespace {command.namespace[:80]!r})"
-    elif isinstance(command, RegisterActor) and len(command.creation) > value_bytes_max:
+    elif isinstance(command, c.RegisterActor) and len(command.creation) > value_bytes_max:
         size, what = len(command.creation), f"the class and arguments of actor {command.class_name[:80]}"
     else:
-        value = command.value if isinstance(command, (KvPut, JobKvPut)) else getattr(carrier, "creation", b"")
+        value = command.value if isinstance(command, (c.KvPut, c.JobKvPut)) else getattr(carrier, "creation", b"")
         rest_bytes = command_bytes - len(value)
         if rest_bytes <= REST_BYTES_MAX:
             return None
@@ -85,9 +76,9 @@ def admit(command: AnyCommand, value_bytes_max: int = VALUE_BYTES_MAX, command_b
     )
 
 
-def admit_to(store: Store, command: AnyCommand) -> str | None:
+def admit_to(store: Store, command: c.AnyCommand) -> str | None:
     """Why there is no space for a put into the users' key-value store, or None. It is checked like `admit`."""
-    if not isinstance(command, KvPut) or command.namespace != user_keys.NAMESPACE:
+    if not isinstance(command, c.KvPut) or command.namespace != user_keys.NAMESPACE:
         return None
     old = store.kv.get(kv_key(command.namespace, command.key))
     if old is not None and not command.overwrite:
@@ -116,7 +107,7 @@ class GcsState:
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
-    def apply(self, client_id: bytes, sequence: int, command: AnyCommand, checksum: int = 0) -> Result:
+    def apply(self, client_id: bytes, sequence: int, command: c.AnyCommand, checksum: int = 0) -> Result:
         """Applies a command exactly once, and returns its result.
 
         An empty `client_id` means no session, for idempotent commands such as the managers' (each names an
@@ -135,11 +126,11 @@ class GcsState:
         """The result that `apply` would give for a duplicate or a stale or expired client; else None."""
         return self.sessions.recall(client_id, sequence, self.revision, checksum) if client_id else None
 
-    def _apply(self, client_id: bytes, command: AnyCommand) -> Result:
+    def _apply(self, client_id: bytes, command: c.AnyCommand) -> Result:
         store = self.store
         try:
             value: Value
-            if isinstance(command, ForgetClients):
+            if isinstance(command, c.ForgetClients):
                 value = self.sessions.forget(each for each in command.client_ids if each != client_id)
             else:
                 cause = getattr(command, "cause", None)
@@ -165,9 +156,9 @@ class GcsState:
         if store.dirty:
             self.revision += 1
             self._publish(store.commit(self.revision))
-        if isinstance(command, WorkerDied) and command.worker_id != client_id:
+        if isinstance(command, c.WorkerDied) and command.worker_id != client_id:
             self.sessions.forget([command.worker_id])
-        elif isinstance(command, FinishJob):
+        elif isinstance(command, c.FinishJob):
             driver = store.jobs[command.job_id].driver_worker_id if command.job_id in store.jobs else client_id
             if driver != client_id:
                 self.sessions.forget([driver])

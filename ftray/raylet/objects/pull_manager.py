@@ -45,21 +45,8 @@ from ftray.raylet.objects.transfers import Fetched, Incoming, Redirect, Requeste
 from ftray.store.broadcast import BROADCAST_BYTES, Requesters
 from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
 from ftray.store.spill_io import FULL_ERRORS
-from ftray.wire.messages import (
-    AbortObject,
-    CopiesFound,
-    CreateObject,
-    FindCopies,
-    FreeObjects,
-    LeaseDemand,
-    Message,
-    ObjectCreated,
-    ObjectsPinned,
-    PinObjects,
-    ReleaseObjects,
-    SealObject,
-    StorePressure,
-)
+from ftray.wire import messages as m
+from ftray.wire.messages import LeaseDemand, Message
 from ftray.wire.node_messages import CopiesFreed, PromoteCopies
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.store_messages import (
@@ -176,7 +163,7 @@ class PullManager:
 
     # --- local clients -----------------------------------------------------------------------------------------------
 
-    def pin(self, client: Client, message: PinObjects) -> None:
+    def pin(self, client: Client, message: m.PinObjects) -> None:
         """Pins objects for a client, fetching remote ones first."""
         if not message.elsewhere:
             self._store.pin(client, message)
@@ -283,7 +270,7 @@ class PullManager:
             del self._requests[request.client.worker_id]
         return True
 
-    def free(self, client: Client, message: FreeObjects) -> None:
+    def free(self, client: Client, message: m.FreeObjects) -> None:
         """Frees objects for their local owner."""
         if message.attempt >= 0:
             self._free_attempt(client.worker_id, message)
@@ -298,7 +285,7 @@ class PullManager:
         self._copies.drop([x for node_id, ids in by_node.items() if node_id not in others for x in ids])
         self._forward_free(client.worker_id, by_node, message.object_ids)
 
-    def _free_attempt(self, owner: bytes, message: FreeObjects) -> None:
+    def _free_attempt(self, owner: bytes, message: m.FreeObjects) -> None:
         for position, object_id in enumerate(message.object_ids):
             if position not in message.nodes:
                 self._store.free(owner, (object_id,), message.attempt)
@@ -328,7 +315,7 @@ class PullManager:
         for node_id, ids in by_node.items():
             self._peers.send(node_id, CopiesFreed(owner, tuple(ids)))
 
-    def find(self, client: Client, message: FindCopies) -> None:
+    def find(self, client: Client, message: m.FindCopies) -> None:
         """Finds any copy of objects that their owner cannot read at the known location, and makes it primary."""
         own = self._node_id
         found = {position: own for position, x in enumerate(message.object_ids) if self._store.promote(x)}
@@ -342,7 +329,7 @@ class PullManager:
                 by_node.setdefault(node_id, []).append(object_id)
             for node_id, ids in by_node.items():
                 self._peers.send(node_id, PromoteCopies(tuple(ids)))
-            client.link.send(CopiesFound(message.request, found, unanswered, sizes))
+            client.link.send(m.CopiesFound(message.request, found, unanswered, sizes))
 
         if left:
             self._copies.find(tuple(left), searched, message.origins)
@@ -373,15 +360,15 @@ class PullManager:
             return
         self._store.create(
             self._fetcher,
-            CreateObject(self._number, object_id, place.size, place.owner, 0, waited_ms, place.owner_node),
+            m.CreateObject(self._number, object_id, place.size, place.owner, 0, waited_ms, place.owner_node),
             primary=False,
         )
 
     def _on_created(self, message: Message, payload: bytes = b"") -> None:
         """Handles the store's reply to an allocation."""
-        if isinstance(message, StorePressure):
-            self._store.release(self._fetcher, ReleaseObjects((), message.request))
-        if not isinstance(message, ObjectCreated):
+        if isinstance(message, m.StorePressure):
+            self._store.release(self._fetcher, m.ReleaseObjects((), message.request))
+        if not isinstance(message, m.ObjectCreated):
             return
         number = message.request
         object_id = self._fetching[number]
@@ -425,7 +412,7 @@ class PullManager:
             failure = PullFailure(UNREACHABLE if done.unreachable else NO_COPY, done.error)
             self._failed(done.number, failure if self._peers.reachable(node_id) else self._unreachable(node_id))
         else:
-            self._store.seal(self._fetcher, SealObject(object_id, done.checksum))
+            self._store.seal(self._fetcher, m.SealObject(object_id, done.checksum))
             self._trace(object_id, "object_fetched", self._places[object_id])
             arriving = self._stop_forwarding(done.number)
             if arriving is not None and arriving.readers:
@@ -455,7 +442,7 @@ class PullManager:
         After a `disk_error` the store waits for free space as it does for any writer, and then refuses."""
         self._stop_forwarding(number)
         object_id = self._fetching.pop(number)
-        self._store.abort(self._fetcher, AbortObject(object_id, disk_error, disk_full))
+        self._store.abort(self._fetcher, m.AbortObject(object_id, disk_error, disk_full))
         waited_ms, now_ms = 0.0, self._reactor.now_ms()
         if disk_error:
             waited_ms = max(now_ms - self._disk_failed_ms.setdefault(object_id, now_ms), 1.0)
@@ -463,7 +450,7 @@ class PullManager:
 
     def _failed(self, number: int, failure: PullFailure) -> None:
         self._stop_forwarding(number)
-        self._store.abort(self._fetcher, AbortObject(self._fetching[number]))
+        self._store.abort(self._fetcher, m.AbortObject(self._fetching[number]))
         self._end(number, failure)
 
     def _end(self, number: int, failure: PullFailure | None, held: bool = False) -> None:
@@ -502,7 +489,7 @@ class PullManager:
         return self._store.has(object_id) and self._store.hold_copy(self._fetcher, object_id)
 
     def _release_hold(self, object_id: bytes) -> None:
-        self._store.release(self._fetcher, ReleaseObjects((object_id,)))
+        self._store.release(self._fetcher, m.ReleaseObjects((object_id,)))
 
     def _release_holds(self, request: _Request) -> None:
         while request.fetched:
@@ -553,7 +540,7 @@ class PullManager:
             self.transfers.send(request.number, None)  # it should use the origin instead of waiting here
         else:
             self._requested[request.number] = request
-            self._store.pin(self._sender, PinObjects(request.number, (object_id,)))
+            self._store.pin(self._sender, m.PinObjects(request.number, (object_id,)))
 
     def _on_sent(self, sent: Sent) -> None:
         sending = self._sending.pop(sent.number)
@@ -561,7 +548,7 @@ class PullManager:
         sending.requesters.sends -= not sending.near
         arriving = sending.arriving
         if arriving is None:
-            self._store.release(self._sender, ReleaseObjects((object_id,)))
+            self._store.release(self._sender, m.ReleaseObjects((object_id,)))
         else:
             arriving.readers -= 1
             if arriving.held and not arriving.readers:
@@ -582,9 +569,9 @@ class PullManager:
 
     def _on_pinned(self, message: Message, payload: bytes = b"") -> None:
         """Handles the store's reply to a pin for sending."""
-        if isinstance(message, StorePressure):
-            self._store.release(self._sender, ReleaseObjects((), message.request))
-        if not isinstance(message, ObjectsPinned):
+        if isinstance(message, m.StorePressure):
+            self._store.release(self._sender, m.ReleaseObjects((), message.request))
+        if not isinstance(message, m.ObjectsPinned):
             return
         request = self._requested.pop(message.request)
         object_id = request.object_id
@@ -599,7 +586,7 @@ class PullManager:
             place = requesters.enter(request.node_id)
             instead = requesters.instead(request.node_id, request.tried, lambda x: self.address_of(x) is not None)
             if instead is not None:
-                self._store.release(self._sender, ReleaseObjects((object_id,)))
+                self._store.release(self._sender, m.ReleaseObjects((object_id,)))
                 self.transfers.send(request.number, Redirect(size, instead, place))
                 return
         self._sending[request.number] = _Sending(object_id, requesters, request.near)

@@ -31,21 +31,11 @@ from ftray.ids import short
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.services import Services
 from ftray.raylet.objects.spill_files import Done, SpillFiles
+from ftray.store import spilling
 from ftray.store.arena import Arena
 from ftray.store.ledger import LEDGER_BYTES, RECORDS_MAX, Ledger
 from ftray.store.records import Created, CreatedFile, Exists, FileLocation, Loan, Lost, MemoryLocation, StoreError
-from ftray.store.spilling import (
-    AskPinningClients,
-    CreateAnswer,
-    Limits,
-    Move,
-    Outcome,
-    PinAnswer,
-    Refusal,
-    Refused,
-    SpillingStore,
-    Unlink,
-)
+from ftray.store.spilling import SpillingStore
 from ftray.wire import messages as m
 from ftray.wire.reactor import Reactor
 from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED, LoanTerms
@@ -324,13 +314,13 @@ class StoreService:
             store.limits = limits_of(self._config, store.table.capacity_bytes)
         store.settle(self._reactor.now_ms())
         for effect in store.take_effects():
-            if isinstance(effect, CreateAnswer):
+            if isinstance(effect, spilling.CreateAnswer):
                 self._answer_creation(*astuple(effect))
-            elif isinstance(effect, PinAnswer):
+            elif isinstance(effect, spilling.PinAnswer):
                 self._answer_pins(effect)
-            elif isinstance(effect, Move):
+            elif isinstance(effect, spilling.Move):
                 self._files.submit(effect.job)
-            elif isinstance(effect, Unlink):
+            elif isinstance(effect, spilling.Unlink):
                 self._files.unlink(effect.numbers)
             else:
                 self._ask(effect)
@@ -343,7 +333,7 @@ class StoreService:
             self._ticker.cancel()
             self._ticker = None
 
-    def _answer_creation(self, token: Any, outcome: Outcome) -> None:
+    def _answer_creation(self, token: Any, outcome: spilling.Outcome) -> None:
         client, request, size, more = token
         if isinstance(outcome, Created):
             # The allocator takes the lowest offset that fits, so memory above the high-water mark is untouched.
@@ -358,13 +348,13 @@ class StoreService:
         elif isinstance(outcome, Exists):
             answer = m.ObjectCreated(request, EXISTS)
         else:
-            code = DISK_FULL if outcome.why is Refusal.DISK_FULL else REFUSED
+            code = DISK_FULL if outcome.why is spilling.Refusal.DISK_FULL else REFUSED
             answer = m.ObjectCreated(request, code, self._explain(outcome))
             if outcome.full is not None:
                 self._on_full(f"its object store is full and cannot spill to disk: {outcome.text}")
         client.link.send(answer)
 
-    def _explain(self, refused: Refused) -> str:
+    def _explain(self, refused: spilling.Refused) -> str:
         full = refused.full
         if full is None:
             return refused.text
@@ -373,7 +363,7 @@ class StoreService:
             needs += f", the whole store has {full.capacity:,} in memory"
         else:
             needs += f"; of {full.capacity:,} in memory {full.free:,} are free, the largest block {full.biggest:,}"
-        if refused.why is Refusal.DISK_FULL:
+        if refused.why is spilling.Refusal.DISK_FULL:
             return (
                 f"{needs}, and the disk is full too ({self._spill_directory}): {refused.text}. Nothing that is "
                 f"stored is lost. Free space there, or drop references to large objects"
@@ -383,7 +373,7 @@ class StoreService:
             f"large objects, set FTRAY_SPILL_DIRECTORY, or start the node with a larger object_store_memory"
         )
 
-    def _answer_pins(self, answer: PinAnswer) -> None:
+    def _answer_pins(self, answer: spilling.PinAnswer) -> None:
         token: Any = answer.token
         client, request, object_ids, reasons, ahead = token
         places: list[tuple[int, int]] = []
@@ -406,7 +396,7 @@ class StoreService:
             m.ObjectsPinned(request, tuple(places), files, lost, codes, {x: (at.offset, at.size) for x, at in ahead})
         )
 
-    def _ask(self, effect: AskPinningClients) -> None:
+    def _ask(self, effect: spilling.AskPinningClients) -> None:
         for client_id in effect.clients:
             client = self._clients.get(client_id)
             if client is not None:
@@ -485,10 +475,10 @@ class StoreService:
         ]
 
 
-def limits_of(config: Config, capacity_bytes: int) -> Limits:
+def limits_of(config: Config, capacity_bytes: int) -> spilling.Limits:
     percent = config.spill_threshold_percent
     threshold = int(capacity_bytes * percent / 100) if 0 <= percent <= 100 else capacity_bytes
-    return Limits(threshold, config.spill_bytes_max, config.store_room_wait_ms)
+    return spilling.Limits(threshold, config.spill_bytes_max, config.store_room_wait_ms)
 
 
 def _log_misuse(client: Client, error: StoreError) -> None:

@@ -24,21 +24,12 @@ from urllib.parse import unquote
 
 import msgspec
 
+from ftray import requirements
 from ftray.raylet.runtime_envs import pip_settings
 from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult
 from ftray.raylet.runtime_envs.layering import Layer
 from ftray.raylet.runtime_envs.requirement_files import NodeReader
-from ftray.requirements import (
-    INSTALL_OPTIONS,
-    SECRET_NAME,
-    WORKING_DIR,
-    Option,
-    hide_credentials,
-    lines_of,
-    options_in,
-    secrets_in,
-    variables_in,
-)
+from ftray.requirements import INSTALL_OPTIONS, SECRET_NAME, WORKING_DIR, Option
 from ftray.runtime_env import expand
 from ftray.session.folders import remove_tree
 
@@ -61,7 +52,7 @@ class Installer:
         self._env_vars = expand(request.env_vars, in_values)
         self._environ = {**os.environ, **self._env_vars}
         self._variables = {**self._field.get("variables", {}), **self._environ}
-        used = variables_in(lines_of(self._tool, self._field))
+        used = requirements.variables_in(requirements.lines_of(self._tool, self._field))
         self.secrets = [
             value for name, value in self._variables.items()
             if SECRET_NAME.search(name) and (name in used or name in self._env_vars or name.startswith(("PIP_", "UV_")))
@@ -91,7 +82,7 @@ class Installer:
 
     def _read_requirements(self) -> None:
         reader = self._reader = NodeReader(self._request.working_dir, self._variables)
-        for option in options_in(self._field.get(INSTALL_OPTIONS[self._tool], ())):
+        for option in requirements.options_in(self._field.get(INSTALL_OPTIONS[self._tool], ())):
             reader.add_option(option, reader.packages)
         self._command_options, reader.options = reader.options, []
         reader.add_field(self._field)
@@ -106,7 +97,7 @@ class Installer:
 
     def _note_secrets(self, *texts: str) -> None:
         for text in texts:
-            self.secrets += [form for secret in secrets_in(text) for form in (secret, unquote(secret))]
+            self.secrets += [form for secret in requirements.secrets_in(text) for form in (secret, unquote(secret))]
 
     # --- choosing the tool --------------------------------------------------------------------------------------------
 
@@ -263,7 +254,9 @@ def main() -> None:
         result = InstallResult(size_bytes=installer.run())
     except Exception as error:
         expected = isinstance(error, InstallError | ValueError | OSError)
-        text = hide_credentials(str(error) if expected else f"{type(error).__name__}: {error}", installer.secrets)
+        text = requirements.hide_credentials(
+            str(error) if expected else f"{type(error).__name__}: {error}", installer.secrets
+        )
         if len(text) > MESSAGE_CHARS_MAX:
             text = f"{text[: MESSAGE_CHARS_MAX // 4]}\n[...]\n{text[-MESSAGE_CHARS_MAX * 3 // 4 :]}"
         result = InstallResult(error=text.encode(errors="replace").decode())

@@ -18,18 +18,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from ftray import system
-from ftray.sim.kernel import sockets, threads
-from ftray.sim.kernel.descriptors import (
-    Epoll,
-    EventCounter,
-    File,
-    NullDevice,
-    PipeReader,
-    PipeWriter,
-    Poll,
-    RawOutput,
-    os_error,
-)
+from ftray.sim.kernel import descriptors, sockets, threads
+from ftray.sim.kernel.descriptors import os_error
 from ftray.sim.kernel.network import Network
 from ftray.sim.kernel.processes import MEMORY_BYTES, Machine, Process, is_real
 from ftray.sim.kernel.redirect import redirect_libraries
@@ -88,12 +78,12 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
         "Socket": sockets.Socket,
         "socketpair": sockets.socketpair,
         "send_fds": sockets.send_fds,
-        "epoll": Epoll,
-        "poll": Poll,
+        "epoll": descriptors.Epoll,
+        "poll": descriptors.Poll,
         "pipe2": _pipe,
-        "eventfd": lambda: _process().install(EventCounter()),
-        "eventfd_read": lambda fd: _opened(fd, EventCounter).take(),
-        "eventfd_write": lambda fd, value: _opened(fd, EventCounter).add(value),
+        "eventfd": lambda: _process().install(descriptors.EventCounter()),
+        "eventfd_read": lambda fd: _opened(fd, descriptors.EventCounter).take(),
+        "eventfd_write": lambda fd, value: _opened(fd, descriptors.EventCounter).add(value),
         "read": lambda fd, count: _process().lookup(fd).read(count),
         "write": lambda fd, data: _process().lookup(fd).write(bytes(data)),
         "close": lambda fd: _process().close(fd),
@@ -102,15 +92,15 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
         "sendfile": _sendfile,
         "descriptor_limit": lambda: DESCRIPTOR_LIMIT,
         "close_all_but": _close_all_but,
-        "raw_output": RawOutput,
+        "raw_output": descriptors.RawOutput,
         "interface_addresses": lambda: [_process().machine.address],
         "hostname": lambda: _process().machine.name,
         "open_fd": _open,
         "pread": _pread,
         "preadv": _preadv,
-        "pwrite": lambda fd, data, offset: _opened(fd, File).write_at(bytes(data), offset),
-        "posix_fallocate": lambda fd, offset, size: _opened(fd, File).reserve(offset + size),
-        "file_size": lambda fd: len(_opened(fd, File).data),
+        "pwrite": lambda fd, data, offset: _opened(fd, descriptors.File).write_at(bytes(data), offset),
+        "posix_fallocate": lambda fd, offset, size: _opened(fd, descriptors.File).reserve(offset + size),
+        "file_size": lambda fd: len(_opened(fd, descriptors.File).data),
         "file_stamp": _file_stamp,
         "fsync": _sync,
         "sync_directory": _sync,
@@ -163,9 +153,9 @@ def _opened(fd: int, kind: type[system.T]) -> system.T:
 
 
 def _pipe(flags: int) -> tuple[int, int]:
-    reader = PipeReader()
+    reader = descriptors.PipeReader()
     reader.blocking = not flags & os.O_NONBLOCK
-    return _process().install(reader), _process().install(PipeWriter(reader))
+    return _process().install(reader), _process().install(descriptors.PipeWriter(reader))
 
 
 def _close_all_but(kept: tuple[int, ...]) -> None:
@@ -178,16 +168,16 @@ def _open(path: str, flags: int, mode: int = 0) -> int:
     process = _process()
     files = process.machine.files
     if path == os.devnull:
-        return process.install(NullDevice())
+        return process.install(descriptors.NullDevice())
     if path in files and flags & os.O_EXCL:
         raise os_error(errno.EEXIST)
     if path not in files and not flags & os.O_CREAT:
         raise os_error(errno.ENOENT)
-    return process.install(File(files.setdefault(path, bytearray()), process.machine.disk))
+    return process.install(descriptors.File(files.setdefault(path, bytearray()), process.machine.disk))
 
 
 def _pread(fd: int, count: int, offset: int) -> bytes:
-    return os.pread(fd, count, offset) if is_real(fd) else _opened(fd, File).read_at(count, offset)
+    return os.pread(fd, count, offset) if is_real(fd) else _opened(fd, descriptors.File).read_at(count, offset)
 
 
 def _preadv(fd: int, views: Sequence[memoryview], offset: int) -> int:

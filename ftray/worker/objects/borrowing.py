@@ -14,19 +14,9 @@ from ftray.ownership.objects import INLINE, PENDING, location_of
 from ftray.ownership.recovery_errors import not_taken_over
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import error_payload
+from ftray.wire import messages as m
 from ftray.wire import values as kinds
-from ftray.wire.messages import (
-    AddBorrowers,
-    BorrowersAdded,
-    ObjectResolved,
-    ObjectsLost,
-    PinForever,
-    Ref,
-    RemoveBorrowers,
-    ResolveObjects,
-    ReturnsHeld,
-    Value,
-)
+from ftray.wire.messages import Ref, Value
 from ftray.wire.reactor import Link
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.peers import Peers
@@ -43,14 +33,14 @@ class Borrowing:
         self._peers = peers
         self._objects = objects
         router = peers.router
-        router.register_with_payload(ObjectResolved, self._on_resolved)
-        router.register(BorrowersAdded, self._on_borrowers_added)
-        router.register(AddBorrowers, self._on_add_borrowers)
-        router.register(RemoveBorrowers, self._on_remove_borrowers)
-        router.register(ResolveObjects, self._on_resolve)
-        router.register(ObjectsLost, self._on_objects_lost)
-        router.register(ReturnsHeld, self._on_returns_held)
-        router.register(PinForever, self._on_pin_forever)
+        router.register_with_payload(m.ObjectResolved, self._on_resolved)
+        router.register(m.BorrowersAdded, self._on_borrowers_added)
+        router.register(m.AddBorrowers, self._on_add_borrowers)
+        router.register(m.RemoveBorrowers, self._on_remove_borrowers)
+        router.register(m.ResolveObjects, self._on_resolve)
+        router.register(m.ObjectsLost, self._on_objects_lost)
+        router.register(m.ReturnsHeld, self._on_returns_held)
+        router.register(m.PinForever, self._on_pin_forever)
 
     # --- reference table effects -------------------------------------------------------------------------------------
 
@@ -59,17 +49,17 @@ class Borrowing:
         if channel is None:
             self._objects.fail_objects_of(owner, endpoint)
         else:
-            channel.ask(AddBorrowers(tuple(object_ids), self._runtime.detached))
+            channel.ask(m.AddBorrowers(tuple(object_ids), self._runtime.detached))
 
     def remove_borrower(self, owner: bytes, endpoint: str, object_ids: list[bytes]) -> None:
-        self._peers.send(owner, endpoint, RemoveBorrowers(tuple(object_ids)))
+        self._peers.send(owner, endpoint, m.RemoveBorrowers(tuple(object_ids)))
 
     def pin_at_owner(self, owner: bytes, endpoint: str, object_ids: list[bytes]) -> None:
-        self._peers.send(owner, endpoint, PinForever(tuple(object_ids)))
+        self._peers.send(owner, endpoint, m.PinForever(tuple(object_ids)))
 
     def ack_returns(self, token: Any) -> None:
         worker_id, endpoint, task_id, attempt, index = token
-        self._peers.send(worker_id, endpoint, ReturnsHeld(task_id, attempt, index))
+        self._peers.send(worker_id, endpoint, m.ReturnsHeld(task_id, attempt, index))
 
     def keep_carried(self, refs: Iterable[Ref]) -> None:
         """Keeps the values that came with references just received. Only a successor of their owner reads them."""
@@ -80,7 +70,7 @@ class Borrowing:
 
     # --- incoming messages -------------------------------------------------------------------------------------------
 
-    def _on_resolved(self, link: Link, message: ObjectResolved, payload: bytes) -> None:
+    def _on_resolved(self, link: Link, message: m.ObjectResolved, payload: bytes) -> None:
         asked = self._peers.resolving.get(link.tag.worker_id)
         if asked is not None:
             asked.discard(message.object_id)
@@ -88,7 +78,7 @@ class Borrowing:
         if entry is not None and entry.owner is not None:
             self._objects.take_value(message.object_id, message.value, payload)
 
-    def _on_borrowers_added(self, link: Link, message: BorrowersAdded) -> None:
+    def _on_borrowers_added(self, link: Link, message: m.BorrowersAdded) -> None:
         link.tag.outbox.answered()
         if message.missing and self._peers.has_crashed(link.tag.worker_id):
             self._fail_not_taken_over(link.tag.worker_id, message.missing)
@@ -99,42 +89,42 @@ class Borrowing:
             if (entry := self._table.entries.get(object_id)) is not None and entry.state is PENDING:
                 self._runtime.states.fail(object_id, entry, not_taken_over(object_id, owner))
 
-    def _on_add_borrowers(self, link: Link, message: AddBorrowers) -> None:
+    def _on_add_borrowers(self, link: Link, message: m.AddBorrowers) -> None:
         borrower = link.peer.worker_id
         if self._runtime.successor is not None:
             self._runtime.successor.on_named(message.object_ids, False)
         missing = tuple(x for x in message.object_ids if not self._table.borrower_added(x, borrower))
         known = tuple(x for x in message.object_ids if x not in missing) if missing else message.object_ids
-        answer = partial(link.send, BorrowersAdded(known, missing))
+        answer = partial(link.send, m.BorrowersAdded(known, missing))
         escapes, outlives_job = self._runtime.escapes, message.detached or link.peer.job_id != self._runtime.job_id
         if escapes is None or escapes.on_borrowed(known, borrower, outlives_job, answer):
             answer()
 
-    def _on_remove_borrowers(self, link: Link, message: RemoveBorrowers) -> None:
+    def _on_remove_borrowers(self, link: Link, message: m.RemoveBorrowers) -> None:
         for object_id in message.object_ids:
             self._table.borrower_removed(object_id, link.peer.worker_id)
 
-    def _on_objects_lost(self, link: Link, message: ObjectsLost) -> None:
+    def _on_objects_lost(self, link: Link, message: m.ObjectsLost) -> None:
         for object_id in message.object_ids:
             self._objects.recovery.on_unreadable(object_id, message.node_id, message.why)
 
-    def _on_returns_held(self, link: Link, message: ReturnsHeld) -> None:
+    def _on_returns_held(self, link: Link, message: m.ReturnsHeld) -> None:
         self._table.handed_off((message.task_id, message.attempt, message.index))
 
-    def _on_pin_forever(self, link: Link, message: PinForever) -> None:
+    def _on_pin_forever(self, link: Link, message: m.PinForever) -> None:
         for object_id in message.object_ids:
             self._table.pin_forever(object_id)
 
-    def _on_resolve(self, link: Link, message: ResolveObjects) -> None:
+    def _on_resolve(self, link: Link, message: m.ResolveObjects) -> None:
         if self._runtime.successor is not None:
             self._runtime.successor.on_named(message.object_ids, True)
         for object_id in message.object_ids:
             entry = self._table.entries.get(object_id)
             if entry is None and self._runtime.generation:
                 error = error_payload(not_taken_over(object_id, self._runtime.worker_id))
-                link.send(ObjectResolved(object_id, Value(kinds.ERROR, len(error))), error)
+                link.send(m.ObjectResolved(object_id, Value(kinds.ERROR, len(error))), error)
             elif entry is None:
-                link.send(ObjectResolved(object_id, Value(kinds.MISSING, 0)))
+                link.send(m.ObjectResolved(object_id, Value(kinds.MISSING, 0)))
             elif entry.state is PENDING:
                 self._objects.add_waiter(object_id, entry, Callback(partial(self._send_value, link)))
             else:
@@ -142,7 +132,7 @@ class Borrowing:
 
     def _send_value(self, link: Link, object_id: bytes, entry: Entry) -> None:
         value, payload = value_of(entry)
-        send, escapes = partial(link.send, ObjectResolved(object_id, value), payload), self._runtime.escapes
+        send, escapes = partial(link.send, m.ObjectResolved(object_id, value), payload), self._runtime.escapes
         if escapes is None or escapes.before_reading(object_id, send):
             send()
 

@@ -24,18 +24,7 @@ from ftray.ownership.objects import Location, location_of
 from ftray.serialization.codec import Serialized
 from ftray.store.ledger import LEDGER_BYTES, Ledger
 from ftray.store.spill_io import FULL_ERRORS, SpillDamagedError, read_file, write_file
-from ftray.wire.messages import (
-    AbortObject,
-    CreateObject,
-    FileDamaged,
-    FreeObjects,
-    ObjectCreated,
-    ObjectsPinned,
-    PinObjects,
-    ReleaseObjects,
-    SealObject,
-    StorePressure,
-)
+from ftray.wire import messages as m
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, LoanTerms, RemoteLocation
 from ftray.worker.objects.copies import ObjectCopies
@@ -112,7 +101,7 @@ class StoreClient:
         self._loan_ticks = 0
         """After so many more calls of `_expire`, that counts as a pause."""
         self._expiring = False
-        raylet.router.register(StorePressure, self.on_store_pressure)
+        raylet.router.register(m.StorePressure, self.on_store_pressure)
 
     def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE, final: bool = False) -> None:
         """Frees the value of an object owned here. Without a node, it may be on any node, or none. `final`: the id
@@ -131,7 +120,7 @@ class StoreClient:
     def free_attempt(self, object_ids: tuple[bytes, ...], node_id: bytes, attempt: int) -> None:
         """Frees the values that one attempt stored on a node. Other attempts' values stay."""
         nodes = {} if node_id == self.runtime.node_id else dict.fromkeys(range(len(object_ids)), node_id)
-        self._raylet.send(FreeObjects(object_ids, nodes, attempt))
+        self._raylet.send(m.FreeObjects(object_ids, nodes, attempt))
         for object_id in object_ids:
             self.copies.verify(object_id)
 
@@ -139,7 +128,7 @@ class StoreClient:
         self._frees_due, self.freed_bytes = False, 0
         if self.freeing:
             self._send_releases()
-            self._raylet.send(FreeObjects(tuple(self.freeing), self._freeing_at))
+            self._raylet.send(m.FreeObjects(tuple(self.freeing), self._freeing_at))
             self.freeing.clear()
             self._freeing_at = {}
 
@@ -167,7 +156,7 @@ class StoreClient:
             number, self._loan = self._loan.number, None
         object_ids = self.idle_pins.take(ahead_too)
         if object_ids or number or pressure:
-            self._raylet.send(ReleaseObjects(object_ids, pressure, number))
+            self._raylet.send(m.ReleaseObjects(object_ids, pressure, number))
 
     def _expire_soon(self) -> None:
         if not self._expiring:
@@ -207,7 +196,7 @@ class StoreClient:
                 if pin.views == 0 and not pin.held:
                     self._release(object_id)
 
-    def on_store_pressure(self, message: StorePressure) -> None:
+    def on_store_pressure(self, message: m.StorePressure) -> None:
         """Releases all pins without views when the store needs space, under the lock. A later `get` pins again."""
         self.runtime.process_releases()
         self.send_frees()
@@ -270,10 +259,10 @@ class StoreClient:
                 self._accept_loan(created.loan)
             self._copy(serialized, created.offset, created.fresh)
         except BaseException:
-            self._abort(AbortObject(object_id))
+            self._abort(m.AbortObject(object_id))
             raise
         with runtime.lock:
-            self._raylet.send(SealObject(object_id))
+            self._raylet.send(m.SealObject(object_id))
             self._on_written(object_id, Pin(created.offset, size, runtime.node_id if first else b""), keep)
             runtime.reactor.flush_dirty()
 
@@ -310,7 +299,7 @@ class StoreClient:
         assert self.arena is not None
         with self.runtime.lock:
             if self._loan is not None:  # another thread's request was answered first
-                self._raylet.send(ReleaseObjects((), loan=terms.number))
+                self._raylet.send(m.ReleaseObjects((), loan=terms.number))
                 return
             ledger = Ledger(self.arena.write_view(terms.offset, LEDGER_BYTES), terms.number)
             self._loan = LentSpace(ledger, terms.number, terms.offset, terms.size, terms.fresh_from)
@@ -320,9 +309,9 @@ class StoreClient:
     def _request_space(
         self, object_id: bytes, size: int, owner: bytes, attempt: int, owner_node: bytes, waited_ms: float = 0.0,
         more: int = 0,
-    ) -> ObjectCreated:  # fmt: skip
-        created: ObjectCreated = self._raylet.ask(
-            lambda request: CreateObject(request, object_id, size, owner, attempt, waited_ms, owner_node, more)
+    ) -> m.ObjectCreated:  # fmt: skip
+        created: m.ObjectCreated = self._raylet.ask(
+            lambda request: m.CreateObject(request, object_id, size, owner, attempt, waited_ms, owner_node, more)
         )
         if created.offset < 0:
             raise_if_full(created.offset, created.error)
@@ -334,21 +323,21 @@ class StoreClient:
         try:
             checksum = write_file(path, serialized.chunks(), lambda: runtime.closed)
         except OSError as error:
-            self._abort(AbortObject(object_id, error.strerror or str(error), error.errno in FULL_ERRORS))
+            self._abort(m.AbortObject(object_id, error.strerror or str(error), error.errno in FULL_ERRORS))
             return False
         except BaseException:
             runtime.check_open()
-            self._abort(AbortObject(object_id))
+            self._abort(m.AbortObject(object_id))
             raise
         with runtime.lock:
             if runtime.observer is not None:
                 runtime.observer.on_object_stored(object_id)
-            self._raylet.send(SealObject(object_id, checksum))
-            self._raylet.send(ReleaseObjects((object_id,)))
+            self._raylet.send(m.SealObject(object_id, checksum))
+            self._raylet.send(m.ReleaseObjects((object_id,)))
             runtime.reactor.flush_dirty()
         return True
 
-    def _abort(self, message: AbortObject) -> None:
+    def _abort(self, message: m.AbortObject) -> None:
         with self.runtime.lock:
             self._raylet.send(message)
             self.runtime.flush()
@@ -371,12 +360,12 @@ class StoreClient:
                     self._unview(object_ids, pins)
                     if isinstance(error, UnreadableError) and error.damaged:
                         for object_id, why in error.why.items():
-                            self._raylet.send(FileDamaged(object_id, why))
+                            self._raylet.send(m.FileDamaged(object_id, why))
                     runtime.reactor.flush_dirty()
                 raise
             finally:
                 with runtime.lock:
-                    self._raylet.send(ReleaseObjects(tuple(files)))
+                    self._raylet.send(m.ReleaseObjects(tuple(files)))
                     runtime.reactor.flush_dirty()
         return [
             self.open_view(object_id, pin) if pin is not None else copies[object_id]
@@ -411,8 +400,8 @@ class StoreClient:
         elsewhere = self._remote_locations(wanted)
         self.asked[id(wanted)] = wanted
         try:
-            answer: ObjectsPinned = self._raylet.ask(
-                lambda request: PinObjects(request, wanted, elsewhere, arguments, ahead), timeout_s
+            answer: m.ObjectsPinned = self._raylet.ask(
+                lambda request: m.PinObjects(request, wanted, elsewhere, arguments, ahead), timeout_s
             )
         except BaseException as error:
             with runtime.lock:
@@ -436,7 +425,7 @@ class StoreClient:
                     source = elsewhere[index].node_id if index in elsewhere else runtime.node_id
                     self.pins[object_id] = Pin(offset, size, source)
                 elif offset >= 0:
-                    self._raylet.send(ReleaseObjects((object_id,)))  # another thread was faster
+                    self._raylet.send(m.ReleaseObjects((object_id,)))  # another thread was faster
                 elif offset == -2:
                     files[object_id] = *answer.files[index], size
                 else:
@@ -450,7 +439,7 @@ class StoreClient:
             if lost is not None:
                 self._unview(object_ids, found)
                 if files:
-                    self._raylet.send(ReleaseObjects(tuple(files)))
+                    self._raylet.send(m.ReleaseObjects(tuple(files)))
             runtime.reactor.flush_dirty()
         if lost is not None:
             try:

@@ -18,23 +18,9 @@ from ftray import system
 from ftray.exceptions import ProtocolError
 from ftray.ownership.failure_detector import ProcessStatus
 from ftray.ownership.outbox import Outbox
+from ftray.wire import messages as m
 from ftray.wire.handshake import ROLE_PEER
-from ftray.wire.messages import (
-    AddBorrowers,
-    BorrowersAdded,
-    CancelTask,
-    ClientQuery,
-    ClientReply,
-    LivenessReply,
-    Message,
-    ObjectResolved,
-    PeerHello,
-    PeerPing,
-    PeerPong,
-    RecallTasks,
-    RemoveBorrowers,
-    ResolveObjects,
-)
+from ftray.wire.messages import Message
 from ftray.wire.owner_messages import LenderReport
 from ftray.wire.peer_messages import Barrier, PeerQuery
 from ftray.wire.pending import PendingRequests
@@ -49,9 +35,9 @@ log = logging.getLogger("ftray.worker")
 Q = TypeVar("Q", bound=PeerQuery)
 Reply: TypeAlias = Callable[[bytes | None], None]
 """Takes the answer to a query, under the runtime's lock. None stands for a refusal, or for a dead peer."""
-_REQUESTS = frozenset((AddBorrowers, RemoveBorrowers, CancelTask, ClientQuery, LenderReport))
+_REQUESTS = frozenset((m.AddBorrowers, m.RemoveBorrowers, m.CancelTask, m.ClientQuery, LenderReport))
 """Their handlers need the sender's greeting, which only an incoming link has."""
-_REPLIES = frozenset((BorrowersAdded, ObjectResolved))
+_REPLIES = frozenset((m.BorrowersAdded, m.ObjectResolved))
 """Their handlers need the `PeerChannel`, which only an outgoing link has."""
 
 
@@ -68,12 +54,12 @@ class PeerChannel(msgspec.Struct, eq=False):
         """Sends a message. It arrives, possibly twice, unless the peer dies."""
         if self.link is not None:
             self.link.send(message)
-        if type(message) is ResolveObjects:
+        if type(message) is m.ResolveObjects:
             return  # `resolving` tracks the unanswered ones
         if self.outbox.add(message):
-            self.ask(AddBorrowers(()))
+            self.ask(m.AddBorrowers(()))
 
-    def ask(self, message: AddBorrowers) -> None:
+    def ask(self, message: m.AddBorrowers) -> None:
         """Sends a request that `BorrowersAdded` answers. Without a link, it is sent on reconnect."""
         if self.link is not None:
             self.outbox.asked()
@@ -101,17 +87,17 @@ class Peers:
         """Peers are ignored: a successor replaces this process, or this one is about to become a successor."""
         self.is_successor = False
         self._pending: PendingRequests[bytes | None] = PendingRequests()
-        self._served: dict[str, tuple[type[PeerQuery], Callable[[PeerHello, Any, Reply], object]]] = {}
+        self._served: dict[str, tuple[type[PeerQuery], Callable[[m.PeerHello, Any, Reply], object]]] = {}
         self.router = router = Router[Link]("a peer")
-        router.register(PeerPing, lambda link, ping: link.send(PeerPong(ping.number)))
-        router.register(LivenessReply, self._on_declared_dead)
-        router.register(ClientQuery, self._on_query)
-        router.register_with_payload(ClientReply, self._on_reply)
+        router.register(m.PeerPing, lambda link, ping: link.send(m.PeerPong(ping.number)))
+        router.register(m.LivenessReply, self._on_declared_dead)
+        router.register(m.ClientQuery, self._on_query)
+        router.register_with_payload(m.ClientReply, self._on_reply)
         self.serve(Barrier, lambda peer, query, reply: reply(b""))
 
-    def hello(self) -> PeerHello:
+    def hello(self) -> m.PeerHello:
         runtime = self._runtime
-        return PeerHello(
+        return m.PeerHello(
             runtime.worker_id, runtime.node_id, runtime.job_id, runtime.endpoint, system.getpid(), runtime.generation,
             runtime.is_driver,
         )  # fmt: skip
@@ -179,7 +165,7 @@ class Peers:
     def has_crashed(self, worker_id: bytes) -> bool:
         return worker_id in self._liveness.generations
 
-    def _is_superseded(self, peer: PeerHello) -> bool:
+    def _is_superseded(self, peer: m.PeerHello) -> bool:
         return peer.generation < self._liveness.generations.get(peer.worker_id, 0)
 
     def drop_links(self, worker_id: bytes, node_id: bytes, why: str) -> None:
@@ -197,7 +183,7 @@ class Peers:
             channel.send(message)
 
     def recall(self, worker_id: bytes, endpoint: str, task_ids: tuple[bytes, ...]) -> None:
-        self.send(worker_id, endpoint, RecallTasks(task_ids))
+        self.send(worker_id, endpoint, m.RecallTasks(task_ids))
 
     def _connect(self, channel: PeerChannel) -> Link:
         channel.link = link = self._liveness.dial(channel.worker_id, channel.endpoint, ROLE_PEER, self)
@@ -215,16 +201,16 @@ class Peers:
             link.send(message)
         registering = self._runtime.table.registering(channel.worker_id)
         if unconfirmed or registering:
-            channel.ask(AddBorrowers(tuple(registering), self._runtime.detached))
+            channel.ask(m.AddBorrowers(tuple(registering), self._runtime.detached))
         if unanswered := self.resolving.get(channel.worker_id):
-            link.send(ResolveObjects(tuple(sorted(unanswered))))
+            link.send(m.ResolveObjects(tuple(sorted(unanswered))))
         for query in self._pending.to_resend(channel.worker_id):
             link.send(query)
         self._runtime.reactor.flush_dirty()
 
     # --- queries -----------------------------------------------------------------------------------------------------
 
-    def serve(self, kind: type[Q], handler: Callable[[PeerHello, Q, Reply], object]) -> None:
+    def serve(self, kind: type[Q], handler: Callable[[m.PeerHello, Q, Reply], object]) -> None:
         """The handler replies at once or later. It may get a query twice."""
         assert kind.what not in self._served, f"{kind.__name__} already has a handler"
         self._served[kind.what] = kind, handler
@@ -248,9 +234,9 @@ class Peers:
         """Later, so that the callbacks find the death or the exit completely handled."""
         self._runtime.reactor.call_later(0.0, partial(self._pending.fail, worker_id, None))
 
-    def _on_query(self, link: Link, message: ClientQuery) -> None:
+    def _on_query(self, link: Link, message: m.ClientQuery) -> None:
         def reply(answer: bytes | None) -> None:
-            link.send(ClientReply(message.request, "no result" if answer is None else ""), answer or b"")
+            link.send(m.ClientReply(message.request, "no result" if answer is None else ""), answer or b"")
 
         if message.what not in self._served:
             reply(None)
@@ -262,7 +248,7 @@ class Peers:
             raise ProtocolError(f"a malformed {kind.__name__}: {error}") from None
         handler(link.peer, query, reply)
 
-    def _on_reply(self, link: Link, message: ClientReply, payload: bytes) -> None:
+    def _on_reply(self, link: Link, message: m.ClientReply, payload: bytes) -> None:
         if not link.incoming:
             self._pending.answer(link.tag.worker_id, message.request, None if message.error else payload)
 
@@ -283,10 +269,10 @@ class Peers:
 
     def _on_first_message(self, link: Link, message: Message) -> None:
         reactor = self._runtime.reactor
-        if not isinstance(message, PeerHello):
+        if not isinstance(message, m.PeerHello):
             reactor.drop(link, "a peer must identify itself first")
         elif (why := self.dead.get(message.worker_id)) is not None:
-            link.send(LivenessReply(message.worker_id, ProcessStatus.GONE, why))
+            link.send(m.LivenessReply(message.worker_id, ProcessStatus.GONE, why))
             reactor.flush_dirty()
             reactor.drop(link, "it is known to be dead")  # it would never be removed from the tables
         elif self._is_superseded(message):
@@ -297,11 +283,11 @@ class Peers:
             if former is not None:
                 former.close("the peer has reconnected")  # the peer resends its unanswered requests
 
-    def _on_declared_dead(self, link: Link, message: LivenessReply) -> None:
+    def _on_declared_dead(self, link: Link, message: m.LivenessReply) -> None:
         if self.is_successor and not link.incoming:
             # The peer saw the former node die before it learned of this process. It will never release anything.
             self._liveness.on_raylet_report(
-                LivenessReply(link.tag.worker_id, ProcessStatus.GONE, "it considers this process dead")
+                m.LivenessReply(link.tag.worker_id, ProcessStatus.GONE, "it considers this process dead")
             )
         else:
             self._runtime.reactor.drop(link, "a peer sent an unexpected LivenessReply")
@@ -309,7 +295,7 @@ class Peers:
     def on_closed(self, link: Link, reason: str) -> None:
         liveness = self._liveness
         if link.incoming:
-            peer: PeerHello | None = link.peer
+            peer: m.PeerHello | None = link.peer
             if peer is not None and self.incoming.get(peer.worker_id) is link:
                 del self.incoming[peer.worker_id]
                 liveness.lost(peer.worker_id, peer.endpoint, reason, peer.node_id)
@@ -322,5 +308,5 @@ class Peers:
         self._runtime.run_effects()
 
 
-def _wire_form(query: PeerQuery, number: int) -> ClientQuery:
-    return ClientQuery(number, query.what, msgspec.structs.asdict(query))
+def _wire_form(query: PeerQuery, number: int) -> m.ClientQuery:
+    return m.ClientQuery(number, query.what, msgspec.structs.asdict(query))

@@ -15,23 +15,9 @@ import msgspec
 from ftray import system
 from ftray.config import Config
 from ftray.exceptions import FtrayError, GetTimeoutError, LocalRayletDiedError
+from ftray.wire import messages as m
 from ftray.wire.handshake import ROLE_CLIENT
-from ftray.wire.messages import (
-    AbortObject,
-    CopiesFound,
-    CreateObject,
-    DeathCauseReply,
-    ExitWorker,
-    LogLines,
-    Message,
-    ObjectCreated,
-    ObjectsPinned,
-    PinObjects,
-    RegisterClient,
-    Registered,
-    ReleaseObjects,
-    TraceEvents,
-)
+from ftray.wire.messages import Message
 from ftray.wire.pending import MakeRequest, PendingRequests
 from ftray.wire.reactor import Link
 from ftray.wire.router import Router
@@ -41,7 +27,7 @@ from ftray.worker.runtime.waiting import Answer, block
 
 log = logging.getLogger("ftray.worker")
 
-LogSink = Callable[[LogLines], None] | None
+LogSink = Callable[[m.LogLines], None] | None
 TraceSink = Callable[[bytes], None] | None
 
 
@@ -71,16 +57,17 @@ class RayletClient:
         self.log_sink, self.trace_sink = log_sink, trace_sink
         self.router = router = Router[()]("its raylet")
         for reply in (
-            ObjectCreated, ObjectsPinned, DeathCauseReply, CopiesFound, ObjectsPrefetched, NodesCounted, ResultMoved,
+            m.ObjectCreated, m.ObjectsPinned, m.DeathCauseReply, m.CopiesFound, ObjectsPrefetched, NodesCounted,
+            ResultMoved,
         ):  # fmt: skip
             router.register_with_payload(reply, self._on_reply)
-        router.register_with_payload(Registered, self._on_registered)
-        router.register(LogLines, self._on_log_lines)
-        router.register(TraceEvents, self._on_trace_events)
+        router.register_with_payload(m.Registered, self._on_registered)
+        router.register(m.LogLines, self._on_log_lines)
+        router.register(m.TraceEvents, self._on_trace_events)
         if runtime.is_driver:
-            router.register(ExitWorker, self._on_node_stopping)
+            router.register(m.ExitWorker, self._on_node_stopping)
 
-    def connect(self, endpoint: str, hello: RegisterClient) -> None:
+    def connect(self, endpoint: str, hello: m.RegisterClient) -> None:
         """Connects and registers; `registered` gets the reply. Raises OSError if nothing is listening."""
         with self._runtime.lock:
             self.link = self._runtime.reactor.connect(endpoint, ROLE_CLIENT, self)
@@ -132,15 +119,15 @@ class RayletClient:
         return answer.message
 
     def _release_granted(self, asked: Message, message: Any) -> None:
-        if isinstance(asked, CreateObject) and isinstance(message, ObjectCreated):
+        if isinstance(asked, m.CreateObject) and isinstance(message, m.ObjectCreated):
             if message.offset >= 0 or message.offset == IN_FILE:
-                self.send(AbortObject(asked.object_id))
+                self.send(m.AbortObject(asked.object_id))
             if message.loan is not None:
-                self.send(ReleaseObjects((), loan=message.loan.number))
-        elif isinstance(asked, PinObjects) and isinstance(message, ObjectsPinned):
+                self.send(m.ReleaseObjects((), loan=message.loan.number))
+        elif isinstance(asked, m.PinObjects) and isinstance(message, m.ObjectsPinned):
             places = zip(asked.object_ids, message.places, strict=True)
             pinned = [object_id for object_id, (offset, _) in places if offset != -1]
-            self.send(ReleaseObjects((*pinned, *message.ahead)))
+            self.send(m.ReleaseObjects((*pinned, *message.ahead)))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if type(message) in self.router.routes:
@@ -151,21 +138,21 @@ class RayletClient:
     def _on_reply(self, message: Any, payload: bytes) -> None:
         self._pending.answer(None, message.request, message, payload)
 
-    def _on_registered(self, message: Registered, payload: bytes) -> None:
+    def _on_registered(self, message: m.Registered, payload: bytes) -> None:
         self.report_link = self.link if message.takes_reports else None
         self.registered.give(message, msgspec.msgpack.decode(payload, type=Config) if payload else None)
 
-    def _on_log_lines(self, message: LogLines) -> None:
+    def _on_log_lines(self, message: m.LogLines) -> None:
         if not message.lines and not message.dropped:
             self.output_ended.give(None)
         elif self.log_sink is not None:
             self.log_sink(message)
 
-    def _on_trace_events(self, message: TraceEvents) -> None:
+    def _on_trace_events(self, message: m.TraceEvents) -> None:
         if self.trace_sink is not None:
             self.trace_sink(message.lines)
 
-    def _on_node_stopping(self, message: ExitWorker) -> None:
+    def _on_node_stopping(self, message: m.ExitWorker) -> None:
         self._stop_reason = message.reason
 
     def on_closed(self, link: Link, reason: str) -> None:

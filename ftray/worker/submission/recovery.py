@@ -15,21 +15,11 @@ from functools import partial
 from typing import Any, assert_never
 
 from ftray.ids import PUT_INDEX, short, short_object
+from ftray.ownership import recovery_effects as e
 from ftray.ownership.lineage import ALL_RETURNS, Yielded
 from ftray.ownership.objects import Resolution, location_of
 from ftray.ownership.reconstruction import Reconstruction
-from ftray.ownership.recovery_effects import (
-    Abandon,
-    CopyToOwner,
-    Effect,
-    FreeCopies,
-    RestartGenerator,
-    Resubmit,
-    ScheduleSearch,
-    SearchCopies,
-    TaskResubmitter,
-    Wake,
-)
+from ftray.ownership.recovery_effects import Effect, TaskResubmitter
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import FindCopies, ObjectsMoved, ObjectsMovedAck
 from ftray.wire.store_messages import EVERYWHERE, ReplicateObjects
@@ -123,7 +113,7 @@ class Recovery:
         self._run_effects()
         self._runtime.flush()
 
-    def _on_searched(self, search: SearchCopies, message: Any, payload: Any) -> None:
+    def _on_searched(self, search: e.SearchCopies, message: Any, payload: Any) -> None:
         if message is not None:
             self._logic.on_searched(search, message.nodes, message.sizes, message.unanswered)
             self._lost.review(search.object_ids, "objects_found")
@@ -134,7 +124,7 @@ class Recovery:
 
     def _run_effects(self) -> None:
         effects = self._logic.effects
-        while effects and type(effects[0]) is Abandon:
+        while effects and type(effects[0]) is e.Abandon:
             self._carry_out(effects.popleft())
         if effects and not self._busy:
             self._busy = True
@@ -145,32 +135,32 @@ class Recovery:
                 self._busy = False
 
     def _carry_out(self, effect: Effect) -> None:
-        if isinstance(effect, FreeCopies):
+        if isinstance(effect, e.FreeCopies):
             node_id = EVERYWHERE if effect.node_id is None else effect.node_id
             final = not self._logic.enabled or effect.object_id.endswith(PUT_INDEX)
             self._store.free_in_store(effect.object_id, node_id, final)
-        elif isinstance(effect, Wake):
+        elif isinstance(effect, e.Wake):
             self._lost.review((effect.object_id,), "objects_reconstructed")
             self._store.copies.verify(effect.object_id)
             self._runtime.states.wake(effect.object_id, effect.entry)
-        elif isinstance(effect, ScheduleSearch):
+        elif isinstance(effect, e.ScheduleSearch):
             self._runtime.reactor.call_later(0, self._start_search)
-        elif isinstance(effect, SearchCopies):
+        elif isinstance(effect, e.SearchCopies):
             self._search(effect)
-        elif isinstance(effect, CopyToOwner):
+        elif isinstance(effect, e.CopyToOwner):
             self._copy_here(effect.object_ids)
-        elif isinstance(effect, Resubmit):
+        elif isinstance(effect, e.Resubmit):
             if self._logic.on_submitting(effect.task):
                 log.debug("%s is resubmitted to reconstruct its result", effect.task.function.name)
                 self._resubmitter.resubmit(effect.task)
-        elif isinstance(effect, RestartGenerator):
+        elif isinstance(effect, e.RestartGenerator):
             self._resubmitter.restart_generator(effect.task, effect.attempt)
-        elif isinstance(effect, Abandon):
+        elif isinstance(effect, e.Abandon):
             self._resubmitter.abandon(effect.task)
         else:
             assert_never(effect)
 
-    def _search(self, search: SearchCopies) -> None:
+    def _search(self, search: e.SearchCopies) -> None:
         self._lost.on_search(search.object_ids)
         more = len(search.object_ids) - 1
         what = short_object(search.object_ids[0]) + (f" (and {more} more)" if more else "")

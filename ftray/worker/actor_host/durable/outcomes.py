@@ -19,17 +19,8 @@ from ftray.exceptions import ActorExit, SerializationError
 from ftray.ownership.durable_log import OVERHEAD_BYTES, Reply
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.errors import readable, task_error_payload
-from ftray.wire.messages import (
-    IN_STORE,
-    INLINE,
-    Message,
-    PushActorTask,
-    TaskDone,
-    TaskFailed,
-    TaskReturns,
-    TaskYield,
-    Value,
-)
+from ftray.wire import messages as m
+from ftray.wire.messages import IN_STORE, INLINE, Message, Value
 from ftray.wire.reactor import Link
 from ftray.worker.actor_host.durable.replay import digest_of
 from ftray.worker.execution.generators import close_quietly, iterate, only_value, yields_returns
@@ -45,7 +36,7 @@ class Call:
         "caller", "digests", "from_log", "key", "large", "link", "message", "payload", "refs", "reply", "work_us",
     )  # fmt: skip
 
-    def __init__(self, link: Link, message: PushActorTask, payload: Any, caller: bytes) -> None:
+    def __init__(self, link: Link, message: m.PushActorTask, payload: Any, caller: bytes) -> None:
         self.link = link
         self.from_log = link is None
         """It is run again from the log, and has no link."""
@@ -157,15 +148,15 @@ def messages_of(call: Call) -> tuple[list[tuple[Message, bytes]], Message, bytes
     message, reply = call.message, call.reply
     task_id = message.task_id
     if isinstance(reply, bytes):
-        return [], TaskDone(task_id, call.work_us), reply
+        return [], m.TaskDone(task_id, call.work_us), reply
     values = [Value(INLINE, len(data), b"", reply.refs.get(index, ())) for index, data in enumerate(reply.values)]
     for index, (node_id, size) in reply.stored.items():
         values[index] = Value(IN_STORE, size, node_id, values[index].refs)
     if reply.error is None and not reply.yielded:
-        return [], TaskReturns(task_id, call.work_us, tuple(values)), b"".join(reply.values)
+        return [], m.TaskReturns(task_id, call.work_us, tuple(values)), b"".join(reply.values)
     items: list[tuple[Message, bytes]] = [
-        (TaskYield(task_id, message.attempt, index, value), reply.values[index]) for index, value in enumerate(values)
+        (m.TaskYield(task_id, message.attempt, index, value), reply.values[index]) for index, value in enumerate(values)
     ]
     if reply.error is None:
-        return items, TaskReturns(task_id, call.work_us, (), yielded=len(items)), b""
-    return items, TaskFailed(task_id, call.work_us, reply.exits, reply.mro, yielded=len(items)), reply.error
+        return items, m.TaskReturns(task_id, call.work_us, (), yielded=len(items)), b""
+    return items, m.TaskFailed(task_id, call.work_us, reply.exits, reply.mro, yielded=len(items)), reply.error
