@@ -196,7 +196,6 @@ def references(answers: Iterable[tuple[NodeRecord, Row]]) -> list[Row]:
 
 
 def cluster_event(index: int, event: Row) -> Row:
-    """An event of the cluster's history."""
     return {
         "event_id": f"{int(event['time_s'] * 1e3):x}-{index}",
         "severity": event["severity"].upper(),

@@ -139,7 +139,6 @@ def check_groups(facts: HandleFacts) -> None:
 
 
 def unknown_group(group: str, what: str, groups: tuple[str, ...]) -> ValueError:
-    """Returns the error for an unknown concurrency group."""
     known = f"it has {', '.join(map(repr, groups))}" if groups else "it has none (option concurrency_groups)"
     return ValueError(f"the actor of {what} has no concurrency group {group!r}: {known}")
 

@@ -88,7 +88,6 @@ class PackageStore(Protocol):
 
     def upload(self, field: str, full: str, data: bytes, suffix: str) -> str:
         """Returns the package's URI."""
-        ...
 
 
 class _GcsStore:

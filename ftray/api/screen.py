@@ -28,8 +28,6 @@ _COLOURS = re.compile(r"(\x1b\[[0-9;]*m)")
 
 
 class OutputLine(NamedTuple):
-    """A line of worker output."""
-
     stream: int
     """1 or 2; negative for a partial line."""
     worker: str

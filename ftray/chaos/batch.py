@@ -41,7 +41,6 @@ class SuiteProcess(NamedTuple):
 
 
 def start(name: str, seed: int, reports: Path | None) -> SuiteProcess:
-    """Starts a suite."""
     output = tempfile.TemporaryFile()
     command = [sys.executable, "-m", "ftray.cli", "chaos", "run", name, "--seed", str(seed)]
     if reports is not None:

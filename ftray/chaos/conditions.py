@@ -73,7 +73,6 @@ class Conditions:
         return found
 
     def holds(self, what: ConditionKind, member: str) -> bool:
-        """Whether the member has this condition."""
         return any(each.what == what and each.member == member for each in self._held)
 
 

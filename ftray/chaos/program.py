@@ -34,8 +34,6 @@ LINES = 30
 
 
 class DriverSpec(msgspec.Struct, frozen=True):
-    """The driver's arguments."""
-
     workload: str
     driver: int
     seed: int

@@ -104,8 +104,6 @@ class Sample(msgspec.Struct):
 
 
 class Check(msgspec.Struct):
-    """The result of one check."""
-
     name: str
     verdict: Verdict
     text: str

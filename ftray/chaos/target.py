@@ -173,7 +173,6 @@ class FaultContext:
         self.cluster.add_node(**{name: node.spec[name] for name in RESOURCES if name in node.spec})
 
     def restart_heads(self, indices: Iterable[int]) -> None:
-        """Restarts killed heads."""
         killed = list(indices)
         for index in killed:
             if self.cluster.heads[index] is not None:

@@ -35,7 +35,6 @@ PartKey = tuple[int, int]
 
 
 def count_files(paths: Sequence[str]) -> Counts:
-    """Reads and counts."""
     counts = Counts()
     for path in paths:
         with open(path, "rb") as file:

@@ -62,7 +62,6 @@ class Display:
 
 
 def killed_line(kill: Kill, number: int) -> str:
-    """Returns the message for a kill."""
     if kill.victim == DRIVER:
         return f"[red]SIGKILL[/] to the driver (pid {kill.pid}), which is started again"
     who = {WORKER: "a worker", LEADER: "the leader", NODE: "a whole node"}.get(kill.victim, "the gatherer")
@@ -71,7 +70,6 @@ def killed_line(kill: Kill, number: int) -> str:
 
 
 def recovery_line(kill: Kill) -> str:
-    """Returns the message for a recovery."""
     what = "the gatherer was restarted"
     if kill.victim in (WORKER, NODE):
         what = f"{kill.task} began again{' elsewhere' if kill.victim == NODE else ''}"

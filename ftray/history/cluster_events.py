@@ -86,7 +86,6 @@ class ClusterEvents:
         return Event(now_s, kind, message, node_fault(node.node_id, node.incarnation), node.node_id)
 
     def on_command(self, changes: Sequence[Change], now_s: float) -> list[Event]:
-        """The events of one command's changes."""
         nodes = {each.key: each.record for each in changes if each.table is Table.NODES}
         for change in changes:
             if isinstance(change.record, ActorRecord):

@@ -69,7 +69,6 @@ def _read(path: Path) -> tuple[str, str]:
 def page(
     about: Mapping[str, str], rows: Sequence[Row], growth: Sequence[GrowthRow], against: str | None, plot: str | None
 ) -> str:
-    """The whole page."""
     parts = [
         _head(about, against),
         _main_table(rows, against),

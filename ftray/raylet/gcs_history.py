@@ -89,7 +89,6 @@ class HeadHistory(FailsAlone, GcsObserver):
             self._schedule()
 
     def _derive(self, changes: list[Change]) -> None:
-        """Consumes the changes."""
         for revision, of_command in groupby(changes, lambda change: change.revision):
             for event in self._tables.on_command(list(of_command), system.wall_time()):
                 self._record(event, revision)

@@ -127,7 +127,6 @@ def _unlock() -> None:
 
 
 def release(folder: str) -> None:
-    """Releases the folder's locks."""
     _close(_held.pop(folder, []))
 
 

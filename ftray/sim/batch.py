@@ -36,19 +36,15 @@ class Listener(Protocol):
 
     def started(self, seed: int) -> None:
         """A seed starts; called twice if each seed runs twice."""
-        ...
 
     def found(self, outcome: Result) -> None:
         """A run has failed and is being shrunk; `done` follows."""
-        ...
 
     def shrinking(self, seed: int, text: str) -> None:
         """Shrinking progress."""
-        ...
 
     def done(self, outcome: Result) -> bool:
         """A seed is finished. Returns whether to go on."""
-        ...
 
 
 def run_batch(

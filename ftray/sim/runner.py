@@ -72,7 +72,6 @@ def replay(seed: int, options: Options, schedule_file: str = "") -> str:
 
 
 def run_seed(seed: int, options: Options, hooks_kind: type[Hooks] = Hooks) -> Outcome:
-    """One run."""
     began_s = time.process_time()
     world = World(seed, options, hooks_kind)
     kind = message = ""

@@ -70,11 +70,9 @@ R_co = TypeVar("R_co", bound=Result, covariant=True)
 class Shrinking(Protocol[R_co]):
     def run(self) -> R_co:
         """Shrinks until nothing gets smaller or the budget is spent."""
-        ...
 
     def result(self) -> R_co:
         """The smallest failure so far, for a run that was interrupted."""
-        ...
 
 
 class Search(Protocol[R]):
@@ -84,13 +82,11 @@ class Search(Protocol[R]):
 
     def crashed(self, seed: int, message: str) -> R:
         """The result of a seed whose process died."""
-        ...
 
     def shrinker(self, failed: R, on_progress: Callable[[str], object]) -> Shrinking[R]: ...
 
     def files(self, failed: R, out: Path) -> tuple[R, dict[Path, bytes]]:
         """The files to write into `out` for a failure, and its result with a replay command that names them."""
-        ...
 
 
 def ended_with(code: int) -> str:

@@ -298,7 +298,6 @@ class Week:
             gc.collect()  # the old head is a large reference cycle; a real process exit would free it
 
     def _transfer(self) -> None:
-        """Transfers leadership."""
         self.sim.later(self._hour_ms * self.rng.uniform(1.5, 4.0), self._transfer)
         if not all(head.running for head in self.heads) or len(self.heads) < 2:
             return

@@ -576,7 +576,6 @@ class ObjectTable:
             self._clients.setdefault(client, {})[entry] = None
 
     def _drop_pins(self, entry: StoredObject, client: bytes) -> None:
-        """Drops all the client's pins on a generation."""
         del entry.pins[client]
         held = self._clients[client]
         del held[entry]

@@ -84,8 +84,6 @@ class LocalActor:
 
 
 class MethodCall(Call):
-    """A call of an actor's method."""
-
     def __init__(self, core: LocalCore, local_actor: LocalActor, task: TaskRecord, payload: bytes) -> None:
         message: Any = task
         super().__init__(
@@ -295,8 +293,6 @@ def _ignored(result: Any) -> None:
 
 
 class ConstructorCall(Call):
-    """The call of an actor's constructor."""
-
     def __init__(self, core: LocalCore, local_actor: LocalActor) -> None:
         creation = local_actor.creation
         task = TaskRecord(

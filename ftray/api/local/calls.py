@@ -215,7 +215,6 @@ class Call:
             self.store(index, serialize(item, f"return value {index}"))
 
     def store(self, index: int, value: Serialized) -> None:
-        """Stores return value `index`."""
         core = self.core
         object_id = return_id(self.task.task_id, index)
         data = value.to_bytes()

@@ -41,8 +41,6 @@ def run_to_completion(loop: Loop, work: Work) -> Any:
 
 
 class AsyncioLoop:
-    """An asyncio loop."""
-
     def __init__(self, name: str) -> None:
         import asyncio
 
@@ -87,8 +85,6 @@ class AsyncioLoop:
 
 
 class TrioLoop:
-    """A trio run."""
-
     def __init__(self, name: str) -> None:
         import trio
 

@@ -85,7 +85,6 @@ class ScriptDriver(Driver):
         return self.running and self._end_ms is None and self.process.poll() is None
 
     def start(self) -> None:
-        """Starts a run."""
         workload = self._workload
         self._printed.write_bytes(b"")
         self._logged.write_bytes(b"")

@@ -37,8 +37,6 @@ BEHIND_MAX = 1_000
 
 
 class LeadershipTransfer:
-    """The state of a leadership transfer."""
-
     def __init__(
         self, engine: Engine, raft_log: RaftLog, me: bytes, pending: PendingRequests, timeouts: Timeouts
     ) -> None:

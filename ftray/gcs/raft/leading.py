@@ -46,8 +46,6 @@ def decode_entry(command: bytes) -> tuple[Request, AnyCommand, int]:
 
 
 class LeaderRole:
-    """The leader role of one replica."""
-
     def __init__(
         self,
         endpoint: str,

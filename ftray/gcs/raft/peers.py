@@ -106,7 +106,6 @@ class Peers:
     # --- queries ------------------------------------------------------------------------------------------------------
 
     def link_to(self, peer: bytes) -> Link | None:
-        """The link to a member."""
         return self._by_id.get(peer)
 
     def sender(self, link: Link, message: TermMessage | None = None) -> Hello | None:

@@ -286,7 +286,6 @@ class Placement:
                 self._rankings.clear()
 
     def withdraw(self, bundle: Hashable) -> None:
-        """Withdraws the bundle's offer."""
         was = self._offers.pop(bundle, None)
         if was is not None:
             self.changes += 1

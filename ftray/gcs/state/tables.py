@@ -281,8 +281,6 @@ class Reservation(msgspec.Struct, array_like=True, frozen=True):
 
 
 class GroupRecord(msgspec.Struct, array_like=True, frozen=True, tag=6):
-    """A placement group."""
-
     group_id: bytes
     job_id: bytes
     owner_worker_id: bytes | None

@@ -76,14 +76,12 @@ class GcsAccess:
         )  # fmt: skip
 
     def kv_keys(self, namespace: str, prefix: bytes, callback: Callable[[list[bytes]], None]) -> None:
-        """The keys in a namespace that start with `prefix`."""
         start = len(kv_key(namespace, b""))
         self.client.read_all(
             Table.KV, lambda rows: callback([key[start:] for key in rows]), prefix=kv_key(namespace, prefix)
         )
 
     def actor(self, actor_id: bytes, callback: Callable[[Any], None]) -> None:
-        """The record of an actor, or None."""
         self.client.read(Table.ACTORS, actor_id, callback)
 
     def named_actor(self, namespace: str, name: str, callback: Callable[[Any], None]) -> None:
