@@ -15,10 +15,10 @@ import threading
 from contextlib import nullcontext
 from functools import partial
 from types import AsyncGeneratorType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ftray.api.local.calls import Call
-from ftray.api.local.core import Place
+from ftray.api.local.core import LocalCore, Place
 from ftray.api.local.items import LoopProducer, Producer
 from ftray.api.local.loops import AsyncioLoop, Loop, TrioLoop, run_to_completion
 from ftray.api.local.variables import Variables
@@ -40,9 +40,6 @@ from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import death_error
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.cancellation import TaskCanceller
-
-if TYPE_CHECKING:
-    from ftray.api.local.core import LocalCore
 
 Deps = tuple[tuple[int | str, bytes], ...]
 

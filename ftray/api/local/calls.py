@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from types import GeneratorType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from ftray.api.local.core import Place, place
+from ftray.api.local.core import LocalCore, Place, place
 from ftray.api.local.items import Producer
 from ftray.api.local.variables import Variables
 from ftray.exceptions import ActorExit, FtrayError, UsageValueError
@@ -30,9 +30,6 @@ from ftray.worker.execution.generators import iterate, only_value
 from ftray.worker.runtime.context import TaskContext, current_task, task_context
 from ftray.worker.submission.streams import HANDLE_INDEX
 from ftray.worker.submission.task_submitter import TaskSubmitter
-
-if TYPE_CHECKING:
-    from ftray.api.local.core import LocalCore
 
 Deps = Sequence[tuple[int | str, bytes]]
 

@@ -17,15 +17,12 @@ from array import array
 from collections import deque
 from collections.abc import Sequence
 from select import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from zlib import crc32
 
 from ftray.sim.kernel.descriptors import Description, os_error
-from ftray.sim.kernel.processes import is_real
+from ftray.sim.kernel.processes import Machine, is_real
 from ftray.sim.kernel.scheduler import maybe_preempt, running
-
-if TYPE_CHECKING:
-    from ftray.sim.kernel.processes import Machine
 
 UNIX_BUFFER_BYTES = 208 << 10
 ATOMIC_BYTES = 128
