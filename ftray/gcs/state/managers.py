@@ -13,7 +13,7 @@ the actors table (every raylet would read every actor).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from math import inf
 
 import msgspec
@@ -235,7 +235,7 @@ class ActorManager:
             tracked = self._tracked.get(actor_id)
             if tracked is None:
                 tracked = self._tracked[actor_id] = _Tracked()
-            self._reconcile(state, actor, tracked, now_ms, effects, no_room)
+            effects += self._reconcile(state, actor, tracked, now_ms, no_room)
         return effects
 
     def next_wake_ms(self) -> float | None:
@@ -264,14 +264,8 @@ class ActorManager:
         return wake_ms is not None and wake_ms <= now_ms
 
     def _reconcile(
-        self,
-        state: GcsState,
-        actor: ActorRecord,
-        tracked: _Tracked,
-        now_ms: float,
-        effects: list[Effect],
-        no_room: dict[Shape, str],
-    ) -> None:
+        self, state: GcsState, actor: ActorRecord, tracked: _Tracked, now_ms: float, no_room: dict[Shape, str]
+    ) -> Iterator[Effect]:
         left = actor.leftover
         if left is not None:
             if _once(tracked, "stop", left.incarnation, left.graceful):
@@ -279,13 +273,13 @@ class ActorManager:
                 restarts = left.graceful and actor.state in WAITING
                 killed = actor.kind is DeathKind.KILLED and reason != OUT_OF_SCOPE
                 stop = StopActor(actor.actor_id, left.incarnation, left.graceful, reason, restarts, killed)
-                effects.append(ToNode(left.node_id, stop))
+                yield ToNode(left.node_id, stop)
             tracked.reason = "waits until its previous process has exited" if actor.state in WAITING else ""
         elif actor.parked:
             tracked.reason, tracked.infeasible_ms, tracked.reported = "", None, False
         elif actor.state in WAITING:
             if tracked.proposed != actor.incarnation:
-                self._place(state, actor, tracked, now_ms, effects, no_room)
+                yield from self._place(state, actor, tracked, now_ms, no_room)
             return
         elif actor.state is ActorState.PLACING:
             tracked.reason = "is being started"
@@ -294,7 +288,7 @@ class ActorManager:
                     actor.actor_id, actor.incarnation, actor.job_id, actor.resources, actor.class_name,
                     actor.owner_worker_id or b"", restarts_left(actor), actor.where,
                 )  # fmt: skip
-                effects.append(ToNode(actor.node_id, start, actor.creation))
+                yield ToNode(actor.node_id, start, actor.creation)
         else:
             tracked.reason = ""
             tracked.sent.clear()
@@ -303,14 +297,8 @@ class ActorManager:
         self._waiting.pop(actor.actor_id, None)
 
     def _place(
-        self,
-        state: GcsState,
-        actor: ActorRecord,
-        tracked: _Tracked,
-        now_ms: float,
-        effects: list[Effect],
-        no_room: dict[Shape, str],
-    ) -> None:
+        self, state: GcsState, actor: ActorRecord, tracked: _Tracked, now_ms: float, no_room: dict[Shape, str]
+    ) -> Iterator[Effect]:
         if tracked.waits != actor.incarnation:
             tracked.waits, tracked.durable = actor.incarnation, is_durable(actor)
             tracked.sent.clear()  # earlier incarnations: a failing constructor causes many
@@ -340,8 +328,8 @@ class ActorManager:
             self.placement.hold(actor.actor_id, node_id, asked)
             self._waiting.pop(actor.actor_id, None)
             if tracked.durable and self._hides_load(actor.actor_id, node_id):
-                effects.append(Submit(ExpectLoad(actor.actor_id, actor.incarnation)))
-            effects.append(Submit(ActorPlacing(actor.actor_id, actor.incarnation, node_id)))
+                yield Submit(ExpectLoad(actor.actor_id, actor.incarnation))
+            yield Submit(ActorPlacing(actor.actor_id, actor.incarnation, node_id))
             return
         if shape not in no_room:
             no_room[shape] = self.placement.missing(asked, actor.where)
@@ -372,7 +360,7 @@ class ActorManager:
         if not tracked.reported and now_ms - tracked.infeasible_ms >= self._infeasible_after_ms:
             tracked.reported = True
             why = never_fitted(missing, self._infeasible_after_ms)
-            effects.append(ReportInfeasible(actor.actor_id, actor.incarnation, why))
+            yield ReportInfeasible(actor.actor_id, actor.incarnation, why)
 
     @staticmethod
     def _due_ms(actor: ActorRecord, tracked: _Tracked, now_ms: float) -> float:
