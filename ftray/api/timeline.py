@@ -59,8 +59,7 @@ def _node_trace(answer: dict[str, Any], node_pid: int) -> list[dict[str, Any]]:
     for process in answer["processes"]:
         runs = f" {process['running']}" if process["kind"] == "actor" else ""
         names[process["pid"]] = f"{process['kind']} {process['pid']}{runs}"
-        for row in (process["answer"] or {}).get("events", ()):
-            rows.append({**row, "pid": process["pid"]})
+        rows += [{**row, "pid": process["pid"]} for row in (process["answer"] or {}).get("events", ())]
     for pid, name in names.items():
         found.append({"name": "thread_name", "ph": "M", "pid": node_pid, "tid": pid, "args": {"name": name}})
     for row in sorted(rows, key=lambda row: row["start_us"]):

@@ -15,13 +15,7 @@ from ftray.api.graphs import (
 )
 
 __all__ = [
-    "ClassMethodNode",
-    "ClassNode",
+    "DAGNode", "FunctionNode", "ClassNode", "ClassMethodNode", "MultiOutputNode",
+    "InputNode", "InputAttributeNode", "DAGInputData",
     "CompiledDAG",
-    "DAGInputData",
-    "DAGNode",
-    "FunctionNode",
-    "InputAttributeNode",
-    "InputNode",
-    "MultiOutputNode",
-]
+]  # fmt: skip

@@ -35,9 +35,7 @@ def deadlines_ms(cluster: SimCluster, calls: Calls, driver: Process) -> list[flo
     timers = {event: when_ms for when_ms, _, event in sim._heap if event.fn is not None}
     deadlines = []
     for process in (each for each in (driver, *calls.workers) if each.alive and not each.stops):
-        for call in calls.running_in(process):
-            if call.timeout_s:
-                deadlines.append(call.started_ms + call.timeout_s * 1000.0)
+        deadlines += [call.started_ms + call.timeout_s * 1000.0 for call in calls.running_in(process) if call.timeout_s]
         for thread in (each for each in process.threads if not each.handle.name.startswith("ftray-loop")):
             stack = frames_from(thread.greenlet.gr_frame)
             frames = [x for x in stack if not x.f_globals.get("__name__", "").startswith("ftray.sim.kernel")]
