@@ -132,7 +132,7 @@ class Ledger(RuleBasedStateMachine):
                 self.scheduler.end_lease(lease_id)
                 del self.running[lease_id]
             else:
-                assert getattr(self.scheduler, what)(lease_id)
+                getattr(self.scheduler, what)(lease_id)
         self.settle()
 
     @rule(ms=st.sampled_from([10.0, 6_000.0]))

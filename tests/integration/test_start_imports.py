@@ -41,7 +41,7 @@ session = ftray.init(num_cpus=1)
 
 def facts():
     main = sys.modules["ftray.worker.main"]
-    return os.getpid(), os.getppid(), main.core_module.get_core() in main._prepared.values()
+    return os.getpid(), os.getppid(), sys.modules["ftray.worker.core"].get_core() in main._prepared.values()
 
 worker, fork_server, prepared = ftray.get(ftray.remote(facts).remote(), timeout=50)
 pids = {"driver": os.getpid(), "node": session["pid"], "fork server": fork_server, "worker": worker}
