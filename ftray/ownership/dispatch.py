@@ -116,7 +116,7 @@ class ClassQueue:
         "__weakref__", "base", "cancelled", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
         "group_removed", "leases", "name", "paused", "prefer", "queue", "resources", "retriable", "room",
         "sent_want", "speculative", "spread", "want", "want_extra", "want_max", "where",
-        "siblings", "workers_max",
+        "siblings", "workers_max", "heap_bytes", "priority",
     )  # fmt: skip
 
     def __init__(self, class_id: int, resources: Mapping[str, float], name: str, retriable: bool = True) -> None:
@@ -129,6 +129,10 @@ class ClassQueue:
         """The runtime environment of its tasks, packed."""
         self.prefer = b""
         """The node that holds most of the arguments of its tasks, if that is another one."""
+        self.heap_bytes = 0
+        """For a variant: the memory that each of its tasks is expected to need."""
+        self.priority = 0.0
+        """That of its next task, as last reported."""
         self.spread = False
         """Spread its tasks across the nodes."""
         self.group = b""
@@ -240,8 +244,21 @@ class TaskDispatcher:
 
     def _variant(self, cls: ClassQueue, *key: object) -> ClassQueue:
         base = cls.family
-        made = self.class_for((base.class_id, *key), base.resources, base.name, base.retriable)
+        made = self.class_for((base.class_id, cls.heap_bytes, *key), base.resources, base.name, base.retriable)
         made.base, made.environment, made.where = base, base.environment, base.where
+        made.heap_bytes = cls.heap_bytes
+        return made
+
+    def with_heap(self, cls: ClassQueue, heap_bytes: int) -> ClassQueue:
+        """The variant for tasks that are expected to need so much memory."""
+        if cls.heap_bytes == heap_bytes or cls.speculative or not self.has_variants(cls):
+            return cls
+        base = cls.family
+        key = base.class_id, "heap", heap_bytes, cls.prefer, cls.failed_on, cls.full_nodes
+        made = self.class_for(key, base.resources, base.name, base.retriable)
+        made.base, made.environment, made.where, made.spread = base, base.environment, base.where, cls.spread
+        made.heap_bytes, made.prefer = heap_bytes, cls.prefer
+        made.failed_on, made.full_nodes = cls.failed_on, cls.full_nodes
         return made
 
     def away(self, cls: ClassQueue, node_id: bytes) -> ClassQueue:
@@ -309,7 +326,7 @@ class TaskDispatcher:
     def enqueue_new(self, task: TaskRecord) -> None:
         """Like `enqueue`, but its demand may be held back. The caller makes sure that a tick follows."""
         cls = task.cls
-        siblings = cls.siblings
+        siblings = None if task.function.heap_bytes else cls.siblings
         if cls.want or siblings is None or not siblings.is_active or cls.leases or len(cls.queue) >= HELD_TASKS_MAX:
             self.enqueue(task)
             return
@@ -398,7 +415,7 @@ class TaskDispatcher:
         task. Returns None, and does nothing, in any other case."""
         cls = task.cls
         room, mean_us = cls.room, task.function.mean_us
-        if cls.queue or not room or task.solo or mean_us < 0:
+        if cls.queue or not room or task.solo or mean_us < 0 or task.function.heap_bytes:
             return None
         lease: Lease = room[0]
         inflight, link = lease.inflight, lease.link
@@ -419,6 +436,8 @@ class TaskDispatcher:
 
     def enqueue(self, task: TaskRecord) -> None:
         """Queues a task whose dependencies are ready."""
+        if task.function.heap_bytes or task.cls.heap_bytes:
+            task.cls = self.with_heap(task.cls, task.function.heap_bytes)
         cls = task.cls
         self.tasks.move(task, QUEUED)
         cls.queue.append(task)
@@ -444,6 +463,7 @@ class TaskDispatcher:
                 self.ended.append(task)
                 continue
             self.tasks.move(task, QUEUED)
+            task.cls = self.with_heap(task.cls, task.function.heap_bytes)
             task.cls.queue.appendleft(task)
             touched[task.cls.class_id] = task.cls
         for cls in touched.values():

@@ -21,7 +21,7 @@ class FunctionInfo:
 
     __slots__ = (
         "copies", "function_id", "given", "labels", "max_calls", "mean_us", "name", "own_name", "place",
-        "speculative", "timeout_s",
+        "speculative", "timeout_s", "heap_bytes",
     )  # fmt: skip
 
     def __init__(self, function_id: bytes, name: str, given: str = "") -> None:
@@ -44,6 +44,8 @@ class FunctionInfo:
         """From the option `_labels`. They stay with the owner."""
         self.mean_us = -1.0
         """Running mean of its measured time; negative until it has been measured."""
+        self.heap_bytes = 0
+        """The memory that its tasks are admitted by; 0 if they need too little to matter."""
 
 
 class TaskRecord(msgspec.Struct, gc=False, eq=False):

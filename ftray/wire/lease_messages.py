@@ -33,6 +33,10 @@ class LeaseDemand(Message, tag=21):
     """Nodes to use only while all others are busy."""
     excluded: tuple[bytes, ...] = ()
     """Nodes to use only if no other node can run the class."""
+    priority: float = 0.0
+    """That of the class's next task. A node serves higher ones first."""
+    heap_bytes: Count = 0
+    """The memory that each task is expected to need, as measured. It is fixed for a class."""
 
 
 class ReturnLeases(Message, tag=22):

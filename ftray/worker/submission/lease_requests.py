@@ -75,7 +75,8 @@ class LeaseRequests:
                         cls.class_id, cls.want, None if cls.declared else cls.resources, cls.name,
                         "" if cls.declared else cls.environment, cls.retriable, cls.prefer, cls.spread,
                         self._next_arguments(cls) if cls.queue and self._reconstruction.enabled else {},
-                        None if cls.declared else cls.where, False, cls.failed_on, cls.excluded,
+                        None if cls.declared else cls.where, False, cls.failed_on, cls.excluded, cls.priority,
+                        cls.heap_bytes,
                     )
                 )  # fmt: skip
                 cls.declared = True
