@@ -33,7 +33,9 @@ AHEAD_OPTIONS = ("generator_backpressure_num_objects", "_generator_backpressure_
 """Two names for one option: the maximum number of unread items of a streaming task."""
 TASK_OPTIONS = frozenset(
     (*COMMON, "num_returns", "max_calls", "max_retries", "retry_exceptions", "speculative", *AHEAD_OPTIONS)
-) | {"copies", "timeout_s", "checkpoint", "checkpoint_version"}
+) | {"copies", "timeout_s", "checkpoint", "checkpoint_version", "priority"}
+PRIORITY_MAX = 2**53
+"""Larger whole numbers would be rounded."""
 ACTOR_OPTIONS = frozenset(
     (
         *COMMON,
@@ -62,6 +64,7 @@ TASK_ONLY_OPTIONS = {
     "speculative": "its state is in one process, and what a second run of a call did to another would be lost",
     "copies": "let a method return ftray.put(value, copies=...), or make the actor durable to keep its state",
     "timeout_s": "ending a call would kill the actor. Use ftray.get(ref, timeout=...), and then ftray.kill",
+    "priority": "an actor runs a caller's calls in order; give urgent ones a concurrency group of their own",
     "checkpoint": "its results depend on its state: keep that with durable=True, or move the work into a task",
     "checkpoint_version": "its results depend on its state, and are not checkpointed",
 }
@@ -107,6 +110,11 @@ def _check_value(name: str, value: Any, what: str) -> None:
         check_integer(name, value, what, 0, "0 for without end")
     elif name == "timeout_s":
         _seconds(name, value, what)
+    elif name == "priority":
+        if isinstance(value, bool) or not isinstance(value, Real):
+            raise UsageTypeError(f"priority of {what} must be a number, not {value!r}")
+        if not -PRIORITY_MAX <= value <= PRIORITY_MAX:  # type: ignore[operator]
+            raise UsageValueError(f"priority of {what} must be between -2**53 and 2**53, not {value!r}")
     elif name == "checkpoint_version":
         if type(value) not in (str, int):
             raise UsageTypeError(f"checkpoint_version of {what} must be a string or a whole number, not {value!r}")

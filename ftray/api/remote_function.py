@@ -77,6 +77,7 @@ class RemoteFunction(Runs[F]):
         self._max_calls: int = (1 if self._needs.get("GPU") else 0) if runs is None else runs
         self._ahead_max = 0
         self._copies: int = options.get("copies") or 1
+        self._priority = float(options.get("priority") or 0)
         self._solo = False
         self._retry_exceptions = exception_names(options.get("retry_exceptions"))
         self._shared: dict[Any, Any] = {} if shared is None else shared
@@ -226,7 +227,7 @@ class RemoteFunction(Runs[F]):
         task = TaskRecord(
             task_id, self._ftray_info, count, self._max_retries, self._retry_exceptions, holds, b"", deps,
             self._ftray_class,
-            self._solo, self._node_retries, 0, context.task_id, system.wall_time(),
+            self._solo, self._node_retries, 0, context.task_id, system.wall_time(), self._priority,
         )  # fmt: skip
         if count < 0:
             task.ahead_max = self._ahead_max

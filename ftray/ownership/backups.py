@@ -27,7 +27,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
-from ftray.ownership.task_states import ENDED, NEW, PAUSED, QUEUED, RACING, SENT, SETTLING, WAITING
+from ftray.ownership.task_states import ENDED, NEW, PAUSED, QUEUED, RACING, SENT, SETTLING, THROTTLED, WAITING
 from ftray.ownership.tasks import TaskRecord
 
 FAILURES_MAX = 3
@@ -186,7 +186,7 @@ class Backups:
 
     def _withdraw(self, record: TaskRecord) -> None:
         """Cancels a record that has not been sent. If it has a lease already, `on_push` stops it."""
-        if record.state is QUEUED:
+        if record.state in (QUEUED, THROTTLED):
             self._dispatcher.cancel_queued(record)
         elif record.state in (WAITING, PAUSED):
             self._tasks.move(record, ENDED)

@@ -104,6 +104,20 @@ class ActorCalls:
         self.unowned = False
         """No handle is left here; the record is still watched for the references in the constructor's arguments."""
 
+    @property
+    def blocker(self) -> TaskRecord | None:
+        """The call that holds back all others because it lacks arguments."""
+        return self.queue[0] if self.queue and self.queue[0].state is WAITING else None
+
+    @property
+    def advances(self) -> bool:
+        """Whether a call runs, or will once the actor has started."""
+        return bool(self.inflight) or self.blocker is None
+
+    def has_backlog(self, ready: int) -> bool:
+        """Whether one of so many ready calls waits for its turn."""
+        return ready > 1
+
     # --- sending -----------------------------------------------------------------------------------------------------
 
     def try_push(self, task: TaskRecord) -> bool:

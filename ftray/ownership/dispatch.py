@@ -18,16 +18,16 @@ Rules:
 - When a worker is killed on purpose (`ending`), its other tasks are requeued as if never pushed.
 - A task of a `speculative` function is a straggler when it has run for `STRAGGLES` times the function's mean and
   nothing else waits for a lease. It is reported on each tick; `backups.py` ignores duplicates.
-- A cancelled task stays in the queue and is skipped. The front task is never a cancelled one, so an empty queue is an
-  empty deque. A cancelled task that returns from a lease goes to `ended`.
+- A queue is ordered by priority and wave (`task_queue.py`, `order.py`). A task with large results may be throttled when
+  its turn comes (`backpressure.py`).
+- A cancelled task that returns from a lease goes to `ended`.
 - Many classes that differ only in their amounts share leases (`siblings.py`). So a task in flight may have another
   class than its lease.
 - When there are many classes (each placement group and memory amount has its own), those without tasks and leases are
   deleted, here and on the nodes. A reused class gets a new id, so late messages cannot apply to it.
 
 Rejected: one lease request per task (a round trip to the raylet each); scanning for the least loaded lease (O(leases)
-per task; round-robin over those with capacity is as even); removing cancelled tasks from the middle of a queue
-(O(queue) each).
+per task; round-robin over those with capacity is as even).
 """
 
 from __future__ import annotations
@@ -39,8 +39,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 from weakref import WeakValueDictionary
 
+from ftray.ownership.backpressure import Backpressure
 from ftray.ownership.siblings import ASKING_MAX, HELD_TASKS_MAX, Siblings, covers
-from ftray.ownership.task_states import QUEUED, SENT, SETTLING, TAKEN
+from ftray.ownership.task_queue import TaskQueue
+from ftray.ownership.task_states import QUEUED, SENT, SETTLING, TAKEN, THROTTLED
 from ftray.ownership.task_table import TaskTable
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
@@ -109,17 +111,18 @@ class Lease:
         """What it holds now, if other classes may share it: its node can shrink it."""
 
 
-class ClassQueue:
+class ClassQueue(TaskQueue):
     """Tasks with the same requirements, and the leases that serve them."""
 
     __slots__ = (
-        "__weakref__", "base", "cancelled", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
-        "group_removed", "leases", "name", "paused", "prefer", "queue", "resources", "retriable", "room",
-        "sent_want", "speculative", "spread", "want", "want_extra", "want_max", "where",
-        "siblings", "workers_max", "heap_bytes", "priority",
+        "__weakref__", "base", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
+        "group_removed", "heap_bytes", "leases", "name", "paused", "prefer", "priority", "resources", "retriable",
+        "room", "sent_want", "siblings", "speculative", "spread", "want", "want_extra", "want_max", "where",
+        "workers_max",
     )  # fmt: skip
 
     def __init__(self, class_id: int, resources: Mapping[str, float], name: str, retriable: bool = True) -> None:
+        super().__init__()
         self.class_id = class_id
         self.resources = dict(resources)
         self.name = name
@@ -151,9 +154,6 @@ class ClassQueue:
         """For a retry variant: the nodes that had no space for them."""
         self.paused: tuple[tuple[bytes, ...], tuple[bytes, ...]] = ((), ())
         """Nodes to stay away from: for all tasks of the family, and for retries (`node_failures.py`)."""
-        self.queue: deque[TaskRecord] = deque()
-        self.cancelled = 0
-        """How many queued tasks are cancelled."""
         self.leases: dict[int, Lease] = {}
         self.room: deque[Lease] = deque()
         self.want_max = 0
@@ -167,6 +167,15 @@ class ClassQueue:
         """The last `want` sent to the raylet."""
         self.declared = False
         self.siblings: Siblings[ClassQueue] | None = None
+
+    advances = True
+    """As for an actor's calls: no task of a class holds back another."""
+
+    def has_backlog(self, ready: int) -> bool:
+        return bool(self.queue)
+
+    def has(self, task: TaskRecord) -> bool:
+        return task.state is QUEUED and task.cls is self
 
     @property
     def family(self) -> ClassQueue:
@@ -184,6 +193,7 @@ class TaskDispatcher:
         self, tasks: TaskTable, want_max: int, depth_max: int, pipeline_work_us: float, tick_us: float = 20_000.0
     ) -> None:
         self.tasks = tasks
+        self.pressure = Backpressure(tasks)
         self.tick_us = tick_us
         self.want_max = want_max
         self.depth_max = depth_max
@@ -326,12 +336,12 @@ class TaskDispatcher:
     def enqueue_new(self, task: TaskRecord) -> None:
         """Like `enqueue`, but its demand may be held back. The caller makes sure that a tick follows."""
         cls = task.cls
-        siblings = None if task.function.heap_bytes else cls.siblings
-        if cls.want or siblings is None or not siblings.is_active or cls.leases or len(cls.queue) >= HELD_TASKS_MAX:
+        siblings = None if task.function.heap_bytes or task.priority or cls.priority else cls.siblings
+        if cls.want or siblings is None or not siblings.is_active or cls.leases or cls.size >= HELD_TASKS_MAX:
             self.enqueue(task)
             return
         self.tasks.move(task, QUEUED)
-        cls.queue.append(task)
+        cls.add(task, (0.0, task.wave))
         self.by_id[cls.class_id] = cls
         siblings.hold(cls)
         self._holding[siblings] = None
@@ -357,6 +367,7 @@ class TaskDispatcher:
         return (
             0 <= function.mean_us < self.pipeline_work_us
             and not (task.attempt or task.rerun or task.original or function.speculative or function.max_calls)
+            and not function.output_bytes
             and not any(task.cls.paused)
         )
 
@@ -371,10 +382,9 @@ class TaskDispatcher:
                     break
             else:
                 return
-            cls.queue.popleft()
-            self._skip_cancelled(cls)
+            self.tasks.move(cls.pop(), SENT)
+            cls.settle()
             siblings.moved = True
-            self.tasks.move(task, SENT)
             inflight[task.task_id] = task
             task.expect_us = task.function.mean_us + OVERHEAD_US
             lease.load_us += task.expect_us
@@ -413,9 +423,11 @@ class TaskDispatcher:
     def try_push(self, task: TaskRecord) -> Lease | None:
         """The common case of `enqueue`: a lease with an open channel has room. Returns it, and the caller sends the
         task. Returns None, and does nothing, in any other case."""
-        cls = task.cls
-        room, mean_us = cls.room, task.function.mean_us
-        if cls.queue or not room or task.solo or mean_us < 0 or task.function.heap_bytes:
+        cls, function = task.cls, task.function
+        room, mean_us = cls.room, function.mean_us
+        if cls.queue or not room or task.solo or mean_us < 0:
+            return None
+        if function.heap_bytes or function.output_bytes or task.priority != cls.priority:
             return None
         lease: Lease = room[0]
         inflight, link = lease.inflight, lease.link
@@ -440,7 +452,11 @@ class TaskDispatcher:
             task.cls = self.with_heap(task.cls, task.function.heap_bytes)
         cls = task.cls
         self.tasks.move(task, QUEUED)
-        cls.queue.append(task)
+        if task.wave or task.priority or cls.priority or cls.irregular:
+            cls.add(task, (task.priority, task.wave))
+            self._report_priority(cls)
+        else:
+            cls.queue.append(task)
         if cls.room:
             self.pump(cls)
         if cls.queue:
@@ -448,34 +464,58 @@ class TaskDispatcher:
 
     def enqueue_first(self, task: TaskRecord) -> None:
         """A backup, whose task has already waited its turn."""
-        cls = task.cls
-        self.tasks.move(task, QUEUED)
-        cls.queue.appendleft(task)
-        self.pump(cls)
-        if cls.queue:
-            self._raise_demand(cls)
+        self._serve([self._put_first(task)])
 
     def requeue(self, tasks: Iterable[TaskRecord]) -> None:
         """Puts returned tasks at the front, in order, except cancelled ones."""
-        touched: dict[int, ClassQueue] = {}
+        touched: dict[ClassQueue, None] = {}
         for task in reversed(list(tasks)):
             if task.cancelled or task.original is not None:
                 self.ended.append(task)
-                continue
-            self.tasks.move(task, QUEUED)
-            task.cls = self.with_heap(task.cls, task.function.heap_bytes)
-            task.cls.queue.appendleft(task)
-            touched[task.cls.class_id] = task.cls
-        for cls in touched.values():
+            else:
+                task.cls = self.with_heap(task.cls, task.function.heap_bytes)
+                touched[self._put_first(task)] = None
+        self._serve(touched)
+
+    def _put_first(self, task: TaskRecord) -> ClassQueue:
+        cls: ClassQueue = task.cls
+        self.tasks.move(task, QUEUED)
+        cls.add(task, (task.priority, cls.rank[1]), first=True)
+        return cls
+
+    def promote(self, task: TaskRecord, wave: int) -> None:
+        """Moves a task into this wave, if it waits for its turn."""
+        if task.state is THROTTLED:
+            self.pressure.throttled[task.cls].promote(task, (task.priority, wave))
+        elif task.state is QUEUED and task.actor is None:
+            task.cls.promote(task, (task.priority, wave))
+
+    def release_throttled(self) -> None:
+        touched: dict[ClassQueue, None] = {}
+        for task, (priority, wave) in self.pressure.release():
+            task.cls.add(task, (priority, max(wave, 1)))  # before the tasks that were submitted since
+            touched[task.cls] = None
+        self._serve(touched)
+
+    def _serve(self, classes: Iterable[ClassQueue]) -> None:
+        for cls in classes:
+            self._report_priority(cls)
             self.pump(cls)
             if cls.queue:
                 self._raise_demand(cls)
+
+    def _report_priority(self, cls: ClassQueue) -> None:
+        """The demand has the priority of the next task. A rise is sent at once."""
+        if cls.queue and cls.rank[0] != cls.priority:
+            self.by_id[cls.class_id] = cls
+            (self.demands if cls.rank[0] > cls.priority else self.lagging)[cls.class_id] = cls
+            cls.priority = cls.rank[0]
 
     def _raise_demand(self, cls: ClassQueue) -> None:
         """Raises the demand when the queue has outgrown it. Only doublings are sent at once, so a burst needs few
         messages. The rest is sent when the caller blocks, or at the next tick.
         """
-        need = len(cls.queue) - cls.cancelled + len(cls.leases)
+        need = len(cls.queue) + cls.extra + len(cls.leases)
         if need > cls.want_max + cls.want_extra:
             need = cls.want_max + cls.want_extra
         if need > cls.want:
@@ -492,7 +532,6 @@ class TaskDispatcher:
         """Pushes as many tasks as the class's leases can take."""
         queue, room, pushes = cls.queue, cls.room, self.pushes
         depth, work_us = self.depth_max, self.pipeline_work_us
-        cancelled = cls.cancelled
         passed = 0
         while queue and room:
             lease = room[0]
@@ -505,6 +544,12 @@ class TaskDispatcher:
             if lease.only is not None and task.function is not lease.only:
                 self.close(lease)
                 continue
+            function = task.function
+            if function.output_bytes and not self.pressure.admits(task, cls.rank):
+                self.pressure.throttle(queue.popleft(), cls.rank)
+                queue = self._settle(cls)
+                self.lower_demand(cls, self.lagging)
+                continue
             if task.solo:
                 if inflight:
                     passed += 1
@@ -513,13 +558,12 @@ class TaskDispatcher:
                     room.rotate(-1)
                     continue
                 lease.solo = True
-            queue.popleft()
-            if cancelled:
-                cancelled = self._skip_cancelled(cls)
+            self.tasks.move(queue.popleft(), SENT)
+            if cls.irregular:
+                queue = self._settle(cls)
             passed = 0
-            self.tasks.move(task, SENT)
             inflight[task.task_id] = task
-            mean_us = task.function.mean_us
+            mean_us = function.mean_us
             expect_us = task.expect_us = work_us if mean_us < 0 else mean_us + OVERHEAD_US
             lease.load_us += expect_us
             pushes.append((lease, task))
@@ -529,13 +573,10 @@ class TaskDispatcher:
             elif len(room) > 1:
                 room.rotate(-1)
 
-    def _skip_cancelled(self, cls: ClassQueue) -> int:
-        """Drops cancelled tasks from the front of a queue; returns how many are left behind it."""
-        queue = cls.queue
-        while queue and queue[0].cancelled:
-            queue.popleft()
-            cls.cancelled -= 1
-        return cls.cancelled
+    def _settle(self, cls: ClassQueue) -> deque[TaskRecord]:
+        cls.settle()
+        self._report_priority(cls)
+        return cls.queue
 
     # --- cancelling --------------------------------------------------------------------------------------------------
 
@@ -548,22 +589,20 @@ class TaskDispatcher:
         return None
 
     def cancel_queued(self, task: TaskRecord) -> None:
-        """Cancels a queued task and lowers the demand."""
-        cls: ClassQueue = task.cls
+        """Cancels a queued or throttled task, and lowers the demand."""
+        cls, was_throttled = task.cls, task.state is THROTTLED
         self.tasks.move(task, TAKEN)
         task.cancelled = True
-        cls.cancelled += 1
-        self._skip_cancelled(cls)
-        if cls.cancelled > 32 and cls.cancelled * 2 > len(cls.queue):
-            live = [each for each in cls.queue if not each.cancelled]
-            cls.queue.clear()
-            cls.queue.extend(live)
-            cls.cancelled = 0
-        self.lower_demand(cls, self.lagging)
+        if was_throttled:
+            self.pressure.on_left(cls)
+        else:
+            cls.on_left()
+            self._report_priority(cls)
+            self.lower_demand(cls, self.lagging)
 
     def lower_demand(self, cls: ClassQueue, due: dict[int, ClassQueue]) -> None:
         """Lowers the demand to what is held and queued. `due` is `demands` or `lagging`."""
-        want = min(len(cls.queue) - cls.cancelled + len(cls.leases), cls.want_max + cls.want_extra)
+        want = min(cls.size + len(cls.leases), cls.want_max + cls.want_extra)
         if want < cls.want:
             cls.want = want
             due[cls.class_id] = cls
@@ -588,9 +627,9 @@ class TaskDispatcher:
 
     # --- replies -----------------------------------------------------------------------------------------------------
 
-    def done(self, lease: Lease, task_id: bytes, work_us: int) -> TaskRecord | None:
+    def done(self, lease: Lease, task_id: bytes, work_us: int, refills: bool = True) -> TaskRecord | None:
         """A reply arrived; returns its task, or None for one that this lease does not run. A negative `work_us` is not
-        counted in the function's mean time."""
+        counted in the function's mean time. Unless it `refills`, the caller must call `refill`."""
         task = lease.inflight.pop(task_id, None)
         if task is None:
             return None
@@ -614,12 +653,16 @@ class TaskDispatcher:
             if (depth := len(lease.inflight)) < REFILL_FROM or not depth % REFILL:
                 lease.has_free_slot = True
                 cls.room.append(lease)
+        if refills and ((cls.queue and cls.room) or self._holding):
+            self.refill(lease)
+        return task
+
+    def refill(self, lease: Lease) -> None:
+        cls = lease.cls
         if cls.queue:
-            if cls.room:
-                self.pump(cls)
+            self.pump(cls)
         elif cls.siblings in self._holding:
             self._serve_siblings(lease, cls.siblings)
-        return task
 
     def prefer(self, lease: Lease) -> None:
         """Gives an idle lease the next task, which may take the result that its worker has just stored."""
@@ -738,7 +781,7 @@ class TaskDispatcher:
         cls = lease.cls
         if not cls.leases:
             cls.want_extra = 0
-        want = min(len(cls.leases) + len(cls.queue) - cls.cancelled, cls.want_max + cls.want_extra)
+        want = min(len(cls.leases) + cls.size, cls.want_max + cls.want_extra)
         if want != cls.want:
             cls.want = want
             self.demands[cls.class_id] = cls
@@ -814,21 +857,20 @@ class TaskDispatcher:
                 lease.idle_ticks += 1
                 if lease.idle_ticks > linger_ticks:
                     self.give_back(lease)
+        self.pressure.tick(self.tick_us)
         for siblings in list(self._holding):
             for _ in range(siblings.tick()):
                 self._release(siblings, siblings.oldest())
             if siblings.oldest() is None and not siblings.asking():
                 del self._holding[siblings]
-        return bool(self.leases) or any(siblings.oldest() for siblings in self._holding)
+        return bool(self.leases or self.pressure.throttled) or any(siblings.oldest() for siblings in self._holding)
 
     def withdraw(self, class_id: int) -> list[TaskRecord]:
         """Removes the queued tasks and the demand of an infeasible class."""
         cls = self.by_id.get(class_id)
         if cls is None:
             return []
-        tasks = self._taken([task for task in cls.queue if not task.cancelled])
-        cls.queue.clear()
-        cls.cancelled = 0
+        tasks = self._taken(cls.take_out(lambda task: True) + self.pressure.withdraw(cls))
         cls.want = len(cls.leases)
         self.demands[class_id] = cls
         return tasks
@@ -837,15 +879,8 @@ class TaskDispatcher:
         """Removes the queued tasks that match `lacks`, and their demand. Scans all queues."""
         taken: list[TaskRecord] = []
         for cls in list(self.by_id.values()):
-            kept: list[TaskRecord] = []
-            before = len(taken)
-            for task in cls.queue:
-                if not task.cancelled:
-                    (taken if lacks(task) else kept).append(task)
-            if len(taken) == before:
-                continue
-            cls.queue.clear()
-            cls.queue.extend(kept)
-            cls.cancelled = 0
-            self.lower_demand(cls, self.lagging)
+            if found := cls.take_out(lacks):
+                taken += found
+                self._report_priority(cls)
+                self.lower_demand(cls, self.lagging)
         return self._taken(taken)

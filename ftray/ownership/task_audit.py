@@ -10,7 +10,19 @@ from collections.abc import Iterable, Iterator, Mapping
 from ftray.ownership.backups import Race
 from ftray.ownership.calls import ActorCalls
 from ftray.ownership.dispatch import TaskDispatcher
-from ftray.ownership.task_states import DEFERRED, ENDED, PAUSED, QUEUED, RACING, RETURNED, SENT, WAITING, TaskState
+from ftray.ownership.task_queue import TaskQueue
+from ftray.ownership.task_states import (
+    DEFERRED,
+    ENDED,
+    PAUSED,
+    QUEUED,
+    RACING,
+    RETURNED,
+    SENT,
+    THROTTLED,
+    WAITING,
+    TaskState,
+)
 from ftray.ownership.tasks import TaskRecord
 
 _PARKED = (DEFERRED, PAUSED, RETURNED)
@@ -33,6 +45,8 @@ def check_tasks(dispatcher: TaskDispatcher, races: Mapping[bytes, Race], actors:
             _require(task.deps_left > 0, task, "lacks no argument")
         else:
             _require(task in placed, task, "is nowhere")
+    for task in dispatcher.pressure.counted:
+        _require(task.state is not ENDED, task, "still counts for backpressure")
     records = (*table.by_id.values(), *(race.queued for race in races.values() if race.queued is not None))
     waiting = sum(task.state is WAITING for task in records)
     if waiting > table.waiting:  # A withdrawn attempt counts until its arguments are ready.
@@ -46,7 +60,9 @@ def _places(
     for lease in dispatcher.leases.values():
         yield from ((task, SENT, "flight on a lease") for task in lease.inflight.values())
     for cls in dispatcher.by_id.values():
-        yield from ((task, QUEUED, "the queue of its class") for task in cls.queue if not task.cancelled)
+        yield from ((task, QUEUED, "the queue of its class") for task in _tasks_in(cls))
+    for waiting in dispatcher.pressure.throttled.values():
+        yield from ((task, THROTTLED, "the throttled tasks of its class") for task in _tasks_in(waiting))
     yield from ((race.task, RACING, "a race") for race in races.values())
     for calls in actors:
         yield from ((task, SENT, "flight at its actor") for task in calls.inflight.values())
@@ -55,6 +71,13 @@ def _places(
         yield from ((task, WAITING if task.deps_left else QUEUED, "the queue of its actor") for task in live)
         if len(queued) - len(live) != calls.taken_out:
             raise AssertionError(f"the calls that were taken out of the queue of {calls.name} are miscounted")
+
+
+def _tasks_in(queue: TaskQueue) -> list[TaskRecord]:
+    tasks = [task for _, task in queue.ranked()]
+    if len(tasks) != queue.size or (queue.queue and not queue.has(queue.queue[0])):
+        raise AssertionError(f"a queue of {len(tasks)} tasks counts {queue.size}, or begins with a stale entry")
+    return tasks
 
 
 def _require(holds: bool, task: TaskRecord, problem: str) -> None:

@@ -21,6 +21,8 @@ class TaskState(enum.IntEnum):
     """`deps_left` of its arguments are pending."""
     QUEUED = enum.auto()
     """In the queue of its scheduling class or its actor."""
+    THROTTLED = enum.auto()
+    """It waits until stored results have been read (`backpressure.py`)."""
     SENT = enum.auto()
     """In flight on a lease, or at its actor."""
     RACING = enum.auto()
@@ -41,6 +43,7 @@ NEW: TaskState = TaskState.NEW
 DEFERRED: TaskState = TaskState.DEFERRED
 WAITING: TaskState = TaskState.WAITING
 QUEUED: TaskState = TaskState.QUEUED
+THROTTLED: TaskState = TaskState.THROTTLED
 SENT: TaskState = TaskState.SENT
 RACING: TaskState = TaskState.RACING
 PAUSED: TaskState = TaskState.PAUSED
@@ -62,7 +65,8 @@ TRANSITIONS: Final[dict[TaskState, dict[TaskState, str]]] = {
     },
     DEFERRED: {TAKEN: "must run", ENDED: "result reused, or cancelled"},
     WAITING: {TAKEN: "wait over, or removed", QUEUED: "a call's arguments ready", ENDED: "cancelled"},
-    QUEUED: {SENT: "pushed", TAKEN: "removed"},
+    QUEUED: {SENT: "pushed", THROTTLED: "the store is full", TAKEN: "removed"},
+    THROTTLED: {QUEUED: "results were read, or cannot be", TAKEN: "removed"},
     SENT: {SETTLING: "reply, or worker lost", TAKEN: "not started", RACING: "backup"},
     RACING: {SENT: "one attempt left", SETTLING: "decisive attempt over"},
     PAUSED: {SETTLING: "cause known, or pause over", ENDED: "failed or cancelled"},

@@ -67,7 +67,7 @@ class TaskTable:
             del self.by_id[task.task_id]
 
     def park(self, task: TaskRecord, state: TaskState, reason: str) -> None:
-        """For DEFERRED, PAUSED and RETURNED, which no queue holds. `reason` says what the task waits for."""
+        """For DEFERRED, THROTTLED, PAUSED and RETURNED. `reason` says what the task waits for."""
         if task.state is not state:
             self.move(task, state)
         task.reason = reason

@@ -21,7 +21,7 @@ class FunctionInfo:
 
     __slots__ = (
         "copies", "function_id", "given", "labels", "max_calls", "mean_us", "name", "own_name", "place",
-        "speculative", "timeout_s", "heap_bytes",
+        "speculative", "timeout_s", "heap_bytes", "output_bytes",
     )  # fmt: skip
 
     def __init__(self, function_id: bytes, name: str, given: str = "") -> None:
@@ -44,6 +44,8 @@ class FunctionInfo:
         """From the option `_labels`. They stay with the owner."""
         self.mean_us = -1.0
         """Running mean of its measured time; negative until it has been measured."""
+        self.output_bytes = 0
+        """Running mean of the size of a task's stored results; 0 if it has none."""
         self.heap_bytes = 0
         """The memory that its tasks are admitted by; 0 if they need too little to matter."""
 
@@ -75,6 +77,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     parent_id: bytes = b""
     """The task that submitted it, if any."""
     created_s: float = 0.0
+    priority: float = 0.0
     last_run: tuple[Any, int | None] | None = None
     """For the task log: the lease or site of the attempt that has just failed, and its run time in microseconds."""
     attempt: int = 0
@@ -109,13 +112,16 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     state: TaskState = NEW
     """Only `TaskTable` changes it."""
     reason: str = ""
-    """What it waits for while it is DEFERRED, PAUSED or RETURNED."""
+    """What it waits for while it is DEFERRED, THROTTLED, PAUSED or RETURNED."""
+    pursued: bool = False
+    """Stored results wait for it, and have had its unstarted inputs promoted (`order.py`)."""
+    wave: int = 0
 
     def for_lineage(self, holds: tuple[bytes, ...]) -> TaskRecord:
         """A copy with the arguments, budgets and attempt numbers, but without the state of this run."""
         copy = msgspec.structs.replace(
             self, holds=holds, deps_left=0, original=None, pushed=False, cancelled=False, last_run=None, state=NEW,
-            reason="",
+            reason="", pursued=False, wave=0,
         )  # fmt: skip
         if self.saved_retries is not None:
             (copy.retries_left, copy.node_retries_left), copy.saved_retries = self.saved_retries, None

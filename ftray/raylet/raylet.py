@@ -85,7 +85,14 @@ from ftray.wire.handshake import ROLE_CLIENT, ROLE_RAYLET, ROLE_STATE_REPLICA, R
 from ftray.wire.head_messages import GcsLoads
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Handler, Link, Reactor
-from ftray.wire.store_messages import CountNodes, KeepCopies, MoveResult, PrefetchObjects, ReplicateObjects
+from ftray.wire.store_messages import (
+    CountNodes,
+    KeepCopies,
+    MoveResult,
+    PrefetchObjects,
+    ReplicateObjects,
+    TasksThrottled,
+)
 
 log = logging.getLogger("ftray.raylet")
 
@@ -255,6 +262,7 @@ class Raylet:
         local.register(CountNodes, self.replicas.on_count)
         local.register(MoveResult, self.result_moves.on_move)
         local.register(m.FindCopies, pulls.find)
+        local.register(TasksThrottled, Client.on_throttled)
         local.register(ReplicateObjects, pulls.fetch_spares)
         local.register(PrefetchObjects, self.prefetches.on_request)
         local.register(m.ObjectsMovedAck, relay.on_move_seen)

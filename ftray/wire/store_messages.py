@@ -141,6 +141,15 @@ class StorePressure(Message, tag=55):
     request: int
 
 
+THROTTLED_REASON = "waits until results that fill the object store have been read"
+
+
+class TasksThrottled(Message, tag=252):
+    """From an owner, for status: the functions whose tasks it holds back (`ownership/backpressure.py`)."""
+
+    names: tuple[str, ...]
+
+
 class FindCopies(Message, tag=110):
     """From the owner: these objects cannot be read at their known location. Answered by `CopiesFound`."""
 
@@ -260,5 +269,5 @@ StoreMessage = (
     | ObjectsPinned | StorePressure | FindCopies | CopiesFound | FileDamaged | OpenStore | ObjectsMoved
     | ObjectsMovedAck
     | PrefetchObjects | ObjectsPrefetched | ReplicateObjects | KeepCopies | CopiesKept | CountNodes | NodesCounted
-    | MoveResult | ResultMoved
+    | MoveResult | ResultMoved | TasksThrottled
 )  # fmt: skip

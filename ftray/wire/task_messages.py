@@ -98,6 +98,8 @@ class TaskReturns(Message, tag=5):
     """The worker exits after this reply (`max_calls`)."""
     yielded: Count = 0
     """How many items a generator has yielded in all."""
+    store_bytes: Count = 0
+    """The capacity of the store that has its stored returns."""
 
 
 class TaskFailed(Message, tag=6):

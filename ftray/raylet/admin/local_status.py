@@ -18,6 +18,7 @@ from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.bundles import BundleToken
+from ftray.wire.store_messages import THROTTLED_REASON
 
 
 class LocalStatus:
@@ -33,6 +34,7 @@ class LocalStatus:
     def snapshot(self, running: dict[bytes, str]) -> dict[str, Any]:
         """This node's own status, with the tasks that its workers reported in `running`."""
         info, scheduler = self._info, self._leases.scheduler
+        throttled = sorted({name for client in self._clients.by_id.values() for name in client.throttled})
         return {
             "node": {
                 "node_id": info.node_id.hex(),
@@ -78,7 +80,7 @@ class LocalStatus:
                 }
                 for (client_id, class_id), text in self._leases.infeasible.items()
             ],
-            "waiting_tasks": self._demand.awaiting(),
+            "waiting_tasks": [*self._demand.awaiting(), *({"name": x, "reason": THROTTLED_REASON} for x in throttled)],
             "actors": [
                 {
                     "actor_id": actor.actor_id.hex(),

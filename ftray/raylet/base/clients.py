@@ -14,6 +14,7 @@ import msgspec
 
 from ftray import system
 from ftray.wire.messages import Message, RegisterClient
+from ftray.wire.store_messages import TasksThrottled
 
 JOBS_KEPT = 1_000
 
@@ -55,7 +56,7 @@ class Client:
     __slots__ = (
         "class_names", "driver", "endpoint", "entrypoint", "exit_code", "exit_reason", "gone", "job_id", "kill_cause",
         "lease_id", "link", "log_to_driver", "node_id", "not_retriable", "pid", "running", "sealed", "since_ms",
-        "spread", "started_s", "worker_id", "generation",
+        "spread", "started_s", "worker_id", "generation", "throttled",
     )  # fmt: skip
 
     def __init__(self, link: ClientLink, hello: RegisterClient, node_id: bytes = b"") -> None:
@@ -89,6 +90,11 @@ class Client:
         """Scheduling classes whose tasks are spread over nodes, with one lease per task."""
         self.not_retriable: set[int] = set()
         """Scheduling classes whose tasks cannot be retried."""
+        self.throttled: tuple[str, ...] = ()
+        """The functions whose tasks it holds back."""
+
+    def on_throttled(self, message: TasksThrottled) -> None:
+        self.throttled = message.names
 
 
 class Clients:

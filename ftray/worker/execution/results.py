@@ -146,7 +146,8 @@ class ResultWriter:
         packed.clear()
         serialized = None  # type: ignore[assignment]
         work_us = int((system.perf_counter() - started) * 1e6)
-        reply = TaskReturns(message.task_id, work_us, tuple(values), exits=state.last_task)
+        store_bytes = 0 if self._objects.arena is None else self._objects.arena.size_bytes
+        reply = TaskReturns(message.task_id, work_us, tuple(values), exits=state.last_task, store_bytes=store_bytes)
         self._replies.send(link, message, reply, b"".join(parts), held)
 
     def fail(self, link: Link, message: Push, error: BaseException, started: float, held: bool, name: str) -> None:

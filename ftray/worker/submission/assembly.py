@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ftray.ownership.dispatch import Lease, TaskDispatcher
+from ftray.ownership.order import TaskOrder
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.retries import Retries
 from ftray.ownership.task_table import TaskTable
@@ -100,9 +101,10 @@ class Submission:
         self.streams = streams = streams_type(runtime, objects, borrowing, peers, callbacks, logic)
         log = TaskLog(runtime, raylet)
         self.task_manager = tasks = TaskManager(
-            runtime, objects, borrowing, dispatcher, streams, logic, recovery, history, log
+            runtime, objects, borrowing, dispatcher, streams, logic, recovery, history, log, dispatch
         )
-        resolver = DependencyResolver(runtime, objects, streams, tasks, logic, recovery)
+        self.order = TaskOrder(dispatcher, runtime.entries)
+        resolver = DependencyResolver(runtime, objects, streams, tasks, logic, recovery, self.order)
         self.groups = groups = GroupWatcher(
             runtime, gcs, dispatcher, tasks, lambda cls: self.leases.on_group_created(cls), dispatch
         )

@@ -13,7 +13,7 @@ from ftray.ids import GROUP_READY_SUFFIX, PUT_INDEX, RETURN_INDEX, children_pref
 from ftray.ownership.calls import ActorCalls
 from ftray.ownership.objects import PENDING
 from ftray.ownership.references import Entry
-from ftray.ownership.task_states import QUEUED, RACING, SENT
+from ftray.ownership.task_states import QUEUED, RACING, SENT, THROTTLED
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import CancelObject, CancelTask
 from ftray.worker.rpc.peers import Peers
@@ -129,7 +129,7 @@ class TaskCanceller:
             return
         if calls is not None:
             calls.take_out(task)
-        elif task.state is QUEUED:
+        elif task.state in (QUEUED, THROTTLED):
             self._submitter.dispatcher.cancel_queued(task)
         task.cancelled = True
         self._tasks.fail(task, None)

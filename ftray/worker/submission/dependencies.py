@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ftray.ownership.objects import FAILED, PENDING
+from ftray.ownership.objects import FAILED, IN_STORE, PENDING
+from ftray.ownership.order import TaskOrder
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import Entry
 from ftray.ownership.task_states import WAITING
@@ -34,31 +35,37 @@ OnResolved = Callable[[TaskRecord, Entry | None], None]
 class DependencyWaiter:
     """Counts down a task's dependencies. A failed one ends the wait."""
 
-    __slots__ = ("entries", "on_resolved", "task")
+    __slots__ = ("on_resolved", "resolver", "task")
 
-    def __init__(self, entries: dict[bytes, Entry], task: TaskRecord, on_resolved: OnResolved) -> None:
-        self.entries = entries
+    def __init__(self, resolver: DependencyResolver, task: TaskRecord, on_resolved: OnResolved) -> None:
+        self.resolver = resolver
         self.task = task
         self.on_resolved = on_resolved
 
     def ready(self, object_id: bytes, entry: Entry) -> None:
         task = self.task
         task.deps_left -= 1
-        if task.state is not WAITING or (task.deps_left and entry.state is not FAILED):
+        if task.state is not WAITING:
             return
-        entries, failed = self.entries, None
+        if entry.state is IN_STORE:
+            self.resolver.order.on_stored(task, object_id)
+        if task.deps_left and entry.state is not FAILED:
+            return
+        entries, failed = self.resolver.entries, None
         for _, dependency_id in task.deps:
             found = entries.get(dependency_id)
             if found is not None and found.state is FAILED:
                 failed = found
                 break
+        else:
+            self.resolver.on_ready(task, True)
         self.on_resolved(task, failed)
 
 
 class DependencyResolver:
     def __init__(
         self, runtime: Runtime, objects: ObjectAccess, streams: StreamManager, tasks: TaskManager,
-        reconstruction: Reconstruction, recovery: Recovery,
+        reconstruction: Reconstruction, recovery: Recovery, order: TaskOrder,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._objects = objects
@@ -66,20 +73,34 @@ class DependencyResolver:
         self._tasks = tasks
         self._reconstruction = reconstruction
         self._recovery = recovery
-        self.entries = runtime.entries
+        self.entries, self.order = runtime.entries, order
 
     def wait(self, task: TaskRecord, on_resolved: OnResolved) -> bool:
         """Registers `on_resolved` for the pending dependencies, which `task.deps_left` counts. If one has failed
         already, fails the task and returns False."""
         if self._reconstruction.stranded:
             self._recovery.on_arguments_needed(task)
-        waiter = DependencyWaiter(self.entries, task, on_resolved)
+        waiter = DependencyWaiter(self, task, on_resolved)
         task.deps_left, failed = self._objects.add_waiter_to_all([object_id for _, object_id in task.deps], waiter)
         if task.deps_left:
             self._tasks.table.move(task, WAITING)
+            if task.deps_left < len(task.deps):
+                self.order.on_waiting(task)
         elif failed is not None:
             self._tasks.fail_for_argument(task, failed)
+        else:
+            self.on_ready(task, False)
         return failed is None
+
+    def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
+        entries = self.entries
+        for _, object_id in task.deps:
+            if entries[object_id].state is IN_STORE:
+                break
+        else:
+            if not task.pursued:
+                return
+        self.order.on_ready(task, has_waited)
 
     def has_lost_argument(self, task: TaskRecord) -> bool:
         """Whether an argument was lost after it had been ready."""

@@ -47,6 +47,7 @@ class TaskManager:
     def __init__(
         self, runtime: Runtime, objects: ObjectAccess, borrowing: Borrowing, dispatcher: TaskDispatcher,
         streams: StreamManager, reconstruction: Reconstruction, recovery: Recovery, history: OwnerHistory, log: TaskLog,
+        dispatch: Callable[[], None],
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._objects = objects
@@ -58,6 +59,7 @@ class TaskManager:
         self.log = log
         self.checkpoints: CheckpointedTasks | None = None
         self.table = dispatcher.tasks
+        self._pressure, self._counted, self._dispatch = dispatcher.pressure, dispatcher.pressure.counted, dispatch
         self.backups = Backups(dispatcher, self.yields)
         self._held: HeldResults[TaskRecord, Callable[[], None]] = HeldResults(self._finish_held)
         self.oom_kills: dict[bytes, int] = {}
@@ -77,6 +79,9 @@ class TaskManager:
         entry = runtime.entries.get(object_id)
         if entry is not None and entry.state is PENDING:
             runtime.states.resolve(object_id, entry, payload)
+        if self._counted:
+            self._pressure.on_returned(task, 0)
+            self._uncount(task)
         if task.last_attempt or runtime.outbox is not None:
             if task.attempt:
                 self._recovery.on_ended(task)
@@ -197,6 +202,9 @@ class TaskManager:
 
     def finish(self, task: TaskRecord, message: TaskReturns, payload: Any, worker_id: bytes, endpoint: str) -> None:
         """Records a task's returns, takes over the references in them, and releases its arguments."""
+        stored = [value for value in message.returns if value.kind == kinds.IN_STORE]
+        node_id = stored[0].node_id if stored else b""
+        self._pressure.on_returned(task, sum([value.size for value in stored]), node_id, message.store_bytes)
         if self.checkpoints is not None and self.checkpoints.holds_back(task, message, payload):
             return
         if self._runtime.observer is not None:
@@ -305,6 +313,8 @@ class TaskManager:
 
     def release(self, task: TaskRecord) -> None:
         """Releases what a finished or failed task holds."""
+        if self._counted:
+            self._uncount(task)
         if self._runtime.outbox is not None and not task.rerun:
             self._runtime.outbox.on_ended(task.task_id)
         if self.oom_kills:
@@ -320,3 +330,7 @@ class TaskManager:
             self._runtime.table.remove_submitted(holds)
         if self._runtime.table.effects:
             self._runtime.run_effects()
+
+    def _uncount(self, task: TaskRecord) -> None:
+        if self._pressure.on_ended(task):
+            self._runtime.reactor.call_later(0, self._dispatch)

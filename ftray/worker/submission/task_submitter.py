@@ -41,6 +41,7 @@ from ftray.wire.messages import (
 )
 from ftray.wire.node_messages import AvoidNode
 from ftray.wire.reactor import Link
+from ftray.wire.store_messages import TasksThrottled
 from ftray.wire.task_messages import TaskClock, TimedPush, UntimedPush
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.call_sites import note_site
@@ -98,7 +99,9 @@ class TaskSubmitter:
         self._on_finished = tasks.log.on_finished
         self._reconstruction = reconstruction
         self._recovery = recovery
-        self._resolver = resolver
+        self._resolver, self._order = resolver, resolver.order
+        self._throttled_names: tuple[str, ...] = ()
+        """As last reported to the raylet."""
         self._leases = leases
         self.attempts, self.copied, self.timeouts = attempts, copied, timeouts
         self._held, self._on_lease_lost = copied.leases, on_lease_lost
@@ -349,6 +352,10 @@ class TaskSubmitter:
     def dispatch(self) -> None:
         """Carries out everything that the dispatcher has decided."""
         dispatcher = self.dispatcher
+        if self._order.lacking:
+            self._order.pursue()
+        if dispatcher.pressure.throttled:
+            dispatcher.release_throttled()
         if dispatcher.ended:
             ended, dispatcher.ended = dispatcher.ended, []
             for task in ended:
@@ -373,10 +380,19 @@ class TaskSubmitter:
             self.backups.on_straggler(*self.dispatcher.stragglers.pop())
         if self._watched:
             busy |= self._tick_node_failures()
+        self._order.tick()
         self.dispatch()
+        if self._throttled_names or self.dispatcher.pressure.throttled:
+            self._report_throttled()
         if self.dispatcher.lagging:
             self._leases.send()
         return busy or self.table.waiting > 0
+
+    def _report_throttled(self) -> None:
+        names, link = self.dispatcher.pressure.throttled_names(), self._raylet.report_link
+        if names != self._throttled_names and link is not None:
+            link.send(TasksThrottled(names))
+        self._throttled_names = names
 
     def _tick_node_failures(self) -> bool:
         nodes = self._retries.nodes
@@ -478,7 +494,7 @@ class TaskSubmitter:
         if message.exits:
             task = self._on_exiting(lease, message.task_id)
         else:
-            task = self.dispatcher.done(lease, message.task_id, message.work_us)
+            task = self.dispatcher.done(lease, message.task_id, message.work_us, refills=False)
             self.dispatcher.prefer(lease)
         if task is not None and (task.original is not None or self._watched):
             task = self._on_returned(lease, task, message)
@@ -486,6 +502,8 @@ class TaskSubmitter:
             if not task.cancelled:
                 self._on_finished(task, lease if task.cls is lease.cls else lease_site(lease, task), message.work_us)
             self._tasks.finish(task, message, payload, lease.worker_id, lease.endpoint)
+        self._order.pursue()
+        self.dispatcher.refill(lease)  # only now, since its results decide which task is next
         self.dispatch()
 
     def _on_failed(self, lease: Lease, message: TaskFailed, payload: bytes | bytearray) -> None:

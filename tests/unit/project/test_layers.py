@@ -112,7 +112,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     ATOMIC_FILES: (SYSTEM,),
     "ftray.user_input": (),
     "ftray.wire": (*LEAVES, SYSTEM, ATOMIC_FILES, "ftray.user_input"),
-    "ftray.ownership": (*LEAVES, "ftray.wire.messages", "ftray.wire.placement"),
+    "ftray.ownership": (*LEAVES, "ftray.wire.messages", "ftray.wire.placement", "ftray.wire.store_messages"),
     "ftray.scheduling": (*LEAVES, "ftray.gcs.state.commands", "ftray.wire.placement"),
     "ftray.store": (*LEAVES, SYSTEM, "ftray.scheduling.copy_placement"),
     "ftray.gcs.state": (

@@ -1,0 +1,106 @@
+"""Runs first the tasks that let stored results be freed, however the program has submitted its stages.
+
+Role: pure. The end of each task with stored results begins a *wave*, and later waves run first, so the graph is worked
+off depth first. Within a wave tasks keep their order. A task without stored arguments is in wave 0.
+
+Rules:
+- A task that a stored result makes ready is in that result's wave.
+- A stored result whose consumers lack other arguments *pursues* the one that lacks the fewest: the unstarted tasks that
+  this consumer depends on join the wave. Each waiting task is expanded once, so the cost is linear in the graph.
+- A task whose stored arguments were ready when it was submitted is in wave 1.
+- While a program keeps submitting, a task that later waves overtake joins the newest one after about a second.
+
+Rejected: ordering the whole graph in advance, as Dask does (the owner cannot know when it is complete, nor which
+results will be large).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from ftray.ids import PUT_INDEX
+from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
+from ftray.ownership.objects import IN_STORE
+from ftray.ownership.references import Entry
+from ftray.ownership.task_states import WAITING
+from ftray.ownership.tasks import TaskRecord
+
+FIRST_WAVE: Final = 1
+BARRIER_ARGUMENTS: Final = 16
+"""A task that lacks more is a barrier: its arguments will not be freed soon, whatever else reads them."""
+OVERTAKEN_US: Final = 1e6
+
+
+class TaskOrder:
+    def __init__(self, dispatcher: TaskDispatcher, entries: Mapping[bytes, Entry]) -> None:
+        self._dispatcher, self._entries, self._pressure = dispatcher, entries, dispatcher.pressure
+        self._wave = FIRST_WAVE
+        self._producer = b""
+        """The task that began the wave."""
+        self.lacking: dict[bytes, TaskRecord] = {}
+        """By stored result: the consumer to pursue."""
+        self._at_barrier: set[bytes] = set()
+        self._ticks = 0
+        self._newest = b""
+        self._last_in_line: dict[ClassQueue, TaskRecord] = {}
+
+    def on_stored(self, consumer: TaskRecord, object_id: bytes) -> None:
+        """A waiting task has got a stored argument. `pursue` follows when all consumers have."""
+        if object_id[:16] != self._producer:
+            self._producer, self._wave = object_id[:16], self._wave + 1
+        if consumer.deps_left > BARRIER_ARGUMENTS:
+            self._at_barrier.add(object_id)
+        if consumer.deps_left and consumer.deps_left < self.lacking.setdefault(object_id, consumer).deps_left:
+            self.lacking[object_id] = consumer
+
+    def on_waiting(self, task: TaskRecord) -> None:
+        """A new task lacks arguments. Stored results that it alone reads pursue it."""
+        for _, object_id in task.deps:
+            entry = self._entries[object_id]
+            if entry.state is IN_STORE and entry.submitted == 1 and not object_id.endswith(PUT_INDEX):
+                self.lacking[object_id] = task
+                return
+
+    def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
+        """A task or actor call has all its arguments. Counts those that it will read, and sets its wave."""
+        entries, share, reads = self._entries, 0, False
+        for _, object_id in task.deps:
+            entry = entries[object_id]
+            if entry.state is IN_STORE and not object_id.endswith(PUT_INDEX):
+                reads = True
+                if object_id not in self._at_barrier:
+                    share += entry.value.size // max(entry.submitted, 1)
+        if share:
+            self._pressure.on_readable(task, share)
+        if reads and task.actor is not None and (blocker := task.actor.blocker) is not None:
+            self.lacking[task.task_id] = blocker
+        if reads or task.pursued:
+            task.wave = self._wave if has_waited else FIRST_WAVE
+
+    def on_freed(self, object_id: bytes) -> None:
+        self._at_barrier.discard(object_id)
+
+    def pursue(self) -> None:
+        """Promotes what the chosen consumers wait for, depth first."""
+        tasks, promote = self._dispatcher.tasks.by_id, self._dispatcher.promote
+        ahead, self.lacking = list(reversed(self.lacking.values())), {}
+        while ahead:
+            task = ahead.pop()
+            if task.state is not WAITING:
+                promote(task, self._wave)
+            elif not task.pursued:
+                task.pursued = True
+                ahead += [x for _, object_id in reversed(task.deps) if (x := tasks.get(object_id[:16])) is not None]
+
+    def tick(self) -> None:
+        self._ticks += 1
+        if self._ticks * self._dispatcher.tick_us < OVERTAKEN_US or self._wave == FIRST_WAVE:
+            return
+        newest, before = next(reversed(self._dispatcher.tasks.by_id), b""), self._last_in_line
+        classes = (cls for cls in self._dispatcher.by_id.values() if cls.irregular)
+        self._last_in_line = {cls: task for cls in classes if (task := cls.last_in_line()) is not None}
+        for cls, task in self._last_in_line.items():
+            if newest != self._newest and before.get(cls) is task:
+                self._dispatcher.promote(task, self._wave)
+        self._ticks, self._newest = 0, newest
