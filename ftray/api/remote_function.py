@@ -38,6 +38,7 @@ from ftray.ownership.dispatch import ClassQueue
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.serialization.codec import serialize_function
 from ftray.wire.messages import STREAMING
+from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN
 from ftray.worker.core import Core, core_or_none
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import current_task
@@ -75,7 +76,7 @@ class RemoteFunction(Runs[F]):
         # A process that has used an accelerator holds device memory until it exits.
         runs = options.get("max_calls")
         self._max_calls: int = (1 if self._needs.get("GPU") else 0) if runs is None else runs
-        self._ahead_max = 0
+        self._ahead_max = self._slices = 0
         self._copies: int = options.get("copies") or 1
         self._priority = float(options.get("priority") or 0)
         self._solo = False
@@ -170,6 +171,9 @@ class RemoteFunction(Runs[F]):
         if self._num_returns == STREAMING:
             self._ahead_max = backpressure_limit(self._options, core.runtime.config.generator_ahead_max)
         retriable = self._max_retries != 0
+        # A small value is safe with its owner. A container is only as safe as the task's lineage.
+        is_plain = retriable and self._copies == 1 and checkpointing is None and core.runtime.outbox is None
+        self._slices = MAY_SLICE if is_plain and self._num_returns >= SLICES_MIN else NO_SLICES
         self._solo = not retriable or timeout_s > 0
         info.speculative = info.speculative and retriable
         environment = core.runtime.environment
@@ -229,8 +233,8 @@ class RemoteFunction(Runs[F]):
             self._ftray_class,
             self._solo, self._node_retries, 0, context.task_id, system.wall_time(), self._priority,
         )  # fmt: skip
-        if count < 0:
-            task.ahead_max = self._ahead_max
+        if count != 1:
+            task.ahead_max, task.slices = self._ahead_max, self._slices
         if submit is None:
             core.submitter.submit(task, data)
         else:

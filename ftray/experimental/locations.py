@@ -16,6 +16,7 @@ from ftray.api.objects import check_refs
 from ftray.exceptions import FtrayError, GetTimeoutError, UsageTypeError
 from ftray.ownership.objects import INLINE, PENDING, location_of
 from ftray.wire.peer_messages import Barrier
+from ftray.serialization.pointers import is_pointer, slice_in
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.waiting import Answer, block
@@ -78,7 +79,9 @@ def _known(core: Core, object_id: bytes) -> ObjectLocation:
     entry = core.runtime.entries.get(object_id)
     location = location_of(entry)
     if location is None:
-        size = len(entry.value) if entry is not None and entry.state is INLINE else None
+        size = None
+        if entry is not None and entry.state is INLINE:
+            size = slice_in(entry.value).size if is_pointer(entry.value) else len(entry.value)
         return {"node_ids": [], "object_size": size, "did_spill": False}
     kept = core.objects.copies.kept.get(object_id)
     node_ids = [location.node_id, *(kept.nodes if kept is not None else ())]

@@ -1,9 +1,9 @@
 """Holds producers back while results that are ready to be read fill the store.
 
-Role: pure. A *reader* is a task or actor call that has all its arguments, some of them stored results. It counts for its
-share of those until it ends. A *producer* is a task whose function has stored results before, of at least half the size
-of what the task reads. From its start it counts for the expected size. While all this exceeds `SHARE` of the stores,
-further producers are THROTTLED: they leave their queue, so other tasks pass them, and their leases go to other work.
+Role: pure. A *reader* is a task or actor call that has all its arguments, some of them stored results. It counts for
+its share of those until it ends. A *producer* is a task whose function has stored results before, of at least half the
+size of what the task reads. From its start it counts for the expected size. While all this exceeds `SHARE` of the
+stores, further producers are THROTTLED: they leave their queue, so other tasks pass them and get their leases.
 
 Throttling is only a preference, and never waits for what cannot happen:
 - It needs a reader that can advance. A barrier has none, so its producers run and their results are spilled.

@@ -16,7 +16,7 @@ import msgspec
 from ftray.ownership.calls import ActorCalls
 from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
 from ftray.ownership.lineage import Lineage, LineageEntry, Yielded
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.ownership.tasks import FunctionInfo, Position, TaskRecord
 from ftray.wire.placement import Where
 
 Copies = dict[bytes, tuple[int, tuple[bytes, ...]]]
@@ -61,7 +61,7 @@ class _Task(msgspec.Struct, array_like=True):
     node_retries_left: int | None
     holds: tuple[bytes, ...]
     args: bytes
-    deps: tuple[tuple[int | str, bytes], ...]
+    deps: tuple[tuple[Position, bytes], ...]
     frame: bytes
     solo: bool
     attempt: int
@@ -71,11 +71,13 @@ class _Task(msgspec.Struct, array_like=True):
     group: str
     unstarted: int = 0
     key: bytes = b""
+    slices: int = 0
+    priority: float = 0.0
 
 
 _COPIED = (
     "num_returns", "retries_left", "node_retries_left", "holds", "args", "deps", "frame", "solo", "attempt",
-    "last_attempt", "method", "ahead_max", "group", "unstarted", "key",
+    "last_attempt", "method", "ahead_max", "group", "unstarted", "key", "slices", "priority",
 )  # fmt: skip
 
 

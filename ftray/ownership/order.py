@@ -65,11 +65,13 @@ class TaskOrder:
     def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
         """A task or actor call has all its arguments. Counts those that it will read, and sets its wave."""
         entries, share, reads = self._entries, 0, False
-        for _, object_id in task.deps:
+        for position, object_id in task.deps:
             entry = entries[object_id]
             if entry.state is IN_STORE and not object_id.endswith(PUT_INDEX):
                 reads = True
-                if object_id not in self._at_barrier:
+                if isinstance(position, tuple):
+                    share += position[2]
+                elif object_id not in self._at_barrier:
                     share += entry.value.size // max(entry.submitted, 1)
         if share:
             self._pressure.on_readable(task, share)

@@ -218,7 +218,7 @@ class Reconstruction:
 
     def _results(self, task: TaskRecord, items: int) -> list[bytes]:
         """The results that are stored or lost."""
-        count = task.num_returns if task.num_returns >= 0 else items
+        count = task.result_count if task.num_returns >= 0 else items
         ids = (item_id(task.task_id, task.num_returns, index) for index in range(count))
         return [x for x in ids if self._states.location(x) is not None or self.is_lost(x)]
 

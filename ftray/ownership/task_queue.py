@@ -1,7 +1,7 @@
 """A queue of tasks by rank, and by arrival within a rank.
 
-Role: pure. `queue` is a plain deque with the tasks of the highest rank, so a program without ranks pays for none: it may
-append to `queue` and pop from it directly while the queue is not `irregular`. Otherwise `add` queues a task, and
+Role: pure. `queue` is a plain deque with the tasks of the highest rank, so a program without ranks pays for none: it
+may append to `queue` and pop from it directly while the queue is not `irregular`. Otherwise `add` queues a task, and
 `settle` must follow each pop.
 
 A task that leaves from the middle, or is promoted, leaves a *stale* entry behind. The front entry is never stale, so an

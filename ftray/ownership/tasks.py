@@ -9,11 +9,14 @@ Rules: `retries.py` says which failure spends which budget. -1 is unlimited. No 
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 
 from ftray.ownership.task_states import NEW, TaskState
+
+Position: TypeAlias = int | str | tuple[int | str, int, int]
+"""An argument's index or keyword. For a container: that, and the index and size of the argument's slice."""
 
 
 class FunctionInfo:
@@ -65,7 +68,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     holds: tuple[bytes, ...] = ()
     """Object ids that this task keeps alive until it ends."""
     args: bytes = b""
-    deps: tuple[tuple[int | str, bytes], ...] = ()
+    deps: tuple[tuple[Position, bytes], ...] = ()
     """(position, object id) of the top-level reference arguments."""
     cls: Any = None
     """Its `dispatch.ClassQueue`; None for an actor call."""
@@ -116,6 +119,13 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     pursued: bool = False
     """Stored results wait for it, and have had its unstarted inputs promoted (`order.py`)."""
     wave: int = 0
+    slices: int = 0
+    """As in `PushTask`."""
+
+    @property
+    def result_count(self) -> int:
+        """How many objects it may store, with its container. Negative for a generator."""
+        return self.num_returns + (self.slices != 0)
 
     def for_lineage(self, holds: tuple[bytes, ...]) -> TaskRecord:
         """A copy with the arguments, budgets and attempt numbers, but without the state of this run."""

@@ -65,6 +65,7 @@ from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.replicas import Replicas
 from ftray.raylet.objects.result_moves import ResultMoves
+from ftray.raylet.objects.slice_reads import SliceReads
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.objects.transfers import Fetched, Requested, Sent, Transfers
 from ftray.raylet.runtime_envs.environments import Environments
@@ -90,6 +91,7 @@ from ftray.wire.store_messages import (
     KeepCopies,
     MoveResult,
     PrefetchObjects,
+    ReadSlices,
     ReplicateObjects,
     TasksThrottled,
 )
@@ -109,7 +111,9 @@ class Raylet:
         logs = self.logs = LogHub(reactor, os.path.join(info.session_dir, "logs"), self._find_job)
         spill = os.path.join(info.session_dir, "spill")
         store = StoreService(reactor, services, arena, node_id, spill, self.avoid, self._follow_owner, self._on_sealed)
-        transfers = Transfers(reactor, services, arena, node_id, self._on_transfer_event, self._address_of)
+        transfers = Transfers(
+            reactor, services, arena, node_id, self._on_transfer_event, self._address_of, lambda x: self.slices.serve(x)
+        )
         self.store, self.transfers = store, transfers
         traces = self.traces = Traces(node_id)
         self.history = HistoryWriter(reactor, gcs)
@@ -130,6 +134,7 @@ class Raylet:
         pulls = self.pulls = PullManager(
             reactor, node_id, status, traces, peers, store, copies, transfers, self._demand_lease, self._on_taken_over
         )
+        self.slices: SliceReads = SliceReads(services, peers, store, transfers)
         self.prefetches = Prefetches(node_id, clients, peers, pulls.prefetch)
         environments = self.environments = Environments(reactor, services, gcs, info.session_dir)
 
@@ -217,7 +222,7 @@ class Raylet:
         return [hello, *successors]
 
     def _needed(self) -> list[bytes]:
-        parts = (self.demand, self.leases, self.pulls, self.prefetches, self.replicas, self.relay)
+        parts = (self.demand, self.leases, self.pulls, self.slices, self.prefetches, self.replicas, self.relay)
         found = [node_id for part in (*parts, self.succession.logic) for node_id in part.needed_nodes()]
         return [*found, *self.jobs.driver_nodes.values(), *self.store.current_owner_nodes()]
 
@@ -262,6 +267,7 @@ class Raylet:
         local.register(CountNodes, self.replicas.on_count)
         local.register(MoveResult, self.result_moves.on_move)
         local.register(m.FindCopies, pulls.find)
+        local.register(ReadSlices, self.slices.on_request)
         local.register(TasksThrottled, Client.on_throttled)
         local.register(ReplicateObjects, pulls.fetch_spares)
         local.register(PrefetchObjects, self.prefetches.on_request)

@@ -10,7 +10,7 @@ reported at once and not lost in a late write-back. Nothing is synced, because t
 Rejected: BLAKE2 and SHA-256 (1.4 and 2 GB/s, slower than the page cache, and an attacker could change the memory too);
 Adler-32 (4 GB/s here, and weak); a header in the file (one more thing to be damaged); mapping files (a disk error would
 kill the reader with a signal, and bytes could be reread after the checksum); several objects per file (a file costs 50
-us, as much as copying the smallest object).
+us, as much as copying the smallest object; many small returns of one task are one object, see `containers.py`).
 """
 
 from __future__ import annotations
@@ -95,11 +95,16 @@ def read_file(path: str, checksum: int, target: memoryview) -> None:
         finally:
             system.close(fd)
     except OSError as error:
-        if error.errno in _LOST_ERRORS:
-            raise SpillDamagedError(f"its file {path} can't be read: {error.strerror}") from None
-        raise
+        raise damage_of(path, error) from None
     if found:
         raise SpillDamagedError(f"its file {path} {found}")
+
+
+def damage_of(path: str, error: OSError) -> SpillDamagedError | OSError:
+    """What to raise for a failed read: the error itself if a retry may succeed."""
+    if error.errno in _LOST_ERRORS:
+        return SpillDamagedError(f"its file {path} can't be read: {error.strerror}")
+    return error
 
 
 def _read(fd: int, checksum: int, target: memoryview) -> str:

@@ -150,10 +150,10 @@ class _Creation(msgspec.Struct, eq=False):
 
 
 class _PinRequest:
-    __slots__ = ("client", "dead", "left", "results", "token")
+    __slots__ = ("client", "dead", "in_place", "left", "results", "token")
 
-    def __init__(self, token: Hashable, client: bytes, count: int) -> None:
-        self.token, self.client = token, client
+    def __init__(self, token: Hashable, client: bytes, count: int, in_place: bool) -> None:
+        self.token, self.client, self.in_place = token, client, in_place
         self.results: list[Readable] = [None] * count
         self.left = 0
         """How many are still being written or restored."""
@@ -269,9 +269,10 @@ class SpillingStore:
         self.table.free(object_id, owner, attempt)
         self._wake(object_id)
 
-    def pin(self, token: Hashable, object_ids: tuple[bytes, ...], client: bytes) -> None:
-        """Pins objects for a client. A PinAnswer follows when each is readable or known to be missing."""
-        request = _PinRequest(token, client, len(object_ids))
+    def pin(self, token: Hashable, object_ids: tuple[bytes, ...], client: bytes, in_place: bool = False) -> None:
+        """Pins objects for a client. A PinAnswer follows when each is readable or known to be missing. `in_place`:
+        none is restored."""
+        request = _PinRequest(token, client, len(object_ids), in_place)
         for position, object_id in enumerate(object_ids):
             if not self._try_pin(request, position, object_id):
                 request.left += 1
@@ -559,7 +560,7 @@ class SpillingStore:
     def _try_pin(self, request: _PinRequest, position: int, object_id: bytes) -> bool:
         """Pins an object or finds it missing. If it is not readable yet, queues the request and returns False."""
         found = self.table.pin(object_id, request.client)
-        if found is ON_DISK and self.table.owner_of_copy(object_id) is not None:
+        if found is ON_DISK and (request.in_place or self.table.owner_of_copy(object_id) is not None):
             # A copy on disk lasts only while it is pinned, so it cannot wait for a restore.
             if self._pin_file(request, position, object_id):
                 return True
@@ -575,7 +576,7 @@ class SpillingStore:
 
     def _pin_file(self, request: _PinRequest, position: int, object_id: bytes) -> bool:
         place = request.results[position] = self.table.pin_file(object_id, request.client)
-        if place is not None:
+        if place is not None and not request.in_place:
             self.read_direct_bytes_total += place.size
         return place is not None
 

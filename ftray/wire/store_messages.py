@@ -11,6 +11,10 @@ REFUSED, EXISTS, DISK_FULL, IN_FILE = -1, -2, -3, -4
 """In place of the offset of a new object; see `ObjectCreated`."""
 NO_COPY, UNREACHABLE = 0, 1
 """Why a pull failed, besides REFUSED and DISK_FULL of the local store: the source has no copy, or did not answer."""
+NO_SLICE = 2
+"""A container is there, but lacks a slice."""
+SLICES_BYTES_MAX, SLICES_MAX = 4 << 20, 4096
+"""A `ReadSlices` ends with the slice that reaches one of these."""
 
 
 class OpenStore(Message, tag=99):
@@ -65,6 +69,28 @@ class PinObjects(Message, tag=28):
     """They are the arguments of a task about to run. Pins for a blocked `get` have priority."""
     ahead: tuple[bytes, ...] = ()
     """Arguments of queued tasks, to be pinned as well if that is cheap."""
+    in_place: bool = False
+    """The client reads only parts, so spilled objects stay in their files."""
+
+
+class ReadSlices(Message, tag=253):
+    """Reads slices of containers on another node, by their indexes. Answered by `SlicesRead`."""
+
+    request: int
+    node_id: bytes
+    wanted: dict[bytes, tuple[Count, ...]]
+
+
+class SlicesRead(Message, tag=254):
+    """Payload: the slices in the order of the request, unless a container is `lost` or `whole` is set."""
+
+    request: int
+    sizes: tuple[Count, ...] = ()
+    lost: dict[bytes, str] = {}
+    code: int = NO_COPY
+    """Why they are lost."""
+    whole: bool = False
+    """That node cannot read slices, so the containers must be fetched."""
 
 
 class ReleaseObjects(Message, tag=29):
@@ -269,5 +295,5 @@ StoreMessage = (
     | ObjectsPinned | StorePressure | FindCopies | CopiesFound | FileDamaged | OpenStore | ObjectsMoved
     | ObjectsMovedAck
     | PrefetchObjects | ObjectsPrefetched | ReplicateObjects | KeepCopies | CopiesKept | CountNodes | NodesCounted
-    | MoveResult | ResultMoved | TasksThrottled
+    | MoveResult | ResultMoved | TasksThrottled | ReadSlices | SlicesRead
 )  # fmt: skip

@@ -9,6 +9,10 @@ STREAMING = -1
 """`num_returns` of a generator task: each item comes in a `TaskYield` of its own."""
 DYNAMIC = -2
 """The same for `num_returns="dynamic"`. Return 0 is the list of item references, which the owner builds at the end."""
+NO_SLICES, MAY_SLICE, SLICED, NOT_SLICED = range(4)
+"""Whether a task's returns may be slices of a container (`store/containers.py`); once it has run, whether they were.
+The container is an extra return, after all others."""
+SLICES_MIN = 8
 
 
 class UntimedPush(Message, tag=2):
@@ -41,6 +45,7 @@ class PushTask(UntimedPush, tag=2):
     """The task has a timeout, so the worker sends `TaskClock`."""
     resources: dict[str, float] | None = None
     """What the task has asked for, if its lease has more (`ownership/siblings.py`)."""
+    slices: int = NO_SLICES
 
 
 class TimedPush(PushTask, tag=2):

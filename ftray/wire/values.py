@@ -31,6 +31,8 @@ ERROR = ValueKind(2)
 """The payload is a packed exception (`serialization/errors.py`)."""
 MISSING = ValueKind(3)
 """The owner does not know the object (freed)."""
+SLICE = ValueKind(4)
+"""In a task's reply: the value is in the container that is its last return (`store/containers.py`)."""
 
 
 class Ref(Message, omit_defaults=True):
@@ -52,7 +54,7 @@ class Value(Message):
     refs: tuple[Ref, ...] = ()
 
 
-class Dependency(Message):
+class Dependency(Message, omit_defaults=True):
     """A top-level argument that was a reference: at `position` (or keyword), with its value."""
 
     position: int | str
@@ -60,6 +62,8 @@ class Dependency(Message):
     owner: bytes
     endpoint: str
     value: Value
+    container: Value | None = None
+    """If the value is a pointer into this object (`serialization/pointers.py`): where that is stored."""
 
 
 class ActorCreation(msgspec.Struct, array_like=True):

@@ -31,7 +31,7 @@ from ftray.worker.runtime.context import TaskContext, current_task, task_context
 from ftray.worker.submission.streams import HANDLE_INDEX
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
-Deps = Sequence[tuple[int | str, bytes]]
+Deps = Sequence[tuple[Any, bytes]]
 
 
 class LocalSubmitter(TaskSubmitter):

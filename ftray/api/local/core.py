@@ -148,7 +148,7 @@ class LocalObjects(ObjectAccess):
         self.streams.drive([ref._id for ref in refs])
         return super().wait_ready(refs, timeout_s)
 
-    def wait_for_arguments(self, deps: Sequence[tuple[int | str, bytes]]) -> Entry | None:
+    def wait_for_arguments(self, deps: Sequence[tuple[Any, bytes]]) -> Entry | None:
         """`wait_ready` for the dependencies of a call."""
         return self.wait_ready([SimpleNamespace(_id=object_id) for _, object_id in deps], None) if deps else None
 

@@ -15,6 +15,9 @@ Role: shell. `transfers.py` runs the protocol.
                                         <- whole (u8): 0 if its file turned out to be damaged
     -> received (u8)
 
+A question with `start` = SLICES names no object. If the answer is PRESENT, `ReadSlices` and `SlicesRead` follow, each
+as a block: length (u32), XXH3 (u64), bytes. The slices are a third block. An older node answers ABSENT.
+
 Rejected: larger chunks (each node of a chain forwards only whole ones: at 1 MB, 16 nodes need a fifth longer for 100 MB
 than one); smaller ones (at a quarter of that, each byte costs a fifth more work); one checksum per object (known only
 at the end, after the data was forwarded).
@@ -48,6 +51,7 @@ RECEIVED = b"\1"
 CHUNK_BYTES = 512 << 10
 CHUNK_BYTES_MAX = 1 << 20
 """Longer chunks are rejected."""
+SLICES = (1 << 64) - 1
 
 
 class DiskError(OSError):
@@ -91,6 +95,22 @@ async def receive_request(stream: Stream) -> Request:
     object_id, start, digest, origin, place, count = REQUEST.unpack(await stream.receive_exactly(REQUEST.size))
     tried = tuple([await stream.receive_exactly(NODE_ID_BYTES) for _ in range(count)])
     return Request(object_id, start, digest, origin, place, tried)
+
+
+async def send_block(stream: Stream, data: bytes) -> None:
+    await stream.send_all(CHUNK.pack(len(data), xxh3_64_intdigest(data)))
+    await stream.send_all(data)
+
+
+async def receive_block(stream: Stream, bytes_max: int) -> bytes:
+    """Raises OSError."""
+    length, checksum = CHUNK.unpack(await stream.receive_exactly(CHUNK.size))
+    if length > bytes_max:
+        raise OSError(f"a block of {length:,} bytes was announced")
+    data = await stream.receive_exactly(length)
+    if xxh3_64_intdigest(data) != checksum:
+        raise OSError("a block was damaged on its way")
+    return data
 
 
 async def digest_of(view: memoryview) -> int:
@@ -140,8 +160,7 @@ class SpilledObject:
         """Sends the rest of it."""
         while self._at < self._size:
             chunk = await on_disk(self._services, self._read, self._size)
-            await stream.send_all(CHUNK.pack(len(chunk), xxh3_64_intdigest(chunk)))
-            await stream.send_all(chunk)
+            await send_block(stream, chunk)
 
     def _read(self, end: int) -> bytes:
         count = min(CHUNK_BYTES_MAX, end - self._at)

@@ -69,7 +69,7 @@ SENT_MAX = 10_000
 """At this many sent objects on record, those no longer in the store are pruned."""
 
 
-class _InternalClient:
+class InternalClient:
     """An internal store client, whose replies go to `on_reply`."""
 
     job_id = b""
@@ -143,8 +143,8 @@ class PullManager:
         """Lease demands that wait for arguments, by client and class."""
         self._number = 0
         self._starting = False
-        self._fetcher: Any = _InternalClient(b"fetched", self._on_created)
-        self._sender: Any = _InternalClient(b"sent", self._on_pinned)
+        self._fetcher: Any = InternalClient(b"fetched", self._on_created)
+        self._sender: Any = InternalClient(b"sent", self._on_pinned)
         self._requested: dict[int, Requested] = {}
         self._sending: dict[int, _Sending] = {}
         self._requesters: dict[bytes, Requesters] = {}

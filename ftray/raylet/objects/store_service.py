@@ -193,7 +193,7 @@ class StoreService:
         self._clients[client.worker_id] = client
         ahead = self._store.pin_ahead(message.ahead, client.worker_id) if message.ahead else {}
         token = (client, message.request, message.object_ids, lost, tuple(ahead.items()))
-        self._store.pin(token, message.object_ids, client.worker_id)
+        self._store.pin(token, message.object_ids, client.worker_id, message.in_place)
         self._run_effects()
 
     def hold_copy(self, client: Client, object_id: bytes) -> bool:

@@ -21,10 +21,11 @@ CRC-32 (1 GB/s with the usual zlib, while a socket does three).
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import logging
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -42,6 +43,8 @@ from ftray.wire.handshake import NONCE_BYTES, ROLE_TRANSFER, ClientHandshake
 from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
+
+T = TypeVar("T")
 
 COPY_BYTES = 8 << 20
 """Bytes copied from memory to memory before yielding to other tasks."""
@@ -119,13 +122,16 @@ class Transfers:
     """This node's transfer tasks. The pull manager calls the public methods under the reactor's lock.
 
     `on_event` is called under the lock, but never from within a public method. `address_of` knows reachable nodes.
+    `serve_slices` answers a request for slices, and returns how many bytes it has sent.
     """
 
     def __init__(
         self, reactor: Reactor, services: Services, arena: Arena, node_id: bytes,
         on_event: Callable[[Fetched | Requested | Sent], None], address_of: Callable[[bytes], str | None],
+        serve_slices: Callable[[Stream], Awaitable[int]],
     ) -> None:  # fmt: skip
-        self._on_event, self._address_of = on_event, address_of
+        self._on_event, self._address_of, self._serve_slices = on_event, address_of, serve_slices
+        self._exchanges: list[tuple[str, trio.CancelScope]] = []
         self._reactor, self._services, self._arena, self._node_id = reactor, services, arena, node_id
         self.sent_bytes_total = 0
         """Bytes sent over the network in completed transfers."""
@@ -176,8 +182,7 @@ class Transfers:
         self._unmap(address)
         for stream in self._idle.pop(address, ()):
             stream.sock.close()
-        for arriving in self._arriving.values():
-            source, scope = arriving.asked
+        for source, scope in (*(arriving.asked for arriving in self._arriving.values()), *self._exchanges):
             if source == address:
                 scope.cancel()
 
@@ -296,11 +301,35 @@ class Transfers:
                 raise _UnusableDataError("the spill file on its node is damaged")
             return True
         finally:
-            idle = self._idle.setdefault(address, [])
-            if whole and len(idle) < IDLE_MAX:
-                idle.append(stream)
-            else:
-                stream.sock.close()
+            self._put_back(stream, address, whole)
+
+    async def exchange(self, address: str, talk: Callable[[Stream], Awaitable[T]]) -> T:
+        """Has a conversation that may be repeated on a connection to that node. Raises OSError, FtrayError."""
+        with trio.CancelScope() as scope:
+            self._exchanges.append((address, scope))
+            try:
+                if idle := self._idle.get(address):
+                    with contextlib.suppress(OSError):  # The other end may have closed it meanwhile.
+                        return await self._exchange_over(idle.pop(), address, talk)
+                return await self._exchange_over(await self._connect(address), address, talk)
+            finally:
+                self._exchanges.remove((address, scope))
+        raise OSError("its node is dead or unreachable")
+
+    async def _exchange_over(self, stream: Stream, address: str, talk: Callable[[Stream], Awaitable[T]]) -> T:
+        whole = False
+        try:
+            outcome, whole = await talk(stream), True
+            return outcome
+        finally:
+            self._put_back(stream, address, whole)
+
+    def _put_back(self, stream: Stream, address: str, is_usable: bool) -> None:
+        idle = self._idle.setdefault(address, [])
+        if is_usable and len(idle) < IDLE_MAX:
+            idle.append(stream)
+        else:
+            stream.sock.close()
 
     async def _copy(self, place: ArenaAddress, address: str, arriving: PartialObject) -> bool:
         """Copies from the other node's shared memory. False if that is not accessible."""
@@ -357,7 +386,12 @@ class Transfers:
                     await stream.wait_for_input()
                 if idle.cancelled_caught:
                     return
-                await self._answer(stream, await chunk_protocol.receive_request(stream), node_id)
+                request = await chunk_protocol.receive_request(stream)
+                if request.start == chunk_protocol.SLICES:
+                    sent_bytes = await self._serve_slices(stream)
+                    self.sent_bytes_total += sent_bytes
+                else:
+                    await self._answer(stream, request, node_id)
         except (OSError, FtrayError, MemoryError):
             pass  # the requester sees the failure
         finally:

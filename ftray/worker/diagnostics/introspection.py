@@ -130,7 +130,7 @@ class Introspector:
             return_id(task.task_id, index).hex()
             for task, _, _ in self._pending_tasks()
             if task.attempt
-            for index in range(max(1, task.num_returns))
+            for index in range(max(1, task.result_count))
         ]
         return {"totals": totals, "rows": rows, "stored": stored, "pinned": pinned, "expected": expected}
 

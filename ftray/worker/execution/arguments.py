@@ -14,6 +14,7 @@ from typing import Any
 
 from ftray.serialization.codec import deserialize, deserialize_args, loading_refs
 from ftray.serialization.errors import load_task_error
+from ftray.serialization.pointers import Slice, is_pointer, slice_in
 from ftray.wire.messages import ERROR, IN_STORE, INLINE
 from ftray.worker.execution.receiver import Item
 from ftray.worker.execution.state import Push
@@ -76,6 +77,8 @@ class ArgumentLoader:
         else:  # no reference can be inside: each names its loader
             args, kwargs = deserialize_args(data)
         stored: list[tuple[int | str, bytes]] = []
+        slices: list[tuple[int | str, Slice]] = []
+        pointers: list[tuple[int | str, tuple[bytes, Any]]] = []
         for dep in message.deps:
             value: Any = dep.value
             if value.kind == INLINE:
@@ -84,6 +87,13 @@ class ArgumentLoader:
                 if b"ftray" in data:  # it may contain references, which this one covers
                     with runtime.lock:
                         runtime.table.note_task_ref(token, dep.object_id, dep.owner, dep.endpoint)
+                        if dep.container is not None:
+                            objects.take_value(dep.object_id, dep.container, b"")
+                            slices.append((dep.position, slice_in(data)))
+                            continue
+                    if is_pointer(data):
+                        pointers.append((dep.position, (dep.object_id, data)))
+                        continue
                     value = objects.load(dep.object_id, data)
                 else:
                     value = deserialize(data)
@@ -101,12 +111,19 @@ class ArgumentLoader:
             else:
                 kwargs[dep.position] = value
         if stored:
-            values = objects.load_stored([object_id for _, object_id in stored], arguments=True, patient=wait)
-            for (position, _), value in zip(stored, values, strict=True):
-                if isinstance(position, int):
-                    args[position] = value
-                else:
-                    kwargs[position] = value
+            _fill(args, kwargs, stored, objects.load_stored([x for _, x in stored], arguments=True, patient=wait))
+        if slices:
+            _fill(args, kwargs, slices, objects.load_slices([x for _, x in slices], patient=wait))
+        if pointers:
+            _fill(args, kwargs, pointers, objects.load_pointers([x for _, x in pointers], None))
         if runtime.observer is not None:
             runtime.observer.on_arguments_loaded(message)
         return args, kwargs
+
+
+def _fill(args: list[Any], kwargs: dict[str, Any], places: list[tuple[int | str, Any]], values: list[Any]) -> None:
+    for (position, _), value in zip(places, values, strict=True):
+        if isinstance(position, int):
+            args[position] = value
+        else:
+            kwargs[position] = value

@@ -77,7 +77,8 @@ class DeferredCalls:
     def defer(self, link: Link, message: PushActorTask, payload: Any, ordered_group: str | None) -> bool:
         """Sets aside a call that could not load its arguments. False if `closed`."""
         borrow = self._objects.task_ref_loader(None)
-        refs = [borrow(dep.object_id, dep.owner, dep.endpoint) for dep in message.deps if dep.value.kind == IN_STORE]
+        stored = [dep for dep in message.deps if (dep.container or dep.value).kind == IN_STORE]
+        refs = [borrow(dep.object_id, dep.owner, dep.endpoint) for dep in stored]
         with self._runtime.lock:
             if self.closed:
                 return False

@@ -7,6 +7,7 @@ Rule: all returns are serialised before any is written or handed off.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from types import GeneratorType
 from typing import Any
 
@@ -15,8 +16,10 @@ from ftray.exceptions import ActorExit, SerializationError, TaskError, UsageValu
 from ftray.ids import return_id
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.errors import readable, task_error_payload
-from ftray.wire.messages import IN_STORE, INLINE, Ref, TaskDone, TaskFailed, TaskReturns, Value
+from ftray.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, TaskFailed, TaskReturns, Value
 from ftray.wire.reactor import Link
+from ftray.wire.task_messages import MAY_SLICE, SLICED
+from ftray.wire.values import SLICE
 from ftray.worker.execution.generators import GeneratorRunner, only_value, yields_returns
 from ftray.worker.execution.replies import MAX_CALLS, ReplySender
 from ftray.worker.execution.state import Push, WorkerState
@@ -108,8 +111,16 @@ class ResultWriter:
         # Serialise all before writing any, and write all before handing any off. Otherwise a failure, or an interrupt
         # while the store frees space, would leak the holds of the others.
         packed = _serialize_all(results)
+        sliced: Collection[int] = ()
+        if type(message) is PushTask and message.slices in (MAY_SLICE, SLICED):
+            from ftray.worker.execution.slicing import slice_returns  # few workers need it
+
+            sliced, container = slice_returns(packed, message.slices, runtime.config.inline_bytes_max)
+            if container is not None:
+                packed.append(container)
+                del container
         sizes = tuple([serialized.size for serialized in packed if not serialized.refs])
-        if len(sizes) == len(packed) and max(sizes, default=0) <= limit and sum(sizes) <= frame_bytes:
+        if len(sizes) == len(packed) == count and max(sizes, default=0) <= limit and sum(sizes) <= frame_bytes:
             results.clear()
             parts = [serialized.to_bytes() for serialized in packed]
             work_us = int((system.perf_counter() - started) * 1e6)
@@ -122,7 +133,9 @@ class ResultWriter:
             if serialized.refs:
                 refs = tuple(ref.wire() for ref in serialized.refs)
                 kept.append(((message.task_id, message.attempt, index), [ref.object_id for ref in refs]))
-            if serialized.size <= min(limit, frame_bytes):
+            if index in sliced:
+                values.append(Value(SLICE, serialized.size))
+            elif serialized.size <= min(limit, frame_bytes) and index < count:
                 data = serialized.to_bytes()
                 frame_bytes -= len(data)
                 parts.append(data)

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from pickle import loads
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from ftray import system
 from ftray.backoff import Backoff
@@ -32,6 +32,7 @@ from ftray.ownership.references import REGISTERED, Entry
 from ftray.serialization.arrays import load_array, load_stored_array, note_array
 from ftray.serialization.codec import PACKED, PLAIN, Serialized, deserialize, loading_refs
 from ftray.serialization.errors import load_task_error
+from ftray.serialization.pointers import Slice, is_pointer, owner_in, slice_in
 from ftray.wire import values as kinds
 from ftray.wire.messages import ObjectsLost, ResolveObjects, Value
 from ftray.wire.store_messages import UNREACHABLE
@@ -52,6 +53,8 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Callback, GetWaiter, Waiter, block
 
 log = logging.getLogger("ftray.worker")
+
+T = TypeVar("T")
 
 READ_TIMEOUT_MIN_S = 1.0
 """Time allowed for reading a ready stored object, whatever the caller's timeout: it takes a request to the node, and
@@ -446,7 +449,10 @@ class ObjectAccess(StoreClient):
         if entry is not None and not runtime.released and not runtime.inside():
             if entry.state is INLINE:
                 data = entry.value
-                return self.load(ref._id, data) if data[0] != PLAIN or b"ftray" in data else deserialize(data)
+                if data[0] == PLAIN and b"ftray" not in data:
+                    return deserialize(data)
+                if data[0] != PLAIN or not is_pointer(data):
+                    return self.load(ref._id, data)
             if entry.state is IN_STORE:
                 left = None if timeout_s is None else max(READ_TIMEOUT_MIN_S, timeout_s)
                 return self.load_stored([ref._id], left)[0]
@@ -461,6 +467,7 @@ class ObjectAccess(StoreClient):
         entries = self.runtime.entries
         values: list[Any] = []
         stored: list[int] = []
+        pointers: dict[int, tuple[bytes, Any]] = {}
         for index, ref in enumerate(refs):
             entry = entries.get(ref._id)
             if entry is None:
@@ -468,7 +475,13 @@ class ObjectAccess(StoreClient):
             state = entry.state
             if state is INLINE:
                 data: Any = entry.value
-                values.append(self.load(ref._id, data) if data[0] != PLAIN or b"ftray" in data else deserialize(data))
+                if data[0] == PLAIN and b"ftray" not in data:
+                    values.append(deserialize(data))
+                elif data[0] == PLAIN and is_pointer(data):
+                    pointers[index] = ref._id, data
+                    values.append(None)
+                else:
+                    values.append(self.load(ref._id, data))
             elif state is not FAILED:  # stored, or lost since it was ready: the read then waits
                 stored.append(index)
                 values.append(None)
@@ -479,7 +492,31 @@ class ObjectAccess(StoreClient):
             left = None if deadline is None else max(READ_TIMEOUT_MIN_S, deadline - system.monotonic())
             for index, value in zip(stored, self.load_stored(ids, left), strict=True):
                 values[index] = value
+        if pointers:
+            left = None if deadline is None else max(READ_TIMEOUT_MIN_S, deadline - system.monotonic())
+            for index, value in zip(pointers, self.load_pointers(list(pointers.values()), left), strict=True):
+                values[index] = value
         return values
+
+    def load_pointers(self, pointers: list[tuple[bytes, Any]], timeout_s: float | None) -> list[Any]:
+        """The values of objects whose inline data is a pointer, each given with its id. Not under the lock."""
+        slices, containers = [slice_in(data) for _, data in pointers], dict[bytes, ObjectRef[Any]]()
+        for (object_id, data), (container_id, _, _) in zip(pointers, slices):
+            if container_id not in containers:
+                containers[container_id] = self.ref_loader(object_id)(container_id, *owner_in(data))
+        if (failed := self.wait_ready(list(containers.values()), timeout_s)) is not None:
+            raise self.error_of(failed)
+        return self.load_slices(slices, timeout_s)
+
+    def load_slices(self, slices: list[Slice], timeout_s: float | None = None, patient: bool = True) -> list[Any]:
+        """As `load_stored`. The caller holds the containers."""
+        from ftray.worker.objects.slices import SliceRead  # few processes need it
+
+        read = SliceRead(self, self._raylet, slices)
+        found = None
+        while found is None:
+            found = self._with_recovery(read.attempt, timeout_s, patient)
+        return [self.load(b"", data) for data in found]
 
     def load(self, object_id: bytes, data: Any) -> Any:
         """Deserialises an inline value. Not under the lock."""
@@ -494,6 +531,8 @@ class ObjectAccess(StoreClient):
     def _load(self, object_id: bytes, data: Any) -> Any:
         if b"ftray" not in data:  # no reference can be inside: each names its loader
             return deserialize(data)
+        if is_pointer(data):
+            return self.load_pointers([(object_id, data)], None)[0]
         with loading_refs(self.ref_loader(object_id)):
             return deserialize(data)
 
@@ -513,28 +552,10 @@ class ObjectAccess(StoreClient):
     ) -> list[Any]:
         """Maps (or reads from files) and deserialises stored objects, fetching remote ones. `arguments`: they are for a
         task that is about to run. Raises ObjectLostError, and ArgumentsPendingError unless the caller is `patient`."""
-        deadline = None if timeout_s is None else system.monotonic() + timeout_s
-        tries = failures = 0
-        while True:
-            try:
-                # Open all views first: each pin counts one, and an error in the first value must not leak the others.
-                views = self.views_of(object_ids, timeout_s, arguments)
-                break
-            except UnreadableError as error:
-                for object_id, code in error.codes.items():
-                    raise_if_full(code, error.why[object_id])
-                tries += 1
-                failures += any(error.codes.get(x) != UNREACHABLE for x in error.why)
-                if failures > TRIES_MAX or not self.may_recover(error.why):
-                    raise error.error from None
-                self.wait_for_recovery(error.why, timeout_s, tries, patient)
-                if deadline is not None:
-                    timeout_s = deadline - system.monotonic()
-                    if timeout_s <= 0:
-                        raise _fetch_timeout(error) from None
-                entries = self.runtime.entries
-                if any((entry := entries.get(x)) is None or entry.state is not IN_STORE for x in error.why):
-                    return [self.load_ready(object_id, timeout_s, patient) for object_id in object_ids]
+        # Open all views first: each pin counts one, and an error in the first value must not leak the others.
+        views = self._with_recovery(lambda left_s: self.views_of(object_ids, left_s, arguments), timeout_s, patient)
+        if views is None:
+            return [self.load_ready(object_id, timeout_s, patient) for object_id in object_ids]
         views.reverse()
         load: Callable[..., Any] = loads
         if system.get_ident() in self.callbacks.threads:  # an event loop may be waiting for this one
@@ -552,6 +573,29 @@ class ObjectAccess(StoreClient):
                     note_array(view, value)
             values.append(value)
         return values
+
+    def _with_recovery(self, read: Callable[[float | None], T], timeout_s: float | None, patient: bool) -> T | None:
+        """Calls `read(timeout_s)` until no object is unreadable. None if one is not a stored object any more."""
+        deadline = None if timeout_s is None else system.monotonic() + timeout_s
+        tries = failures = 0
+        while True:
+            try:
+                return read(timeout_s)
+            except UnreadableError as error:
+                for object_id, code in error.codes.items():
+                    raise_if_full(code, error.why[object_id])
+                tries += 1
+                failures += any(error.codes.get(x) != UNREACHABLE for x in error.why)
+                if failures > TRIES_MAX or not self.may_recover(error.why):
+                    raise error.error from None
+                self.wait_for_recovery(error.why, timeout_s, tries, patient)
+                if deadline is not None:
+                    timeout_s = deadline - system.monotonic()
+                    if timeout_s <= 0:
+                        raise _fetch_timeout(error) from None
+                entries = self.runtime.entries
+                if any((entry := entries.get(x)) is None or entry.state is not IN_STORE for x in error.why):
+                    return None
 
     def error_of(self, entry: Entry) -> BaseException:
         """A failed object's exception; a new one each time, since raising adds a traceback."""

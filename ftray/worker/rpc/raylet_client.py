@@ -21,7 +21,7 @@ from ftray.wire.messages import Message
 from ftray.wire.pending import MakeRequest, PendingRequests
 from ftray.wire.reactor import Link
 from ftray.wire.router import Router
-from ftray.wire.store_messages import IN_FILE, NodesCounted, ObjectsPrefetched, ResultMoved
+from ftray.wire.store_messages import IN_FILE, NodesCounted, ObjectsPrefetched, ResultMoved, SlicesRead
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer, block
 
@@ -58,7 +58,7 @@ class RayletClient:
         self.router = router = Router[()]("its raylet")
         for reply in (
             m.ObjectCreated, m.ObjectsPinned, m.DeathCauseReply, m.CopiesFound, ObjectsPrefetched, NodesCounted,
-            ResultMoved,
+            ResultMoved, SlicesRead,
         ):  # fmt: skip
             router.register_with_payload(reply, self._on_reply)
         router.register_with_payload(m.Registered, self._on_registered)

@@ -6,20 +6,22 @@ Role: shell, under the runtime's lock. An argument that was ready may be lost ag
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from ftray.ownership.objects import FAILED, IN_STORE, PENDING
+from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.ownership.order import TaskOrder
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import Entry
 from ftray.ownership.task_states import WAITING
 from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.errors import error_payload
+from ftray.serialization.pointers import head_of, is_pointer, pointer, slice_in
 from ftray.wire import values as kinds
 from ftray.wire.frames import PREFIX
 from ftray.wire.messages import Dependency, PushActorTask, Value, decode, encode
 from ftray.wire.metrics import RETRIES
-from ftray.wire.task_messages import TimedPush, UntimedPush
+from ftray.wire.task_messages import PushTask, TimedPush, UntimedPush
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import value_of
 from ftray.worker.runtime.metrics import recorder
@@ -95,12 +97,38 @@ class DependencyResolver:
     def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
         entries = self.entries
         for _, object_id in task.deps:
-            if entries[object_id].state is IN_STORE:
+            entry = entries[object_id]
+            if entry.state is IN_STORE or entry.contains:
+                self._read_from_containers(task)
                 break
         else:
             if not task.pursued:
                 return
         self.order.on_ready(task, has_waited)
+
+    def _read_from_containers(self, task: TaskRecord) -> None:
+        """Makes a task depend on containers instead of the pointers into them. It then waits for a lost one, runs near
+        them, and does not keep them through its lineage. A durable actor's calls stay as its log has them."""
+        runtime, deps, pieces, containers = self._runtime, list(task.deps), set[bytes](), dict[bytes, None]()
+        if runtime.outbox is not None or task.original is not None or task.rerun:
+            return
+        for at, (position, object_id) in enumerate(task.deps):
+            entry = self.entries[object_id]
+            if entry.contains and entry.owner is None and entry.state is INLINE and is_pointer(entry.value):
+                assert not isinstance(position, tuple)
+                container_id, index, size = entry.contains[0], *slice_in(entry.value)[1:]
+                deps[at], containers[container_id] = ((position, index, size), container_id), None
+                pieces.add(object_id)
+        if not pieces:
+            return
+        if b"load_ref" in task.args:  # it may have them as references too
+            pieces.clear()
+        released = [x for x in task.holds if x in pieces]
+        task.deps, task.holds = tuple(deps), (*containers, *(x for x in task.holds if x not in pieces))
+        runtime.table.add_submitted(containers)
+        runtime.table.remove_submitted(released)
+        if runtime.escapes is not None:
+            runtime.escapes.on_task_changed(task.task_id)
 
     def has_lost_argument(self, task: TaskRecord) -> bool:
         """Whether an argument was lost after it had been ready."""
@@ -132,7 +160,14 @@ class DependencyResolver:
         for position, object_id in task.deps:
             entry = self.entries[object_id]
             value, data = value_of(entry)
-            if value.kind == kinds.INLINE and b"ftray" not in data:
+            if isinstance(position, tuple):
+                owner, endpoint = self._runtime.worker_id, self._runtime.endpoint
+                container = None
+                if value.kind == kinds.IN_STORE:
+                    container, data = value, pointer(head_of(object_id, owner, endpoint), *position[1:])
+                    value = Value(kinds.INLINE, len(data))
+                deps.append(Dependency(position[0], object_id, owner, endpoint, value, container))
+            elif value.kind == kinds.INLINE and b"ftray" not in data:
                 # It contains no references, so the worker need not know its owner.
                 deps.append(Dependency(position, object_id, b"", "", value))
             else:
@@ -152,8 +187,11 @@ class DependencyResolver:
                 )
             )  # fmt: skip
         else:
+            kind: Any = TimedPush if task.function.timeout_s else UntimedPush
+            if task.slices:
+                kind = partial(PushTask, timed=task.function.timeout_s > 0, slices=task.slices)
             header = encode(
-                (TimedPush if task.function.timeout_s else UntimedPush)(
+                kind(
                     task.task_id, task.function.function_id, task.num_returns, task.attempt, len(task.args),
                     tuple(deps), task.function.given, task.ahead_max, task.function.max_calls, kept,
                     task.function.place,

@@ -99,9 +99,9 @@ class LeaseRequests:
     def _next_arguments(self, cls: ClassQueue) -> dict[bytes, RemoteLocation]:
         """The stored arguments of the task that gets the next lease, if they are worth prefetching."""
         found = {}
-        for _, object_id in cls.queue[0].deps:
+        for position, object_id in cls.queue[0].deps:
             entry = self._runtime.entries[object_id]
-            if entry.state is IN_STORE:
+            if entry.state is IN_STORE and not isinstance(position, tuple):
                 found[object_id] = self._objects.locate(entry)
         return found if sum(each.size for each in found.values()) >= NEAR_BYTES else {}
 

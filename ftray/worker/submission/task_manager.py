@@ -22,8 +22,10 @@ from ftray.ownership.streams import item_id
 from ftray.ownership.task_states import ENDED, PAUSED, RETURNED, SETTLING
 from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.errors import argument_error
+from ftray.serialization.pointers import head_of, pointer
 from ftray.wire import values as kinds
-from ftray.wire.messages import TaskReturns, TaskYield
+from ftray.wire.messages import TaskReturns, TaskYield, Value
+from ftray.wire.task_messages import MAY_SLICE, NOT_SLICED, SLICED
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.runtime.state import Runtime
@@ -164,7 +166,7 @@ class TaskManager:
         for index, value in enumerate(message.returns if message is not None else ()):
             if value.refs:
                 self._borrowing.ack_returns((lease.worker_id, lease.endpoint, attempt.task_id, attempt.attempt, index))
-        self._free_unused(return_ids(attempt.task_id, max(attempt.num_returns, 0)), lease.node_id, attempt.attempt)
+        self._free_unused(return_ids(attempt.task_id, max(attempt.result_count, 0)), lease.node_id, attempt.attempt)
 
     def discard_cancelled(
         self, task: TaskRecord, message: TaskReturns | None = None, worker_id: bytes = b"", endpoint: str = ""
@@ -225,7 +227,20 @@ class TaskManager:
             if entry is not None and entry.state is PENDING:
                 resolve(object_id, entry, payload[offset:end])
             offset = end
-        for index, (object_id, value) in enumerate(zip(return_ids(task_id, len(message.returns)), message.returns)):
+        container_id, head = b"", b""
+        if task.slices and len(message.returns) > task.num_returns:
+            container_id = self._add_container(task, message.returns[-1])
+            head = head_of(container_id, self._runtime.worker_id, self._runtime.endpoint)
+        elif task.slices == MAY_SLICE:
+            task.slices = NOT_SLICED
+        returns = message.returns[: task.num_returns] if container_id else message.returns
+        for index, (object_id, value) in enumerate(zip(return_ids(task_id, len(returns)), returns)):
+            if value.kind == kinds.SLICE and container_id:
+                entry = entries.get(object_id)
+                if entry is not None and entry.state is PENDING:
+                    self._runtime.table.set_contains(object_id, (container_id,))
+                    resolve(object_id, entry, pointer(head, index, value.size))
+                continue
             if value.refs:
                 token = (worker_id, endpoint, task_id, task.attempt, index)
                 inner = [(ref.object_id, ref.owner, ref.endpoint) for ref in value.refs]
@@ -241,6 +256,16 @@ class TaskManager:
             yielded = self._streams.yielded(task, message.yielded)
             self._streams.ended(task, message.yielded)
         self._after_end(task, yielded, None)
+        if container_id:
+            self._runtime.table.remove_local(container_id)
+            self._runtime.run_effects()
+
+    def _add_container(self, task: TaskRecord, value: Value) -> bytes:
+        """Records a task's container, with a local reference."""
+        container_id, task.slices = return_id(task.task_id, task.num_returns), SLICED
+        self._runtime.table.add_owned(container_id)
+        self._objects.take_value(container_id, value, b"")
+        return container_id
 
     def hold(self, task: TaskRecord, reason: str, resolve: Callable[[], None]) -> Holds:
         """Makes a task RETURNED until its holds are released. `resolve` then gives its results their values."""
@@ -279,7 +304,7 @@ class TaskManager:
             self._runtime.observer.on_task_failed(task, error)
         self.log.on_failed(task, error)
         self.history.on_failed(task, error)
-        for index in range(0 if task.rerun else task.num_returns):
+        for index in range(0 if task.rerun else task.result_count):
             object_id = return_id(task.task_id, index)
             entry = self._runtime.entries.get(object_id)
             if entry is not None and (entry.state is IN_STORE or self._reconstruction.is_lost(object_id)):
@@ -324,7 +349,7 @@ class TaskManager:
         if task.last_attempt:
             self.history.on_ended(task)
             if task.attempt:
-                self._objects.free_leftovers(task.task_id, task.num_returns)
+                self._objects.free_leftovers(task.task_id, task.result_count)
         if task.holds:
             holds, task.holds = task.holds, ()
             self._runtime.table.remove_submitted(holds)

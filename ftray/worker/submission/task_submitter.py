@@ -132,7 +132,7 @@ class TaskSubmitter:
             runtime.check_entry()
         entries = runtime.entries
         task_id = task.task_id
-        if not task.deps:
+        if not (task.deps or task.slices):
             function = task.function
             header = encode(
                 (TimedPush if function.timeout_s else UntimedPush)(
@@ -161,7 +161,7 @@ class TaskSubmitter:
             if self._objects.sites is not None:
                 note_site(self._objects.sites, task_id + INDEX0)
             dispatcher = self.dispatcher
-            if not task.deps and runtime.observer is None and (lease := dispatcher.try_push(task)) is not None:
+            if task.frame and runtime.observer is None and (lease := dispatcher.try_push(task)) is not None:
                 link = lease.link
                 link.out += task.frame
                 if len(lease.inflight) == 1 or len(link.out) > FLUSH_BYTES:
@@ -260,9 +260,10 @@ class TaskSubmitter:
     def _prefer_argument_node(self, task: TaskRecord) -> None:
         """Prefers the node that holds most of a task's large arguments, by size."""
         at: dict[bytes, int] = {}
-        for _, object_id in task.deps:
+        for position, object_id in task.deps:
             if (location := location_of(self._runtime.entries[object_id])) is not None:
-                at[location.node_id] = at.get(location.node_id, 0) + location.size
+                size = position[2] if isinstance(position, tuple) else location.size
+                at[location.node_id] = at.get(location.node_id, 0) + size
         if at:
             node_id = max(at, key=at.__getitem__)
             if node_id != self._runtime.node_id and at[node_id] >= NEAR_BYTES:

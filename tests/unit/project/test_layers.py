@@ -64,6 +64,7 @@ SHELLS_IN_LOGIC_PACKAGES = (
     "ftray.holding.repair",
     "ftray.holding.shell",
     "ftray.store.arena",
+    "ftray.store.containers",
     "ftray.store.private_maps",
     "ftray.store.same_machine",
     "ftray.store.spill_io",

@@ -372,6 +372,6 @@ def _describe(item: Submitted) -> OutgoingCall:
 
 def _describe_early(item: Submitted) -> EarlyCall:
     task = item.task
-    positions = tuple(position for position, _ in task.deps)
+    positions = tuple(position for position, _ in task.deps if not isinstance(position, tuple))
     name = task.function.own_name
     return EarlyCall(task.actor.actor_id, task.method, name, task.num_returns, item.payload, positions, item.inputs)
