@@ -129,7 +129,7 @@ class Owner:
         check_tasks(self.dispatcher, self.backups.races, ())
         assert set(self.dispatcher.tasks.by_id.values()) == self.limits.keys() - self.outcomes.keys()
         for cls in self.dispatcher.by_id.values():
-            assert cls.cancelled == sum(task.cancelled for task in cls.queue)
+            assert cls.size == sum(not task.cancelled for task in cls.queue)
         live = [(x.task_id, lease.node_id) for lease in self.busy() for x in lease.inflight.values() if not x.cancelled]
         assert len(live) == len(set(live))
         for task, limit in self.limits.items():

@@ -186,12 +186,12 @@ class Cancelling(RuleBasedStateMachine):
     def an_empty_queue_is_an_empty_deque(self) -> None:
         for cls in self.classes:
             assert not cls.queue or not cls.queue[0].cancelled
-            assert cls.cancelled == sum(task.cancelled for task in cls.queue)
+            assert cls.size == sum(not task.cancelled for task in cls.queue)
 
     @invariant()
     def the_demand_is_what_is_needed(self) -> None:
         for cls in self.classes:
-            live = len(cls.queue) - cls.cancelled
+            live = cls.size
             assert cls.want >= min(live + len(cls.leases), WANT_MAX) or cls.leases
             assert not live or cls.want > 0
             assert cls.sent_want == cls.want, "the raylet has not heard"

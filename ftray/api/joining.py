@@ -132,7 +132,7 @@ def join(
     core.runtime.root_context = TaskContext(driver_prefix(core.runtime.job_id, worker_id), b"")
     core.gcs.set_endpoints(list(registered.gcs_endpoints))
     try:
-        core.objects.arena = _arena(core, registered.arena_bytes, timeout_s)
+        core.objects.attach(_arena(core, registered.arena_bytes, timeout_s))
         core_module.set_core(core)
         if trace is not None:
             from ftray.worker.diagnostics.tracing import Tracer

@@ -15,8 +15,8 @@ from ftray.api.entry import running_core
 from ftray.api.objects import check_refs
 from ftray.exceptions import FtrayError, GetTimeoutError, UsageTypeError
 from ftray.ownership.objects import INLINE, PENDING, location_of
-from ftray.wire.peer_messages import Barrier
 from ftray.serialization.pointers import is_pointer, slice_in
+from ftray.wire.peer_messages import Barrier
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.waiting import Answer, block

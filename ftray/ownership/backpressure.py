@@ -3,7 +3,8 @@
 Role: pure. A *reader* is a task or actor call that has all its arguments, some of them stored results. It counts for
 its share of those until it ends. A *producer* is a task whose function has stored results before, of at least half the
 size of what the task reads. From its start it counts for the expected size. While all this exceeds `SHARE` of the
-stores, further producers are THROTTLED: they leave their queue, so other tasks pass them and get their leases.
+stores, or of those on whose nodes they could start, further producers are THROTTLED: they leave their queue, so other
+tasks pass them and get their leases.
 
 Throttling is only a preference, and never waits for what cannot happen:
 - It needs a reader that can advance. A barrier has none, so its producers run and their results are spilled.
@@ -32,6 +33,8 @@ from ftray.wire.store_messages import THROTTLED_REASON
 
 SHARE: Final = 0.6
 """Spilling begins at 0.8 by default. The rest is for results that are not counted, and those that are being freed."""
+PIPELINE_SHARES: Final = 64
+"""The expected results of the tasks that queue at one worker take at most one in so many bytes of a store."""
 SPILL_BYTES_PER_US: Final = 100
 """A producer is slow if it makes fewer."""
 MINOR_FACTOR: Final = 16
@@ -42,14 +45,18 @@ UNRELATED_US: Final = 1e6
 """A reader that ends so long after the last producer has not waited for it."""
 DOUBLINGS_MAX: Final = 48
 SEARCHED_MAX: Final = 16
-"""How many classes with throttled tasks, and how many queues of readers, one decision looks at."""
+"""How many classes with throttled tasks, queues of readers, and leases one decision looks at."""
 
 
 class _Count(Struct, eq=False):
     queue: Any = None
     """A reader's `ClassQueue` or `ActorCalls`."""
     input_bytes: int = 0
+    input_node: bytes = b""
+    """The node that has its largest argument."""
     output_bytes: int = 0
+    output_node: bytes = b""
+    """Where it was about to start, if that was known."""
 
 
 class Throttled(TaskQueue):
@@ -74,6 +81,7 @@ class Backpressure:
         self.throttled: dict[Any, Throttled] = {}
         """By class. None is empty."""
         self._bytes = 0
+        self._bytes_on: Counter[bytes] = Counter()
         self._readers: Counter[Any] = Counter()
         """By `_Count.queue`."""
         self._stores: dict[bytes, int] = {}
@@ -87,11 +95,12 @@ class Backpressure:
 
     # --- counting ----------------------------------------------------------------------------------------------------
 
-    def on_readable(self, task: TaskRecord, input_bytes: int) -> None:
+    def on_readable(self, task: TaskRecord, input_bytes: int, node_id: bytes) -> None:
         if task.original is None and not task.rerun and task not in self.counted:
-            self.counted[task] = _Count(task.actor or task.cls, input_bytes)
+            self.counted[task] = _Count(task.actor or task.cls, input_bytes, node_id)
             self._readers[task.actor or task.cls] += 1
             self._bytes += input_bytes
+            self._bytes_on[node_id] += input_bytes
 
     def on_returned(self, task: TaskRecord, stored_bytes: int, node_id: bytes = b"", capacity_bytes: int = 0) -> None:
         """Learns the size of a function's stored results, and of the store that has them."""
@@ -122,6 +131,8 @@ class Backpressure:
         count = self.counted.pop(task, None)
         if count is not None:
             self._bytes -= count.input_bytes + count.output_bytes
+            self._bytes_on[count.input_node] -= count.input_bytes
+            self._bytes_on[count.output_node] -= count.output_bytes
             if count.queue is not None:
                 self._readers[count.queue] -= 1
                 if not self._readers[count.queue]:
@@ -134,6 +145,7 @@ class Backpressure:
             self._quiet_us += elapsed_us
         elif not self._tasks.by_id:
             self._stores.clear()
+            self._bytes_on.clear()
             self._capacity_bytes, self._patience_us = 0, PATIENCE_US
 
     # --- deciding ----------------------------------------------------------------------------------------------------
@@ -151,14 +163,29 @@ class Backpressure:
         self._count_output(task)
         return True
 
+    def share_of_pipeline(self, task: TaskRecord, node_id: bytes) -> float:
+        """How much of a worker's pipeline the expected results of a task take."""
+        store_bytes = self._stores.get(node_id)
+        return PIPELINE_SHARES * task.function.output_bytes / store_bytes if store_bytes else 0.0
+
     def _count_output(self, task: TaskRecord) -> None:
-        count = self.counted.get(task) or self.counted.setdefault(task, _Count())
-        count.output_bytes = task.function.output_bytes
+        count, room = self.counted.get(task) or self.counted.setdefault(task, _Count()), task.cls.room
+        count.output_bytes, count.output_node = task.function.output_bytes, room[0].node_id if room else b""
         self._bytes += count.output_bytes
+        self._bytes_on[count.output_node] += count.output_bytes
 
     def _is_full(self, task: TaskRecord) -> bool:
+        """If not, the first of its class's free leases is one whose node has space."""
         doublings = min(int(self._stalled_us / self._patience_us), DOUBLINGS_MAX) if self.throttled else 0
-        return 0 < SHARE * self._capacity_bytes * (1 << doublings) < self._bytes + task.function.output_bytes
+        share, output_bytes, room = SHARE * (1 << doublings), task.function.output_bytes, task.cls.room
+        if 0 < share * self._capacity_bytes < self._bytes + output_bytes:
+            return True
+        for _ in range(min(len(room), SEARCHED_MAX)):
+            node_id = room[0].node_id
+            if not 0 < share * self._stores.get(node_id, 0) < self._bytes_on[node_id] + output_bytes:
+                return False
+            room.rotate(-1)
+        return bool(room)
 
     def _readers_advance(self, task: TaskRecord) -> bool:
         """Whether other tasks will free space, and are worth waiting for."""

@@ -105,14 +105,9 @@ class ActorCalls:
         """No handle is left here; the record is still watched for the references in the constructor's arguments."""
 
     @property
-    def blocker(self) -> TaskRecord | None:
-        """The call that holds back all others because it lacks arguments."""
-        return self.queue[0] if self.queue and self.queue[0].state is WAITING else None
-
-    @property
     def advances(self) -> bool:
         """Whether a call runs, or will once the actor has started."""
-        return bool(self.inflight) or self.blocker is None
+        return bool(self.inflight) or not self.queue or self.queue[0].state is not WAITING
 
     def has_backlog(self, ready: int) -> bool:
         """Whether one of so many ready calls waits for its turn."""

@@ -545,11 +545,15 @@ class TaskDispatcher:
                 self.close(lease)
                 continue
             function = task.function
-            if function.output_bytes and not self.pressure.admits(task, cls.rank):
-                self.pressure.throttle(queue.popleft(), cls.rank)
-                queue = self._settle(cls)
-                self.lower_demand(cls, self.lagging)
-                continue
+            expect_us = work_us if function.mean_us < 0 else function.mean_us + OVERHEAD_US
+            if function.output_bytes:
+                if not self.pressure.admits(task, cls.rank):
+                    self.pressure.throttle(queue.popleft(), cls.rank)
+                    queue = self._settle(cls)
+                    self.lower_demand(cls, self.lagging)
+                if task.state is THROTTLED or room[0] is not lease:
+                    continue
+                expect_us = max(expect_us, work_us * self.pressure.share_of_pipeline(task, lease.node_id))
             if task.solo:
                 if inflight:
                     passed += 1
@@ -563,8 +567,7 @@ class TaskDispatcher:
                 queue = self._settle(cls)
             passed = 0
             inflight[task.task_id] = task
-            mean_us = function.mean_us
-            expect_us = task.expect_us = work_us if mean_us < 0 else mean_us + OVERHEAD_US
+            task.expect_us = expect_us
             lease.load_us += expect_us
             pushes.append((lease, task))
             if lease.solo or lease.load_us >= work_us or len(inflight) >= depth:

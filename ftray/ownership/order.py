@@ -7,7 +7,8 @@ Rules:
 - A task that a stored result makes ready is in that result's wave.
 - A stored result whose consumers lack other arguments *pursues* the one that lacks the fewest: the unstarted tasks that
   this consumer depends on join the wave. Each waiting task is expanded once, so the cost is linear in the graph.
-- A task whose stored arguments were ready when it was submitted is in wave 1.
+- A task whose stored arguments were ready when it was submitted is in wave 1. So are the inputs of the next calls of an
+  actor that reads stored results, since it runs them in order.
 - While a program keeps submitting, a task that later waves overtake joins the newest one after about a second.
 
 Rejected: ordering the whole graph in advance, as Dask does (the owner cannot know when it is complete, nor which
@@ -17,6 +18,7 @@ results will be large).
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import islice
 from typing import Final
 
 from ftray.ids import PUT_INDEX
@@ -29,6 +31,7 @@ from ftray.ownership.tasks import TaskRecord
 FIRST_WAVE: Final = 1
 BARRIER_ARGUMENTS: Final = 16
 """A task that lacks more is a barrier: its arguments will not be freed soon, whatever else reads them."""
+CALLS_AHEAD: Final = 32
 OVERTAKEN_US: Final = 1e6
 
 
@@ -39,7 +42,7 @@ class TaskOrder:
         self._producer = b""
         """The task that began the wave."""
         self.lacking: dict[bytes, TaskRecord] = {}
-        """By stored result: the consumer to pursue."""
+        """By stored result: the consumer to pursue. By actor: a call that reads stored results."""
         self._at_barrier: set[bytes] = set()
         self._ticks = 0
         self._newest = b""
@@ -64,19 +67,18 @@ class TaskOrder:
 
     def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
         """A task or actor call has all its arguments. Counts those that it will read, and sets its wave."""
-        entries, share, reads = self._entries, 0, False
+        entries, share, reads, largest = self._entries, 0, False, (0, b"")
         for position, object_id in task.deps:
             entry = entries[object_id]
             if entry.state is IN_STORE and not object_id.endswith(PUT_INDEX):
                 reads = True
-                if isinstance(position, tuple):
-                    share += position[2]
-                elif object_id not in self._at_barrier:
-                    share += entry.value.size // max(entry.submitted, 1)
+                if object_id not in self._at_barrier:
+                    size = position[2] if isinstance(position, tuple) else entry.value.size // max(entry.submitted, 1)
+                    share, largest = share + size, max(largest, (size, entry.value.node_id))
         if share:
-            self._pressure.on_readable(task, share)
-        if reads and task.actor is not None and (blocker := task.actor.blocker) is not None:
-            self.lacking[task.task_id] = blocker
+            self._pressure.on_readable(task, share, largest[1])
+        if reads and task.actor is not None:
+            self.lacking[task.actor.actor_id] = task
         if reads or task.pursued:
             task.wave = self._wave if has_waited else FIRST_WAVE
 
@@ -84,13 +86,22 @@ class TaskOrder:
         self._at_barrier.discard(object_id)
 
     def pursue(self) -> None:
-        """Promotes what the chosen consumers wait for, depth first."""
-        tasks, promote = self._dispatcher.tasks.by_id, self._dispatcher.promote
-        ahead, self.lacking = list(reversed(self.lacking.values())), {}
+        """Promotes what the chosen consumers wait for."""
+        lacking, self.lacking = self.lacking, {}
+        for key, task in lacking.items():
+            if task.actor is None or key != task.actor.actor_id:
+                self._promote_inputs(task, self._wave)
+            else:
+                for call in list(islice(task.actor.queue, CALLS_AHEAD)):
+                    self._promote_inputs(call, FIRST_WAVE)
+
+    def _promote_inputs(self, consumer: TaskRecord, wave: int) -> None:
+        """Depth first."""
+        tasks, ahead = self._dispatcher.tasks.by_id, [consumer] if consumer.state is WAITING else []
         while ahead:
             task = ahead.pop()
             if task.state is not WAITING:
-                promote(task, self._wave)
+                self._dispatcher.promote(task, wave)
             elif not task.pursued:
                 task.pursued = True
                 ahead += [x for _, object_id in reversed(task.deps) if (x := tasks.get(object_id[:16])) is not None]

@@ -69,10 +69,9 @@ class TaskQueue:
         return level
 
     def promote(self, task: TaskRecord, rank: Rank) -> None:
-        """Gives a task that is here a rank that is at least its present one."""
-        if task is not self.queue[0]:
-            self.add(task, rank)
-            self.on_left()
+        """Gives a task that is here this rank, unless it has a higher one."""
+        self.add(task, rank)
+        self.on_left()
 
     def on_left(self) -> None:
         """One entry has become stale."""

@@ -94,7 +94,7 @@ def worker_main(start: WorkerStart) -> None:
         core.keepers, core.groups,
     )  # fmt: skip
     NAMES.share(start.session_dir)
-    core.objects.arena = Arena(start.arena_fd, start.arena_bytes)
+    core.objects.attach(Arena(start.arena_fd, start.arena_bytes))
     core.peers.absent = start.is_successor
 
     def accept(link: Link) -> Handler | None:

@@ -42,6 +42,8 @@ LARGE_BYTES_MAX = 10 << 20
 BROADCAST_BYTES = (4 << 20) + 1000
 """From this size on, nodes relay an object to each other while they receive it."""
 SMALL_STORE_BYTES = 4 << 20
+SLICES = 8
+"""The fewest returns that become slices of a container."""
 ACTORS_MAX = 4
 FOCUSED_SHARE = 0.35
 AMOUNTS_ONE_IN = 3
@@ -117,7 +119,7 @@ class Drawer:
             self._nested: 1, self._box: 1.5, self._method: 3, self._caller: 0.7, self._end_actor: 1.5,
             self._scarce_actor: 0.4, self._group: 0.6, self._cancel: 0.6, self._exceed_store: 0.4,
             self._group_actor: 0.3, self._dynamic: 0.6, self._stragglers: 0.2, self._prefetch: 0.5,
-            self._broadcast: 0.25,
+            self._broadcast: 0.25, self._shuffle: 0.7, self._stages: 0.7,
         }  # fmt: skip
         self._move = Swarm(rng, moves, self._task, self._pause)
         self._focused = self._chance(FOCUSED_SHARE)
@@ -145,7 +147,7 @@ class Drawer:
             "consume": self._rate(0.7, 0.7), "recent": self._rate(0.7, 0.9), "recut": self._rate(0.2, 0.7),
             "endless": self._rate(0.5, 0.4), "backpressure": self._rate(0.5, 0.7), "actor_stream": self._rate(0.4, 0.6),
             "actor_box": self._rate(0.3, 0.5), "cpus": self._rate(0.3, 0.6), "override": self._rate(0.2, 0.3),
-            "max_calls": self._rate(0.2, 0.8), "lend": self._rate(0.6, 0.8),
+            "max_calls": self._rate(0.2, 0.8), "lend": self._rate(0.6, 0.8), "priority": self._rate(0.3, 0.7),
         }  # fmt: skip
 
     def draw(self) -> Program:
@@ -286,6 +288,8 @@ class Drawer:
             call = replace(call, retries=self._retries(), where=self._where(), handle=actor.defines[0] if actor else "")
             if self._has("max_calls"):
                 call = replace(call, max_calls=self._rng.choice((1, 1, 2)))
+            if self._has("priority"):
+                call = replace(call, priority=self._rng.choice((-1, 1, 2)))
         else:
             call = replace(
                 call, actor=actor.defines[0], retries=self._method_retries() if self._has("override") else None
@@ -372,6 +376,34 @@ class Drawer:
         if self._shape.store_bytes <= SMALL_STORE_BYTES and self._afford(3 * size):
             inputs = [self._submit(replace(self._draft("task", []), sizes=(size,)), [])[0] for _ in range(3)]
             self._spend(self._draft("task", inputs), inputs)
+
+    def _shuffle(self) -> None:
+        """Tasks with so many returns that these become slices of a container, and tasks that take one of each."""
+        rng, inputs = self._rng, self._inputs()
+        sizes = tuple(self._shape.inline_bytes + rng.randint(1, 999) for _ in range(SLICES))
+        if not self._afford(2 * sum(sizes)):
+            return
+        cut = [self._submit(replace(self._draft("task", inputs), sizes=sizes), inputs) for _ in range(2)]
+        self._consume(inputs)
+        for part, pieces in enumerate(zip(*cut)):
+            if part < 3:
+                actor = self._rng.choice(self._actors) if self._actors and self._chance(0.3) else None
+                self._submit(self._draft("task", list(pieces), actor), list(pieces))
+            for piece in pieces:
+                if self._chance(0.85):
+                    self._forget(piece)
+
+    def _stages(self) -> None:
+        """More results than a store takes, and only then their slow readers: the producers are throttled."""
+        size, count = self._shape.store_bytes // 4, self._rng.randint(5, 9)
+        if self._shape.store_bytes > SMALL_STORE_BYTES or not self._afford(count * size):
+            return
+        model = replace(self._draft("task", []), sizes=(size,))
+        made = [self._submit(replace(model, id=self._next_id), [])[0] for _ in range(count)]
+        actor = self._some_actor() if self._chance(0.6) else None
+        for ref in made if self._chance(0.7) else reversed(made):
+            self._submit(replace(self._draft("task", [ref], actor), sleep_ms=30), [ref])
+            self._forget(ref)
 
     def _broadcast(self) -> None:
         """A large result that all nodes need at the same time."""

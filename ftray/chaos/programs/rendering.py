@@ -247,6 +247,7 @@ class _Renderer:
             "timeout_s": call.timeout_ms / 1000 or None,
             "checkpoint": call.checkpoint or None,
             "memory": call.memory or None,
+            "priority": call.priority or None,
             "concurrency_group": f'"{call.concurrency_group}"' if call.concurrency_group else None,
             **self._placement(call),
         }

@@ -158,6 +158,7 @@ class Call(_Step, frozen=True):
     """So many first attempts never end."""
     checkpoint: bool = False
     memory: int = 0
+    priority: int = 0
     source: str = ""
     """For `recall`. That variable may have been dropped."""
     concurrency_group: Literal["", "one", "two"] = ""

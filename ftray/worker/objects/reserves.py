@@ -19,6 +19,8 @@ IDLE_BYTES_MAX: Final = 16 << 20
 """More than this in pins without a use is released at once."""
 FREED_BYTES_MAX: Final = 3 << 20
 """The same for objects that have lost their last reference."""
+STORE_SHARES: Final = 32
+"""Neither is more than one in so many bytes of the store."""
 LOAN_BYTES: Final = 4 << 20
 """Loans grow to this size. Larger ones save few requests, and their memory leaves the processor's cache."""
 LOAN_OBJECT_BYTES_MAX: Final = 4 << 20
@@ -60,14 +62,14 @@ class IdlePins:
     def __contains__(self, object_id: bytes) -> bool:
         return object_id in self._ahead or object_id in self._released
 
-    def add(self, object_id: bytes, pin: Pin) -> bool:
-        """Takes a pin whose use has ended. True if the batch is due."""
+    def add(self, object_id: bytes, pin: Pin) -> int:
+        """Takes a pin whose use has ended, and returns the size of all such pins."""
         if (older := self._released.pop(object_id, None)) is not None:
             self._others.append(object_id)
             self._bytes -= older.size
         self._released[object_id] = pin
         self._bytes += pin.size
-        return self._bytes > IDLE_BYTES_MAX
+        return self._bytes
 
     def add_ahead(self, object_id: bytes, pin: Pin) -> None:
         """Takes a pin for the argument of a queued task."""

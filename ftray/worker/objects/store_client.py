@@ -30,8 +30,10 @@ from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, RE
 from ftray.worker.objects.copies import ObjectCopies
 from ftray.worker.objects.reserves import (
     FREED_BYTES_MAX,
+    IDLE_BYTES_MAX,
     KEEP_MS,
     LOAN_TICKS,
+    STORE_SHARES,
     IdlePins,
     LentSpace,
     Pin,
@@ -82,6 +84,7 @@ class StoreClient:
         self.runtime = runtime
         self._raylet = raylet
         self.arena: Arena | None = None
+        self._idle_bytes_max = self._freed_bytes_max = 0
         self.pins: dict[bytes, Pin] = {}
         self.freeing: list[bytes] = []
         self._freeing_at: dict[int, bytes] = {}
@@ -103,12 +106,16 @@ class StoreClient:
         self._expiring = False
         raylet.router.register(m.StorePressure, self.on_store_pressure)
 
+    def attach(self, arena: Arena) -> None:
+        self.arena, share = arena, arena.size_bytes // STORE_SHARES
+        self._idle_bytes_max, self._freed_bytes_max = min(IDLE_BYTES_MAX, share), min(FREED_BYTES_MAX, share)
+
     def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE, final: bool = False) -> None:
         """Frees the value of an object owned here. Without a node, it may be on any node, or none. `final`: the id
         will not be used again, so a small value on this node may wait for a batch."""
         if object_id in self.copies.kept and not self.copies.may_free(object_id):
             return
-        if final and node_id == self.runtime.node_id and self.freed_bytes <= FREED_BYTES_MAX:
+        if final and node_id == self.runtime.node_id and self.freed_bytes <= self._freed_bytes_max:
             self._expire_soon()
         elif not self._frees_due:
             self._frees_due = True
@@ -145,7 +152,7 @@ class StoreClient:
         self._release_soon(object_id, self.pins.pop(object_id))
 
     def _release_soon(self, object_id: bytes, pin: Pin) -> None:
-        if self.idle_pins.add(object_id, pin):
+        if self.idle_pins.add(object_id, pin) > self._idle_bytes_max:
             self._send_releases()
         elif not self._expiring:
             self._expire_soon()

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
-from ftray.ownership.order import TaskOrder
+from ftray.ownership.order import BARRIER_ARGUMENTS, TaskOrder
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import Entry
 from ftray.ownership.task_states import WAITING
@@ -86,6 +86,8 @@ class DependencyResolver:
         task.deps_left, failed = self._objects.add_waiter_to_all([object_id for _, object_id in task.deps], waiter)
         if task.deps_left:
             self._tasks.table.move(task, WAITING)
+            if task.deps_left > BARRIER_ARGUMENTS:
+                self._tell_first(waiter)
             if task.deps_left < len(task.deps):
                 self.order.on_waiting(task)
         elif failed is not None:
@@ -93,6 +95,14 @@ class DependencyResolver:
         else:
             self.on_ready(task, False)
         return failed is None
+
+    def _tell_first(self, barrier: DependencyWaiter) -> None:
+        """The order must know that a barrier keeps an object before its other readers are ready."""
+        for _, object_id in barrier.task.deps:
+            waiters = self.entries[object_id].waiters
+            if waiters and waiters[-1] is barrier and (first := waiters[0]) is not barrier:
+                if type(first) is not DependencyWaiter or first.task.deps_left <= BARRIER_ARGUMENTS:
+                    waiters.insert(0, waiters.pop())
 
     def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
         entries = self.entries

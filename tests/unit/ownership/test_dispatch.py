@@ -260,7 +260,7 @@ def test_cancelled_tasks_are_passed_over_and_the_demand_falls() -> None:
     setup.grant()
     assert setup.pushed() == [(1, b"t2"), (2, b"t4")]
     assert not setup.cls.queue
-    assert setup.cls.cancelled == 0
+    assert setup.cls.size == 0
 
 
 def test_when_all_are_cancelled_a_lease_goes_straight_back() -> None:

@@ -1,0 +1,85 @@
+"""A queue by rank against a sorted list."""
+
+from __future__ import annotations
+
+from itertools import count
+
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+
+from ftray.ownership import task_queue
+from ftray.ownership.dispatch import ClassQueue
+from ftray.ownership.task_states import QUEUED, SENT, TAKEN
+from ftray.ownership.tasks import FunctionInfo, TaskRecord
+
+FUNCTION = FunctionInfo(b"f", "f")
+
+
+class Queue(RuleBasedStateMachine):
+    def __init__(self):
+        super().__init__()
+        self.kept, task_queue.STALE_KEPT = task_queue.STALE_KEPT, 2
+        self.queue = ClassQueue(1, {}, "f")
+        self.places = {}
+        self.numbers = count(1)
+        self.wave = 0
+
+    def teardown(self):
+        task_queue.STALE_KEPT = self.kept
+
+    def expected(self):
+        return sorted(self.places, key=self.places.get, reverse=True)
+
+    def pick(self, number):
+        return self.expected()[number % len(self.places)]
+
+    @rule(priority=st.sampled_from([0.0, 0.0, -1.0, 2.5]), wave=st.integers(0, 3), first=st.booleans())
+    def add(self, priority, wave, first):
+        task = TaskRecord(b"t", FUNCTION, 1, 0, cls=self.queue, state=QUEUED, priority=priority)
+        if first or self.queue.irregular or (priority, wave) != task_queue.PLAIN:
+            self.queue.add(task, (priority, wave), first)
+        else:
+            self.queue.queue.append(task)
+        self.places[task] = priority, wave, next(self.numbers) * (1 if first else -1)
+        self.wave = max(self.wave, wave)
+
+    @precondition(lambda self: self.places)
+    @rule()
+    def pop(self):
+        task = self.queue.pop()
+        assert task is self.expected()[0]
+        task.state = SENT
+        if self.queue.irregular:
+            self.queue.settle()
+        del self.places[task]
+
+    @precondition(lambda self: self.places)
+    @rule(number=st.integers(0, 20))
+    def promote(self, number):
+        task, self.wave = self.pick(number), self.wave + 1
+        self.places[task] = task.priority, self.wave, -next(self.numbers)
+        self.queue.promote(task, (task.priority, self.wave))
+
+    @precondition(lambda self: self.places)
+    @rule(number=st.integers(0, 20))
+    def cancel(self, number):
+        task = self.pick(number)
+        task.state = TAKEN
+        self.queue.on_left()
+        del self.places[task]
+
+    @rule(priority=st.sampled_from([0.0, -1.0]))
+    def take_out(self, priority):
+        taken = self.queue.take_out(lambda task: task.priority == priority)
+        assert taken == [task for task in self.expected() if task.priority == priority]
+        for task in taken:
+            del self.places[task]
+
+    @invariant()
+    def agrees(self):
+        assert [task for _, task in self.queue.ranked()] == self.expected()
+        assert self.queue.size == len(self.places)
+        assert list(self.queue.queue)[:1] == self.expected()[:1]
+
+
+TestQueue = Queue.TestCase
