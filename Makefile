@@ -18,6 +18,7 @@ FUZZ_ARGS ?= --seconds 60
 LOCK_ARGS ?= --upgrade
 LIBRARIES_VENV ?= .venv-libraries
 LIBRARIES_BENCH_ARGS ?=
+MEMORY_BENCH_ARGS ?=
 
 PIP_INSTALL := -m pip --disable-pip-version-check install --quiet
 RUNTIME := $(VENV)/.installed-runtime
@@ -33,6 +34,7 @@ LOWER := .venv-lower
 NEWEST := .venv-newest
 LOCK := .venv-lock
 FUZZ := .venv-fuzz
+MEMORY_BENCH := .venv-bench-memory
 LIBRARIES := $(LIBRARIES_VENV)/.installed-libraries
 TORCH := torch==2.13.0
 SEAWEEDFS := seaweedfs=4.18
@@ -45,7 +47,7 @@ CONDA_TESTS ?= $(addprefix tests/integration/test_,$(addsuffix .py,jobs tasks ac
     property_tests/test_serialization.py tests/simulated/test_node_loss.py
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-heavy test-slow install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo test test-heavy test-slow install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries bench-memory lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -59,7 +61,7 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 
 # Tests start thousands of processes. Without cached bytecode, each compiles the tests and whatever was edited since the
 # installation.
-test test-heavy test-slow test-external test-conda test-providers test-libraries bench-libraries: export PYTHONDONTWRITEBYTECODE :=
+test test-heavy test-slow test-external test-conda test-providers test-libraries bench-libraries bench-memory: export PYTHONDONTWRITEBYTECODE :=
 
 test: $(DEV) ## all tests but the slow and heavy ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow and not heavy')
@@ -102,6 +104,9 @@ test-libraries: $(LIBRARIES) ## Modin, Daft, Ray Tune and other libraries that i
 
 bench-libraries: $(LIBRARIES) ## time their workloads on ftray and on Ray (LIBRARIES_BENCH_ARGS='modin daft' selects)
 	PYTHONPATH=$(CURDIR):$(CURDIR)/tests $(LIBRARIES_VENV)/bin/python -m libraries.bench $(LIBRARIES_BENCH_ARGS)
+
+bench-memory: $(MEMORY_BENCH)/.installed-bench-memory ## work larger than the store, beside Ray and Dask (MEMORY_BENCH_ARGS='sorts q3' selects)
+	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(MEMORY_BENCH)/bin/python -m memory_bench $(MEMORY_BENCH_ARGS)
 
 lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 	$(VENV)/bin/ruff check .
@@ -157,7 +162,7 @@ lock: ## lock the newest versions of all dependencies (LOCK_ARGS= keeps those th
 	.ci/renew-lock $(LOCK)/bin $(LOCK_ARGS)
 
 clean: ## remove the environments and caches that these targets made
-	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(CONDA_VENV) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
+	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(CONDA_VENV) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(MEMORY_BENCH) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
 	find ftray chaos fuzz tests property_tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Makes the environment $(1), unless it is there and its interpreter still runs, with the Python that the command $(2) prints.
@@ -218,6 +223,11 @@ $(LIBRARIES): pyproject.toml .ci/lock/libraries.txt .ci/lock/build.txt
 	$(LIBRARIES_VENV)/bin/python $(PIP_INSTALL) --use-pep517 --no-deps --require-hashes -r .ci/lock/libraries.txt && \
 	$(LIBRARIES_VENV)/bin/python $(PIP_INSTALL) --no-deps -e .
 	@$(LIBRARIES_VENV)/bin/python $(COMPILE)
+	@touch $@
+
+$(MEMORY_BENCH)/.installed-bench-memory: VENV := $(MEMORY_BENCH)
+$(MEMORY_BENCH)/.installed-bench-memory: pyproject.toml .ci/lock/bench-memory.txt .ci/lock/build.txt
+	$(call install_locked,bench-memory)
 	@touch $@
 
 # On the oldest Python, whose wheels every oldest version has.

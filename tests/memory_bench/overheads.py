@@ -1,0 +1,75 @@
+"""What ordering and spilling must not slow down: empty tasks, a million waiting tasks, and a large `put`."""
+
+from __future__ import annotations
+
+import os
+import statistics
+import tempfile
+import time
+from pathlib import Path
+
+from memory_bench.run import Run, check
+from memory_bench.systems import CPUS, POLL_S
+
+BATCH = 1_000
+WARM_BATCHES = 5
+PUT_BYTES = 100_000_000
+WARM_PUTS = 5
+"""More than the store holds, so that all of its pages have been used."""
+SETTLE_S = 0.05
+"""For the store to free the last value."""
+
+
+def nothing(*_: object) -> int:
+    return 1
+
+
+def wait_for_file(path: str) -> None:
+    while not os.path.exists(path):
+        time.sleep(POLL_S)
+
+
+def in_flight(run: Run) -> None:
+    """200,000 empty tasks without dependencies, a thousand at a time."""
+    api, batches = run.system.api, run.scaled(200)
+    task = api.remote(nothing)
+
+    def finish(count: int) -> int:
+        return sum(sum(api.get([task.remote() for _ in range(BATCH)])) for _ in range(count))
+
+    finish(WARM_BATCHES)
+    with run.measured(__name__):
+        done = finish(batches)
+    check("tasks", done, batches * BATCH)
+
+
+def waiting(run: Run, dependent: bool) -> None:
+    """A million empty tasks, none of which can run until all are submitted. They wait for a CPU, or if `dependent` for
+    one argument."""
+    api, count = run.system.api, run.scaled(1_000_000)
+    task, gate = api.remote(nothing), api.remote(wait_for_file)
+    with tempfile.TemporaryDirectory() as folder, run.measured(__name__):
+        started, opened = time.perf_counter(), Path(folder, "open")
+        gates = [gate.remote(str(opened)) for _ in range(CPUS)]
+        arguments = gates[:1] if dependent else []
+        refs = [task.remote(*arguments) for _ in range(count)]
+        run.figures["submit_seconds"] = time.perf_counter() - started
+        opened.touch()
+        done = sum(api.get(refs))
+    check("tasks", done, count)
+
+
+def put(run: Run) -> None:
+    """The median time of 30 puts of 100 MB, into memory that the store has used before."""
+    import numpy as np  # only here, so that it is not part of the driver's memory in the other rows
+
+    api, block, times = run.system.api, np.arange(PUT_BYTES // 8), []
+    with run.measured():
+        for _ in range(WARM_PUTS + run.scaled(30)):
+            ref = None
+            time.sleep(SETTLE_S)
+            started = time.perf_counter()
+            ref = api.put(block)
+            times.append(time.perf_counter() - started)
+    run.figures["seconds"] = statistics.median(times[WARM_PUTS:])
+    check("the value is unchanged", np.array_equal(api.get(ref), block), True)
