@@ -114,6 +114,8 @@ class Process:
         self.parent = parent
         self.pid = self.group = next(machine.pids)
         self.alive = True
+        self.heap_bytes = 0
+        """Private memory beyond the machine's `process_bytes`, which a simulated task may set."""
         self.status: int | None = None
         """None until its descriptors are closed."""
         self.threads: WaitQueue = {}

@@ -235,9 +235,10 @@ def _find(pid: int) -> Process:
 def _read_kernel_file(path: str) -> str | None:
     """There are no control groups, and no statistics but the memory of processes."""
     machine = _process().machine
-    if not any(path == f"/proc/{each.pid}/statm" for each in machine.alive()):
+    found = next((each for each in machine.alive() if path == f"/proc/{each.pid}/statm"), None)
+    if found is None:
         return None
-    pages = machine.process_bytes // mmap.PAGESIZE
+    pages = (machine.process_bytes + found.heap_bytes) // mmap.PAGESIZE
     return f"{pages} {pages} 0"
 
 
