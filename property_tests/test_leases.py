@@ -9,6 +9,7 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ftray.scheduling.admission import BLOCKED_MIN, FORCE_PAUSE_MS
 from ftray.scheduling.leases import DedicatedGrant, Grant, LeaseScheduler
 from ftray.scheduling.resources import ResourceSet
 
@@ -23,12 +24,18 @@ REQUESTS: list[dict[str, float]] = [
     {"CPU": 0.1, "disk": 1},
     {"CPU": 9},
     {"TPU": 1},
+    {"CPU": 1},
+    {"CPU": 0.5},
 ]
+SIZES = {9: 100, 10: 250}
+"""The measured sizes of these requests."""
 
 clients = st.sampled_from([b"a", b"b", b"c"])
 numbers = st.integers(0, 100)
 events = st.one_of(
     st.tuples(st.just("demand"), clients, st.integers(0, len(REQUESTS) - 1), st.integers(0, 6)),
+    st.tuples(st.just("rank"), numbers, st.sampled_from([-1.0, 0.0, 0.0, 2.0, 2.5])),
+    st.tuples(st.just("budget"), st.sampled_from([-50, 150, 350, 1_000])),
     st.tuples(st.just("dispatch"), st.integers(0, 5)),
     st.tuples(st.sampled_from(["end", "block", "unblock"]), numbers),
     st.tuples(st.just("drop"), clients),
@@ -52,6 +59,24 @@ class Model:
         self.tokens: dict[int, int] = {}
         self.recalled: set[int] = set()
         self.dropped: set[int] = set()
+        self.priorities: dict[tuple[bytes, int], float] = {}
+        self.budget = float("inf")
+
+    def unmet(self) -> list[tuple[bytes, int]]:
+        return [key for key, want in self.wants.items() if self.held(key) < want]
+
+    def priority(self, owner: Any) -> float:
+        return self.priorities.get(owner, 0.0)
+
+    def hungry(self) -> dict[int, int]:
+        leases = self.leases.items()
+        return {x: SIZES[request] for x, (owner, request) in leases if request in SIZES and not isinstance(owner, int)}
+
+    def may_start(self, key: tuple[bytes, int]) -> bool:
+        """Whether nothing at all could hold the class back."""
+        if key[1] in SIZES and self.hungry():
+            return False
+        return self.fits(key[1]) and len(self.blocked) < BLOCKED_MIN
 
     def check(self) -> None:
         held = Counter[str]()
@@ -85,12 +110,21 @@ class Model:
 
     def grant(self, max_grants: int) -> None:
         before = self.scheduler.available
+        top = max([0.0, *map(self.priority, self.unmet())])
+        top_fits = any(self.priority(key) == top and self.may_start(key) for key in self.unmet())
+        top_fits = top_fits and self.scheduler._fairness.reserved is None
         found = self.scheduler.dispatch(self.now_ms, max_grants)
         assert len(found) <= max_grants
+        if found and top_fits:
+            first = (found[0].client, found[0].class_id) if isinstance(found[0], Grant) else None
+            assert self.priority(first) == top, "a higher priority fits"
         for grant in found:
             assert grant.lease_id not in self.leases
             if isinstance(grant, Grant):
                 key = (grant.client, grant.class_id)
+                hungry = self.hungry()
+                if grant.heap_bytes and not self.blocked.issuperset(hungry) and self.now_ms < FORCE_PAUSE_MS.first:
+                    assert sum(hungry.values()) + grant.heap_bytes <= self.budget, "admitted without memory"
                 self.leases[grant.lease_id] = (key, grant.class_id)
                 assert self.held(key) <= self.wants[key], "granted more than wanted"
                 assert grant.resources == {name: amount for name, amount in REQUESTS[grant.class_id].items() if amount}
@@ -103,10 +137,12 @@ class Model:
                 assert self.scheduler.available[name] >= 0, "granted more than was free"
             assert all(self.devices()[number] >= 0 for number in grant.gpus), "a device is given out twice"
         if len(found) < max_grants and self.scheduler._fairness.reserved is None:
-            for (client, request), want in self.wants.items():
-                assert self.held((client, request)) >= want or not self.fits(request), "idle though wanted"
             granted = {owner for owner, _ in self.leases.values()}
-            assert not any(self.fits(request) for token, request in self.tokens.items() if token not in granted)
+            actors = [request for token, request in self.tokens.items() if token not in granted]
+            highest = max([*map(self.priority, self.unmet()), *(0.0 for _ in actors)], default=0.0)
+            for key in self.unmet():
+                assert self.priority(key) < highest or not self.may_start(key), "idle though wanted"
+            assert highest > 0 or not any(map(self.fits, actors))
 
     def end(self, lease_id: int) -> None:
         owner, _ = self.leases.pop(lease_id)
@@ -121,8 +157,14 @@ class Model:
     def apply(self, event: tuple[Any, ...]) -> None:
         match event:
             case ("demand", client, request, want):
-                self.scheduler.set_demand(client, request, want, REQUESTS[request])
+                self.scheduler.set_demand(client, request, want, REQUESTS[request], b"", None, SIZES.get(request, 0))
                 self.wants[client, request] = want
+            case ("rank", number, priority) if self.wants:
+                key = sorted(self.wants)[number % len(self.wants)]
+                self.scheduler.set_demand(*key, self.wants[key], priority=priority)
+                self.priorities[key] = priority
+            case ("budget", size_bytes):
+                self.budget = self.scheduler.heap.budget_bytes = size_bytes
             case ("dispatch", max_grants):
                 self.grant(max_grants)
             case ("end", number) if self.leases:
@@ -142,6 +184,7 @@ class Model:
                 assert set(self.scheduler.drop_client(client)) == mine
                 self.dropped |= mine
                 self.wants = {key: want for key, want in self.wants.items() if key[0] != client}
+                self.priorities = {key: value for key, value in self.priorities.items() if key[0] != client}
             case ("dedicate", token, request):
                 self.scheduler.allocate_dedicated(token, REQUESTS[request], self.now_ms)
                 self.tokens.setdefault(token, request)
@@ -161,6 +204,8 @@ class Model:
                     if reclaim.lease_id is not None:
                         assert self.leases[reclaim.lease_id][0] == (reclaim.client, reclaim.class_id)
                         assert reclaim.lease_id not in self.recalled
+                        waiting = [*map(self.priority, self.unmet()), *(0.0 for _ in self.tokens)]
+                        assert self.priority((reclaim.client, reclaim.class_id)) <= max(waiting)
                         self.recalled.add(reclaim.lease_id)
             case ("total", total):
                 total = {**total, "GPU": TOTAL["GPU"]}  # A node's devices never change.
@@ -184,6 +229,9 @@ def test_resources_are_conserved_and_demand_is_respected(sequence: list[tuple[An
         assert model.scheduler.cancel_dedicated(token) is None
     assert model.scheduler.available == model.scheduler.total
     assert not model.scheduler.waiting
+    assert not model.scheduler.needs_memory_readings
+    assert not model.scheduler._fairness.ranked
+    assert model.scheduler._crowd.workers == model.scheduler._running == 0
     assert not model.scheduler.demands()
     assert not model.scheduler.leases()
     assert not model.scheduler.infeasible()

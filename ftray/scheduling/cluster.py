@@ -20,6 +20,7 @@ Rules:
   other node is feasible.
 - An excluded node is used only if no other node could run the class. A node where the task has failed is used only
   while the others are full.
+- For tasks with a measured size, a node that reports too little free memory is full.
 
 Rejected: forwarding a request from node to node (each hop trusts an older view than the last); queueing on one node
 (long tasks there would delay work that others could run now).
@@ -35,6 +36,7 @@ from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from ftray.ids import plain_resource
+from ftray.scheduling.memory import HeapRoom
 from ftray.scheduling.resources import CPU, GPU, UNITS_PER_ONE, ResourceSet
 from ftray.wire.placement import Where, is_driver_node, labels_of
 
@@ -52,7 +54,9 @@ _NOTHING: dict[str, Any] = {}
 
 
 class _Node:
-    __slots__ = ("free", "guessed", "labels", "last_turn", "promised", "recorded", "silent", "store_used", "total")
+    __slots__ = (
+        "free", "guessed", "heap", "labels", "last_turn", "promised", "recorded", "silent", "store_used", "total",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.recorded: Mapping[str, int] = _NOTHING
@@ -63,6 +67,7 @@ class _Node:
         self.promised: dict[str, int] = _NOTHING
         """Requested and not yet granted. Replaced, never changed."""
         self.store_used = 0.0
+        self.heap: HeapRoom | None = None
         self.silent = False
         self.guessed = False
         """It was chosen before it had reported."""
@@ -165,12 +170,13 @@ class ClusterView:
         """The node no longer reports."""
         node = self._watched.pop(node_id)
         node.total = node.free = node.recorded
-        node.silent, node.store_used = False, 0.0
+        node.silent, node.store_used, node.heap = False, 0.0, None
         self._feasible.clear()
 
     def report(
-        self, node_id: bytes, total: Mapping[str, float], available: Mapping[str, float], store_used: float = 0.0
-    ) -> bool:
+        self, node_id: bytes, total: Mapping[str, float], available: Mapping[str, float], store_used: float = 0.0,
+        heap: HeapRoom | None = None,
+    ) -> bool:  # fmt: skip
         """Records a node's load report. Returns whether it has news."""
         node = self._watched[node_id] = self._node(node_id)
         has, free = _units(total), _units(available)
@@ -179,9 +185,19 @@ class ClusterView:
             self._feasible.clear()
         if node.guessed and any(free.get(name, 0) < units for name, units in node.promised.items()):
             self._misses = min(self._misses + 1, MISSES_MAX)
-        changed = changed or free != node.free or store_used != node.store_used
+        changed = changed or free != node.free or store_used != node.store_used or heap != node.heap
+        node.heap = heap
         node.total, node.free, node.store_used, node.silent, node.guessed = has, free, store_used, False, False
         return changed
+
+    def too_small_for(self, request: ResourceSet, where: Where | None, heap_bytes: int) -> tuple[bytes, ...]:
+        """The nodes that would lack this much memory even after their hungry tasks have ended. If all would, the
+        estimate may be too high, and those with nearly the most are left out."""
+        able = self._feasible_nodes(request, where)
+        budgets = {x: node.heap.budget_bytes for x, node in self._watched.items() if node.heap and x in able}
+        if len(budgets) == len(able) and (most := max(budgets.values(), default=0)) < heap_bytes:
+            heap_bytes = most * 3 // 4
+        return tuple(x for x, budget in budgets.items() if budget < heap_bytes)
 
     def had_turn(self, node_id: bytes) -> None:
         """A `SPREAD` lease on the node has ended."""
@@ -298,7 +314,7 @@ class ClusterView:
     def divide(
         self, who: Hashable, request: ResourceSet, want: int, held: Mapping[bytes, int], prefer: bytes = b"",
         turns: Mapping[bytes, int] | None = None, where: Where | None = None, excluded: Collection[bytes] = (),
-        failed_on: Collection[bytes] = (),
+        failed_on: Collection[bytes] = (), heap_bytes: int = 0,
     ) -> dict[bytes, int]:  # fmt: skip
         """The total leases to request from each node, including those held there. Replaces `who`'s last division.
 
@@ -330,6 +346,8 @@ class ClusterView:
                 count = min(left, (0 if self._misses else max(GUESSES_MIN, len(asked))) - with_room)
             known += self._guesses(order, max(count, 0), turns or failed_on)
         open_ = {x: able[x] for x in known if not able[x].silent and x not in self._leaving}
+        if heap_bytes:
+            open_ = {x: node for x, node in open_.items() if node.heap is None or node.heap.free_bytes >= heap_bytes}
         promised: dict[bytes, int] = {}
         if turns is not None:
             self._round_robin(request, left, open_ or able, asked, turns, promised)

@@ -6,7 +6,7 @@ grants and ended leases.
 
 Rules: a satisfied demand costs nothing until it changes. Levels are resent after a node's link breaks. The local
 scheduler counts the local leases. A client that has waited `STARVED_MS` without any lease on the other nodes may use
-avoided ones.
+avoided ones, and those with too little memory for its tasks' measured size.
 """
 
 from __future__ import annotations
@@ -43,7 +43,13 @@ class _Demand(Struct, eq=False):
     where: Where | None
     turns: dict[bytes, int] | None
     """If its leases are to go round the nodes: how many each has had and given back since nothing was wanted."""
+    heap_bytes: int = 0
     want: int = 0
+    priority: float = 0.0
+    is_resent: bool = False
+    """Its priority has changed, so unchanged levels are sent too."""
+    too_small: tuple[bytes, ...] = ()
+    """Nodes that lack the memory for its tasks."""
     failed_on: tuple[bytes, ...] = ()
     excluded: tuple[bytes, ...] = ()
     unfit: set[bytes] = set()
@@ -102,17 +108,20 @@ class Demands:
         return bool(self._demands)
 
     def declare(
-        self, key: Key, request: ResourceSet, prefer: bytes = b"", spread: bool = False, where: Where | None = None
-    ) -> None:
-        self._demands[key] = _Demand(request, prefer, where, {} if spread else None)
+        self, key: Key, request: ResourceSet, prefer: bytes = b"", spread: bool = False, where: Where | None = None,
+        heap_bytes: int = 0,
+    ) -> None:  # fmt: skip
+        self._demands[key] = _Demand(request, prefer, where, {} if spread else None, heap_bytes)
 
     def want(
         self, key: Key, count: int, last: bool = False, failed_on: tuple[bytes, ...] = (),
-        excluded: tuple[bytes, ...] = (),
+        excluded: tuple[bytes, ...] = (), priority: float = 0.0,
     ) -> None:  # fmt: skip
         """Sets the total leases wanted; `last` means none, permanently. The nodes are as in `LeaseDemand`."""
         demand = self._demands[key]
         demand.want, demand.last, demand.failed_on, demand.excluded = count, last, failed_on, excluded
+        if priority != demand.priority:
+            demand.priority, demand.is_resent = priority, True
         if not count:
             demand.unfit.clear()
             self.awaiting.pop(key, None)
@@ -165,10 +174,10 @@ class Demands:
         serving: dict[bytes, set[bytes]] | None = None
         for key in self._unmet:
             demand = self._demands[key]
-            if not (self.avoided or demand.excluded or demand.unfit):
+            if not (self.avoided or demand.excluded or demand.unfit or demand.too_small):
                 continue
             serving = self._serving() if serving is None else serving
-            if serving[key[0]].difference(self.avoided, demand.excluded, demand.unfit):
+            if serving[key[0]].difference(self.avoided, demand.excluded, demand.unfit, demand.too_small):
                 demand.starved_ms = 0.0
             else:
                 demand.starved_ms += elapsed_ms
@@ -177,6 +186,9 @@ class Demands:
 
     def request_of(self, key: Key) -> ResourceSet:
         return self._demands[key].request
+
+    def priority_of(self, key: Key) -> float:
+        return self._demands[key].priority
 
     def nodes_in_use(self) -> list[bytes]:
         """The nodes that have leases or demand of these clients."""
@@ -296,14 +308,17 @@ class Demands:
                 continue
             held = {**demand.held, own: self._own_held(*key)}
             where = demand.where
-            excluded, failed_on = (*self.avoided, *demand.excluded, *demand.unfit), demand.failed_on
+            if demand.heap_bytes:
+                demand.too_small = self.view.too_small_for(demand.request, where, demand.heap_bytes)
+            excluded, failed_on = (*self.avoided, *demand.excluded, *demand.unfit, *demand.too_small), demand.failed_on
             if not excluded:
                 demand.starved_ms = 0.0
             elif demand.starved_ms >= STARVED_MS:
                 excluded, failed_on = (), (*failed_on, *excluded)
             asked = self.view.divide(
-                key, demand.request, demand.want, held, demand.prefer, demand.turns, where, excluded, failed_on
-            )
+                key, demand.request, demand.want, held, demand.prefer, demand.turns, where, excluded, failed_on,
+                demand.heap_bytes,
+            )  # fmt: skip
             if demand.want <= sum(held.values()):
                 if own not in excluded or not held[own]:  # else the end of a lease here would go unnoticed
                     del self._unmet[key]
@@ -324,8 +339,8 @@ class Demands:
             sent = demand.sent_counts
             levels += [LeaseTarget(key, node_id, 0) for node_id in sent if node_id not in asked]
             levels += [
-                LeaseTarget(key, node_id, count) for node_id, count in asked.items() if sent.get(node_id) != count
+                LeaseTarget(key, x, count) for x, count in asked.items() if demand.is_resent or sent.get(x) != count
             ]
-            demand.sent_counts = asked
+            demand.sent_counts, demand.is_resent = asked, False
             demand.informed_nodes.update(asked)
         return levels

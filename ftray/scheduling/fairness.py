@@ -15,6 +15,7 @@ Rules:
   not end. The next begins after a pause of three times its length, and the same request's next one is longer. So an
   unsatisfiable request costs at most a quarter of these resources. Nothing is reserved if actors hold so much that the
   request cannot fit.
+- No lease is recalled for a waiter with a lower priority than its class's.
 
 Cost: amortized constant per event and per backoff step of each waiting class. A round of reclaims scans the owners of
 one resource, whose number the node's resources bound.
@@ -58,7 +59,7 @@ class Fairness:
 
     __slots__ = (
         "dedicated_turn", "reserved", "_claims", "_dedicated_units", "_due", "_fresh", "_owners", "_node",
-        "_reserve_again_ms", "_reserve_more_ms", "_reserved_until_ms", "_turns", "_waiting",
+        "_reserve_again_ms", "_reserve_more_ms", "_reserved_until_ms", "_turns", "_waiting", "ranked",
     )  # fmt: skip
 
     def __init__(self, node: NodeResources, waiting: Iterable[Shape], turns: Turns) -> None:
@@ -69,6 +70,8 @@ class Fairness:
         self._dedicated_units: dict[str, int] = {}
         self._fresh: list[DemandClass] = []
         self._due: list[tuple[float, int, DemandClass | Dedicated]] = []
+        self.ranked: dict[DemandClass, None] = {}
+        """The classes with a priority other than 0 that want or hold leases."""
         self.dedicated_turn = 0
         """The turn of the queue of actors."""
         self.reserved: DemandClass | Dedicated | None = None
@@ -144,6 +147,13 @@ class Fairness:
             owners.remove(client, lease)
             if not owners.clients:  # each placement group has names of its own
                 del self._owners[name]
+
+    def recall(self, lease: Lease) -> Reclaim:
+        demand = lease.demand
+        assert demand is not None  # dedicated leases are never recalled
+        self.delist(lease, demand.client)
+        lease.recalled = True
+        return Reclaim(demand.client.client_id, demand.class_id, lease.lease_id)
 
     def dedicated_holds(self, shape: Shape, sign: int) -> None:
         """An actor took (`sign` 1) or released (-1) an allocation."""
@@ -229,7 +239,9 @@ class Fairness:
         left = RECALLS_AT_ONCE_MAX
         is_entitled = False
         for name, units in short.items():
-            owners = self._owners.get(name)
+            owners = listed = self._owners.get(name)
+            if owners is not None and self.ranked:
+                owners = owners.up_to(waiter.shape.priority)
             if owners is None or not owners.clients:  # all already recalled, or not reclaimable
                 is_entitled = is_entitled or isinstance(waiter, Dedicated) or not waiter.held
             while units > 0 and left and owners is not None:
@@ -242,10 +254,9 @@ class Fairness:
                         break
                     client.recall_after_ms = now_ms + FAIR_AFTER_MS
                 lease = owners.oldest(victim)
-                self.delist(lease, victim)
-                lease.recalled = True
-                assert lease.demand is not None
-                found.append(Reclaim(victim.client_id, lease.demand.class_id, lease.lease_id))
+                found.append(self.recall(lease))
+                if owners is not listed:
+                    owners.remove(victim, lease)
                 units -= lease.shape.request.units[name]
                 left -= 1
         return is_entitled

@@ -12,9 +12,12 @@ Rules:
   as one client), then its least recently served class. Clients without leases come first, in FIFO order. They can make
   no progress at all, and are often workers waiting for a child task; finishing it beats starting more like it.
 - A blocked worker lends only its CPU, and takes it back unconditionally: free CPU may be negative for a while.
+- A higher priority goes before all that (`priorities.py`). Actors have priority 0.
+- Demand that fits may still wait for memory, or because too many workers are blocked (`admission.py`).
 
 Cost: a grant checks each *distinct* waiting request once. The end of a client's last lease visits its waiting classes.
-Other events touch only the records that they name; none scans leases, clients or classes.
+Other events touch only the records that they name; none scans leases, clients or classes. Only priorities and measured
+sizes cost scans of the leases, while they are in use.
 
 Rejected: priority by age alone (one client with many old classes monopolizes the node); strict FIFO (a request for all
 CPUs idles the node for as long as the longest task runs); revoking leases by killing workers.
@@ -27,10 +30,12 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from ftray.scheduling.accelerators import Accelerators
+from ftray.scheduling.admission import Crowd, Heap
 from ftray.scheduling.devices import Devices, numbers
 from ftray.scheduling.fairness import Fairness, Reclaim
 from ftray.scheduling.records import Client, Dedicated, DemandClass, Lease, Shape, Turns
-from ftray.scheduling.resources import GPU, NodeResources, ResourceSet
+from ftray.scheduling.resources import CPU, GPU, NodeResources, ResourceSet
+from ftray.wire.placement import AWAITS_ANYTHING, Awaited
 
 
 class DemandError(ValueError):
@@ -47,6 +52,8 @@ class Grant(NamedTuple):
     resources: Mapping[str, float]
     gpus: tuple[int, ...] = ()
     """The numbers of its devices."""
+    heap_bytes: int = 0
+    """The size that it was admitted by. Such a lease is for one task."""
 
 
 class DedicatedGrant(NamedTuple):
@@ -106,7 +113,8 @@ class LeaseScheduler:
 
     __slots__ = (
         "_bundle_gpus", "_clients", "_dedicated", "_fairness", "_group_gpus", "_leases", "_next_lease_id", "_node",
-        "_reports", "_shapes", "_turns", "_waiting", "accelerators",
+        "_reports", "_shapes", "_turns", "_waiting", "accelerators", "cpus", "heap", "_crowd", "_parked", "_running",
+        "_sized", "_sized_waited",
     )  # fmt: skip
 
     def __init__(self, total: Mapping[str, float], base: int = 0) -> None:
@@ -123,10 +131,20 @@ class LeaseScheduler:
         self._next_lease_id = base + 1
         self._dedicated: dict[Hashable, Dedicated] = {}
         self._turns = Turns()
-        self._shapes: WeakValueDictionary[ResourceSet, Shape] = WeakValueDictionary()
+        self._shapes: WeakValueDictionary[tuple[ResourceSet, float, int], Shape] = WeakValueDictionary()
         self._waiting: dict[Shape, None] = {}
         self._fairness = Fairness(self._node, self._waiting, self._turns)
         self._reports: dict[DemandClass | Dedicated, None] = {}
+        self.cpus = total.get(CPU, 0.0)
+        self.heap = Heap()
+        self._crowd = Crowd(self._node.total_units(CPU))
+        self._parked: dict[DemandClass, None] = {}
+        self._running = 0
+        """The number of task leases that are not blocked."""
+        self._sized: dict[DemandClass, None] = {}
+        """The classes with a measured size that lack leases."""
+        self._sized_waited = False
+        """There have been such classes since the last dispatch."""
 
     @property
     def total(self) -> dict[str, float]:
@@ -140,16 +158,22 @@ class LeaseScheduler:
     @property
     def waiting(self) -> bool:
         """Whether feasible demand waits: `dispatch` and `reclaims` should then be called again within 50 ms."""
-        return bool(self._waiting)
+        return bool(self._waiting or self._parked)
+
+    @property
+    def needs_memory_readings(self) -> bool:
+        """Whether hungry tasks run or wait."""
+        return bool(self.heap.leases or self._sized)
 
     def set_demand(
-        self, client: bytes, class_id: int, want: int, resources: Mapping[str, float] | None = None, job_id: bytes = b""
-    ) -> None:
+        self, client: bytes, class_id: int, want: int, resources: Mapping[str, float] | None = None,
+        job_id: bytes = b"", priority: float | None = None, heap_bytes: int = 0,
+    ) -> None:  # fmt: skip
         """Sets the total leases that the client wants of the class, including those it holds.
 
-        `resources` is required for a new class and is then fixed. Raises DemandError, and changes nothing, for a `want`
-        that is not a non-negative integer, a new class without resources, a known class with different ones, or invalid
-        amounts.
+        `resources` is required for a new class and is then fixed, as `heap_bytes` is. A `priority` must be finite; None
+        keeps the last one. Raises DemandError, and changes nothing, for a `want` that is not a non-negative integer, a
+        new class without resources, a known class with different ones, or invalid amounts.
         """
         if not isinstance(want, int) or isinstance(want, bool) or want < 0:
             raise DemandError(f"class {class_id}: want={want!r} is not a number of leases")
@@ -160,12 +184,16 @@ class LeaseScheduler:
                 if want:
                     raise DemandError(f"class {class_id} is new: its first demand must declare its resources")
                 return
-            shape = self._shape(class_id, resources)
+            shape = self._intern(self._request(class_id, resources), priority or 0.0, heap_bytes)
             if owner is None:
                 owner = self._clients[client] = Client(client, self._turns.front())
             demand = owner.classes[class_id] = DemandClass(owner, class_id, job_id, shape)
-        elif resources is not None and self._shape(class_id, resources) is not demand.shape:
+        elif resources is not None and self._request(class_id, resources) != demand.shape.request:
             raise DemandError(f"class {class_id} was declared with {demand.shape.amounts}, now with {dict(resources)}")
+        if priority is not None and priority != demand.shape.priority:
+            demand.want = 0  # It leaves its queue.
+            self._refresh(demand)
+            demand.shape = self._intern(demand.shape.request, priority, demand.shape.heap_bytes)
         demand.want = want
         if not want:
             demand.reported = False  # later demand is reported again
@@ -197,7 +225,7 @@ class LeaseScheduler:
         """
         if token in self._dedicated:
             return
-        dedicated = Dedicated(token, self._shape(token, resources), self._turns.last(), now_ms)
+        dedicated = Dedicated(token, self._intern(self._request(token, resources)), self._turns.last(), now_ms)
         self._dedicated[token] = dedicated
         self._refresh_dedicated(dedicated)
 
@@ -214,14 +242,19 @@ class LeaseScheduler:
 
     def dispatch(self, now_ms: float, max_grants: int) -> list[Grant | DedicatedGrant]:
         """Grants what fits, up to `max_grants` leases, in fair order. The resources are taken when it returns."""
-        if not self._waiting:
+        if not self._waiting and not self._parked:
             return []
+        self._review_held(now_ms)
         self._fairness.stamp(now_ms)
         grants: list[Grant | DedicatedGrant] = []
         while len(grants) < max_grants:
-            chosen = self._next_in_turn()
+            chosen = self._next_by_rank(now_ms) if self._fairness.ranked or self._sized else self._next_in_turn()
             if chosen is None:
                 break
+            if isinstance(chosen, DemandClass) and self._is_held(chosen):
+                self._park(chosen, True)
+                continue
+            chosen.shape.hold_ms = 0.0
             self._fairness.settled(chosen)
             self._node.allocate(chosen.shape.request)
             if isinstance(chosen, Dedicated):
@@ -247,6 +280,12 @@ class LeaseScheduler:
             del self._dedicated[dedicated.token]
             return
         client = demand.client
+        if not lease.blocked:
+            self._running -= 1
+        elif lease.shape.cpu:
+            self._crowd.on_woken(lease, demand, is_progress=False)
+        if lease_id in self.heap.leases:
+            self.heap.on_ended(lease)
         self._fairness.delist(lease, client)
         del demand.held[lease_id]
         del client.leases[lease_id]
@@ -262,7 +301,7 @@ class LeaseScheduler:
         lease = self._leases.get(lease_id)
         if lease is None or lease.demand is None:
             return
-        old, new = lease.shape, self._shape(lease_id, resources)
+        old, new = lease.shape, self._intern(self._request(lease_id, resources))
         had, has = old.request.units, new.request.units
         if had.keys() != has.keys() or any(has[x] > had[x] for x in had) or old.cpu != new.cpu or lease.share:
             raise DemandError(f"lease {lease_id} has {old.amounts}, and cannot shrink to {new.amounts}")
@@ -270,21 +309,37 @@ class LeaseScheduler:
         self._node.force_allocate(new.rest)
         lease.shape = new
 
-    def block(self, lease_id: int) -> None:
+    def expect_heap(self, lease_id: int, size_bytes: int) -> None:
+        """A task lease was measured to need at least so much memory. Ignores an unknown lease."""
+        if (lease := self._leases.get(lease_id)) is not None:
+            self.heap.expect(lease, size_bytes)
+
+    def priority_of(self, lease_id: int) -> float:
+        """The priority that a lease's class had when it was granted, or has now if that is higher."""
+        lease = self._leases.get(lease_id)
+        return max(lease.shape.priority, lease.demand.shape.priority) if lease and lease.demand else 0.0
+
+    def block(self, lease_id: int, awaited: Awaited = AWAITS_ANYTHING) -> None:
         """Lends the CPU of a worker blocked in `get`. Idempotent, and ignores an unknown lease."""
         lease = self._leases.get(lease_id)
         if lease is not None and not lease.blocked:
             self._node.release(lease.shape.cpu)
             self._set_blocked(lease, True)
+            if lease.demand is not None and lease.shape.cpu:
+                self._crowd.on_blocked(lease, lease.demand, awaited)
 
-    def unblock(self, lease_id: int) -> None:
+    def unblock(self, lease_id: int, timed_out: bool = False) -> None:
         """Undoes `block`, whether or not the CPU is free."""
         lease = self._leases.get(lease_id)
         if lease is not None and lease.blocked:
             self._node.force_allocate(lease.shape.cpu)
             self._set_blocked(lease, False)
+            if lease.demand is not None and lease.shape.cpu:
+                self._crowd.on_woken(lease, lease.demand, is_progress=not timed_out)
 
     def _set_blocked(self, lease: Lease, blocked: bool) -> None:
+        if lease.demand is not None:
+            self._running += -1 if blocked else 1
         if lease.demand is None or not lease.shape.cpu:
             lease.blocked = blocked
             return
@@ -380,16 +435,28 @@ class LeaseScheduler:
         return found
 
     def reclaims(self, now_ms: float) -> list[Reclaim]:
-        """The leases to reclaim because others wait: idle ones, and busy ones by the fairness rules."""
-        return self._fairness.reclaims(now_ms)
+        """The leases to reclaim because others wait: idle ones, and busy ones for higher priorities and fairness."""
+        found: list[Reclaim] = []
+        if self._fairness.ranked:
+            from ftray.scheduling.priorities import displaced  # few programs need it
+
+            wanted = [(shape, self._lacking(shape)) for shape in self._waiting]
+            found += map(self._fairness.recall, list(displaced(wanted, self._node, self._leases.values())))
+        return found + self._fairness.reclaims(now_ms)
+
+    def _lacking(self, shape: Shape) -> int:
+        """How many more leases of this shape could be used now."""
+        if shape.heap_bytes:
+            return int(self.heap.admits(shape))
+        classes = (demand for client in shape.waiting for demand in client.waiting.values() if demand.shape is shape)
+        return len(shape.dedicated) + sum(demand.want - len(demand.held) for demand in classes)
 
     def demands(self) -> list[DemandRow]:
         """For status: all classes with demand or leases, then all actors that wait for an allocation."""
         rows = [
             DemandRow(
                 client.client_id, demand.class_id, None, demand.job_id, demand.want, len(demand.held),
-                demand.shape.amounts,
-                self._node.missing(demand.shape.request) if demand.want > len(demand.held) else "",
+                demand.shape.amounts, self._reason(demand) if demand.want > len(demand.held) else "",
             )
             for client in self._clients.values()
             for demand in client.classes.values()
@@ -400,6 +467,22 @@ class LeaseScheduler:
                 missing = self._node.missing(entry.shape.request)
                 rows.append(DemandRow(b"", 0, entry.token, b"", 1, 0, entry.shape.amounts, missing))
         return rows
+
+    def _reason(self, demand: DemandClass) -> str:
+        """Why a class waits."""
+        shape = demand.shape
+        missing = self._node.missing(shape.request)
+        if not shape.feasible:
+            return missing
+        if self._crowd.holds(demand):
+            return self._crowd.explain()
+        if shape.heap_bytes and (not self.heap.admits(shape) or self.heap.holds(demand)):
+            return self.heap.explain(shape)
+        if any(
+            each.priority > shape.priority and not set(each.names).isdisjoint(shape.names) for each in self._waiting
+        ):
+            return "; ".join(filter(None, (missing, "work of a higher priority goes first")))
+        return missing
 
     def leases(self) -> list[LeaseRow]:
         """For status: all leases, oldest first."""
@@ -438,6 +521,62 @@ class LeaseScheduler:
                 best, best_turn = waiter, turn
         return best
 
+    def _next_by_rank(self, now_ms: float) -> DemandClass | Dedicated | None:
+        """As `_next_in_turn`, while priorities or measured sizes are in use."""
+        node, reserved = self._node, self._fairness.reserved
+        if reserved is not None and reserved.shape.heap_bytes and not self.heap.admits(reserved.shape):
+            reserved = None
+        heads = [(shape, *self._head(shape)) for shape in self._waiting]
+        heads.sort(key=lambda x: (-x[0].priority, reserved is None or x[0] is not reserved.shape, x[1]))
+        ahead: list[Shape] = []  # the requests whose resources lower priorities must leave
+        memory_is_claimed = False
+        for shape, _, waiter in heads:
+            if shape.heap_bytes:
+                if memory_is_claimed:
+                    continue
+                if not self.heap.admits(shape):
+                    if node.fits(shape.request):
+                        memory_is_claimed = not self.heap.may_be_overtaken(shape, self._next_lease_id)
+                    continue
+            if not node.fits(shape.request):
+                if shape.priority > heads[-1][0].priority:
+                    from ftray.scheduling.priorities import holds_back  # few programs need it
+
+                    if holds_back(shape, node, self._leases.values(), now_ms):
+                        ahead.append(shape)
+                continue
+            first = [each for each in ahead if each.priority > shape.priority]
+            if reserved is not None and reserved.shape is shape:
+                waiter = reserved
+            elif reserved is not None and reserved.shape.priority >= shape.priority:
+                first.append(reserved.shape)
+            if all(node.fits_beside(shape.request, each.request) for each in first):
+                return waiter
+        return None
+
+    def _review_held(self, now_ms: float) -> None:
+        """Lets time pass for the limits of `admission.py`, and releases the classes that they no longer hold."""
+        self._crowd.relax(now_ms)
+        if self._sized:
+            self.heap.advance(now_ms, self._sized_waited, self._running > 0)
+            self._sized_waited = True
+        if self._parked:
+            if any(map(self._crowd.holds, self._parked)):
+                self._crowd.advance(now_ms, self._running > 0)
+            for demand in [demand for demand in self._parked if not self._is_held(demand)]:
+                self._park(demand, False)
+
+    def _is_held(self, demand: DemandClass) -> bool:
+        return self._crowd.holds(demand) or self.heap.holds(demand)
+
+    def _park(self, demand: DemandClass, parked: bool) -> None:
+        demand.parked = parked
+        if parked:
+            self._parked[demand] = None
+        else:
+            del self._parked[demand]
+        self._refresh(demand)
+
     def _head(self, shape: Shape) -> tuple[tuple[int, int], DemandClass | Dedicated]:
         """The next waiter with this request, and its turn."""
         demand = shape.head()
@@ -452,6 +591,10 @@ class LeaseScheduler:
     def _grant(self, demand: DemandClass, now_ms: float) -> Grant:
         client, shape = demand.client, demand.shape
         lease = self._lease(shape, demand=demand)
+        lease.since_ms = now_ms
+        self._running += 1
+        if shape.heap_bytes:
+            self.heap.on_granted(lease)
         demand.held[lease.lease_id] = lease
         client.leases[lease.lease_id] = lease
         self._fairness.enlist(lease, client)
@@ -459,7 +602,9 @@ class LeaseScheduler:
         self._refresh(demand)
         self._fairness.served(demand, now_ms)
         gpus = numbers(lease.share) if lease.share else ()
-        return Grant(client.client_id, demand.class_id, lease.lease_id, demand.job_id, shape.amounts, gpus)
+        return Grant(
+            client.client_id, demand.class_id, lease.lease_id, demand.job_id, shape.amounts, gpus, shape.heap_bytes
+        )
 
     def _grant_dedicated(self, dedicated: Dedicated) -> DedicatedGrant:
         shape = dedicated.shape
@@ -491,22 +636,37 @@ class LeaseScheduler:
 
     # --- waiters ----------------------------------------------------------------------------------------------------
 
-    def _shape(self, what: Hashable, resources: Mapping[str, float]) -> Shape:
+    def _request(self, what: Hashable, resources: Mapping[str, float]) -> ResourceSet:
         try:
-            request = ResourceSet.of(resources)
+            return ResourceSet.of(resources)
         except (TypeError, ValueError) as error:
             raise DemandError(f"{what!r}: {error}") from None
-        shape = self._shapes.get(request)
+
+    def _intern(self, request: ResourceSet, priority: float = 0.0, heap_bytes: int = 0) -> Shape:
+        key = request, priority, heap_bytes
+        shape = self._shapes.get(key)
         if shape is None:
-            shape = self._shapes[request] = Shape(request, self._node.feasible(request))
+            shape = self._shapes[key] = Shape(request, self._node.feasible(request), priority, heap_bytes)
         return shape
 
     def _refresh(self, demand: DemandClass) -> None:
-        """Updates the class's state after any change: waiting, to be reported, or neither."""
+        """Updates the class's state after any change: waiting, parked, to be reported, or none of these."""
         client, shape = demand.client, demand.shape
         unmet = demand.want > len(demand.held) and not client.dropped
         self._report(demand, unmet and not shape.feasible)
         waiting = unmet and shape.feasible
+        if shape.priority:
+            _include(self._fairness.ranked, demand, waiting or bool(demand.held))
+        elif self._fairness.ranked:
+            self._fairness.ranked.pop(demand, None)
+        if shape.heap_bytes:
+            _include(self._sized, demand, waiting)
+            self.heap.is_known = True
+            self._sized_waited = self._sized_waited and bool(self._sized)
+        if demand.parked:
+            demand.parked = waiting
+            _include(self._parked, demand, waiting)
+            waiting = False
         if waiting == demand.waiting:
             return
         demand.waiting = waiting
@@ -551,3 +711,11 @@ class LeaseScheduler:
         self._fairness.settled(waiter)
         if not waiter.shape.is_waiting():
             del self._waiting[waiter.shape]
+            waiter.shape.refused_before, waiter.shape.hold_ms = 0, 0.0
+
+
+def _include(classes: dict[DemandClass, None], demand: DemandClass, is_member: bool) -> None:
+    if is_member:
+        classes[demand] = None
+    else:
+        classes.pop(demand, None)

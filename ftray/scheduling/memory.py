@@ -54,6 +54,13 @@ class Usage(NamedTuple):
     where: str
 
 
+class HeapRoom(NamedTuple):
+    """A node's memory for tasks with a measured size: now, and when the hungry tasks that it runs have ended."""
+
+    free_bytes: int
+    budget_bytes: int
+
+
 def is_short(usage: Usage, threshold_percent: float) -> bool:
     return usage.used_bytes * 100.0 > usage.limit_bytes * threshold_percent
 
@@ -73,7 +80,7 @@ def _expendability(one: Candidate) -> tuple[int, float, int]:
 def explain(usage: Usage, threshold_percent: float, victim: Candidate, candidates: Iterable[Candidate]) -> str:
     """Why this process is killed, for logs and for the exception of its work."""
     largest = sorted(candidates, key=lambda one: one.used_bytes, reverse=True)[:LISTED_MAX]
-    listed = ", ".join(f"pid {one.pid} {_size(one.used_bytes)} ({one.what or 'idle'})" for one in largest)
+    listed = ", ".join(f"pid {one.pid} {size_text(one.used_bytes)} ({one.what or 'idle'})" for one in largest)
     if victim.idle:
         chosen = "it was idle" + (", although other processes held objects that it owned" if victim.owns else "")
     elif victim.retriable and not victim.owns:
@@ -81,12 +88,12 @@ def explain(usage: Usage, threshold_percent: float, victim: Candidate, candidate
     else:
         chosen = "it was the newest process, and none had retriable work"
     return (
-        f"killed by the memory monitor: {_size(usage.used_bytes)} of {_size(usage.limit_bytes)} of {usage.where} "
-        f"were in use, over the threshold of {threshold_percent:g} %; this process used {_size(victim.used_bytes)}, "
-        f"and {chosen}. The largest: {listed}"
+        f"killed by the memory monitor: {size_text(usage.used_bytes)} of {size_text(usage.limit_bytes)} of "
+        f"{usage.where} were in use, over the threshold of {threshold_percent:g} %; this process used "
+        f"{size_text(victim.used_bytes)}, and {chosen}. The largest: {listed}"
     )
 
 
-def _size(size_bytes: int) -> str:
+def size_text(size_bytes: int) -> str:
     """Precise enough to show an excess over a threshold of a few percent."""
     return f"{size_bytes / GIB:.2f} GiB" if size_bytes >= 10 * GIB else f"{size_bytes / MIB:,.0f} MiB"

@@ -2,8 +2,8 @@
 
 Role: pure data with the operations that keep it consistent; the decisions are in `leases.py`.
 
-- A **shape** is an interned resource request. All waiters for the same amounts queue there, so a dispatch checks each
-  distinct request once.
+- A **shape** is an interned resource request, with a priority and a measured size. All waiters for the same queue
+  there, so a dispatch checks each distinct request once.
 - A shape's queue is a heap by (client's turn, class's turn). A turn usually grows, so the stored key is a lower bound,
   and a head with a stale key is reinserted. A turn that shrinks needs a new entry (`advance`); the old one is skipped
   when it surfaces.
@@ -75,6 +75,8 @@ class Client(msgspec.Struct, eq=False):
     recall_after_ms: float = _LONG_AGO_MS
     """Until then no lease of another client is recalled for it."""
     dropped: bool = False
+    blocked: dict[int, int] = {}
+    """By class: how many of its leases have lent their CPU."""
 
     def holds_elsewhere(self) -> bool:
         """Whether it holds leases of classes in which it does not wait for more."""
@@ -106,6 +108,8 @@ class DemandClass(msgspec.Struct, eq=False):
     """Its client has been told that it is infeasible."""
     reserve_ms: float = 0.0
     """The length of its last reservation, if that expired."""
+    parked: bool = False
+    """It is held back (`admission.py`), and does not count as waiting."""
 
 
 class Dedicated(msgspec.Struct, eq=False):
@@ -137,6 +141,9 @@ class Lease(msgspec.Struct, eq=False):
     """This lease has been recalled; it is not recalled twice."""
     share: Share = ()
     """Its GPUs."""
+    since_ms: float = 0.0
+    heap_bytes: int = 0
+    """The memory that it is expected to need, if that matters."""
 
 
 class Shape:
@@ -144,11 +151,18 @@ class Shape:
 
     __slots__ = (
         "request", "amounts", "cpu", "rest", "names", "names_blocked", "feasible", "dedicated", "waiting", "group_gpus",
-        "_heap", "_stale", "__weakref__",
+        "priority", "heap_bytes", "refused_before", "hold_ms", "held_until_ms", "open_ms", "_heap", "_stale",
+        "__weakref__",
     )  # fmt: skip
 
-    def __init__(self, request: ResourceSet, feasible: bool) -> None:
-        self.request = request
+    def __init__(self, request: ResourceSet, feasible: bool, priority: float = 0.0, heap_bytes: int = 0) -> None:
+        self.request, self.priority, self.heap_bytes = request, priority, heap_bytes
+        self.refused_before = 0
+        """If it waits for memory: the id of the first lease that was granted since."""
+        self.hold_ms = self.held_until_ms = 0.0
+        """If lower priorities leave it their resources: the length and the end of the present pause."""
+        self.open_ms = _LONG_AGO_MS
+        """The time of their last round of grants between two pauses."""
         self.amounts = request.amounts()
         """Amounts by name, shared by all grants of this shape: do not modify."""
         self.cpu = ResourceSet({name: units for name, units in request.items() if _is_cpu(name)})
@@ -254,6 +268,15 @@ class LeaseOwners:
 
     def oldest(self, client: Client) -> Lease:
         return next(iter(self.clients[client].values()))
+
+    def up_to(self, priority: float) -> LeaseOwners:
+        """A copy without the leases of classes with a higher priority."""
+        copy = LeaseOwners()
+        for client, leases in self.clients.items():
+            for lease in leases.values():
+                if lease.demand is not None and lease.demand.shape.priority <= priority:
+                    copy.add(client, lease)
+        return copy
 
     def ask_again(self) -> None:
         """Lets each client be asked again as soon as its own period is over, for a new waiter."""

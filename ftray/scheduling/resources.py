@@ -193,6 +193,9 @@ class NodeResources:
         """The total units of a resource, free or not."""
         return self._total.get(name, 0)
 
+    def free_units(self, name: str) -> int:
+        return self._available.get(name, 0)
+
     def fits(self, request: ResourceSet) -> bool:
         """Whether the request could be allocated now."""
         available = self._available

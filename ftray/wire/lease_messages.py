@@ -3,7 +3,12 @@
 Role: pure data, a part of the union in `messages.py`, which re-exports these names.
 """
 
-from ftray.wire.placement import Where
+import sys
+from typing import Annotated
+
+import msgspec
+
+from ftray.wire.placement import AWAITS_ANYTHING, Awaited, Where
 from ftray.wire.store_messages import RemoteLocation
 from ftray.wire.values import Count, Message
 
@@ -33,7 +38,7 @@ class LeaseDemand(Message, tag=21):
     """Nodes to use only while all others are busy."""
     excluded: tuple[bytes, ...] = ()
     """Nodes to use only if no other node can run the class."""
-    priority: float = 0.0
+    priority: Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)] = 0.0
     """That of the class's next task. A node serves higher ones first."""
     heap_bytes: Count = 0
     """The memory that each task is expected to need, as measured. It is fixed for a class."""
@@ -48,9 +53,11 @@ class ReturnLeases(Message, tag=22):
 class WorkerBlocked(Message, tag=23):
     """The sending worker is blocked in `get`: lend its CPU."""
 
+    awaited: Awaited = AWAITS_ANYTHING
+
 
 class WorkerUnblocked(Message, tag=24):
-    pass
+    timed_out: bool = False
 
 
 class WorkerOwnsState(Message, tag=39):
@@ -129,7 +136,7 @@ class LeaseGranted(Message, tag=41):
     node_id: bytes
     pid: int
     once: bool = False
-    """Valid for one task: the next one goes to another node."""
+    """Valid for one task: the next one goes to another node, or is admitted by its size again."""
     shrinks: bool = False
     """Always true, see `releases.py`."""
 
@@ -149,6 +156,18 @@ class LeaseReclaim(Message, tag=43):
     """Other requests wait: return idle leases of any class, and `lease_id` (if not 0) after its running tasks."""
 
     lease_id: int = 0
+    heap_bytes: Count = 0
+    """If not 0, the reason is that the lease's worker has grown by so much since the grant."""
+
+
+class LeaseHeap(Message, tag=59):
+    """To the owner of a lease of a class with `heap_bytes`: how much its worker has grown at most since the grant, or
+    0 if that is too little to matter. The first follows the grant, and the one with `ended` follows the lease's end.
+    """
+
+    lease_id: int
+    heap_bytes: Count
+    ended: bool = False
 
 
 class LeaseEnvironmentFailed(Message, tag=53):
@@ -167,6 +186,8 @@ class WorkerKillNotice(Message, tag=52):
     reason: str
     drained: bool = False
     """The cause is a node drain: the tasks run elsewhere without using a retry."""
+    heap_bytes: Count = 0
+    """As in `LeaseHeap`."""
 
 
 class WorkerKillAck(Message, tag=38):
@@ -179,5 +200,5 @@ LeaseMessage = (
     LeaseDemand | ReturnLeases | WorkerBlocked | WorkerUnblocked | KillWorker | LeaseGranted | LeaseInfeasible
     | LeaseReclaim | LeaseEnvironmentFailed | WorkerKillNotice | WorkerKillAck | WorkerOwnsState | WorkerOwnerOnly
     | LeaseOwnerDied | WorkerIdle | PrepareExit | TransferOwnership | BecomeSuccessor
-    | SuccessorReady
+    | SuccessorReady | LeaseHeap
 )  # fmt: skip

@@ -28,6 +28,7 @@ from ftray.wire.lease_messages import KillWorker as KillWorker
 from ftray.wire.lease_messages import LeaseDemand as LeaseDemand
 from ftray.wire.lease_messages import LeaseEnvironmentFailed as LeaseEnvironmentFailed
 from ftray.wire.lease_messages import LeaseGranted as LeaseGranted
+from ftray.wire.lease_messages import LeaseHeap as LeaseHeap
 from ftray.wire.lease_messages import LeaseInfeasible as LeaseInfeasible
 from ftray.wire.lease_messages import LeaseMessage
 from ftray.wire.lease_messages import LeaseOwnerDied as LeaseOwnerDied

@@ -43,6 +43,8 @@ class NodeLoad(Message, tag=101):
     """The sender needs its links with the receiver."""
     store_bytes: tuple[int, int] | None = None
     """If `asked`: its object store's capacity and free space."""
+    heap_bytes: tuple[Count, Count] | None = None
+    """Once it has had tasks with a measured size: its memory for them, now and when those that it runs have ended."""
 
 
 class GetNodeLoad(Message, tag=114):

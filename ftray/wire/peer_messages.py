@@ -70,10 +70,14 @@ class PeerPing(Message, tag=83):
     """Answered at once by a `PeerPong`, which therefore follows every reply that was ready."""
 
     number: int
+    object_id: bytes = b""
+    """An object of the receiver that the sender waits for."""
 
 
 class PeerPong(Message, tag=84):
     number: int
+    running: bool = False
+    """The task that produces that object has been sent to a worker, and is not blocked."""
 
 
 class PinForever(Message, tag=18):

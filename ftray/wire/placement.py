@@ -1,10 +1,12 @@
 """Placement constraints of a task, actor or bundle: node affinity and label selectors.
 
 Role: pure. `Where` has requirements (`hard`, and a node that is not `soft`) and preferences. A scheduler filters nodes
-with `allows`, then prefers the feasible ones that pass `prefers`, if any.
+with `allows`, then prefers the feasible ones that pass `prefers`, if any. `Awaited` is here because the
+scheduler shares it with the messages too.
 """
 
 from collections.abc import Mapping
+from typing import NewType
 
 import msgspec
 
@@ -101,3 +103,12 @@ class RoomWanted(msgspec.Struct, array_like=True, frozen=True):
     resources: Amounts
     where: Where | None
     count: Count
+
+
+Awaited = NewType("Awaited", int)
+"""What a blocked worker waits for, which tells its node whether starting more tasks could help."""
+AWAITS_ANYTHING = Awaited(0)
+AWAITS_RUNNING = Awaited(1)
+"""The result of another process's task that is running."""
+AWAITS_CALL = Awaited(2)
+"""Its own actor call, which may wait for other tasks to call too."""

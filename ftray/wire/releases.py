@@ -16,6 +16,10 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `SuccessorLocation.moves` | -1 | its announcements always count; its roll calls name `dead_nodes` |
 | `PushActorTask.key` | | calls between durable actors have no guarantees across the caller's crash |
 | `ReportMetrics`, `ReportTasks` | `Registered.takes_reports` | a node keeps neither from the other release's driver |
+| `LeaseDemand.priority`, `heap_bytes` | | its node ignores both, also for its clients' demand on other nodes |
+| `LeaseHeap` | no `LeaseDemand.heap_bytes` | it learns no sizes; a lease that has grown is only recalled |
+| `NodeLoad.heap_bytes` | None | it counts as having memory for any task |
+| `PeerPong.running` | | blocked workers start further ones sooner |
 | evidence of checkpoints | its absence | its results are stored and used unverified (`checkpoints/verdicts.py`) |
 | our pickling functions | | durable state uses only those of the standard library (`serialization/durable/`) |
 

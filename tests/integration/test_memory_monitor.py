@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+from integration.harness import wait_until
 
 import ftray
 from ftray.chaos.workloads.clients import UnknownOutcomeError
 from ftray.chaos.workloads.durable import call_through_relay
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, OutOfMemoryError
+from ftray.raylet.leasing.memory_usage import ProcessTrees, process_bytes
 
 pytestmark = pytest.mark.heavy
 
@@ -45,6 +49,15 @@ def hog(folder: str, megabytes: int, attempts: int) -> int:
     return -1
 
 
+def test_pages_that_forked_subprocesses_share_count_once() -> None:
+    code = "import os; block = b'x' * (60 << 20); os.fork(); os.fork(); os.write(1, b'1'); os.read(0, 1)"
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdout is not None and child.stdout.read(4) == b"1111"
+        trees = ProcessTrees()
+        trees.refresh({child.pid})
+        assert 60 << 20 < trees.size_of(child.pid) < 100 << 20
+
+
 @pytest.mark.usefixtures("session")
 class TestMonitor:
     def test_a_task_that_was_ended_runs_again(self, tmp_path: Path) -> None:
@@ -62,6 +75,19 @@ class TestMonitor:
         with pytest.raises(OutOfMemoryError):
             ftray.get(hog.options(max_retries=0).remote(str(tmp_path), LIMIT_MB + 40, 99), timeout=30)
         assert counted(str(tmp_path)) == 1
+
+    def test_a_subprocess_counts_and_is_killed_though_it_has_its_own_session(self, tmp_path: Path) -> None:
+        @ftray.remote(max_retries=0)
+        def convert(path: Path) -> None:
+            code = f"import sys; sys.stdin.read(1); block = b'x' * ({LIMIT_MB + 40} << 20); import time; time.sleep(50)"
+            with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, start_new_session=True) as child:
+                path.write_text(str(child.pid))
+                child.communicate(b"1")
+
+        with pytest.raises(OutOfMemoryError):
+            ftray.get(convert.remote(tmp_path / "pid"), timeout=30)
+        pid = int((tmp_path / "pid").read_text())
+        wait_until(lambda: not process_bytes(pid), 10, "the subprocess ends")
 
     def test_the_chaos_workload_takes_a_killed_relay_as_an_unknown_outcome(self, tmp_path: Path) -> None:
         with pytest.raises(UnknownOutcomeError) as caught:

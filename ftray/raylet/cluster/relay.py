@@ -37,7 +37,7 @@ LAST_OUTPUT_MS = 2_000.0
 """The timeout for an exiting driver's last output; later lines are lost."""
 RELAYED = (
     m.LeaseGranted, m.LeaseInfeasible, m.LeaseReclaim, m.LeaseEnvironmentFailed, m.WorkerKillNotice, m.LogLines,
-    m.TraceEvents, m.DeathCauseReply, m.LivenessReply, m.ObjectsMoved, ObjectsPrefetched,
+    m.TraceEvents, m.DeathCauseReply, m.LivenessReply, m.ObjectsMoved, ObjectsPrefetched, m.LeaseHeap,
 )  # fmt: skip
 """What a node may send to a process of another."""
 

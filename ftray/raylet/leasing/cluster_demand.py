@@ -8,6 +8,7 @@ Rules
   looks further.
 - A division costs time in proportion to the linked nodes, so with many of them changes are batched.
 - A node receives the lower demand before a returned lease; otherwise it would grant that lease again.
+- Tasks without a priority inherit a positive one from the task that submits them, which probably waits for them.
 - Leases of retriable tasks are cut off when their node has been unreachable for the longer heartbeat timeout.
 """
 
@@ -33,6 +34,7 @@ from ftray.raylet.objects.store_service import StoreService
 from ftray.runtime_env import has_installer
 from ftray.scheduling.cluster import QUEUE_NODES, ClusterView
 from ftray.scheduling.demands import Demands, Key, LeaseTarget
+from ftray.scheduling.memory import HeapRoom
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseGranted, LeaseInfeasible, ReturnLeases, encode
 from ftray.wire.node_messages import FromRemoteClient, LeasesEnded, LeaseUnreachable, NodeLoad
@@ -85,6 +87,8 @@ class ClusterDemand:
     def on_demand(self, client: Client, message: LeaseDemand) -> None:
         """Sets a client's cluster-wide demand for one class."""
         key = (client.worker_id, message.class_id)
+        if client.lease_id and not message.priority:
+            message.priority = max(0.0, self._leases.scheduler.priority_of(client.lease_id))
         if key not in self._demands:
             if not self._peers.started and message.where is None:  # a single node has nothing to divide
                 self._leases.demand(client, message)
@@ -98,11 +102,12 @@ class ClusterDemand:
             if message.resources is None or request is None or not client.job_id:
                 self._leases.demand(client, message)  # which reports the error
                 return
-            self._demands.declare(key, request, message.prefer, message.spread, message.where)
+            self._demands.declare(key, request, message.prefer, message.spread, message.where, message.heap_bytes)
             self._declared[key] = message
             if not message.want and not message.last and message.where is None and has_installer(message.environment):
                 self._install_eagerly(key)
-        self._demands.want(key, max(message.want, 0), message.last, message.failed_on, message.excluded)
+        count = max(message.want, 0)
+        self._demands.want(key, count, message.last, message.failed_on, message.excluded, message.priority)
         if message.want > 0:
             self._search.on_wanted(self._demands.request_of(key))
         if message.arguments:
@@ -219,6 +224,8 @@ class ClusterDemand:
         for node_id, peer in self._peers.linked.items():
             if peer.link is None and self._peers.is_timed_out(node_id):
                 self._cut_off(node_id)
+        if self._leases.scheduler.heap.is_known:  # Free memory changes without a dispatch.
+            self.on_dispatched()
         if self._search.on_checked(elapsed_ms) | self._demands.age(elapsed_ms):
             self._divide_soon()
 
@@ -266,7 +273,8 @@ class ClusterDemand:
         self._divide_soon()
 
     def on_load(self, node_id: bytes, message: NodeLoad) -> None:
-        news = self.view.report(node_id, message.total, message.available, message.store_used)
+        heap = HeapRoom(*message.heap_bytes) if message.heap_bytes is not None else None
+        news = self.view.report(node_id, message.total, message.available, message.store_used, heap)
         self._awaiting_elsewhere[node_id] = message.awaiting
         if news or node_id in self._unreported or message.avoided != self.avoided.get(node_id, ""):
             self._unreported.discard(node_id)
@@ -299,13 +307,15 @@ class ClusterDemand:
     def own_load(self, asked: bool, avoided: str) -> NodeLoad:
         scheduler, used = self._leases.scheduler, round(self._store.used_share, 2)
         sizes = self._store.capacity_and_free() if asked else None
-        return NodeLoad(scheduler.total, scheduler.available, used, asked, avoided, self._awaiting_here(), True, sizes)
+        awaiting, heap = self._awaiting_here(), scheduler.heap.report()
+        return NodeLoad(scheduler.total, scheduler.available, used, asked, avoided, awaiting, True, sizes, heap)
 
     def report_own(self) -> None:
         self._own_changed = False
         scheduler = self._leases.scheduler
         self.view.label(self._info.node_id, self._info.labels)
-        self.view.report(self._info.node_id, scheduler.total, scheduler.available, self._store.used_share)
+        used, heap = self._store.used_share, scheduler.heap.report()
+        self.view.report(self._info.node_id, scheduler.total, scheduler.available, used, heap)
 
     def missing(self, resources: Mapping[str, float]) -> str:
         """Why no node of the cluster could ever run this, or ''."""
@@ -405,4 +415,5 @@ class ClusterDemand:
         return LeaseDemand(
             first.class_id, level.leases, first.resources, first.name, first.environment, first.retriable,
             spread=first.spread and bool(self._peers.alive), arguments=dict(arguments),
+            priority=self._demands.priority_of(level.key), heap_bytes=first.heap_bytes,
         )  # fmt: skip

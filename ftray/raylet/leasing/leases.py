@@ -54,6 +54,9 @@ class Leases:
         self.dispatch_soon = Debounced(reactor, self.on_dispatch_due.emit).schedule
         self.on_lease_lost: Event[[TaskLease]] = Event()
         """A lease has ended without being returned."""
+        self.on_sent: Event[[TaskLease, Client]] = Event()
+        """A lease of this worker has been sent to its owner."""
+        self.on_returned: Event[[TaskLease]] = Event()
         self.by_id: dict[int, TaskLease] = {}
         """Task leases; actor leases are in `actors.py`."""
         self._gone_owners: dict[bytes, set[bytes]] = {}
@@ -89,7 +92,9 @@ class Leases:
             return
         want = 0 if self._status.draining and client.worker_id not in self.pool.workers else message.want
         try:
-            self.scheduler.set_demand(client.worker_id, class_id, want, message.resources, client.job_id)
+            self.scheduler.set_demand(
+                client.worker_id, class_id, want, message.resources, client.job_id, message.priority, message.heap_bytes
+            )
         except DemandError as error:
             log.warning("client %s: %s", short(client.worker_id), error)
             client.link.send(m.LeaseInfeasible(class_id, str(error)))
@@ -168,6 +173,7 @@ class Leases:
             if lease.client_id != client.worker_id:
                 log.warning("client %s returns lease %d, which it does not hold", short(client.worker_id), lease_id)
                 continue
+            self.on_returned.emit(lease)
             self._end(lease)
 
     def shrink(self, client: Client, shrunk: Mapping[int, Mapping[str, float]]) -> None:
@@ -224,15 +230,15 @@ class Leases:
         else:
             self._end(lease)
 
-    def set_blocked(self, client: Client, blocked: bool) -> None:
+    def set_blocked(self, client: Client, message: m.WorkerBlocked | m.WorkerUnblocked) -> None:
         """A worker blocks in `get`, or resumes."""
         if not client.lease_id:
             return
-        if blocked:
-            self.scheduler.block(client.lease_id)
+        if isinstance(message, m.WorkerBlocked):
+            self.scheduler.block(client.lease_id, message.awaited)
         elif client.lease_id not in self._suspended.lent:
-            self.scheduler.unblock(client.lease_id)
-        self.pool.block(client.worker_id, blocked)
+            self.scheduler.unblock(client.lease_id, message.timed_out)
+        self.pool.block(client.worker_id, isinstance(message, m.WorkerBlocked))
         self.dispatch_soon()
 
     def on_worker_owns(self, client: Client, message: m.WorkerOwnsState) -> None:
@@ -363,8 +369,9 @@ class Leases:
         retriable = owner is None or grant.class_id not in owner.not_retriable
         cpus, environment = cpus_of(grant.resources), self._setups.of_class(owner, grant.class_id)
         self.by_id[grant.lease_id] = TaskLease(
-            grant.lease_id, grant.client, grant.class_id, grant.job_id, retriable, cpus, grant.gpus, environment
-        )
+            grant.lease_id, grant.client, grant.class_id, grant.job_id, retriable, cpus, grant.gpus, environment,
+            grant.heap_bytes,
+        )  # fmt: skip
         key = pool_key(environment, grant.gpus, cpus) + self.devices_key(grant.lease_id)
         python = environment.python if environment is not None else ""
         self.pool.request(grant.lease_id, grant.job_id, False, key, self._excluded(grant.client), python)
@@ -391,13 +398,15 @@ class Leases:
         if self._traces.jobs:
             to = short(owner.worker_id)
             self._traces.note(lease.job_id, "lease_granted", lease=lease.lease_id, to=to, worker=client.pid)
-        node_id, spread = self._info.node_id, lease.class_id in owner.spread
+        node_id, once = self._info.node_id, lease.class_id in owner.spread or bool(lease.heap_bytes)
         owner.link.send(
             m.LeaseGranted(
-                lease.class_id, lease.lease_id, client.worker_id, client.endpoint, node_id, client.pid, spread,
+                lease.class_id, lease.lease_id, client.worker_id, client.endpoint, node_id, client.pid, once,
                 shrinks=True,
             )
         )  # fmt: skip
+        lease.is_granted = True
+        self.on_sent.emit(lease, client)
 
     def _on_setup_done(self, lease: TaskLease, client: Client, error: str) -> None:
         """A leased worker has applied its environment, or failed to."""

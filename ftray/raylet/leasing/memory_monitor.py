@@ -2,6 +2,7 @@
 
 Role: shell, under the reactor's lock. It polls memory usage every `memory_monitor_period_ms`: four times as often near
 the threshold, a quarter as often far from it. `scheduling/memory.py` decides whether to kill, and which worker.
+While hungry tasks run or wait, it polls at the highest rate, so that `heap_watch.py` sees their peaks.
 
 Rules: the task's owner is notified first (`WorkerKillNotice`) and acknowledges, so it charges a separate retry budget
 (`task_oom_retries`) instead of assuming a crash. The monitor waits at most `ACK_WAIT_MS` for that. It kills one worker
@@ -13,17 +14,20 @@ reports no reason).
 
 from __future__ import annotations
 
+import contextlib
 import logging
 
 import trio
 
 from ftray.ids import short
 from ftray.raylet.base.clients import Client, Clients, KillCause
-from ftray.raylet.base.events import Event
+from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.actors import Actors
+from ftray.raylet.leasing.heap_watch import HeapWatch
 from ftray.raylet.leasing.leases import Leases
-from ftray.raylet.leasing.memory_usage import MemoryGauge, process_bytes
+from ftray.raylet.leasing.memory_usage import MemoryGauge
+from ftray.raylet.leasing.task_lease import TaskLease
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.workers.pool import State
 from ftray.raylet.workers.processes import Processes
@@ -50,6 +54,8 @@ class MemoryMonitor:
         self.on_acknowledged: Event[[bytes]] = Event()
         """The lease owner of this worker expects its end."""
         self._gauge = MemoryGauge(0)
+        self.heap = HeapWatch(clients, leases, self._gauge.trees.size_of)
+        self._extra_poll = Debounced(reactor, self._poll_again)
         self._victim = b""
         self._reason = ""
         self._nothing_to_kill = False
@@ -77,14 +83,33 @@ class MemoryMonitor:
         self._read_failed = False
         return periods
 
+    def on_lease_sent(self, lease: TaskLease, worker: Client) -> None:
+        if self._reactor.config.memory_monitor_period_ms:
+            self.heap.begin(lease, worker)
+            if lease.heap_bytes:
+                self._poll_soon()
+
+    def _poll_soon(self) -> None:
+        self._extra_poll.schedule(self._reactor.config.memory_monitor_period_ms / 4)
+
+    def _poll_again(self) -> None:
+        self.poll()
+
     def _check(self) -> float:
         self._gauge.limit_bytes = self._reactor.config.memory_limit_bytes
-        usage = self.last = self._gauge.read(process.pid for process in self._processes.by_id.values() if process.pid)
+        pids = dict.fromkeys(process.pid for process in self._processes.by_id.values() if process.pid)
+        usage = self.last = self._gauge.read(pids)
         threshold = self._reactor.config.memory_threshold_percent
+        if self._leases.by_id or is_short(usage, threshold):
+            self._gauge.trees.refresh(pids)
+        self.heap.update(min(int(x.limit_bytes * threshold / 100) - x.used_bytes for x in self._gauge.readings))
         if self._victim and self._victim not in self._processes.by_id:
             self._victim = b""
         if not self._victim and is_short(usage, threshold):
             self._kill_one(usage, threshold)
+        if self._leases.scheduler.needs_memory_readings:
+            self._poll_soon()
+            return 1.0
         if is_short(usage, threshold - NEAR_PERCENT):
             return 0.25
         return 1.0 if is_short(usage, threshold - FAR_PERCENT) else 4.0
@@ -102,7 +127,8 @@ class MemoryMonitor:
             found.append(
                 Candidate(
                     worker.worker_id, client.pid, "" if idle else self._supervisor.activity(client), client.since_ms,
-                    retriable, idle, process_bytes(client.pid), worker.owns or worker.state is State.KEEPING,
+                    retriable, idle, self._gauge.trees.size_of(client.pid),
+                    worker.owns or worker.state is State.KEEPING,
                 )
             )  # fmt: skip
         return found
@@ -125,7 +151,8 @@ class MemoryMonitor:
         if owner is None:
             self._kill(victim.worker_id)
             return
-        owner.link.send(WorkerKillNotice(victim.worker_id, reason))
+        size = self.heap.hungry_bytes(self._leases.by_id[client.lease_id])
+        owner.link.send(WorkerKillNotice(victim.worker_id, reason, heap_bytes=size))
         self._reactor.call_later(ACK_WAIT_MS, lambda: self._kill(victim.worker_id))
 
     def on_kill_acknowledged(self, client: Client, message: WorkerKillAck) -> None:
@@ -140,3 +167,6 @@ class MemoryMonitor:
         if worker_id == self._victim:
             self._leases.pool.retire(worker_id)
             self._processes.kill(worker_id, self._reason, KillCause.MEMORY)
+            if (process := self._processes.by_id.get(worker_id)) is not None:
+                with contextlib.suppress(OSError):  # out of descriptors
+                    self._gauge.trees.kill_subprocesses(process.pid)

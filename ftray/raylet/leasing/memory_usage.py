@@ -1,20 +1,35 @@
-"""Measures memory usage against its limits.
+"""Measures memory usage against its limits, and the size of workers with their subprocesses.
 
 Role: shell. Besides the machine's and control groups' limits (`machine.py`), a session may set `memory_limit_bytes` on
 its workers' private memory. The tightest limit counts.
+
+Subprocesses are found by listing `/proc`, only after the machine has started a process, and only new entries are read.
+A process belongs to a worker if its parent does, or if it is in the worker's process group. Forked processes share
+pages. Finding out how many is slow, so that is done only for workers with subprocesses, and the result is reused.
+
+Rejected: `/proc/PID/task/TID/children` (many kernels lack it, and it loses orphans); a control group for each worker
+(it needs rights that few sessions have).
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Iterable
+import signal
+from collections.abc import Collection
+from typing import NamedTuple
 
 from ftray import system
 from ftray.scheduling.control_groups import Group
-from ftray.scheduling.memory import Usage
+from ftray.scheduling.memory import MIB, Usage
 from ftray.session.machine import memory_groups, memory_readings
 
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+SHARED_BYTES_MIN = 16 * MIB
+"""Smaller subprocesses are not checked for shared pages."""
+SHARED_KEPT_S = 0.5
+SHARED_COST = 50
+"""A count of shared pages is also kept for so many times as long as it took."""
 
 
 def process_bytes(pid: int) -> int:
@@ -23,18 +38,114 @@ def process_bytes(pid: int) -> int:
     return max(0, int(fields[1]) - int(fields[2])) * PAGE_BYTES if fields else 0
 
 
+def _shared_bytes(pid: int) -> int:
+    """The part of `process_bytes` that is charged to other processes which have the same pages."""
+    rows = (line.split() for line in (system.read_kernel_file(f"/proc/{pid}/smaps_rollup") or "").splitlines()[1:])
+    kib = {row[0]: int(row[1]) for row in rows if len(row) == 3}
+    return max(0, kib.get("Anonymous:", 0) - kib.get("Pss_Anon:", kib.get("Pss:", 0))) << 10
+
+
+class _Stat(NamedTuple):
+    parent: int
+    group: int
+    started: str
+    """Tells it from a later process with the same pid."""
+
+
+def _stat(pid: int) -> _Stat | None:
+    fields = (system.read_kernel_file(f"/proc/{pid}/stat") or "").rpartition(")")[2].split()
+    return _Stat(int(fields[1]), int(fields[2]), fields[19]) if len(fields) > 19 else None
+
+
+class _Shared(NamedTuple):
+    pids: tuple[int, ...]
+    size_bytes: int
+    until_s: float
+
+
+class ProcessTrees:
+    """The subprocesses of workers. All methods raise OSError if this process cannot open files now."""
+
+    def __init__(self) -> None:
+        self._last_pid = ""
+        self._worker_of: dict[int, int] = {}
+        """For each process of the machine: its worker, or 0."""
+        self._members: dict[int, dict[int, _Stat]] = {}
+        """By worker: its subprocesses."""
+        self._shared: dict[int, _Shared] = {}
+
+    def refresh(self, workers: Collection[int]) -> None:
+        """Finds the new subprocesses of these workers, and forgets those of others."""
+        for worker in [worker for worker in self._members if worker not in workers]:
+            del self._members[worker]
+            self._shared.pop(worker, None)
+        load = system.read_kernel_file("/proc/loadavg")
+        if not load or (last_pid := load.split()[-1]) == self._last_pid != "0":  # Some sandboxes always show 0.
+            return
+        pids = [int(name) for name in system.listdir("/proc") if name.isdigit()]
+        new = {pid: stat for pid in pids if pid not in self._worker_of and (stat := _stat(pid)) is not None}
+        known = self._worker_of = {pid: self._worker_of[pid] for pid in pids if pid in self._worker_of}
+        self._last_pid = last_pid
+        for pid, stat in sorted(new.items(), key=lambda each: int(each[1].started)):  # parents first
+            found = [x for x in (stat.group, stat.parent, known.get(stat.parent, 0)) if x in workers]
+            if not found or pid in workers:
+                known[pid] = 0
+            elif self._is_in_vfork(pid, stat):
+                self._last_pid = ""
+            else:
+                known[pid] = found[0]
+                self._members.setdefault(found[0], {})[pid] = stat
+        for worker, members in self._members.items():
+            self._members[worker] = {pid: stat for pid, stat in members.items() if pid in known}
+
+    @staticmethod
+    def _is_in_vfork(pid: int, stat: _Stat) -> bool:
+        """Until it executes its program, such a child shows all its parent's memory as its own."""
+        return system.read_kernel_file(f"/proc/{pid}/statm") == system.read_kernel_file(f"/proc/{stat.parent}/statm")
+
+    def size_of(self, worker: int) -> int:
+        """The private memory of a worker and its known subprocesses. Pages that they share count once."""
+        own = process_bytes(worker)
+        members = self._members.get(worker)
+        if not members:
+            return own
+        sizes = {pid: size for pid in members if (size := process_bytes(pid))}
+        total = sum(sizes.values())
+        if total < SHARED_BYTES_MIN:
+            return own + total
+        pids, shared, now_s = (worker, *sizes), self._shared.get(worker), system.monotonic()
+        if shared is None or shared.pids != pids or shared.until_s <= now_s:
+            size = sum(map(_shared_bytes, pids))
+            kept_s = max(SHARED_KEPT_S, SHARED_COST * (system.monotonic() - now_s))
+            shared = self._shared[worker] = _Shared(pids, size, now_s + kept_s)
+        return max(own + total - shared.size_bytes, own, *sizes.values())
+
+    def kill_subprocesses(self, worker: int) -> None:
+        """Kills those that have left the worker's process group. The fork server kills the group."""
+        for pid, stat in self._members.get(worker, {}).items():
+            now = _stat(pid)
+            if now is not None and now.started == stat.started and now.group != worker:
+                with contextlib.suppress(ProcessLookupError, PermissionError):
+                    system.kill(pid, signal.SIGKILL)
+
+
 class MemoryGauge:
     def __init__(self, limit_bytes: int) -> None:
         """`limit_bytes` applies to the sum of all workers; 0 for no limit."""
         self.limit_bytes = limit_bytes
+        self.trees = ProcessTrees()
+        self.readings: list[Usage] = []
+        """The usage of each limit, as last read."""
         self._groups: tuple[Group, ...] | None = None
         """Looked up once; their limits may change."""
 
-    def read(self, pids: Iterable[int]) -> Usage:
+    def read(self, pids: Collection[int]) -> Usage:
         """The usage that is nearest to its limit; `pids` are those of the workers. Raises OSError."""
         if self._groups is None:
             self._groups = memory_groups()
         readings = memory_readings(self._groups)
         if self.limit_bytes:
-            readings.append(Usage(sum(map(process_bytes, pids)), self.limit_bytes, "this session's memory limit"))
+            self.trees.refresh(pids)
+            readings.append(Usage(sum(map(self.trees.size_of, pids)), self.limit_bytes, "this session's memory limit"))
+        self.readings = readings
         return max(readings, key=lambda usage: usage.used_bytes / max(1, usage.limit_bytes))

@@ -37,4 +37,13 @@ class TaskLease(msgspec.Struct, eq=False):
     gpus: tuple[int, ...]
     """Its device numbers."""
     environment: Environment | None
+    heap_bytes: int = 0
+    """The size that it was admitted by, if any."""
     worker_id: bytes = b""
+    is_granted: bool = False
+    """It has been sent to its owner."""
+    base_bytes: int = 0
+    """The smallest size of its worker since then; 0 if unknown."""
+    peak_bytes: int = 0
+    """The largest growth beyond that."""
+    reported_bytes: int = 0

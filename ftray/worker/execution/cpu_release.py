@@ -8,6 +8,9 @@ Only the owner knows whether a borrowed object is ready. While its answers are i
 messages and copies, and needs its CPU. So the worker pings the owner first. The owner answers in order, so an object
 that has not arrived before the pong is not ready.
 
+The raylet also learns what kind of wait it is, since it starts further workers only slowly unless the blocked ones may
+be waiting for them (`scheduling/admission.py`).
+
 Rejected: releasing on any long wait (a task that reads a thousand objects would let another start, and each would get
 half a CPU); a reply from the owner for each pending object (nearly all are ready moments later).
 """
@@ -19,8 +22,10 @@ from collections.abc import Iterable
 import msgspec
 
 from ftray import system
+from ftray.ids import TASK_ID_BYTES
 from ftray.ownership.objects import PENDING
 from ftray.wire.messages import PeerPing, PeerPong, RecallTasks, TasksReturned, WorkerBlocked, WorkerUnblocked
+from ftray.wire.placement import AWAITS_ANYTHING, AWAITS_CALL, AWAITS_RUNNING, Awaited
 from ftray.wire.reactor import Link, wake
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.state import WorkerState
@@ -38,6 +43,7 @@ class _Probe(msgspec.Struct, eq=False):
     pings: dict[int, list[bytes]] = {}
     """Ping number -> the objects requested from that owner."""
     unfinished: bool = False
+    awaited: Awaited = AWAITS_ANYTHING
 
     @property
     def lock(self) -> system.Lock:
@@ -75,36 +81,37 @@ class CpuRelease:
         deadline = None if timeout_s is None else system.monotonic() + timeout_s
         if block(runtime.reactor, waiter, notice_s):
             return True
-        if object_ids is not None and not self._is_unfinished(waiter, object_ids, deadline):
+        awaited = AWAITS_ANYTHING if object_ids is None else self._unfinished(waiter, object_ids, deadline)
+        if awaited is None:
             return waiter.remaining <= 0
-        self.release()
+        self.release(awaited)
         started_s = system.perf_counter()
         try:
             return block(runtime.reactor, waiter, _left(deadline))
         finally:
-            self.reacquire(runtime.context().task_id, started_s)
+            self.reacquire(runtime.context().task_id, started_s, timed_out=waiter.remaining > 0)
 
-    def release(self) -> None:
+    def release(self, awaited: Awaited = AWAITS_ANYTHING) -> None:
         """A thread blocks: releases the CPU and returns the queued tasks."""
         runtime = self._runtime
         with runtime.lock:
             self.blocked_threads += 1
             if self.blocked_threads == 1:
-                self._raylet.send(WorkerBlocked())
+                self._raylet.send(WorkerBlocked(awaited))
                 if self._state.actor is None:
                     self._return_tasks()
                     runtime.reactor.watch(self._receiver.reactor.events_fileno(), self._return_tasks)
                 runtime.flush()
         self._receiver.flush_channels()
 
-    def reacquire(self, task_id: bytes, started_s: float) -> None:
+    def reacquire(self, task_id: bytes, started_s: float, timed_out: bool = False) -> None:
         """Undoes `release`, and records the task's wait."""
         runtime = self._runtime
         self._events.record_wait(task_id, started_s)
         with runtime.lock:
             self.blocked_threads -= 1
             if self.blocked_threads == 0:
-                self._raylet.send(WorkerUnblocked())
+                self._raylet.send(WorkerUnblocked(timed_out))
                 if self._state.actor is None:
                     runtime.reactor.unwatch(self._receiver.reactor.events_fileno())
                     self._receiver.wake()
@@ -130,8 +137,8 @@ class CpuRelease:
                 link.send(TasksReturned(tuple(task_ids), blocked))
             receiver.reactor.flush_dirty()
 
-    def _is_unfinished(self, waiter: Waiter, object_ids: Iterable[bytes], deadline: float | None) -> bool:
-        """Whether an awaited object is still being computed. False: the wait has finished or timed out."""
+    def _unfinished(self, waiter: Waiter, object_ids: Iterable[bytes], deadline: float | None) -> Awaited | None:
+        """The kind of an awaited object that is still being computed. None: the wait has finished or timed out."""
         runtime = self._runtime
         probe = _Probe(waiter)
         borrowed: dict[bytes, tuple[str, list[bytes]]] = {}
@@ -140,8 +147,9 @@ class CpuRelease:
                 entry = runtime.entries.get(object_id)
                 if entry is None or entry.state is not PENDING:
                     continue
-                if entry.owner is None:
-                    return True  # a task submitted here produces it
+                if entry.owner is None:  # a task submitted here produces it
+                    task = self._peers.tasks.get(object_id[:TASK_ID_BYTES])
+                    return AWAITS_CALL if task is not None and task.actor is not None else AWAITS_ANYTHING
                 borrowed.setdefault(entry.owner, (entry.owner_endpoint, []))[1].append(object_id)
             for owner, (endpoint, requested) in borrowed.items():
                 link = self._peers.link_to(owner, endpoint)
@@ -149,9 +157,9 @@ class CpuRelease:
                     self._pings += 1
                     self._probes[self._pings] = probe
                     probe.pings[self._pings] = requested
-                    link.send(PeerPing(self._pings))
+                    link.send(PeerPing(self._pings, requested[0]))
             if not probe.pings:
-                return waiter.remaining > 0
+                return AWAITS_ANYTHING if waiter.remaining > 0 else None
             runtime.flush()
         try:
             block(runtime.reactor, probe, _left(deadline))
@@ -159,7 +167,7 @@ class CpuRelease:
             with runtime.lock:
                 for number in probe.pings:
                     self._probes.pop(number, None)
-        return probe.unfinished and waiter.remaining > 0
+        return probe.awaited if probe.unfinished and waiter.remaining > 0 else None
 
     def on_pong(self, message: PeerPong) -> None:
         """Handles a pong: the owner has sent all that was ready. Under the runtime's lock."""
@@ -169,6 +177,8 @@ class CpuRelease:
             requested = probe.pings.pop(message.number)
             pending = any((entry := entries.get(x)) is not None and entry.state is PENDING for x in requested)
             probe.unfinished = pending or not probe.pings
+            if message.running:
+                probe.awaited = AWAITS_RUNNING
             if probe.unfinished:
                 wake(probe.lock)
 

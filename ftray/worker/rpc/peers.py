@@ -8,7 +8,7 @@ link starts by resending possibly lost messages (`ownership/outbox.py`) and all 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
@@ -16,8 +16,11 @@ import msgspec
 
 from ftray import system
 from ftray.exceptions import ProtocolError
+from ftray.ids import TASK_ID_BYTES
 from ftray.ownership.failure_detector import ProcessStatus
 from ftray.ownership.outbox import Outbox
+from ftray.ownership.task_states import SENT
+from ftray.ownership.tasks import TaskRecord
 from ftray.wire import messages as m
 from ftray.wire.handshake import ROLE_PEER
 from ftray.wire.messages import Message
@@ -86,14 +89,23 @@ class Peers:
         self.absent = False
         """Peers are ignored: a successor replaces this process, or this one is about to become a successor."""
         self.is_successor = False
+        self.tasks: Mapping[bytes, TaskRecord] = {}
+        """The unfinished tasks that this process owns."""
         self._pending: PendingRequests[bytes | None] = PendingRequests()
         self._served: dict[str, tuple[type[PeerQuery], Callable[[m.PeerHello, Any, Reply], object]]] = {}
         self.router = router = Router[Link]("a peer")
-        router.register(m.PeerPing, lambda link, ping: link.send(m.PeerPong(ping.number)))
+        router.register(m.PeerPing, self._on_ping)
         router.register(m.LivenessReply, self._on_declared_dead)
         router.register(m.ClientQuery, self._on_query)
         router.register_with_payload(m.ClientReply, self._on_reply)
         self.serve(Barrier, lambda peer, query, reply: reply(b""))
+
+    def _on_ping(self, link: Link, ping: m.PeerPing) -> None:
+        task = self.tasks.get(ping.object_id[:TASK_ID_BYTES])
+        running = task is not None and task.state is SENT
+        if task is not None and running and task.actor is None:
+            running = not any(lease.blocked and task.task_id in lease.inflight for lease in task.cls.leases.values())
+        link.send(m.PeerPong(ping.number, running))
 
     def hello(self) -> m.PeerHello:
         runtime = self._runtime

@@ -115,7 +115,7 @@ class Submission:
             resolver, leases, attempts, copied, timeouts, on_lease_lost,
         )  # fmt: skip
         submitter = self.submitter
-        oom = OomRetries(runtime, raylet, tasks, submitter)
+        oom = OomRetries(runtime, raylet, tasks, retries, submitter)
         self.failures = failures = WorkerFailures(
             runtime, raylet, dispatcher, retries, tasks, logic, recovery, groups, attempts, submitter, oom
         )
@@ -127,12 +127,14 @@ class Submission:
         RollCallAnswers(runtime, raylet, liveness, peers, channels_to, callers, escapes.received)
         self.ownership_transfer: Callable[[], OwnershipTransfer] = ownership_transfer
 
+        peers.tasks = dispatcher.tasks.by_id
         resubmitter.connect(streams, tasks, submitter, failures, actors)
         objects.recovery, objects.reconstruction = recovery, logic
         objects.describe = partial(describe, runtime, submitter, actors)
         register = raylet.router.register
         register(messages.LeaseGranted, submitter.on_lease_granted)
-        register(messages.LeaseReclaim, submitter.on_reclaim)
+        register(messages.LeaseReclaim, oom.on_reclaim)
+        register(messages.LeaseHeap, oom.on_measured)
         register(messages.LeaseInfeasible, leases.on_infeasible)
         register(messages.LeaseEnvironmentFailed, leases.on_environment_failed)
         register(messages.WorkerKillNotice, oom.on_kill_announced)

@@ -3,22 +3,32 @@
 Role: shell, under the runtime's lock. The node announces the kill (`WorkerKillNotice`). After an OOM kill the running
 task backs off exponentially, since memory is probably still short. It is then requeued, to run alone on its worker;
 these retries are counted separately. After a drain the task runs elsewhere at once, without spending a retry.
+
+What the nodes measure of hungry tasks goes to `ownership/heap_estimates.py`. So the retry, and the function's other
+tasks, are admitted by their size. A retry prefers another node.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 from ftray.backoff import Backoff
 from ftray.exceptions import OutOfMemoryError, WorkerCrashedError
 from ftray.history.events import worker_fault
 from ftray.ownership.dispatch import Lease
+from ftray.ownership.retries import Retries
 from ftray.ownership.tasks import TaskRecord
-from ftray.wire.messages import WorkerKillAck, WorkerKillNotice
+from ftray.wire.messages import LeaseHeap, LeaseReclaim, WorkerKillAck, WorkerKillNotice
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import TaskSubmitter
+
+if TYPE_CHECKING:
+    from ftray.ownership.heap_estimates import HeapEstimates
 
 log = logging.getLogger("ftray.worker")
 
@@ -30,18 +40,46 @@ class Drained(str):
 
 
 class OomRetries:
-    def __init__(self, runtime: Runtime, raylet: RayletClient, tasks: TaskManager, submitter: TaskSubmitter) -> None:
+    def __init__(
+        self, runtime: Runtime, raylet: RayletClient, tasks: TaskManager, retries: Retries, submitter: TaskSubmitter
+    ) -> None:
+        self._retries = retries
         self._runtime = runtime
         self._raylet = raylet
         self._tasks = tasks
         self._submitter = submitter
 
+    @cached_property
+    def _estimates(self) -> HeapEstimates:
+        from ftray.ownership.heap_estimates import HeapEstimates  # few programs need it
+
+        return HeapEstimates(self._submitter.dispatcher)
+
+    def on_reclaim(self, message: LeaseReclaim) -> None:
+        if message.heap_bytes and (lease := self._submitter.dispatcher.leases.get(message.lease_id)) is not None:
+            self._learn(lease, message.heap_bytes)
+        self._submitter.on_reclaim(message)
+
+    def on_measured(self, message: LeaseHeap) -> None:
+        if message.ended:  # A class has a size only after an estimate, so the module is there.
+            self._estimates.on_ended(message.lease_id, message.heap_bytes)
+        elif (lease := self._submitter.dispatcher.leases.get(message.lease_id)) is not None:
+            self._learn(lease, message.heap_bytes)
+        self._submitter.dispatch()
+
+    def _learn(self, lease: Lease, size_bytes: int, killed: bool = False) -> None:
+        with contextlib.suppress(OSError):  # The import needs a descriptor.
+            self._estimates.on_grown(lease, size_bytes, killed)
+
     def on_kill_announced(self, message: WorkerKillNotice) -> None:
         """A worker leased here is about to be killed."""
-        for lease in self._submitter.dispatcher.leases.values():
+        for lease in list(self._submitter.dispatcher.leases.values()):
             if lease.worker_id == message.worker_id:
                 lease.kill_pending = Drained(message.reason) if message.drained else message.reason
+                if message.heap_bytes or lease.cls.heap_bytes:
+                    self._learn(lease, message.heap_bytes, killed=True)
         self._raylet.send(WorkerKillAck(message.worker_id))
+        self._submitter.dispatch()
         self._runtime.reactor.flush_dirty()
 
     def on_killed(self, lease: Lease, task: TaskRecord) -> None:
@@ -66,6 +104,10 @@ class OomRetries:
         )  # fmt: skip
         self._tasks.oom_kills[task.task_id] = kills + 1
         task.next_attempt()
+        dispatcher = self._submitter.dispatcher
+        if self._retries.has_peers:
+            task.cls = dispatcher.after_failure(task.cls, lease.node_id, task.full_nodes)
+        dispatcher.lower_demand(lease.cls, dispatcher.demands)  # The node would replace the lease.
         self._tasks.pause([task], "waits to be retried after an out-of-memory kill")
         self._runtime.reactor.call_later(pause_ms, lambda: self._requeue(task))
 

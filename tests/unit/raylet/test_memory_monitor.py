@@ -15,6 +15,7 @@ from ftray import system
 from ftray.config import Config
 from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
+from ftray.scheduling.leases import LeaseScheduler
 from ftray.wire.reactor import Reactor
 
 
@@ -27,7 +28,7 @@ def reactor() -> Any:
 
 @pytest.fixture
 def monitor(reactor: Reactor) -> MemoryMonitor:
-    empty: Any = SimpleNamespace(by_id={}, pool=SimpleNamespace(workers={}))
+    empty: Any = SimpleNamespace(by_id={}, pool=SimpleNamespace(workers={}), scheduler=LeaseScheduler({}))
     return MemoryMonitor(reactor, Services(reactor), empty, empty, empty, empty, empty)
 
 

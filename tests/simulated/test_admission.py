@@ -1,0 +1,126 @@
+"""Hungry tasks are admitted by their measured size, and blocked tasks do not start processes without bound."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from simulated.harness import id_of, simulated
+
+import ftray
+from ftray import system
+from ftray.sim.kernel.scheduler import running
+
+MIB = 1 << 20
+LIMITED = {"memory_monitor_period_ms": 250, "memory_limit_bytes": 2_000 * MIB}
+
+
+def take(megabytes):
+    running.thread.process.heap_bytes += megabytes * MIB
+
+
+def hold(megabytes, seconds):
+    take(megabytes)
+    time.sleep(seconds)
+    take(-megabytes)
+    return ftray.get_runtime_context().get_node_id()
+
+
+def kills(cluster):
+    return sum(host.node.raylet.memory.kills for host in cluster.nodes)
+
+
+def seconds_for(submit):
+    started = time.monotonic()
+    ftray.get(submit())
+    return time.monotonic() - started
+
+
+@pytest.mark.heavy
+@simulated(cpus=4, settings=LIMITED)
+def test_hungry_tasks_take_turns_until_they_turn_out_small(cluster):
+    task = ftray.remote(hold)
+    assert seconds_for(lambda: [task.remote(1_000, 1.5) for _ in range(12)]) < 20
+    assert 1 <= kills(cluster) <= 3
+    assert seconds_for(lambda: [task.remote(0, 1) for _ in range(25)]) < 11.5
+
+
+@simulated(cpus=4, settings=LIMITED)
+def test_a_size_is_learned_without_a_kill(cluster):
+    task = ftray.remote(hold)
+    ftray.get(task.remote(700, 1.5))
+    assert 5.9 < seconds_for(lambda: [task.remote(700, 1.5) for _ in range(8)]) < 7
+    assert kills(cluster) == 0
+
+
+@simulated(cpus=4, settings=LIMITED)
+def test_what_an_earlier_task_left_in_the_worker_is_not_blamed_on_the_next(cluster):
+    task = ftray.remote(hold)
+    ftray.get(ftray.remote(take).remote(900))
+    ftray.get(task.remote(0, 2))
+    assert seconds_for(lambda: [task.remote(0, 2) for _ in range(8)]) < 6.5
+    assert seconds_for(lambda: [task.remote(0, 2) for _ in range(8)]) < 4.5
+
+
+@pytest.mark.heavy
+@simulated(nodes=1, settings=LIMITED, seeds=(0, 1))
+def test_hungry_tasks_leave_a_crowded_node(cluster):
+    @ftray.remote(resources={"crowded": 1})
+    class Cache:
+        def rows(self):
+            take(1_200)
+            return bytes(2 * MIB)
+
+    cluster.add_node(2, resources={"crowded": 1})
+    cache = Cache.remote()
+    rows = cache.rows.remote()
+    task = ftray.remote(lambda rows: hold(900, 1.5))
+    assert set(ftray.get([task.remote(rows) for _ in range(10)])) == {id_of(cluster.nodes[0])}
+    assert kills(cluster) <= 3
+
+
+@simulated(cpus=2, settings=LIMITED)
+def test_hungry_tasks_may_wait_for_hungry_children(cluster):
+    @ftray.remote
+    def nest(depth):
+        hold(1_000, 1.2)
+        return 1 + ftray.get(nest.remote(depth - 1)) if depth else 0
+
+    assert ftray.get([nest.remote(2) for _ in range(3)]) == [2, 2, 2]
+
+
+@simulated(cpus=2)
+def test_tasks_that_wait_for_a_slow_actor_take_few_processes(cluster):
+    @ftray.remote
+    class Loader:
+        def load(self):
+            time.sleep(10)
+
+    @ftray.remote
+    def use(refs):
+        ftray.get(refs[0])
+        return system.getpid()
+
+    loader = Loader.remote()
+    table = loader.load.remote()
+    assert len(set(ftray.get([use.remote([table]) for _ in range(40)]))) <= 18
+
+
+@simulated(cpus=2)
+def test_tasks_that_wait_for_one_behind_them_are_hardly_delayed(cluster):
+    first = ftray.remote(time.sleep).remote(0.2)
+    second = ftray.remote(lambda _: 1).remote(first)
+    use = ftray.remote(lambda refs: ftray.get(refs[0]))
+    assert seconds_for(lambda: [use.remote([second]) for _ in range(30)]) < 3
+
+
+@simulated(cpus=2)
+def test_recursion_goes_down_instead_of_across(cluster):
+    @ftray.remote
+    def tree(depth):
+        below = ftray.get([tree.remote(depth - 1) for _ in range(2)]) if depth else []
+        return {system.getpid()}.union(*below)
+
+    started = time.monotonic()
+    assert len(ftray.get(tree.remote(7))) < 60
+    assert time.monotonic() - started < 3
