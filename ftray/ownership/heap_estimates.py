@@ -72,7 +72,7 @@ class HeapEstimates:
             self._update(function, samples)
 
     def _samples_of(self, function: FunctionInfo) -> _Samples:
-        samples = self._samples[function] = self._samples.pop(function, None) or _Samples()
+        samples = self._samples[function] = self._samples.pop(function, _Samples())
         if len(self._samples) > FUNCTIONS_MAX:
             del self._samples[next(iter(self._samples))]
         return samples
