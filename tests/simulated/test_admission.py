@@ -114,13 +114,15 @@ def test_tasks_that_wait_for_one_behind_them_are_hardly_delayed(cluster):
     assert seconds_for(lambda: [use.remote([second]) for _ in range(30)]) < 3
 
 
+@pytest.mark.heavy
 @simulated(cpus=2)
 def test_recursion_goes_down_instead_of_across(cluster):
     @ftray.remote
     def tree(depth):
+        time.sleep(0.03)
         below = ftray.get([tree.remote(depth - 1) for _ in range(2)]) if depth else []
         return {system.getpid()}.union(*below)
 
     started = time.monotonic()
-    assert len(ftray.get(tree.remote(7))) < 60
-    assert time.monotonic() - started < 3
+    assert len(ftray.get(tree.remote(7))) < 46
+    assert time.monotonic() - started < 6  # The sleeps take 3.8 s.
