@@ -143,7 +143,7 @@ class RemoteFunction(Runs[F]):
         if info is None:
             data, function_id = serialize_function(checkpointing.runner if checkpointing else self._function)
             info = FunctionInfo(function_id, self._function.__qualname__)
-            core.functions.export(info, data)
+            core.functions.export(info, data, droppable=True)
             exported[variant] = info
         name = self._options.get("name")
         placing = self._placing
@@ -156,6 +156,7 @@ class RemoteFunction(Runs[F]):
         if self._max_calls or name or placing.group or speculative or timeout_s or self._copies > 1 or labels:
             # Not shared with the function's other option sets: the name in errors, and the call limit.
             info = FunctionInfo(info.function_id, info.name, name or "")
+            info.export = exported[variant].export
             info.max_calls, info.place, info.speculative = self._max_calls, placing.group, bool(speculative)
             info.copies, info.timeout_s, info.labels = self._copies, timeout_s, labels
         self._ftray_info = info

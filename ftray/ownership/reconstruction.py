@@ -73,7 +73,7 @@ class Reconstruction:
         self.early_moves: dict[bytes, list[tuple[bytes, bytes, bytes]]] = {}
         """By unfinished task: results that moved before they were reported, each with the old and the new node."""
         self._to_search: dict[bytes, None] = {}
-        self._references = LineageReferences(self.lineage, table, self._on_revived)
+        self.references = self._references = LineageReferences(self.lineage, table, self._on_revived)
         self._precaution_until_ms = 0.0
 
     def enable(self, lineage_bytes_max: int) -> None:

@@ -21,7 +21,7 @@ class FunctionInfo:
 
     __slots__ = (
         "copies", "function_id", "given", "labels", "max_calls", "mean_us", "name", "own_name", "place",
-        "speculative", "timeout_s", "heap_bytes",
+        "speculative", "timeout_s", "heap_bytes", "export",
     )  # fmt: skip
 
     def __init__(self, function_id: bytes, name: str, given: str = "") -> None:
@@ -42,6 +42,8 @@ class FunctionInfo:
         """The longest running time of an attempt; 0 is no limit. Tasks that have one are `solo`."""
         self.labels: tuple[tuple[str, str], ...] = ()
         """From the option `_labels`. They stay with the owner."""
+        self.export: Any = None
+        """Keeps its code in the GCS (`function_table.Export`); None if that stays until the job ends."""
         self.mean_us = -1.0
         """Running mean of its measured time; negative until it has been measured."""
         self.heap_bytes = 0

@@ -88,6 +88,8 @@ class StoreService:
         """The nodes of successors (b'': this one), and of owners on other nodes that have had objects here."""
         self._loans: dict[int, tuple[Ledger, Loan, Client]] = {}
         self._loans_total = 0
+        self.on_short: Callable[[], None] = lambda: None
+        """Called while a request waits for space, and when an object goes to disk."""
         self._adopted: deque[tuple[Client, bytes, bytes]] = deque()
         """Creator, id and owner of objects from ledgers, until the callbacks have run."""
 
@@ -320,10 +322,14 @@ class StoreService:
                 self._answer_pins(effect)
             elif isinstance(effect, spilling.Move):
                 self._files.submit(effect.job)
+                if not effect.job.file:
+                    self.on_short()
             elif isinstance(effect, spilling.Unlink):
                 self._files.unlink(effect.numbers)
             else:
                 self._ask(effect)
+        if store.waiting:
+            self.on_short()
         if store.waiting and self._ticker is None:
             self._ticker = self._services.every(TICK_MS, self._tick)
 

@@ -49,7 +49,7 @@ from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.callbacks import Callbacks
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import Callback, GetWaiter, Waiter, block
+from ftray.worker.runtime.waiting import GetWaiter, Listeners, Waiter, block
 
 log = logging.getLogger("ftray.worker")
 
@@ -650,7 +650,7 @@ class ObjectAccess(StoreClient):
         self._rest = (id(rest), known[1] - 1, known[2]) if rest else (0, 0, 0)
         return [first], rest
 
-    def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> None:
+    def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> Listeners | None:
         """Calls `fn` when the object is ready, or at once if it is. `fn` runs under the lock and must only hand off."""
         runtime = self.runtime
         runtime.check_entry()
@@ -661,9 +661,11 @@ class ObjectAccess(StoreClient):
             entry = runtime.entries.get(object_id)
             if entry is None or entry.state is not PENDING:
                 fn()
+                listeners = None
             else:
-                self.add_waiter(object_id, entry, Callback(lambda _object_id, _entry: fn()))
+                listeners = Listeners.add(object_id, entry, fn, self.add_waiter)
             runtime.flush()
+        return listeners
 
     # --- references that arrive inside values ------------------------------------------------------------------------
 

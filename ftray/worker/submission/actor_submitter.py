@@ -94,6 +94,7 @@ class ActorSubmitter:
         self.creation = ActorCreator(runtime, gcs, objects, self)
         self.retirement = Retirement(runtime, self, self.creation, self.unanswered)
         self._placement_waits = ActorWaits(runtime.reactor, gcs.nodes)
+        self.unplaced = self._placement_waits.unplaced
         self._receipts = Receipts(runtime)
         self._parked = CallsToParked(runtime, tasks)
 
