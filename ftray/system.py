@@ -43,6 +43,7 @@ busy_polls = 150
 
 monotonic = time.monotonic
 perf_counter = time.perf_counter
+thread_time = time.thread_time
 wall_time = time.time
 sleep = time.sleep
 urandom = os.urandom

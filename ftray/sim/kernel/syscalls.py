@@ -62,6 +62,7 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
         "busy_polls": 0,
         "monotonic": monotonic,
         "perf_counter": monotonic,
+        "thread_time": monotonic,
         "wall_time": lambda: EPOCH_S + sim.now_ms / 1000.0,
         "sleep": sleep,
         "urandom": sim.stream("urandom").randbytes,
