@@ -107,7 +107,7 @@ class PlacementGroup(Bundles):
         with core.runtime.lock:
             core.runtime.process_releases()
             core.runtime.table.add_owned(object_id)
-            core.groups.when_settled(self._id, on_result)
+            core.groups.when_settled(self._id, object_id, on_result)
             core.runtime.tick_soon()
             core.runtime.flush()
         return ObjectRef(object_id, core.objects)

@@ -29,7 +29,7 @@ from ftray.worker.core import Core
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.context import TaskContext
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.runtime.waiting import Waiter, wait_lock
+from ftray.worker.runtime.waiting import Listeners, Waiter, wait_lock
 
 if TYPE_CHECKING:
     from ftray.api.local.actors import LocalActor, LocalActors, LocalCanceller
@@ -163,9 +163,9 @@ class LocalObjects(ObjectAccess):
                 ready += not self.is_pending(object_id)
         return super().wait(refs, num_returns, timeout_s)
 
-    def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> None:
+    def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> Listeners | None:
         self.streams.drive([object_id])
-        super().when_ready(object_id, fn)
+        return super().when_ready(object_id, fn)
 
     def is_pending(self, object_id: bytes) -> bool:
         entry = self.runtime.entries.get(object_id)

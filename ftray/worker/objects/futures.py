@@ -2,11 +2,14 @@
 
 Role: the result of `ObjectRef.future`, and the base of an executor's futures.
 
+Rule: a pending object holds a future only if that has callbacks. So one that is cancelled or dropped leaves nothing.
+
 Rejected: a plain `Future` whose state is checked before it is set (it may be cancelled in between).
 """
 
 from __future__ import annotations
 
+import weakref
 from concurrent.futures import Future, InvalidStateError
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -14,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from ftray.worker.runtime.callbacks import Callbacks
+    from ftray.worker.runtime.waiting import Listeners
 
 T = TypeVar("T")
 
@@ -38,6 +42,27 @@ class NotifyingFuture(Future[T]):
             return self._state != _NOTIFIED and super().set_running_or_notify_cancel()
 
 
+class _Arrival:
+    """Tells a future that its object is ready."""
+
+    __slots__ = ("_future", "held", "listeners")
+
+    def __init__(self, future: ObjectFuture[Any]) -> None:
+        self._future: weakref.ref[ObjectFuture[Any]] | None = weakref.ref(future, self.cancel)
+        self.held: ObjectFuture[Any] | None = None
+        self.listeners: Listeners | None = None
+
+    def __call__(self) -> None:
+        if (weak := self._future) is not None and (future := weak()) is not None:
+            future.arrived()
+
+    def cancel(self, _: object = None) -> None:
+        """Also when the future has been dropped."""
+        if (listeners := self.listeners) is not None:
+            listeners.discard(self)
+        self.held = self.listeners = self._future = None
+
+
 class ObjectFuture(NotifyingFuture[T]):
     """The value of a reference. Cancellable until the value arrives; that does not cancel the task."""
 
@@ -46,12 +71,30 @@ class ObjectFuture(NotifyingFuture[T]):
         self._get: Callable[[], list[T]] | None = get
         """Holds the reference."""
         self._callbacks = callbacks
+        self._arrival: _Arrival | None = None
+
+    def listen(self, when_ready: Callable[[Callable[[], None]], Listeners | None]) -> None:
+        arrival = self._arrival = _Arrival(self)
+        arrival.listeners = when_ready(arrival)
+
+    def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
+        if (arrival := self._arrival) is not None:
+            arrival.held = self
+        super().add_done_callback(fn)
+        if arrival is not None and self._get is None:
+            arrival.cancel()
 
     def cancel(self) -> bool:
         cancelled = super().cancel()
         if cancelled:
-            self._get = None  # stop keeping the object alive
+            self._take_get()  # stop keeping the object alive
         return cancelled
+
+    def _take_get(self) -> Callable[[], list[T]] | None:
+        get, self._get = self._get, None
+        if self._arrival is not None:
+            self._arrival.cancel()
+        return get
 
     def arrived(self) -> None:
         """The object is ready, under the runtime's lock."""
@@ -60,7 +103,7 @@ class ObjectFuture(NotifyingFuture[T]):
 
     def deliver(self) -> None:
         """Loads the value and completes the future, which runs its callbacks. Not under the lock."""
-        get, self._get = self._get, None
+        get = self._take_get()
         if get is None or not self.set_running_or_notify_cancel():
             return
         value: Any = None

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from ftray.worker.runtime.callbacks import Callbacks
+    from ftray.worker.runtime.waiting import Listeners
 
 R_co = TypeVar("R_co", covariant=True)
 """Covariant: a reference to a list is a reference to a sequence."""
@@ -49,7 +50,7 @@ class RefSession(Protocol):
 
     def get_one(self, ref: Any, timeout_s: float | None) -> Any: ...
 
-    def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> None: ...
+    def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> Listeners | None: ...
 
 
 NIL = b"\xff" * OBJECT_ID_BYTES
@@ -178,14 +179,14 @@ class ObjectRef(Generic[R_co]):
             future.deliver()
         else:
             objects.callbacks.prepare()
-            objects.when_ready(self._id, future.arrived)
+            future.listen(partial(objects.when_ready, self._id))
         return future
 
     def as_future(self) -> asyncio.Future[R_co]:
         """An asyncio future of the value, in the current event loop. Cancelling it does not cancel the task."""
-        import asyncio
+        from ftray.worker.objects.asyncio_futures import AsyncioFuture  # it imports asyncio
 
-        return asyncio.wrap_future(self.future())
+        return AsyncioFuture(self.future())
 
     def __await__(self) -> Generator[Any, Any, R_co]:
         return self._wait().__await__()
@@ -197,8 +198,12 @@ class ObjectRef(Generic[R_co]):
         waited = False
         while entry is not None and entry.state is PENDING:  # repeats if it is lost before this coroutine resumes
             wake, wait = waker()
-            objects.when_ready(self._id, wake)
-            await wait()
+            listeners = objects.when_ready(self._id, wake)
+            try:
+                await wait()
+            finally:
+                if listeners is not None:
+                    listeners.discard(wake)
             waited = True
             entry = objects.runtime.entries.get(self._id)
         if not waited and asyncio_loop() is None:

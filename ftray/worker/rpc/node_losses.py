@@ -37,7 +37,7 @@ class ActorWaits:
     def __init__(self, reactor: Reactor, read_nodes: Callable[[Callable[[list[Any]], None]], None]) -> None:
         self._reactor = reactor
         self._read_nodes = read_nodes
-        self._unplaced: dict[bytes, ActorRecord] = {}
+        self.unplaced: dict[bytes, ActorRecord] = {}
         self._period_ms = 0.0
         """0 while no check is scheduled."""
         self.reasons: dict[bytes, str] = {}
@@ -45,10 +45,10 @@ class ActorWaits:
 
     def on_actor(self, actor_id: bytes, record: ActorRecord | None) -> None:
         if record is None or not waits_for_node(record):
-            self._unplaced.pop(actor_id, None)
+            self.unplaced.pop(actor_id, None)
             self.reasons.pop(actor_id, None)
         elif record.resources or record.where is not None:
-            self._unplaced[actor_id] = record
+            self.unplaced[actor_id] = record
             if not self._period_ms:
                 self._schedule(CHECK_MS.first)
 
@@ -57,7 +57,7 @@ class ActorWaits:
         self._reactor.call_later(period_ms, self._check)
 
     def _check(self) -> None:
-        if self._unplaced:
+        if self.unplaced:
             self._read_nodes(self._on_nodes)
         else:
             self._period_ms = 0.0
@@ -70,7 +70,7 @@ class ActorWaits:
             return
         nodes, warned = NodeTable(records), set(self.reasons.values())
         self.reasons = {}
-        for actor_id, actor in self._unplaced.items():
+        for actor_id, actor in self.unplaced.items():
             if reason := nodes.awaited(actor.resources, actor.where):
                 self.reasons[actor_id] = reason
                 if reason not in warned:

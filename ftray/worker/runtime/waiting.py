@@ -89,6 +89,36 @@ class Callback:
         self.ready = fn
 
 
+class Listeners:
+    """One waiter for all coroutines and futures that await an object. Each can leave at a constant cost and without the
+    runtime's lock, and so even in a finaliser."""
+
+    __slots__ = ("functions",)
+
+    def __init__(self) -> None:
+        self.functions: dict[Callable[[], None], None] = {}
+
+    @staticmethod
+    def add(
+        object_id: bytes, entry: Entry, fn: Callable[[], None], add_waiter: Callable[[bytes, Entry, Any], None]
+    ) -> Listeners:
+        """Has `fn` called when a pending object is ready. Under the runtime's lock."""
+        found = next((each for each in reversed(entry.waiters or ()) if type(each) is Listeners), None)
+        listeners = found or Listeners()
+        listeners.functions[fn] = None
+        if found is None:
+            add_waiter(object_id, entry, listeners)  # last: it may fail the object at once
+        return listeners
+
+    def discard(self, fn: Callable[[], None]) -> None:
+        self.functions.pop(fn, None)
+
+    def ready(self, object_id: bytes, entry: Entry) -> None:
+        functions, self.functions = self.functions, {}
+        for fn in list(functions):
+            fn()
+
+
 def wait_events(reactor: Reactor, timeout_s: float) -> list[tuple[int, int]]:
     """The one place where a waiting user thread can be interrupted (`interrupts.py` knows it by its code object)."""
     return reactor.busy_poller.spin() or reactor.poll_events(timeout_s, 64)

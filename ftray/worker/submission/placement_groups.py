@@ -37,7 +37,9 @@ OnSettled = Callable[[bool], None]
 
 class _WatchedGroup(Struct, eq=False):
     created: bool = False
-    waiters: list[OnSettled] = []
+    waiters: dict[bytes, OnSettled] = {}
+    """By the object that each resolves."""
+    prune_above: int = 0
     classes: list[ClassQueue] = []
 
 
@@ -59,13 +61,25 @@ class GroupWatcher:
         self._any_removed = False
         self._warn_after_ms = 0.0
 
-    def when_settled(self, group_id: bytes, callback: OnSettled) -> None:
-        """Calls `callback` when the group is ready or removed; at once if it is known to be ready."""
+    def when_settled(self, group_id: bytes, object_id: bytes, callback: OnSettled) -> None:
+        """Calls `callback` when the group is ready or removed; at once if it is known to be ready. It may be dropped
+        once the object is freed."""
         watched = self._watch(group_id)
         if watched.created:
             callback(True)
-        else:
-            watched.waiters.append(callback)
+            return
+        watched.waiters[object_id] = callback
+        if len(watched.waiters) > watched.prune_above:
+            watched.waiters = {x: each for x, each in watched.waiters.items() if x in self._runtime.entries}
+            watched.prune_above = 2 * len(watched.waiters)
+
+    @property
+    def in_use(self) -> bool:
+        return bool(self._watched)
+
+    def awaited(self) -> list[bytes]:
+        """The groups used here that lack bundles."""
+        return [group_id for group_id, watched in self._watched.items() if not watched.created]
 
     def use(self, cls: ClassQueue) -> None:
         self._watch(cls.group).classes.append(cls)
@@ -114,7 +128,7 @@ class GroupWatcher:
 
     def _notify(self, watched: _WatchedGroup, on_class: Callable[[ClassQueue], None]) -> None:
         while watched.waiters:
-            watched.waiters.pop()(watched.created)
+            watched.waiters.popitem()[1](watched.created)
         for cls in watched.classes:
             on_class(cls)
         self._dispatch()
