@@ -122,7 +122,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     spill_bytes_max: int = 0
     """The most bytes of spilled objects on a node's disk; 0 allows all free space."""
     lineage_bytes_max: int = 1 << 30
-    """The most lineage that each process keeps to reconstruct its objects after a node is lost."""
+    """The most lineage that each process keeps to reconstruct its objects, with the arguments that only it holds."""
     store_room_wait_ms: int = 10_000
     """How long `put` and task results wait for object store space while none can be freed."""
     held_state_bytes_max: int = 2 << 30

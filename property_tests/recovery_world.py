@@ -15,6 +15,7 @@ from ftray.ownership import recovery_effects as effects
 from ftray.ownership.lineage import Yielded
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location, ObjectTable
 from ftray.ownership.reconstruction import Reconstruction
+from ftray.ownership.reference_types import ReviewLineage
 from ftray.ownership.references import ReferenceTable
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.wire.messages import STREAMING
@@ -208,7 +209,9 @@ class World:
             while self.logic.effects:
                 self.carry_out(self.logic.effects.popleft())
             for freed in self.table.take_effects():
-                if freed.entry.state is IN_STORE:
+                if isinstance(freed, ReviewLineage):
+                    self.logic.references.review(freed.object_id)
+                elif freed.entry.state is IN_STORE:
                     self.logic.on_freed(freed.object_id, freed.entry.value.node_id)
                 elif freed.object_id in self.logic.moved:
                     self.logic.on_freed(freed.object_id, None)

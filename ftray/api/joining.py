@@ -125,6 +125,8 @@ def join(
         core.runtime.reactor.config = answer.payload
         core.adopt_config(answer.payload)
         core.submitter.adopt_config()
+        if core.reconstruction.enabled:  # News of other nodes has come first, and found the default limit.
+            core.recovery.enable()
     core.runtime.node_id = registered.node_id
     core.runtime.endpoint = registered.endpoint
     core.runtime.job_id = registered.job_id

@@ -7,6 +7,7 @@ Rules
 - A task is kept while one of its stored results is referenced, or needed by another kept task. It does not hold
   arguments that can be reconstructed themselves (`needs`); it holds all others.
 - Above `bytes_max` the oldest tasks are evicted. Their results cannot be reconstructed, and the error says why.
+  `lineage_references.py` evicts more tasks for the arguments that they hold.
 - `plan` lists each task once, arguments first, however many paths lead to it. It omits tasks that are already
   rerunning.
 
@@ -51,6 +52,8 @@ class LineageEntry(Struct, eq=False):
     """Tasks in the lineage that need one of its results."""
     runs: bool = False
     """It is rerunning."""
+    keeps: tuple[bytes, ...] = ()
+    """Its other arguments, as `KeptArguments` knows them."""
 
 
 class Lineage:
@@ -63,6 +66,11 @@ class Lineage:
         self.tasks: OrderedDict[bytes, LineageEntry] = OrderedDict()
         self._bytes = 0
         self._evicted: OrderedDict[bytes, None] = OrderedDict()
+
+    @property
+    def size_bytes(self) -> int:
+        """Of its tasks, without the objects that they hold."""
+        return self._bytes
 
     def of(self, object_id: bytes) -> LineageEntry | None:
         """The task that produced an object, if it is in the lineage."""
@@ -101,11 +109,7 @@ class Lineage:
                 if object_id[:16] not in makers:
                     self._unneeded(task_id, object_id, gone)
         while self._bytes > self.bytes_max and self.tasks:
-            oldest = next(iter(self.tasks.values()))
-            self._evicted[oldest.task_id] = None
-            if len(self._evicted) > EVICTED_MAX:
-                self._evicted.popitem(last=False)
-            self._forget(oldest, gone)
+            gone += self.evict_for_space(next(iter(self.tasks.values())))
         return gone
 
     def restore(self, tasks: Iterable[LineageEntry]) -> None:
@@ -120,6 +124,14 @@ class Lineage:
         """Evicts a task. Returns all tasks removed with it."""
         gone: list[LineageEntry] = []
         self._forget(found, gone)
+        return gone
+
+    def evict_for_space(self, found: LineageEntry) -> list[LineageEntry]:
+        """Like `evict`, and remembers the reason."""
+        self._evicted[found.task_id] = None
+        gone = self.evict(found)
+        while len(self._evicted) > EVICTED_MAX:
+            self._evicted.popitem(last=False)
         return gone
 
     def freed(self, object_id: bytes) -> list[LineageEntry]:

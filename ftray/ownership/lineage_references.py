@@ -6,6 +6,10 @@ Rules
 - The lineage has its own copy of a task's record, which holds the arguments that cannot be reconstructed: those
   from `put`, from other owners, and from tasks that may not run again. Such a task holds nothing; it is remembered only
   to explain a loss.
+- Tasks and the objects that only they keep (`kept_arguments.py`) share the lineage's limit. While the objects take
+  more of it, the tasks that keep the largest one are evicted, and otherwise the oldest task.
+- An eviction takes a whole chain of tasks, and its last result becomes a kept argument of the next one. That result
+  gets a second copy if it is much smaller than what the eviction frees, and so serves as a checkpoint.
 - Each `Rerun` has a new copy, which holds all arguments and is released like any task. So evicting lineage never takes
   an argument from a running task, and the end of a rerun never takes one from the lineage.
 - An argument that was freed is *revived*: it gets a new, pending entry under its old id.
@@ -22,14 +26,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from ftray.exceptions import FtrayError
+from ftray.ownership.kept_arguments import KeptArguments, value_bytes
 from ftray.ownership.lineage import Lineage, LineageEntry, Yielded
-from ftray.ownership.objects import Resolution
+from ftray.ownership.objects import IN_STORE, Resolution
 from ftray.ownership.recovery_errors import may_rerun
+from ftray.ownership.reference_types import ReviewLineage
 from ftray.ownership.references import Entry, ReferenceTable
 from ftray.ownership.tasks import TaskRecord
 
 TASK_BYTES = 600
 """The size of a task in the lineage, without its arguments."""
+COPIED_SHARE = 0.25
+"""The results of evicted tasks get second copies if they take no more than this share of the bytes freed."""
 
 
 class Rerun(Struct, eq=False):
@@ -73,12 +81,14 @@ class Loss(Struct, eq=False):
 class LineageReferences:
     """Keeps the reference table in step with the lineage and the reruns. Calls `on_revived(object_id)`."""
 
-    __slots__ = ("_lineage", "_on_revived", "_table", "losses", "on_changed", "runs")
+    __slots__ = ("_lineage", "_on_revived", "_table", "_to_copy", "arguments", "losses", "on_changed", "runs")
 
     def __init__(self, lineage: Lineage, table: ReferenceTable, on_revived: Callable[[bytes], None]) -> None:
         self._lineage = lineage
         self._table = table
         self._on_revived = on_revived
+        self.arguments = KeptArguments(table)
+        self._to_copy: list[bytes] = []
         self.runs: dict[bytes, Rerun] = {}
         self.losses: dict[bytes, Loss] = {}
         self.on_changed: Callable[[bytes], None] | None = None
@@ -102,8 +112,20 @@ class LineageReferences:
             record.frame = record.args = b""
         former = self._lineage.tasks.get(task.task_id)
         size = TASK_BYTES + len(record.frame) + len(record.args)
+        if repeatable and (export := task.function.export) is not None:
+            size += export.take_size()
         gone = self._lineage.keep(task.task_id, record, size, results, needs, yielded)
-        self.forget(gone if former is None else (former, *gone))
+        if kept and (found := self._lineage.tasks.get(task.task_id)) is not None:
+            found.keeps = record.holds
+            self.arguments.add(task.task_id, kept)
+        if former is not None:
+            self.forget((former,))
+        if gone:
+            self._forget_evicted(gone)
+        if self._table.watched:  # These were pending, and had no size.
+            self._table.effects += [ReviewLineage(x) for x in results if x in self._table.watched]
+        if self._to_copy or (self.arguments.size_bytes and self._is_over_limit()):
+            self._table.effects.append(ReviewLineage())
         if self.on_changed is not None:
             self.on_changed(task.task_id)
         return len(needs)
@@ -115,10 +137,46 @@ class LineageReferences:
     def forget(self, gone: Iterable[LineageEntry]) -> None:
         """Releases the arguments of tasks that have left the lineage."""
         for each in gone:
+            if each.keeps:
+                keeps, each.keeps = each.keeps, ()
+                self.arguments.remove(each.task_id, keeps)
             holds, each.task.holds = each.task.holds, ()
             self._table.remove_submitted(holds)
             if self.on_changed is not None:
                 self.on_changed(each.task_id)
+
+    def restore(self, tasks: Iterable[LineageEntry]) -> None:
+        """Takes over the lineage of a former process. The reference table has its holds already."""
+        self._lineage.restore(tasks)
+        for found in self._lineage.tasks.values():
+            found.keeps = found.task.holds
+            self.arguments.add(found.task_id, found.keeps)
+        self._table.effects += map(ReviewLineage, sorted(self._table.watched))
+
+    def review(self, object_id: bytes) -> list[bytes]:
+        """Carries out `ReviewLineage`. Returns the objects that should get a second copy."""
+        lineage, arguments = self._lineage, self.arguments
+        arguments.review(object_id, lineage.bytes_max)
+        while lineage.tasks and self._is_over_limit():
+            keepers = arguments.keepers_of_largest() if arguments.size_bytes > lineage.size_bytes else []
+            gone: list[LineageEntry] = []
+            for task_id in keepers or [next(iter(lineage.tasks))]:
+                if (found := lineage.tasks.get(task_id)) is not None:
+                    gone += lineage.evict_for_space(found)
+            self._forget_evicted(gone)
+        to_copy, self._to_copy = self._to_copy, []
+        return to_copy
+
+    def _forget_evicted(self, gone: Sequence[LineageEntry]) -> None:
+        before, entries = self.arguments.size_bytes, self._table.entries
+        self.forget(gone)
+        freed = before - self.arguments.size_bytes + sum(each.size for each in gone)
+        results = [x for each in gone for x in sorted(each.held) if x in entries and entries[x].state is IN_STORE]
+        if sum(value_bytes(entries[x]) for x in results) <= freed * COPIED_SHARE:
+            self._to_copy += results
+
+    def _is_over_limit(self) -> bool:
+        return self._lineage.size_bytes + self.arguments.size_bytes > self._lineage.bytes_max
 
     # --- reruns ------------------------------------------------------------------------------------------------------
 

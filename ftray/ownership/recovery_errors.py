@@ -28,8 +28,11 @@ def no_lineage_error(object_id: bytes, lineage: Lineage | None, node_id: bytes, 
     if object_id[16:] == PUT_INDEX:
         return ObjectLostError(name, f"{why}; objects from ftray.put cannot be reconstructed", node_id=node)
     if lineage.was_evicted(object_id):
-        limit = lineage.bytes_max
-        text = f"{why}; its lineage was evicted because all lineage took more than {limit:,} bytes (lineage_bytes_max)"
+        text = (
+            f"{why}; its lineage was evicted because all lineage took more than {lineage.bytes_max:,} bytes "
+            "(lineage_bytes_max), including the arguments kept for it. Tasks that load their own inputs need less, and "
+            "a result with copies=2 needs none"
+        )
         return ObjectReconstructionFailedLineageEvictedError(name, text, node_id=node)
     text = f"{why}; it has no lineage, for example because its task was cancelled or ended when there was one node"
     return ObjectReconstructionFailedError(name, text, node_id=node)

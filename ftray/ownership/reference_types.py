@@ -125,8 +125,16 @@ class AllRegistered(msgspec.Struct, frozen=True):
     then: Callable[[], None]
 
 
+class ReviewLineage(msgspec.Struct, frozen=True):
+    """The lineage may be over its limit: it has grown, or this object of `ReferenceTable.watched` has lost a hold."""
+
+    object_id: bytes = b""
+
+
 Due: TypeAlias = AckReturns | TaskMayReply | AllRegistered
-Effect: TypeAlias = AddBorrower | RemoveBorrower | PinAtOwner | Freed | FreedValues | Forgot | BorrowLost | Due
+Effect: TypeAlias = (
+    AddBorrower | RemoveBorrower | PinAtOwner | Freed | FreedValues | Forgot | BorrowLost | ReviewLineage | Due
+)
 
 
 class Wait(msgspec.Struct, eq=False):

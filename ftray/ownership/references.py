@@ -58,6 +58,7 @@ from ftray.ownership.reference_types import (
     FreedValues,
     PinAtOwner,
     RemoveBorrower,
+    ReviewLineage,
     Row,
     TaskMayReply,
     Token,
@@ -82,7 +83,7 @@ class ReferenceTable:
 
     __slots__ = (
         "_borrowed_from", "_handoffs_to", "_open_at", "_tasks", "borrowed_by", "effects", "entries", "handoffs",
-        "worker_id",
+        "watched", "worker_id",
     )  # fmt: skip
 
     def __init__(self, worker_id: bytes) -> None:
@@ -95,6 +96,7 @@ class ReferenceTable:
         self._handoffs_to: dict[bytes, set[Token]] = {}
         self.borrowed_by: dict[bytes, set[bytes]] = {}  # borrower -> objects owned here
         self._borrowed_from: dict[bytes, set[bytes]] = {}  # owner -> objects borrowed here
+        self.watched: set[bytes] = set()  # objects that the lineage shares with others; see `ReviewLineage`
 
     def take_effects(self) -> list[Effect]:
         """The effects queued since the last call, in order; the caller must act on all of them."""
@@ -164,6 +166,8 @@ class ReferenceTable:
                 continue
             entry.local = left = entry.local - 1
             if left or entry.contained or entry.submitted:
+                if not left and object_id in self.watched:
+                    self.effects.append(ReviewLineage(object_id))
                 continue
             if entry.state is not INLINE or entry.owner or entry.contains or entry.task or entry.borrowers:
                 self.release(object_id, entry)
@@ -187,6 +191,8 @@ class ReferenceTable:
                 entry.submitted -= 1
                 if not entry.submitted:
                     self.release(object_id, entry)
+                elif not entry.local and object_id in self.watched:
+                    self.effects.append(ReviewLineage(object_id))
 
     def set_contains(self, outer_id: bytes, inner_ids: Sequence[bytes]) -> None:
         """Holds the inner objects for as long as the outer entry lives, replacing its previous contents.
@@ -541,7 +547,7 @@ class ReferenceTable:
             for object_id in batches.pop():
                 entry = self.entries[object_id]
                 entry.contained -= 1
-                if not entry.contained and self._remove_if_unheld(object_id, entry) and entry.contains is not None:
+                if self._remove_if_unheld(object_id, entry) and entry.contains is not None:
                     batches.append(entry.contains)
 
     def _remove_if_unheld(self, object_id: bytes, entry: Entry) -> bool:
@@ -554,6 +560,8 @@ class ReferenceTable:
             or entry.borrowers
             or entry.pinned
         ):
+            if not entry.local and object_id in self.watched:
+                self.effects.append(ReviewLineage(object_id))
             return False
         owner = entry.owner
         if owner is None:

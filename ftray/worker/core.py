@@ -15,7 +15,7 @@ from ftray import system
 from ftray.config import Config
 from ftray.exceptions import LocalRayletDiedError
 from ftray.ownership.objects import IN_STORE, PENDING
-from ftray.ownership.reference_types import AllRegistered, FreedValues
+from ftray.ownership.reference_types import AllRegistered, FreedValues, ReviewLineage
 from ftray.ownership.references import (
     AckReturns,
     AddBorrower,
@@ -172,6 +172,9 @@ class Core:
                         self.checkpoints.on_freed(effect.object_id)
                     if effect.object_id in self.actors.handles:
                         self.actors.on_handle_freed(effect.object_id)
+                elif isinstance(effect, ReviewLineage):
+                    if to_copy := self.reconstruction.references.review(effect.object_id):
+                        self.objects.copies.add_spares(to_copy, lambda: None)
                 elif isinstance(effect, AddBorrower):
                     self.borrowing.add_borrower(effect.owner, effect.owner_endpoint, effect.object_ids)
                 elif isinstance(effect, RemoveBorrower):

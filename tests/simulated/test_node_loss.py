@@ -215,7 +215,7 @@ def test_a_copy_that_lives_is_taken_first(cluster, tmp_path):
     assert runs(path) == 1
 
 
-@with_one_node
+@simulated()
 def test_what_was_put_is_kept_for_the_lineage(cluster, tmp_path):
     doomed = Doomed(cluster)
     path = tmp_path / "runs"

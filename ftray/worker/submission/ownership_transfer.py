@@ -156,9 +156,8 @@ class OwnershipTransfer:
         for cls in classes.values():
             if cls.group:
                 self._groups.use(cls)
-        for function_id, data in packed.functions.items():
-            self._functions.recent.add(function_id, data)
-        self._reconstruction.lineage.restore(make_tasks(packed, classes, self._actors.watch))
+        self._functions.inherit(packed.functions)
+        self._reconstruction.references.restore(make_tasks(packed, classes, self._actors.watch))
         for node_id, why in packed.lost_nodes.items():
             self._recovery.on_node_dead(node_id, why)
         for object_id, state in packed.copies.items():

@@ -34,7 +34,7 @@ def test_lineage_keeps_its_arguments_when_a_rerun_makes_nothing_that_is_held():
 
 
 def test_a_rerun_keeps_its_arguments_when_its_lineage_is_evicted():
-    world = World(lineage_bytes_max=TASK_BYTES)
+    world = World(lineage_bytes_max=2 * TASK_BYTES)
     put = world.put()
     (result,) = world.call(A, put)
     world.drop(put)
