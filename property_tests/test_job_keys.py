@@ -32,6 +32,8 @@ class JobKeys(RuleBasedStateMachine):
         super().__init__()
         self.state = GcsState(CLUSTER)
         self.notes: dict[tuple[str, bytes], set[bytes]] = {}
+        self.holders: dict[tuple[bytes, bytes], set[bytes]] = {}
+        """By job and function, if the job has only held it."""
 
     @initialize()
     def begin(self) -> None:
@@ -64,6 +66,7 @@ class JobKeys(RuleBasedStateMachine):
         assert self.do(c.JobKvPut(job, namespace, key, b"value")) is allowed
         if allowed:
             self.notes.setdefault((namespace, key), set()).add(job)
+            self.holders.pop((job, key), None)
 
     @rule(job=jobs)
     def start(self, job: bytes) -> None:
@@ -76,6 +79,22 @@ class JobKeys(RuleBasedStateMachine):
     @rule(job=jobs, name=names)
     def export(self, job: bytes, name: bytes) -> None:
         self._put(job, "functions", name)
+
+    @rule(job=jobs, name=names, holder=actors)
+    def hold(self, job: bytes, name: bytes, holder: bytes) -> None:
+        if self.do(c.HoldKey(job, "functions", name, b"value", holder)):
+            users = self.notes.setdefault(("functions", name), set())
+            if job not in users:
+                self.holders[job, name] = set()
+            users.add(job)
+            self.holders.get((job, name), set()).add(holder)
+
+    @rule(job=jobs, name=names, holder=actors)
+    def release(self, job: bytes, name: bytes, holder: bytes) -> None:
+        if self.holders.get((job, name)) == {holder}:
+            self.notes.get(("functions", name), set()).discard(job)
+        self.holders.get((job, name), set()).discard(holder)
+        self.do(c.ReleaseKeys(job, "functions", (name,), holder))
 
     @rule(name=names, prefix=st.booleans())
     def delete(self, name: bytes, prefix: bool) -> None:

@@ -203,7 +203,9 @@ class ActorClass(Makes[T, P]):
                     from ftray.api.checkpoint_evidence import describe_actor
 
                     describe_actor(core, actor_id, watched[1], definition.cls, (args, kwargs))
-            made = core.actors.creation.create(creation, register, deps, holds, wait=bool(register.name))
+            if register.detached or creation.adopted or creation.durable:  # it may start without this process
+                core.functions.keep(info.function_id)
+            made = core.actors.creation.create(creation, register, deps, holds, bool(register.name), info.export)
             handle_ref: ObjectRef[Any] = ObjectRef(actor_id + INDEX0, core.objects)
             if made == actor_id:
                 break
@@ -240,7 +242,7 @@ class ActorClass(Makes[T, P]):
         if info is None:
             data, class_id = serialize_function(definition.cls)
             info = FunctionInfo(class_id, definition.cls.__name__)
-            core.functions.export(info, data)
+            core.functions.export(info, data, droppable=True)
             definition.exported.clear()
             definition.exported[core.runtime.worker_id] = info
         return info

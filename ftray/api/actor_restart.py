@@ -92,9 +92,11 @@ def _new_code(
     known, name, options = ClassFacts(cls.__wrapped__), cls.__wrapped__.__name__, cls._ftray_options
     facts = replace(facts, class_name=name, methods=known.methods)
     check_groups(facts)
+    class_id = cls._ftray_exported(core).function_id
+    core.functions.keep(class_id)
     creation = replace(
         old,
-        class_id=cls._ftray_exported(core).function_id,
+        class_id=class_id,
         class_name=name,
         asynchronous=(options.get("event_loop") or old.asynchronous or "asyncio") if known.asynchronous else "",
         environment=_environment(core, old.environment, options.get("runtime_env")),

@@ -34,7 +34,7 @@ import msgspec
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.codec import code_of, decode_changes, decode_result
 from ftray.gcs.links import HeadLinks
-from ftray.gcs.state.commands import AnyCommand, encode_command
+from ftray.gcs.state.commands import AnyCommand, HoldKey, ReleaseKeys, encode_command
 from ftray.gcs.state.tables import Change, Code, Record, Result, Table
 from ftray.wire.messages import GcsChanges, GcsCommand, GcsRead, GcsResult, GcsUnwatch, GcsWatch, Message
 from ftray.wire.reactor import Link, Reactor
@@ -45,6 +45,8 @@ RETRY_MS = 200.0
 """Delay before retrying a command that could not be made durable (a full disk, say)."""
 RETRIES_MAX = 25
 """Such retries before the caller gets the error."""
+NOT_RETRIED = (HoldKey, ReleaseKeys)
+"""Their senders can do without them. A cluster with an older head always rejects them, which must not delay others."""
 
 OnOther = Callable[[Message, "bytes | bytearray"], None]
 OnError = Callable[[Code, str], None]
@@ -111,7 +113,7 @@ class GcsClient:
         """How often that command was sent."""
         self._sent_request = 0
         """The request id of that command on the current link; 0 if not sent."""
-        self._commands: deque[tuple[bytes, Callable[[Result], None]]] = deque()
+        self._commands: deque[tuple[bytes, Callable[[Result], None], bool]] = deque()
         self._reads: dict[int, _Read] = {}
         self._whole: dict[Table, tuple[list[Watch], bool]] = {}
         """Watches of whole tables, and whether their first reply has arrived."""
@@ -125,7 +127,7 @@ class GcsClient:
         """Executes the command exactly once. `callback` gets the result; there is no timeout."""
         if self._refuse_closed(lambda code, text: callback(Result(code, text, self.revision))):
             return
-        self._commands.append((encode_command(command), callback))
+        self._commands.append((encode_command(command), callback, type(command) not in NOT_RETRIED))
         if len(self._commands) == 1:
             self._send_command()
 
@@ -320,7 +322,7 @@ class GcsClient:
         commands, self._commands = self._commands, deque()
         reads, self._reads = self._reads, {}
         text = "the client was closed before the reply arrived"
-        for _, callback in commands:
+        for _, callback, _ in commands:
             self._call(callback, Result(Code.SESSION_EXPIRED, text, self.revision))
         for read in reads.values():
             self._fail_read(read, Code.SESSION_EXPIRED, text)
@@ -435,13 +437,13 @@ class GcsClient:
                 self.rename(hashlib.blake2b(self.client_id, digest_size=16).digest())
                 if sends == 1:
                     return  # no copy can have taken effect, so it is resent under the new id
-            if result.code is Code.UNAVAILABLE and self._retries < RETRIES_MAX:
+            if result.code is Code.UNAVAILABLE and self._retries < RETRIES_MAX and self._commands[0][2]:
                 self._retries += 1
                 self.reactor.call_later(RETRY_MS, self._retry)
                 return
             self._retries = 0
             self._sequence += 1
-            _, callback = self._commands.popleft()
+            _, callback, _ = self._commands.popleft()
             self._send_command()
             self._call(callback, result)
             return

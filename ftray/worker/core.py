@@ -34,7 +34,7 @@ from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.objects.keeping import Keepers
 from ftray.worker.objects.repeats import RepeatedArguments
-from ftray.worker.rpc.function_table import FunctionTable
+from ftray.worker.rpc.function_table import RELEASE_BYTES, FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.node_losses import log_summary
@@ -224,14 +224,16 @@ class Core:
     def drop_views(self) -> None:
         self.objects.drop_views()
 
-    def has_pins(self) -> bool:
-        return bool(self.objects.pins)
+    def awaits_finalisers(self) -> bool:
+        return bool(self.objects.pins) or self.functions.held.size_bytes >= RELEASE_BYTES
 
     def send_demands(self) -> None:
         if self.submitter.dispatcher.lagging:
             self.leases.send()
 
     def tick(self) -> bool:
+        if self.functions.held.dropped:
+            self.functions.release_unused()
         busy = self.execution is not None and self.execution.owned.tick()
         return self.submitter.tick() or busy
 

@@ -92,7 +92,7 @@ class Execution:
 
         self.receiver = receiver = TaskReceiver(runtime, liveness, output)
         self.state = state = WorkerState(receiver.wake)
-        self.functions = functions = FunctionCache(function_table)
+        self.functions = functions = FunctionCache(runtime, function_table, callbacks)
         self.events = events = TaskEvents(runtime.config.task_events_max, functions.task_name)
         self.cpu = cpu = CpuRelease(runtime, state, receiver, events, raylet, peers)
         self.owned = owned = OwnedState(runtime, state, receiver, raylet, gcs, objects, submitter, actors)

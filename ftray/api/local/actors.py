@@ -324,9 +324,11 @@ class LocalCreator(ActorCreator):
     _actors: LocalActors
 
     def create(
-        self, creation: ActorCreation, register: RegisterActor, deps: Deps, holds: tuple[bytes, ...], wait: bool
-    ) -> bytes:
+        self, creation: ActorCreation, register: RegisterActor, deps: Deps, holds: tuple[bytes, ...], wait: bool,
+        export: object = None,
+    ) -> bytes:  # fmt: skip
         actors = self._actors
+        actors.core.functions.keep(creation.class_id)
         actors.core.objects.wait_for_arguments(deps)
         actors.alive[creation.task_id] = LocalActor(creation, deps, register.resources)
         made = super().create(creation, register, deps, holds, wait)

@@ -24,7 +24,7 @@ EDITION = 4
 
 Heads exchange it. The leader rejects a command that any head lacks, since an unreadable log entry stops a head.
 """
-EDITIONS: dict[int, int] = {42: 4, 43: 4, 44: 4, 45: 4, 46: 4}
+EDITIONS: dict[int, int] = {23: 4, 24: 4, 42: 4, 43: 4, 44: 4, 45: 4, 46: 4}
 """By tag: the edition that introduced a command, if the previous release lacks it."""
 
 
@@ -122,6 +122,25 @@ class JobKvPut(Command, frozen=True, tag=22):
     key: bytes
     value: bytes
     overwrite: bool = True
+
+
+class HoldKey(Command, frozen=True, tag=23):
+    """As `JobKvPut`, but the job needs the key only until the process `holder` releases it."""
+
+    job_id: bytes
+    namespace: str
+    key: bytes
+    value: bytes
+    holder: bytes
+
+
+class ReleaseKeys(Command, frozen=True, tag=24):
+    """Undoes the holder's `HoldKey`s, and deletes the keys that nothing else needs. Result: the number deleted."""
+
+    job_id: bytes
+    namespace: str
+    keys: tuple[bytes, ...]
+    holder: bytes
 
 
 class RegisterActor(Command, frozen=True, tag=30):
@@ -401,7 +420,7 @@ AnyCommand = (
     | ActorUnplaced | ActorMoved | ActorUnschedulable | WorkerDied | OwnerMoved | CreateGroup | CreateGroupWhere
     | GroupPlacing | BundlesPrepared | BundlesRefused | BundlesCommitted | BundlesReturned | RemoveGroup
     | GroupInfeasible | ForgetClients | ActorLoadFailed | ParkUnschedulable | RestartActor | RegisterRestoredActor
-    | ExpectLoad
+    | ExpectLoad | HoldKey | ReleaseKeys
 )  # fmt: skip
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -202,6 +202,23 @@ def job_kv_put(store: Store, command: c.JobKvPut) -> Value:
     return value
 
 
+def hold_key(store: Store, command: c.HoldKey) -> Value:
+    known_job(store, command.job_id)
+    check_id(command.holder, "holder")
+    _check_not_over(store, command.job_id)
+    value = kv_put(store, c.KvPut(command.namespace, command.key, command.value))
+    job_keys.hold(store, command.job_id, kv_key(command.namespace, command.key), command.holder)
+    return value
+
+
+def release_keys(store: Store, command: c.ReleaseKeys) -> Value:
+    check_name(command.namespace, "namespace")
+    known_job(store, command.job_id)
+    return sum(
+        job_keys.release(store, command.job_id, kv_key(command.namespace, x), command.holder) for x in command.keys
+    )
+
+
 def _check_not_over(store: Store, job_id: bytes) -> None:
     if job_keys.is_over(store, job_id):
         job = store.jobs[job_id]
@@ -467,6 +484,8 @@ HANDLERS: dict[type, Callable[[Store, Any], Value]] = {
     c.KvPut: kv_put,
     c.KvDelete: kv_delete,
     c.JobKvPut: job_kv_put,
+    c.HoldKey: hold_key,
+    c.ReleaseKeys: release_keys,
     c.RegisterActor: register_actor,
     c.RegisterActorWhere: register_actor,
     c.ActorPlacing: actor_placing,

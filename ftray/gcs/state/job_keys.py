@@ -6,6 +6,8 @@ handle. An entry in the namespace `JOB_KEYS` records that: the job id, then the 
 
 Rules
 - A job keeps its keys while it runs, and while its actors live: detached ones, and those that they own.
+- A key that a job has only *held* (`HoldKey`) goes earlier, with its last holder. The entry's value lists the holders.
+  It is empty if the key stays: after a `JobKvPut`, or with more than `HOLDERS_MAX`. A holder that exits stays listed.
 - Puts from an ended job are rejected, since nothing would delete them.
 - A named actor's metadata is deleted with the actor, not only with its job.
 - Entries are indexed by job and by key, so cleanup costs time only for those that end.
@@ -16,16 +18,52 @@ from __future__ import annotations
 from ftray.gcs.state import packages
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import JOB_ID_BYTES, JOB_KEYS, ActorRecord, ActorState, JobState, KvRecord, Table, kv_key
+from ftray.ids import WORKER_ID_BYTES
 
 HANDLES = "actor-handles"
 """The namespace of the metadata for named actors' handles, by actor."""
+HOLDERS_MAX = 64
 
 
 def note(store: Store, job_id: bytes, key: bytes) -> None:
     """Records that the job needs the key."""
     entry = KvRecord(JOB_KEYS, job_id + key, b"")
-    if kv_key(JOB_KEYS, entry.key) not in store.kv:
+    if store.kv.get(kv_key(JOB_KEYS, entry.key)) != entry:
         store.put(entry)
+
+
+def hold(store: Store, job_id: bytes, key: bytes, holder: bytes) -> None:
+    """Records that a process of the job needs the key."""
+    entry = store.kv.get(kv_key(JOB_KEYS, job_id + key))
+    holders = _holders(entry)
+    if entry is None or (holders and holder not in holders):
+        store.put(KvRecord(JOB_KEYS, job_id + key, b"".join([*holders, holder]) if len(holders) < HOLDERS_MAX else b""))
+
+
+def release(store: Store, job_id: bytes, key: bytes, holder: bytes) -> bool:
+    """Undoes `hold`. Returns whether the key was deleted."""
+    entry = kv_key(JOB_KEYS, job_id + key)
+    holders = _holders(store.kv.get(entry))
+    if holder not in holders:
+        return False
+    holders.remove(holder)
+    if holders:
+        store.put(KvRecord(JOB_KEYS, job_id + key, b"".join(holders)))
+        return False
+    return _end_use(store, entry, key)
+
+
+def _holders(entry: KvRecord | None) -> list[bytes]:
+    value = b"" if entry is None else entry.value
+    return [value[at : at + WORKER_ID_BYTES] for at in range(0, len(value), WORKER_ID_BYTES)]
+
+
+def _end_use(store: Store, entry: bytes, key: bytes) -> bool:
+    store.delete(Table.KV, entry)
+    unused = key in store.kv and not store.key_uses_of_key(key)
+    if unused:
+        store.delete(Table.KV, key)
+    return unused
 
 
 def inherit(store: Store, former_id: bytes, job_id: bytes) -> None:
@@ -66,10 +104,7 @@ def clean_up(store: Store) -> None:
 
 def _job_over(store: Store, job_id: bytes) -> None:
     for entry in store.key_uses_of_job(job_id):
-        key = entry[len(kv_key(JOB_KEYS, job_id)) :]
-        store.delete(Table.KV, entry)
-        if key in store.kv and not store.key_uses_of_key(key):
-            store.delete(Table.KV, key)
+        _end_use(store, entry, entry[len(kv_key(JOB_KEYS, job_id)) :])
     packages.job_over(store, job_id)
 
 

@@ -33,7 +33,7 @@ from ftray.gcs.state.tables import ActorRecord, Change, Code, GroupRecord, KvRec
 
 VALUE_BYTES_MAX = 64 << 20
 RING_CHANGES_MAX = 20_000
-RING_BYTES_MAX = 64 << 20
+RING_BYTES_MAX = 16 << 20
 REST_BYTES_MAX = 1 << 20
 """The maximum size of a command, excluding its value."""
 CHANGE_BYTES = 500
@@ -49,6 +49,8 @@ class _Compacted(enum.Enum):
 COMPACTED: Final = _Compacted.COMPACTED
 """The requested changes are no longer all kept: start from the tables."""
 
+_PUTS = (c.KvPut, c.JobKvPut, c.HoldKey)
+
 
 def admit(command: c.AnyCommand, value_bytes_max: int = VALUE_BYTES_MAX, command_bytes: int = 0) -> str | None:
     """Why a command of `command_bytes` in total is too large, or None.
@@ -57,12 +59,12 @@ def admit(command: c.AnyCommand, value_bytes_max: int = VALUE_BYTES_MAX, command
     rejected here has not used up its sequence number.
     """
     carrier = command.code if isinstance(command, c.RestartActor) else command
-    if isinstance(command, (c.KvPut, c.JobKvPut)) and len(command.value) > value_bytes_max:
+    if isinstance(command, _PUTS) and len(command.value) > value_bytes_max:
         size, what = len(command.value), f"the value of key {command.key[:80]!r} (namespace {command.namespace[:80]!r})"
     elif isinstance(command, c.RegisterActor) and len(command.creation) > value_bytes_max:
         size, what = len(command.creation), f"the class and arguments of actor {command.class_name[:80]}"
     else:
-        value = command.value if isinstance(command, (c.KvPut, c.JobKvPut)) else getattr(carrier, "creation", b"")
+        value = command.value if isinstance(command, _PUTS) else getattr(carrier, "creation", b"")
         rest_bytes = command_bytes - len(value)
         if rest_bytes <= REST_BYTES_MAX:
             return None

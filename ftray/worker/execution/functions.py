@@ -1,28 +1,74 @@
 """The functions and actor classes that a worker has loaded.
 
-Role: shell, in workers.
+Role: shell, in workers. After loading `CHECK_BYTES`, a worker asks the GCS which of them its job still has, and unloads
+the others. It asks a few more times, because the newest may be dropped soon.
+
+Rejected: unloading the least recently used (a function in use would lose what it has cached in its globals); a watch
+for each function (a message for each load, in every program).
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
+from functools import partial
 from typing import Any
 
+from ftray.backoff import Backoff
 from ftray.wire.messages import PeerHello, PushTask
 from ftray.worker.execution.state import Push
 from ftray.worker.rpc.function_table import FunctionTable
+from ftray.worker.runtime.callbacks import Callbacks
+from ftray.worker.runtime.state import Runtime
+
+CHECK_BYTES = 8 << 20
+RECHECK_MS = Backoff(500.0, 30_000.0)
+RECHECKS_MAX = 8
 
 
 class FunctionCache:
-    def __init__(self, table: FunctionTable) -> None:
-        self._table = table
+    def __init__(self, runtime: Runtime, table: FunctionTable, callbacks: Callbacks) -> None:
+        self._runtime, self._table, self._callbacks = runtime, table, callbacks
         self.loaded: dict[bytes, Any] = {}
+        self._sizes: dict[bytes, int] = {}
+        self._new_bytes = 0
+        self._round = 0
+        """Rises with each `CHECK_BYTES`, which ends the earlier rechecks."""
+        self._names: OrderedDict[bytes, str | None] = OrderedDict()
+        """Of unloaded functions, for the timeline."""
 
     def load(self, function_id: bytes, submitter: PeerHello | None = None) -> Any:
         """An exported function or class, fetched once. Unpickling runs user code, and may raise."""
         function = self.loaded.get(function_id)
         if function is None:
-            function = self.loaded[function_id] = self._table.fetch(function_id, submitter)
+            function, size_bytes = self._table.fetch_sized(function_id, submitter)
+            self.loaded[function_id], self._sizes[function_id] = function, size_bytes
+            self._new_bytes += size_bytes
+            if self._new_bytes >= CHECK_BYTES:
+                with self._runtime.lock:
+                    self._new_bytes, self._round = 0, self._round + 1
+                    self._check(self._round, 0, function_id)
         return function
+
+    def _check(self, number: int, rechecks: int, newest: bytes = b"") -> None:
+        def on_listed(exported: set[bytes]) -> None:
+            exported.add(newest)  # It may have come from its submitter, ahead of its export.
+            if dropped := [x for x in known if x not in exported]:
+                self._callbacks.submit(partial(self._unload, dropped))
+            if rechecks < RECHECKS_MAX and sum(size for x, size in known.items() if x in exported) >= CHECK_BYTES:
+                self._runtime.reactor.call_later(RECHECK_MS.pause(rechecks), partial(self._check, number, rechecks + 1))
+
+        if number == self._round:
+            known = self._sizes.copy()
+            self._table.list_exported(on_listed)
+            self._runtime.reactor.flush_dirty()
+
+    def _unload(self, function_ids: list[bytes]) -> None:
+        """Not under the lock: it may run finalisers."""
+        for function_id in function_ids:
+            if self._sizes.pop(function_id, None) is not None:
+                self._names[function_id] = getattr(self.loaded.pop(function_id, None), "__qualname__", None)
+        while len(self._names) > self._runtime.config.task_events_max:
+            self._names.popitem(last=False)
 
     def task_name(self, message: Push) -> str:
         """The name of a task or call, for the CLI and traces."""
@@ -30,4 +76,6 @@ class FunctionCache:
             return message.name
         if not isinstance(message, PushTask):
             return message.method
-        return getattr(self.loaded.get(message.function_id), "__qualname__", None) or message.function_id.hex()[:12]
+        function_id = message.function_id
+        name = getattr(self.loaded.get(function_id), "__qualname__", None) or self._names.get(function_id)
+        return name or function_id.hex()[:12]

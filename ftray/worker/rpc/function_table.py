@@ -5,16 +5,22 @@ reason is stored in its place, so waiting workers raise it instead of hanging.
 
 A worker whose GCS does not answer also asks the task's submitter, so that tasks run while the only head stalls. Actor
 classes need no such path: an actor cannot start without the GCS.
+
+A process that exports much code only *holds* it in the GCS, and releases it when its last `Export` is gone: the program
+has dropped the function, and no task, lineage or actor needs it. The GCS deletes code that no process holds. Code that
+must outlive this process's use of it, and is saved nowhere else, is never released (`keep`).
 """
 
 from __future__ import annotations
 
 import logging
+from collections import deque
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ftray.exceptions import FtrayError, ProtocolError
-from ftray.gcs.state.commands import JobKvPut
-from ftray.gcs.state.tables import Code
+from ftray.gcs.state.commands import HoldKey, JobKvPut, ReleaseKeys
+from ftray.gcs.state.tables import JOB_KEYS, Code, kv_key
 from ftray.serialization.codec import deserialize, dump_inband, loading_refs
 from ftray.serialization.pickled_names import stable_name
 from ftray.wire.peer_messages import PeerQuery
@@ -38,6 +44,13 @@ COMMAND_BYTES = 4096
 ASK_SUBMITTER_MS = 100.0
 """How long a worker waits for the GCS alone."""
 RECENT_BYTES_MAX = 16 << 20
+CODE_BYTES_MIN = 16 << 10
+"""What a small function counts for, with its records and its loaded form."""
+PERMANENT_BYTES = 4 << 20
+"""So much of a process's first code stays until the job ends. Most programs thus never hold or release any."""
+RELEASE_BYTES = 1 << 20
+"""Dropped code is released in batches of this size. Until then it may be exported again, and workers keep its state."""
+RELEASE_COUNT_MAX = 1_000
 
 
 @stable_name
@@ -73,6 +86,75 @@ class RecentExports:
         """The serialized function, unless it is unknown or was evicted."""
         return self._data.get(function_id)
 
+    def discard(self, function_id: bytes) -> None:
+        self._free_bytes += len(self._data.pop(function_id, b""))
+
+
+class Export:
+    """Keeps a function or class in the GCS for as long as this object lives."""
+
+    __slots__ = ("_dropped", "_function_id", "_size_bytes")
+
+    def __init__(self, function_id: bytes, size_bytes: int, dropped: deque[bytes]) -> None:
+        self._function_id, self._size_bytes, self._dropped = function_id, size_bytes, dropped
+
+    def __del__(self) -> None:
+        self._dropped.append(self._function_id)
+
+    def take_size(self) -> int:
+        """Its size the first time, and then 0: the lineage counts it with one task."""
+        size, self._size_bytes = self._size_bytes, 0
+        return size
+
+
+class HeldCode:
+    """Decides which exports are held, and when they are released."""
+
+    def __init__(self) -> None:
+        self.kept: set[bytes] = set()
+        """Never released."""
+        self.size_bytes = 0
+        """Of all that is held."""
+        self.dropped: deque[bytes] = deque()
+        """Finalisers append to it."""
+        self._permanent_bytes = 0
+        self._held: dict[bytes, tuple[int, int]] = {}
+        """The size of each, and its number of `Export`s."""
+        self._unused: dict[bytes, None] = {}
+        self._unused_bytes = 0
+
+    def add(self, function_id: bytes, size_bytes: int) -> Export | None:
+        """None if the code is to stay until the job ends."""
+        if function_id in self.kept:
+            return None
+        size, users = self._held.get(function_id) or (max(size_bytes, CODE_BYTES_MIN), 0)
+        if function_id in self._unused:
+            del self._unused[function_id]
+            self._unused_bytes -= size
+        elif not users:
+            if self._permanent_bytes + size <= PERMANENT_BYTES:
+                self._permanent_bytes += size
+                self.kept.add(function_id)
+                return None
+            self.size_bytes += size
+        self._held[function_id] = size, users + 1
+        return Export(function_id, size_bytes, self.dropped)
+
+    def take_unused(self) -> list[bytes]:
+        """The code to release now."""
+        while self.dropped:
+            function_id = self.dropped.popleft()
+            size, users = self._held[function_id]
+            self._held[function_id] = size, users - 1
+            if users == 1:
+                self._unused[function_id] = None
+                self._unused_bytes += size
+        if self._unused_bytes < RELEASE_BYTES:
+            return []
+        unused, self._unused, self._unused_bytes = self._unused, {}, 0
+        self.size_bytes -= sum(self._held.pop(x)[0] for x in unused)
+        return [x for x in unused if x not in self.kept]
+
 
 class FunctionTable:
     def __init__(self, runtime: Runtime, gcs: GcsAccess, peers: Peers) -> None:
@@ -80,10 +162,12 @@ class FunctionTable:
         self._gcs = gcs
         self._peers = peers
         self.recent = RecentExports()
+        self.held = HeldCode()
         peers.serve(GetFunction, self._on_query)
 
-    def export(self, function: FunctionInfo, data: bytes) -> None:
-        """Stores a function or class for as long as its job lasts. Not under the lock.
+    def export(self, function: FunctionInfo, data: bytes, droppable: bool = False) -> None:
+        """Stores a function or class for as long as its job lasts, or if `droppable` for as long as `function.export`
+        lives. Not under the lock.
 
         Raises ValueError when it is too large.
         """
@@ -96,11 +180,19 @@ class FunctionTable:
                 f"{function.name} takes {len(data):,} bytes when serialised, over the limit of {limit:,}: it "
                 "captures a large object. Put that with ftray.put(), and pass the reference as an argument"
             )
-        self.publish(function.function_id, function.name, data)
+        if droppable:
+            with runtime.lock:
+                function.export = self.held.add(function.function_id, len(data))
+        self.publish(function.function_id, function.name, data, holds=function.export is not None)
 
-    def publish(self, function_id: bytes, name: str, data: bytes) -> None:
+    def publish(self, function_id: bytes, name: str, data: bytes, holds: bool = False) -> None:
         """Like `export`, for code that was exported before, as `recent` had it."""
         runtime = self._runtime
+        put = JobKvPut(runtime.job_id, FUNCTIONS, function_id, data)
+
+        def held(result: Any) -> None:
+            if result is not None and not result.ok and not runtime.closed:  # A head may be of the previous release.
+                self._gcs.command(put, answered)
 
         def answered(result: Any) -> None:
             if result is None or result.code in (Code.OK, Code.ENDED) or runtime.closed:
@@ -111,8 +203,43 @@ class FunctionTable:
 
         with runtime.lock:
             self.recent.add(function_id, data)
-            self._gcs.command(JobKvPut(runtime.job_id, FUNCTIONS, function_id, data), answered)
+            if holds:
+                self._gcs.command(HoldKey(runtime.job_id, FUNCTIONS, function_id, data, runtime.worker_id), held)
+                self.release_unused()
+            else:
+                self._gcs.command(put, answered)
             runtime.reactor.flush_dirty()
+
+    def release_unused(self) -> None:
+        """Releases the code that is no longer used here. Under the lock."""
+        runtime, unused = self._runtime, self.held.take_unused()
+        for function_id in unused:
+            self.recent.discard(function_id)
+        for start in range(0, len(unused), RELEASE_COUNT_MAX):
+            keys = tuple(unused[start : start + RELEASE_COUNT_MAX])
+            self._gcs.command(ReleaseKeys(runtime.job_id, FUNCTIONS, keys, runtime.worker_id), lambda result: None)
+
+    def keep(self, function_id: bytes) -> None:
+        """Leaves exported code in the GCS until the job ends."""
+        self.held.kept.add(function_id)
+
+    def code_to_save(self, function_id: bytes) -> bytes | None:
+        """The code to save with a task that another process may run again. If this one no longer has it, the GCS keeps
+        it instead. Under the lock."""
+        if (data := self.recent.get(function_id)) is None:
+            self.keep(function_id)
+        return data
+
+    def inherit(self, functions: Mapping[bytes, bytes]) -> None:
+        """A successor serves all the code of its lineage: the GCS may not have it any more."""
+        self.recent = RecentExports(sum(map(len, functions.values())))
+        for function_id, data in functions.items():
+            self.recent.add(function_id, data)
+
+    def list_exported(self, then: Callable[[set[bytes]], None]) -> None:
+        """Calls back with the ids of the code that the GCS has for this job. Under the lock."""
+        prefix = self._runtime.job_id + kv_key(FUNCTIONS, b"")
+        self._gcs.kv_keys(JOB_KEYS, prefix, lambda keys: then({key[len(prefix) :] for key in keys}))
 
     def _read(self, function_id: bytes, submitter: PeerHello | None) -> bytes | None:
         """The serialized function, from the GCS or the submitter, whichever answers first."""
@@ -138,6 +265,10 @@ class FunctionTable:
 
     def fetch(self, function_id: bytes, submitter: PeerHello | None = None) -> Any:
         """An exported function or class. Not under the lock. Raises unpickling errors, or FtrayError if refused."""
+        return self.fetch_sized(function_id, submitter)[0]
+
+    def fetch_sized(self, function_id: bytes, submitter: PeerHello | None) -> tuple[Any, int]:
+        """Like `fetch`, with the bytes that it counts for."""
         data = self._read(function_id, submitter)
         if data is None:
             raise FtrayError("the function could not be fetched: no GCS answers")
@@ -146,7 +277,7 @@ class FunctionTable:
             function = deserialize(data)
         if isinstance(function, Refused):
             raise FtrayError(function.why)
-        return interruptible(function)
+        return interruptible(function), max(len(data), CODE_BYTES_MIN)
 
     def _on_query(self, peer: PeerHello, query: GetFunction, reply: Reply) -> None:
         try:

@@ -42,8 +42,8 @@ class RuntimeHooks(Protocol):
     def drop_views(self) -> None:
         """Unpins the stored objects in `Runtime.unviewed`."""
 
-    def has_pins(self) -> bool:
-        """Whether stored objects are pinned. A view keeps its pin after the last reference is gone."""
+    def awaits_finalisers(self) -> bool:
+        """Whether user code may silently release more than references: views, or much exported code."""
 
     def send_demands(self) -> None:
         """Reports changed lease demand to the raylet."""
@@ -170,8 +170,8 @@ class Runtime:
         if busy:
             self._idle_ms = IDLE_TICK_MS.first
             self.tick_soon()
-        elif (self.entries or self.hooks.has_pins()) and not self.closed:
-            # Only references and views remain, which user code may release silently: poll with backoff.
+        elif (self.entries or self.hooks.awaits_finalisers()) and not self.closed:
+            # What remains is only what user code may release silently: poll with backoff.
             self.ticking = True
             self.reactor.call_later(self._idle_ms, self._tick)
             self._idle_ms = IDLE_TICK_MS.after(self._idle_ms)

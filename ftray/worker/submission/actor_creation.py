@@ -56,6 +56,7 @@ class Recipe(NamedTuple):
     register: RegisterActor
     deps: Deps
     holds: tuple[bytes, ...]
+    export: object
 
 
 class CreationWaiter(msgspec.Struct, eq=False):
@@ -90,10 +91,13 @@ class ActorCreator:
         """For the owned actors without a name, while they may restart."""
         self.waiting: set[bytes] = set()
         """Actors waiting for arguments, not yet known to the GCS."""
+        self._exports: dict[bytes, object] = {}
+        """What keeps the class of each owned actor in the GCS."""
 
     def create(
-        self, creation: ActorCreation, register: RegisterActor, deps: Deps, holds: tuple[bytes, ...], wait: bool
-    ) -> bytes:
+        self, creation: ActorCreation, register: RegisterActor, deps: Deps, holds: tuple[bytes, ...], wait: bool,
+        export: object = None,
+    ) -> bytes:  # fmt: skip
         """Registers an actor and returns its id (an existing one with `get_if_exists`). Not under the lock.
 
         With `wait` (named actors), waits for the GCS's reply. Raises ValueError if the name is taken.
@@ -115,8 +119,9 @@ class ActorCreator:
                 self._note_adopted(actor_id, register.detached)
             elif not register.detached:
                 self.owned.add(actor_id)
+                self._exports[actor_id] = export
                 if register.max_restarts and not register.name:
-                    self.recipes[actor_id] = Recipe(creation, register, deps, holds)
+                    self.recipes[actor_id] = Recipe(creation, register, deps, holds, export)
             self._register(creation, register, deps, wait, answer)
             self._runtime.tick_soon()
             self._runtime.flush()
@@ -134,6 +139,7 @@ class ActorCreator:
         """Registers a reserved actor. The caller holds the recipe's arguments."""
         creation = msgspec.structs.replace(recipe.creation, task_id=actor_id)
         register = msgspec.structs.replace(recipe.register, actor_id=actor_id)
+        self._exports[actor_id] = recipe.export
         self._register(creation, register, recipe.deps, False, Answer())
 
     def _register(
@@ -204,6 +210,7 @@ class ActorCreator:
         """Another actor has the name, so there is nothing to kill."""
         self.release_arguments(actor_id)
         self.owned.discard(actor_id)
+        self._exports.pop(actor_id, None)
         self.adopted.pop(actor_id, None)
         self._delete_handle_metadata(actor_id)
         self._actors.forget(actor_id)
@@ -248,6 +255,7 @@ class ActorCreator:
                 end = KillActor(actor_id, True, OUT_OF_SCOPE) if detached else ActorOutOfScope(actor_id)
             if calls.state != DEAD:
                 self._gcs.command(end, lambda result: None)
+            self._exports.pop(actor_id, None)  # The GCS ends the actor before it deletes the class.
             return True
         if actor_id in self.holds and calls.state != DEAD:
             return False  # detached, and it may restart

@@ -276,7 +276,7 @@ class Escapes:
         return object_id[16:] == INDEX0 and object_id[:16] in self._actors and object_id[:16] not in self._adopted
 
     def function(self, function_id: bytes) -> bytes | None:
-        return self._functions.recent.get(function_id)
+        return self._functions.code_to_save(function_id)
 
     def packed_error(self, error: Any) -> bytes:
         return error_payload(error) if isinstance(error, BaseException) else bytes(error)

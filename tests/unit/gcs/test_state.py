@@ -26,6 +26,8 @@ EXAMPLES: list[Any] = [
     c.KvPut("ns", b"k", b"v", False),
     c.KvDelete("ns", b"k", True),
     c.JobKvPut(JOB, "functions", b"key", b"value", False),
+    c.HoldKey(JOB, "functions", b"held", b"value", DRIVER),
+    c.ReleaseKeys(JOB, "functions", (b"held",), DRIVER),
     c.RegisterActor(A, JOB, DRIVER, N1, "Counter", "name", "ns", 3, False, {"CPU": 1.0}, b"spec", True),
     c.RegisterActorWhere(
         A, JOB, DRIVER, N1, "X", where=Where(N1, True, (LabelRule("a", IN, ("b", "c")),), (LabelRule("d", EXISTS),))

@@ -274,7 +274,7 @@ class Outbox:
             return
         recorded = self._log.outgoing.items
         refs = [ref for call in plan.finished if call.task_id in recorded for ref in call.item.refs]
-        step = self.logic.stage(plan, _describe, self._functions.recent.get)
+        step = self.logic.stage(plan, _describe, self._functions.code_to_save)
         self._commits.release(self._references.remove(refs))
         self._commits.when_held(partial(self._on_held, step))
         for call in (*plan.recorded, *plan.unrecorded):
