@@ -54,6 +54,7 @@ from ftray.raylet.holding.upkeep import Upkeep, replica_candidates
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.dispatcher import Dispatcher
+from ftray.raylet.leasing.idle_owners import replace_idle_owners
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.raylet.leasing.placement_groups import PlacementGroups
@@ -566,6 +567,7 @@ class Raylet:
     def tidy(self) -> None:
         """Expires idle workers and unconfirmed reservations. Call it about once a second."""
         self.leases.tidy(self.reactor.now_ms())
+        replace_idle_owners(self.reactor, self.leases.pool, self.clients)
         self.groups.tidy(self.reactor.now_ms())
         self.metrics.utilization.tick()
         self.usage.on_tick()

@@ -55,7 +55,7 @@ KEPT: dict[str, tuple[Callable[[], Any], Callable[[Any], Any], Any]] = {
 
 class TestMaxCalls:
     @pytest.mark.parametrize("kind", KEPT)
-    def test_each_call_has_a_process_which_stays_for_what_it_owns(self, kind: str) -> None:
+    def test_each_call_has_a_process_whose_successor_keeps_what_it_owns(self, kind: str) -> None:
         make, use, expected = KEPT[kind]
 
         @ftray.remote(max_calls=1)
@@ -65,12 +65,13 @@ class TestMaxCalls:
         results = [ftray.get(once.remote(), timeout=GET_S) for _ in range(3)]
         pids = [pid for pid, _ in results]
         assert len(set(pids)) == 3
-        wait_until(lambda: all(states().get(pid) == "KEEPING" for pid in pids))
+        wait_for_none(lambda: [pid for pid in pids if is_running(pid)], what="retired workers")
         assert [use(kept) for _, kept in results] == [expected] * 3
-        (row,) = [row for row in ask_raylet("status")["workers"] if row["pid"] == pids[0]]
-        assert "objects that others hold" in row["running"] and not row["lease_id"]
+        wait_until(lambda: list(states().values()).count("KEEPING") == 3)
+        rows = [row for row in ask_raylet("status")["workers"] if row["state"] == "KEEPING"]
+        assert not any(row["lease_id"] for row in rows)
         results.clear()
-        wait_for_none(lambda: [pid for pid in pids if is_running(pid)], what="keepers")
+        wait_for_none(lambda: [row for row in rows if is_running(row["pid"])], what="successors")
 
     def test_what_it_has_set_going_goes_on(self, tmp_path: Path) -> None:
         """Nobody holds a reference, but the tasks and calls are unfinished when the function returns."""
@@ -108,10 +109,8 @@ class TestMaxCalls:
         pid, ref = ftray.get(first, timeout=GET_S)
         with pytest.raises(KeyError, match="mine"):
             ftray.get(second, timeout=GET_S)
-        wait_until(lambda: states().get(pid) == "KEEPING")
+        wait_for_none(lambda: is_running(pid), what="the retired worker")
         assert ftray.get(ref, timeout=GET_S) == "kept"
-        del ref, first
-        wait_for_none(lambda: is_running(pid), what="the keeper")
 
 
 def test_workers_that_a_leaving_one_has_used_stay() -> None:

@@ -130,7 +130,7 @@ class Executor:
         """Whether others may need objects held here, in which case an idle worker stays."""
         with self._runtime.lock:
             self._runtime.process_releases()
-            return bool(self._runtime.entries or self._receiver.pending)
+            return bool(self._receiver.pending) or not self._owned.may_exit_idle()
 
     def on_exit_request(self, message: ExitWorker) -> None:
         """From the loop, under the runtime's lock. A drain overtakes the queued calls, and `now` the running ones."""

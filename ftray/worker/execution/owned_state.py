@@ -1,8 +1,8 @@
 """Tracks what others would lose if this worker exited: its objects, actors and submitted tasks.
 
 Role: shell, in workers. The node is notified (`WorkerOwnsState`) so that it runs other work elsewhere. So is the
-running task's owner (`TasksReturned.owns`), before the reply that makes it true. A retiring worker lingers until
-nothing of the kind is left, and takes no tasks meanwhile (`WorkerOwnerOnly`).
+running task's owner (`TasksReturned.owns`), before the reply that makes it true. A retiring worker lingers while
+it is needed, and takes no tasks meanwhile (`WorkerOwnerOnly`).
 
 Rules:
 - Only what *others* hold counts. References in this process's globals do not, once it runs nothing.
@@ -10,9 +10,11 @@ Rules:
   short-lived reference would toggle it with each task.
 - An object pickled out of band may or may not be held. Workers linger for these too, but the node asks the oldest to
   exit when there are many.
+- A retiring worker leaves its objects and actors to a successor, which has none of its leaks. That costs a process, so
+  it first waits `TRANSFER_AFTER_MS` for their release. It stays for what a successor would not take over: unfinished
+  tasks, and objects pickled out of band.
 
-Rejected: transferring ownership while this process can stay (it costs a new process); a message per change (as costly
-as the task).
+Rejected: a message per change (as costly as the task).
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
 QUIET_MS = 200.0
+TRANSFER_AFTER_MS = 1_000.0
 LINGER_POLL_S = 0.5
 """How often a retiring worker checks whether it is needed, besides on each release."""
 
@@ -154,21 +157,35 @@ class OwnedState:
             return True
         return bool(self._runtime.table.borrowers()) or self._actors.creation.may_restart_detached()
 
+    def _has_work(self) -> bool:
+        """Whether something is under way that a successor would not continue."""
+        return (
+            bool(self._actors.creation.waiting)
+            or self._gcs.client.has_commands()
+            or (not self._runtime.generation and self.has_unfinished_tasks())  # else they are only reruns
+        )
+
+    def may_exit_idle(self) -> bool:
+        """Whether an idle worker loses nothing by exiting. Its globals may hold references for later tasks."""
+        entries = self._runtime.entries
+        if not entries:
+            return True
+        return self.reported and not self._has_work() and not any(x.local or x.pinned for x in entries.values())
+
     def linger(self, deferred_replies: Sized, free_memory: Callable[[], None]) -> None:
-        """After the last reply, waits until this process is not needed or is asked to exit. In the main thread, not
-        under the lock."""
+        """After the last reply, waits until this process is not needed, can be replaced, or is asked to exit. In the
+        main thread, not under the lock."""
         runtime = self._runtime
         reported: WorkerOwnerOnly | None = None
+        transfer_ms = runtime.reactor.now_ms() + TRANSFER_AFTER_MS
         while True:
             with runtime.lock:
                 runtime.process_releases()
-                needed = (
-                    bool(deferred_replies or self._actors.creation.waiting)
-                    or self.needs_successor()
-                    or self._gcs.client.has_commands()
-                    or (not runtime.generation and self.has_unfinished_tasks())  # else they are only reruns
-                )
-                if not needed and not any(entry.pinned and entry.owner is None for entry in runtime.entries.values()):
+                busy = bool(deferred_replies) or self._has_work()
+                needed = busy or self.needs_successor()
+                transfers = not busy and runtime.successor is None and runtime.reactor.now_ms() >= transfer_ms
+                pins = (entry.pinned and entry.owner is None for entry in runtime.entries.values())
+                if (transfers or not needed) and not any(pins):
                     return
                 keeps = WorkerOwnerOnly(spare=not needed)
                 if keeps != reported:
