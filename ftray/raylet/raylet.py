@@ -39,6 +39,7 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.client_server import ClientServer
 from ftray.raylet.cluster.far_nodes import FarNodes
+from ftray.raylet.cluster.garbage import GarbageRequests
 from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.load_reports import LoadReports
 from ftray.raylet.cluster.peer_server import PeerServer
@@ -107,6 +108,8 @@ class Raylet:
         self.store, self.transfers = store, transfers
         traces = self.traces = Traces(node_id)
         self.history = HistoryWriter(reactor, gcs)
+        self.garbage = GarbageRequests(reactor, gcs, clients)
+        store.on_short = self.garbage.on_store_short
 
         exits = self.exits = ExitRecords(reactor, node_id)
         pool = WorkerPool(info.resources.get("CPU", 0.0), config.idle_workers_extra, config.idle_worker_kill_ms)
@@ -266,6 +269,7 @@ class Raylet:
         local.register(o.RollCallAnswer, self.succession.on_roll_call_answer)
         local.register_with_payload(m.RecordHistory, lambda client, message, batch: self.history.on_batch(batch))
         local.register(m.SuccessorReady, self.succession.on_successor_ready)
+        local.register(m.CollectGarbage, self.garbage.on_request)
         local.register(m.TraceEvents, self.traces.on_worker_events)
         remote.register(m.LeaseDemand, leases.demand)
         remote.register(m.ReturnLeases, leases.on_return)

@@ -121,6 +121,15 @@ class RegisterClient(Message, tag=20):
     wants_peer_states: bool = False
     answers_roll_calls: bool = False
     """Both always true, see `releases.py`."""
+    collects_garbage: bool = False
+    """It accepts `CollectGarbage`."""
+
+
+class CollectGarbage(Message, tag=164):
+    """Work waits for resources, or for store space, that unreachable objects may hold. From a driver or worker to its
+    raylet, and from each raylet to its clients. There is no answer."""
+
+    space: bool = False
 
 
 class TraceEvents(Message, tag=115):
@@ -213,6 +222,8 @@ class Registered(Message, tag=40):
     """All three always true, see `releases.py`."""
     takes_reports: bool = False
     """The raylet accepts `ReportMetrics`, `ReportTasks` and `ReportTimeline`."""
+    collects_garbage: bool = False
+    """It accepts `CollectGarbage`."""
 
 
 class DeathCauseReply(Message, tag=46):
@@ -364,7 +375,7 @@ ANY_MESSAGE = (
     | NodeFenced | GcsHeads | GcsFollower | GcsPing | GcsLoads | RaftPacket | ToolQuery | ToolReply | GroupMessage
     | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage
     | RecordHistory | ReportMetrics | ReportTasks | ReportTimeline | FlushMetrics | StateReplicaMessage | OwnerMessage
-    | LivenessMessage | NodeMessage | TraceEvents
+    | LivenessMessage | NodeMessage | TraceEvents | CollectGarbage
 )  # fmt: skip
 
 encode = msgspec.msgpack.Encoder().encode

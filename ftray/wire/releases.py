@@ -16,6 +16,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `SuccessorLocation.moves` | -1 | its announcements always count; its roll calls name `dead_nodes` |
 | `PushActorTask.key` | | calls between durable actors have no guarantees across the caller's crash |
 | `ReportMetrics`, `ReportTasks` | `Registered.takes_reports` | a node keeps neither from the other release's driver |
+| `CollectGarbage` | `collects_garbage` at registration | its processes collect no garbage for waiting work |
+| `HoldKey`, `ReleaseKeys` | their rejection | exported functions stay until their job ends |
 | evidence of checkpoints | its absence | its results are stored and used unverified (`checkpoints/verdicts.py`) |
 | our pickling functions | | durable state uses only those of the standard library (`serialization/durable/`) |
 

@@ -76,5 +76,5 @@ def add_submission(core: Core, **types: Any) -> None:
     core.streams, core.groups, core.canceller = built.streams, built.groups, built.canceller
     core.leases, core.failures, core.ownership_transfer = built.leases, built.failures, built.ownership_transfer
     core.reconstruction, core.recovery = built.reconstruction, built.recovery
-    core.escapes = built.escapes
+    core.escapes, core.garbage = built.escapes, built.garbage
     core.unfinished_tasks = built.unfinished_tasks

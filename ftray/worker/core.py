@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from ftray.worker.submission.actor_submitter import ActorSubmitter
     from ftray.worker.submission.cancellation import TaskCanceller
     from ftray.worker.submission.escapes import Escapes
+    from ftray.worker.submission.garbage import GarbageCollector
     from ftray.worker.submission.lease_requests import LeaseRequests
     from ftray.worker.submission.ownership_transfer import OwnershipTransfer
     from ftray.worker.submission.placement_groups import GroupWatcher
@@ -86,6 +87,7 @@ class Core:
     failures: WorkerFailures
     unfinished_tasks: UnfinishedTasks
     escapes: Escapes
+    garbage: GarbageCollector
     ownership_transfer: Callable[[], OwnershipTransfer]
 
     def __init__(
@@ -234,6 +236,7 @@ class Core:
     def tick(self) -> bool:
         if self.functions.held.dropped:
             self.functions.release_unused()
+        self.garbage.tick()
         busy = self.execution is not None and self.execution.owned.tick()
         return self.submitter.tick() or busy
 

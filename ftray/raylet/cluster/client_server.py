@@ -91,7 +91,7 @@ class ClientServer:
         registered = Registered(
             info.node_id, client.job_id, info.cluster_id, info.arena_bytes, info.gcs_endpoints, info.session_dir,
             info.resources, namespace, error, gcs_unavailable, client.endpoint, keeps_history=True, keeps_copies=True,
-            keeps_records=True, takes_reports=True,
+            keeps_records=True, takes_reports=True, collects_garbage=True,
         )  # fmt: skip
         client.link.send(registered, msgspec.msgpack.encode(self._reactor.config))
         self._relay.send_suspects(client)

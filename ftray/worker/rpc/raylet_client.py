@@ -71,7 +71,7 @@ class RayletClient:
         """Connects and registers; `registered` gets the reply. Raises OSError if nothing is listening."""
         with self._runtime.lock:
             self.link = self._runtime.reactor.connect(endpoint, ROLE_CLIENT, self)
-            hello.wants_peer_states = hello.answers_roll_calls = True
+            hello.wants_peer_states = hello.answers_roll_calls = hello.collects_garbage = True
             self.link.send(hello)
 
     def send(self, message: Message, payload: bytes = b"") -> None:

@@ -33,6 +33,7 @@ from ftray.worker.submission.cancellation import TaskCanceller
 from ftray.worker.submission.copied_results import CopiedResults
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.escapes import Escapes
+from ftray.worker.submission.garbage import GarbageCollector
 from ftray.worker.submission.history import OwnerHistory
 from ftray.worker.submission.lease_requests import LeaseRequests
 from ftray.worker.submission.oom_retries import OomRetries
@@ -121,6 +122,7 @@ class Submission:
         )
         self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver)
         self.unfinished_tasks = UnfinishedTasks(runtime, submitter, actors, log)
+        self.garbage = GarbageCollector(runtime, raylet, objects, dispatcher, actors, groups, streams)
         self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors)
         escapes = Escapes(runtime, raylet, functions, objects, logic, resubmitter, actors, keepers)
         self.escapes = runtime.escapes = escapes

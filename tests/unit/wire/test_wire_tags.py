@@ -27,7 +27,7 @@ TAGS = """
 125:StartSuccessor 126:SuccessorStarted 127:SuccessorLocation 128:PrepareExit 130:PrefetchObjects 131:ObjectsPrefetched
 140:ReplicateObjects 141:DropCopies 142:SequencedMessage 143:LeaseUnreachable 150:PeerStates 151:AvoidNode
 152:CheckOwners 153:GcsLoads 160:ReportMetrics 161:ReportTasks 162:ReportTimeline 163:FlushMetrics 176:RecordHistory
-229:PeekState
+164:CollectGarbage 229:PeekState
 230:ReplicaHello 231:WatchCandidates 232:ReplicaCandidates 233:ReadState 234:StateFound 235:WriteState 236:WriteAccepted
 237:StatePart 238:StateAck 239:ReplicaRefusal 250:MoveResult 251:ResultMoved
 210:KeepCopies 211:CopiesKept 212:CountNodes 213:NodesCounted 214:TaskClock
