@@ -39,6 +39,7 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.client_server import ClientServer
 from ftray.raylet.cluster.far_nodes import FarNodes
+from ftray.raylet.cluster.garbage import GarbageRequests
 from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.load_reports import LoadReports
 from ftray.raylet.cluster.peer_server import PeerServer
@@ -54,6 +55,7 @@ from ftray.raylet.holding.upkeep import Upkeep, replica_candidates
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.dispatcher import Dispatcher
+from ftray.raylet.leasing.idle_owners import replace_idle_owners
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.raylet.leasing.placement_groups import PlacementGroups
@@ -117,6 +119,8 @@ class Raylet:
         self.store, self.transfers = store, transfers
         traces = self.traces = Traces(node_id)
         self.history = HistoryWriter(reactor, gcs)
+        self.garbage = GarbageRequests(reactor, gcs, clients)
+        store.on_short = self.garbage.on_store_short
 
         exits = self.exits = ExitRecords(reactor, node_id)
         pool = WorkerPool(info.resources.get("CPU", 0.0), config.idle_workers_extra, config.idle_worker_kill_ms)
@@ -279,6 +283,7 @@ class Raylet:
         local.register(o.RollCallAnswer, self.succession.on_roll_call_answer)
         local.register_with_payload(m.RecordHistory, lambda client, message, batch: self.history.on_batch(batch))
         local.register(m.SuccessorReady, self.succession.on_successor_ready)
+        local.register(m.CollectGarbage, self.garbage.on_request)
         local.register(m.TraceEvents, self.traces.on_worker_events)
         remote.register(m.LeaseDemand, leases.demand)
         remote.register(m.ReturnLeases, leases.on_return)
@@ -583,6 +588,7 @@ class Raylet:
     def tidy(self) -> None:
         """Expires idle workers and unconfirmed reservations. Call it about once a second."""
         self.leases.tidy(self.reactor.now_ms())
+        replace_idle_owners(self.reactor, self.leases.pool, self.clients)
         self.groups.tidy(self.reactor.now_ms())
         self.metrics.utilization.tick()
         self.usage.on_tick()

@@ -20,6 +20,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `LeaseHeap` | no `LeaseDemand.heap_bytes` | it learns no sizes; a lease that has grown is only recalled |
 | `NodeLoad.heap_bytes` | None | it counts as having memory for any task |
 | `PeerPong.running` | | blocked workers start further ones sooner |
+| `CollectGarbage` | `collects_garbage` at registration | its processes collect no garbage for waiting work |
+| `HoldKey`, `ReleaseKeys` | their rejection | exported functions stay until their job ends |
 | evidence of checkpoints | its absence | its results are stored and used unverified (`checkpoints/verdicts.py`) |
 | our pickling functions | | durable state uses only those of the standard library (`serialization/durable/`) |
 

@@ -15,7 +15,7 @@ from ftray import system
 from ftray.config import Config
 from ftray.exceptions import LocalRayletDiedError
 from ftray.ownership.objects import IN_STORE, PENDING
-from ftray.ownership.reference_types import AllRegistered, FreedValues
+from ftray.ownership.reference_types import AllRegistered, FreedValues, ReviewLineage
 from ftray.ownership.references import (
     AckReturns,
     AddBorrower,
@@ -34,7 +34,7 @@ from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.objects.keeping import Keepers
 from ftray.worker.objects.repeats import RepeatedArguments
-from ftray.worker.rpc.function_table import FunctionTable
+from ftray.worker.rpc.function_table import RELEASE_BYTES, FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.node_losses import log_summary
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from ftray.worker.submission.actor_submitter import ActorSubmitter
     from ftray.worker.submission.cancellation import TaskCanceller
     from ftray.worker.submission.escapes import Escapes
+    from ftray.worker.submission.garbage import GarbageCollector
     from ftray.worker.submission.lease_requests import LeaseRequests
     from ftray.worker.submission.ownership_transfer import OwnershipTransfer
     from ftray.worker.submission.placement_groups import GroupWatcher
@@ -88,6 +89,7 @@ class Core:
     failures: WorkerFailures
     unfinished_tasks: UnfinishedTasks
     escapes: Escapes
+    garbage: GarbageCollector
     ownership_transfer: Callable[[], OwnershipTransfer]
 
     def __init__(
@@ -175,6 +177,9 @@ class Core:
                         self.checkpoints.on_freed(effect.object_id)
                     if effect.object_id in self.actors.handles:
                         self.actors.on_handle_freed(effect.object_id)
+                elif isinstance(effect, ReviewLineage):
+                    if to_copy := self.reconstruction.references.review(effect.object_id):
+                        self.objects.copies.add_spares(to_copy, lambda: None)
                 elif isinstance(effect, AddBorrower):
                     self.borrowing.add_borrower(effect.owner, effect.owner_endpoint, effect.object_ids)
                 elif isinstance(effect, RemoveBorrower):
@@ -225,14 +230,17 @@ class Core:
     def drop_views(self) -> None:
         self.objects.drop_views()
 
-    def has_pins(self) -> bool:
-        return bool(self.objects.pins)
+    def awaits_finalisers(self) -> bool:
+        return bool(self.objects.pins) or self.functions.held.size_bytes >= RELEASE_BYTES
 
     def send_demands(self) -> None:
         if self.submitter.dispatcher.lagging:
             self.leases.send()
 
     def tick(self) -> bool:
+        if self.functions.held.dropped:
+            self.functions.release_unused()
+        self.garbage.tick()
         busy = self.execution is not None and self.execution.owned.tick()
         return self.submitter.tick() or busy
 
