@@ -226,7 +226,8 @@ class PullManager:
         return True
 
     def take_over(self, objects: Mapping[bytes, RemoteLocation], done: Callable[[bytes, str], None]) -> None:
-        """Fetches objects and makes their copies here primary. `done` gets each id with an error or ''."""
+        """Fetches objects and makes their copies here primary, unless they are freed meanwhile. `done` gets each id
+        with an error or ''."""
 
         def taken(object_id: bytes, lost: dict[bytes, PullFailure]) -> None:
             why = lost[object_id].why if lost else "that node is draining" if self._status.draining else ""
@@ -276,7 +277,7 @@ class PullManager:
             self._free_attempt(client.worker_id, message)
             return
         self._trace_freed(message.object_ids)
-        self._store.free(client.worker_id, message.object_ids)
+        self._free_here(client.worker_id, message.object_ids)
         by_node: dict[bytes, list[bytes]] = {}
         others = self._peers.alive
         for position, node_id in message.nodes.items():
@@ -288,18 +289,28 @@ class PullManager:
     def _free_attempt(self, owner: bytes, message: m.FreeObjects) -> None:
         for position, object_id in enumerate(message.object_ids):
             if position not in message.nodes:
-                self._store.free(owner, (object_id,), message.attempt)
+                self._free_here(owner, (object_id,), message.attempt)
             else:
                 self._peers.send(message.nodes[position], CopiesFreed(owner, (object_id,), message.attempt))
 
-    def on_freed(self, owner: bytes, object_ids: Iterable[bytes], attempt: int = -1) -> None:
-        """Frees objects of a remote owner, as reported by a peer."""
+    def on_freed(self, owner: bytes, object_ids: Collection[bytes], attempt: int = -1) -> None:
+        """Frees objects of a remote owner, as reported by a peer. With `attempt`, only its values here."""
         if attempt >= 0:
-            self._store.free(owner, object_ids, attempt)
+            self._free_here(owner, object_ids, attempt)
             return
         self._trace_freed(object_ids)
-        self._store.free(owner, object_ids)
+        self._free_here(owner, object_ids)
         self._forward_free(owner, {}, object_ids)
+
+    def _free_here(self, owner: bytes, object_ids: Collection[bytes], attempt: int = -1) -> None:
+        """Also ends their take-overs, which would leave a primary that nothing frees. Such a copy is of attempt 0."""
+        if attempt <= 0 and (pulls := self._queue.pulls):
+            for object_id in [x for x in object_ids if x in pulls]:
+                for request in list(pulls[object_id].wanted_by) if object_id in pulls else ():
+                    if isinstance(request, _Request) and request.client is self._fetcher:
+                        self._cancel(request)
+                        request.done({object_id: PullFailure(NO_COPY, "it was freed")})
+        self._store.free(owner, object_ids, attempt)
 
     def _trace_freed(self, object_ids: Iterable[bytes]) -> None:
         if self._traces.jobs:

@@ -171,7 +171,7 @@ class Replicas:
 
     def _clear(self, clear: Clear) -> None:
         if clear.node_id == self._node_id:
-            self._store.free(clear.owner, (clear.object_id,), clear.attempt)
+            self._pulls.on_freed(clear.owner, (clear.object_id,), clear.attempt)
         else:
             self._peers.send(clear.node_id, CopiesFreed(clear.owner, (clear.object_id,), clear.attempt))
 

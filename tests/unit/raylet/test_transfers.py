@@ -47,9 +47,14 @@ class Node:
         self.addresses: dict[bytes, str] = {}
         self.transfers = self.loop.proxy(
             Transfers(
-                self.loop.reactor, self.loop.services, self.arena, self.node_id, self.events.put, self.addresses.get,
+                self.loop.reactor,
+                self.loop.services,
+                self.arena,
+                self.node_id,
+                self.events.put,
+                self.addresses.get,
                 serve_slices=None,
-            )  # fmt: skip
+            )
         )
         self.talk = talk
         self.listener = socket.create_server((host, 0))
