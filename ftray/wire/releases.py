@@ -22,6 +22,10 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `PeerPong.running` | | blocked workers start further ones sooner |
 | `CollectGarbage` | `collects_garbage` at registration | its processes collect no garbage for waiting work |
 | `HoldKey`, `ReleaseKeys` | their rejection | exported functions stay until their job ends |
+| `TasksThrottled` | `Registered.takes_reports` | its node's status omits throttled tasks |
+| `ReadSlices` | `SlicesRead.whole` | whole containers are fetched from it; its workers load pointers as pickles |
+| `PushTask.slices` | no container in the reply | its workers make separate returns |
+| `TaskReturns.store_bytes` | 0 | its store is not counted for backpressure |
 | evidence of checkpoints | its absence | its results are stored and used unverified (`checkpoints/verdicts.py`) |
 | our pickling functions | | durable state uses only those of the standard library (`serialization/durable/`) |
 

@@ -1,4 +1,4 @@
-"""The task options that `dask.annotate(ray_remote_args={...})` gives to the keys of a graph.
+"""The task options that `dask.annotate(ray_remote_args={...})` and `priority=` give to the keys of a graph.
 
 Role: reads Dask's graphs. Dask drops annotations when it fuses tasks, so they are read from the layers as they were
 before optimization, and a fused task gets those of all tasks inside it.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
+from math import isfinite
 from numbers import Real
 from typing import Any
 
@@ -33,7 +34,7 @@ class Annotations:
         self._by_key: dict[Key, dict[str, Any]] = {}
         layers = {name: layer for each in _layered(graph) for name, layer in each.layers.items() if layer.annotations}
         for layer in layers.values():
-            if any(name in layer.annotations for name in NAMES):
+            if any(name in layer.annotations for name in (*NAMES, "priority")):
                 self._by_key.update((key, _options(layer.annotations, key)) for key in layer.get_output_keys())
         if any("resources" in layer.annotations for layer in layers.values()):
             log.warning(
@@ -64,7 +65,9 @@ def _layered(graph: Any) -> Iterator[Any]:
 
 
 def _options(annotations: Mapping[str, Any], key: Key) -> dict[str, Any]:
-    options: dict[str, Any] = {}
+    priority = annotations.get("priority")
+    priority = priority(key) if callable(priority) else priority
+    options: dict[str, Any] = {"priority": float(priority)} if isinstance(priority, Real) and isfinite(priority) else {}
     for name in NAMES:
         given = annotations.get(name)
         given = given(key) if callable(given) else given

@@ -12,13 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dask.core import flatten, get_dependencies, istask
 
 from ftray.api.objects import get
 from ftray.util.dask.shards import ShuffleStep
 from ftray.worker.objects.refs import ObjectRef
+
+if TYPE_CHECKING:
+    from ftray.util.dask.fusion import Fused
 
 try:
     from dask._task_spec import Alias, DataNode, GraphNode, Task, TaskRef, convert_legacy_graph
@@ -33,12 +36,14 @@ class Node:
     """One key of a graph: computed by `run(values by key)`, an alias of the key `target`, or constant `data`."""
 
     needs: tuple[Key, ...] = ()
-    run: Callable[[dict[Key, Any]], Any] | None = None
+    run: Callable[[dict[Key, Any]], Any] | Fused | None = None
     target: Key | None = None
     data: Any = None
     internal: bool = False
     """It is not in Dask's graph, so callbacks do not see it."""
     shuffle: ShuffleStep | None = None
+    is_piece: bool = False
+    """The task of the key that it needs returns its value too (`fusion.py`)."""
 
     @property
     def after(self) -> tuple[Key, ...]:

@@ -4,6 +4,7 @@ Role: shell between Dask's scheduler interface and ftray's API. All tasks are su
 references to their dependencies as arguments. ftray runs each when they are ready, and moves values between workers.
 This process waits, and releases an intermediate result once it is ready and all its consumers are submitted, so it is
 freed with the last of them. Only the requested results are fetched.
+Steps of collections are joined first (`fusion.py`).
 
 Rules: a task's original error is raised, with a note that names its key. The remaining tasks are cancelled.
 
@@ -21,10 +22,11 @@ from typing import Any
 
 import dask
 from dask.callbacks import local_callbacks, unpack_callbacks
+from dask.diagnostics.progress import ProgressBar
 from dask.utils import key_split
 
 from ftray.api.cancel import cancel
-from ftray.api.context import nodes
+from ftray.api.context import cluster_resources, nodes
 from ftray.api.entry import get_core
 from ftray.api.objects import get, put
 from ftray.api.packaging import portable
@@ -34,6 +36,7 @@ from ftray.ownership.objects import FAILED
 from ftray.util.arrivals import Arrivals
 from ftray.util.dask.annotations import Annotations, surrounding_options
 from ftray.util.dask.callbacks import Hooks, local_hooks, run_around
+from ftray.util.dask.fusion import Fused, fuse, may_fuse
 from ftray.util.dask.graph import Key, Node, flat_keys, mapping_of, nested, nodes_of, order_of, resolved
 from ftray.util.dask.shards import Shard, ShuffleStep
 from ftray.util.dask.shuffle import reroute_shuffles
@@ -42,6 +45,9 @@ from ftray.worker.objects.refs import ObjectRef
 
 WATCH_MAX = 256
 """Number of tasks submitted between two polls for results."""
+NOTE = "in the Dask task "
+RECHUNK_THRESHOLD = 64
+"""Dask rechunks in one pass up to so many pieces for each block. A piece costs little here, and a pass may spill."""
 
 
 def ftray_dask_get(
@@ -75,6 +81,8 @@ def ftray_dask_get(
     annotated = _annotated(graph, annotations)
     _check_disk_shuffles(reroute_shuffles(graph, wanted))
     with local_callbacks() as callbacks, local_hooks() as hooks:
+        if hooks is None and not _one_by_one and all(map(_is_progress_bar, callbacks)):
+            _fuse(graph, wanted, options, annotated)
         run = _Run(graph, wanted, options, _Callbacks(dsk, list(callbacks)), hooks)
         run.one_by_one, run.annotated = _one_by_one, annotated
         refs, data = run.go()
@@ -101,6 +109,10 @@ def run_node(key: Any, run: Any, needs: tuple[Any, ...], /, *values: Any) -> Any
     except Exception as error:
         error.add_note(_note(key))
         raise
+
+
+def run_fused(fused: Fused, needs: tuple[Any, ...], /, *values: Any) -> Any:
+    return fused.run(dict(zip(needs, values)), run_node)
 
 
 def run_watched(key: Any, run: Any, needs: tuple[Any, ...], around: list[Any], /, *values: Any) -> Any:
@@ -133,6 +145,22 @@ def _annotated(graph: Mapping[Key, Node], annotations: Annotations) -> dict[Key,
     return found
 
 
+def _is_progress_bar(callback: tuple[Any, ...]) -> bool:
+    """Other callbacks may expect to see each task of the graph."""
+    return isinstance(getattr(callback[0], "__self__", None), ProgressBar)
+
+
+def _fuse(
+    graph: dict[Key, Node], wanted: list[Key], options: dict[str, Any], annotated: Mapping[Key, dict[str, Any]]
+) -> None:
+    if dask.config.get("optimization.fuse.active", None) is False or options.get("timeout_s"):
+        return
+    tasks = (key for key, node in graph.items() if may_fuse(key, node))
+    kinds = {key: id(annotated.get(key)) for key in tasks if not annotated.get(key, {}).get("timeout_s")}
+    if len(kinds) > 1:
+        fuse(graph, wanted, kinds, cluster_resources().get("CPU", 0.0))
+
+
 def _check_disk_shuffles(stores: list[Key]) -> None:
     """Refuses shuffles that could not be rerouted, unless all nodes are on one machine."""
     if not stores:
@@ -149,7 +177,7 @@ def _check_disk_shuffles(stores: list[Key]) -> None:
 
 
 def _note(key: Any) -> str:
-    return f"in the Dask task {key!r}"
+    return f"{NOTE}{key!r}"
 
 
 def _needed(look_up: Any, wanted: list[Key]) -> dict[Key, Node]:
@@ -246,6 +274,7 @@ class _Run:
             for need in node.needs:
                 self.users[need] += 1
         self.places: dict[Key, int] = {}
+        self.pieces: dict[Key, ObjectRef[Any]] = {}
         self.shards: dict[Shard, ObjectRef[Any]] = {}
         self.shard_users = Counter(shard for node in graph.values() if node.shuffle for shard in node.shuffle.inputs())
         self.remotes: dict[tuple[str, Any, int, int], RemoteFunction[Any]] = {}
@@ -294,6 +323,8 @@ class _Run:
                 self.refs[key] = self.refs[node.target]
             else:
                 self.data[key] = self.data[node.target]
+        elif node.is_piece:
+            self.refs[key] = self.pieces.pop(key)
         elif node.run is None:
             if isinstance(node.data, ObjectRef):
                 self.refs[key] = node.data
@@ -324,6 +355,10 @@ class _Run:
                 return
         if node.shuffle is not None:
             ref = self.submit_shuffling(key, node, node.shuffle, [around, *needs])
+        elif isinstance(fused := node.run, Fused):
+            made: Any = self.remote(key, run_fused, 1 + len(fused.pieces)).remote(fused, node.needs, *needs)
+            ref, *pieces = made if fused.pieces else [made]
+            self.pieces.update(zip(fused.pieces, pieces))
         elif around is not None:
             ref = self.remote(key, run_watched).remote(key, node.run, node.needs, around, *needs)
         else:
@@ -404,7 +439,7 @@ class _Run:
             raised = as_raised(error)
         except FtrayError as error:
             raised = error
-        if _note(key) not in getattr(raised, "__notes__", ()):
+        if not any(note.startswith(NOTE) for note in getattr(raised, "__notes__", ())):
             raised.add_note(_note(key))
         return raised
 
@@ -447,6 +482,7 @@ def enable_dask_on_ftray(shuffle: str | None = "tasks", **others: Any) -> Enable
     settings: dict[str, Any] = {"scheduler": ftray_dask_get}
     if shuffle is not None:
         settings["dataframe.shuffle.method"] = shuffle
+    settings["array.rechunk.threshold"] = max(RECHUNK_THRESHOLD, dask.config.get("array.rechunk.threshold", 0) or 0)
     with _lock:
         made = Enabled(settings)
         _enabled.append(made)

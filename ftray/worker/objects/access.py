@@ -516,7 +516,7 @@ class ObjectAccess(StoreClient):
         found = None
         while found is None:
             found = self._with_recovery(read.attempt, timeout_s, patient)
-        return [self.load(b"", data) for data in found]
+        return list(map(deserialize, found))  # they have no references
 
     def load(self, object_id: bytes, data: Any) -> Any:
         """Deserialises an inline value. Not under the lock."""

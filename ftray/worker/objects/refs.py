@@ -22,6 +22,7 @@ from ftray.ids import OBJECT_ID_BYTES, TaskID, from_hex
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.serialization.codec import load_ref, note_ref
 from ftray.serialization.pickled_names import stable_name
+from ftray.serialization.pointers import is_pointer
 from ftray.wire.messages import Ref
 from ftray.worker.objects.futures import ObjectFuture
 from ftray.worker.runtime.coroutines import asyncio_loop, checkpoint, in_thread, waker
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     import concurrent.futures
     from collections.abc import Callable, Sequence
 
+    from ftray.ownership.references import Entry
     from ftray.worker.runtime.callbacks import Callbacks
     from ftray.worker.runtime.waiting import Listeners
 
@@ -175,7 +177,7 @@ class ObjectRef(Generic[R_co]):
         objects.runtime.check_entry()
         future = ObjectFuture(partial(objects.get, (self,), None), objects.callbacks)
         entry = objects.runtime.entries.get(self._id)
-        if entry is not None and entry.state in (INLINE, FAILED):
+        if entry is not None and entry.state in (INLINE, FAILED) and not _is_stored(entry):
             future.deliver()
         else:
             objects.callbacks.prepare()
@@ -208,11 +210,15 @@ class ObjectRef(Generic[R_co]):
             entry = objects.runtime.entries.get(self._id)
         if not waited and asyncio_loop() is None:
             await checkpoint()  # every trio await must be a checkpoint
-        if entry is not None and entry.state is IN_STORE:
+        if entry is not None and _is_stored(entry):
             # Restoring from disk or unpickling may be slow, and must not block the loop.
             return await in_thread(objects.callbacks, partial(objects.get_one, self, None))
         value: R_co = objects.get((self,), None)[0]
         return value
+
+
+def _is_stored(entry: Entry) -> bool:
+    return entry.state is IN_STORE or (entry.state is INLINE and is_pointer(entry.value))
 
 
 @stable_name

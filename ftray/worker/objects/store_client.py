@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ftray import system
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
 
 ARGUMENT_WAIT_S = 0.25
 """How long a task or a constructor keeps its resources while it waits for lost arguments."""
+PARALLEL_BYTES = 32 << 20
+"""Larger values are copied by several threads."""
 
 
 class UnreadableError(Exception):
@@ -291,6 +294,10 @@ class StoreClient:
         target = arena.write_view(offset, serialized.size, fresh)
         if fresh:  # A page that is written whole by the kernel need not be cleared first, and costs no page fault.
             serialized.write_into(target, lambda position, data: arena.write_at(offset + position, data))
+        elif serialized.size >= PARALLEL_BYTES:
+            from ftray.worker.objects.parallel_copy import copy_in_parallel  # few programs need it
+
+            serialized.write_into(target, partial(copy_in_parallel, target))
         else:
             serialized.write_into(target)
 

@@ -1,0 +1,110 @@
+"""Joins the tasks of a Dask collection that would only pass large values to each other through the store.
+
+Role: pure, but for `Fused.run`. Dask's own workers keep such values in memory, so its optimizer leaves many of them.
+Only keys of collections, `(layer, *partition)`, are joined: the tasks of `dask.delayed` stay as the user wrote them.
+
+Rules
+- A result that is only cut into pieces is not stored. Its task returns the pieces.
+- A task joins its readers if they all run as one, and no parallelism is lost: it is their only input, or they are steps
+  of one partition and there are enough partitions for all CPUs.
+- Requested keys, the steps of a disk shuffle, and tasks with different options stay apart.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Mapping
+from graphlib import CycleError, TopologicalSorter
+from typing import Any, NamedTuple
+
+from ftray.util.dask.graph import Key, Node, calls_in
+
+CUTTERS = frozenset(("getitem", "shuffle_group_get", "_shuffle_group_get"))
+CUTTER_PACKAGES = frozenset(("_operator", "dask", "dask_expr"))
+
+
+class Step(NamedTuple):
+    key: Key
+    run: Any
+    needs: tuple[Key, ...]
+
+
+class Fused(NamedTuple):
+    """Tasks that run as one. Its result is that of the last step, or with `pieces` None and their values."""
+
+    steps: list[Step]
+    pieces: tuple[Key, ...]
+
+    def run(self, values: dict[Key, Any], run_step: Callable[..., Any]) -> Any:
+        readers = Counter(need for step in self.steps for need in step.needs)
+        for key, run, needs in self.steps:
+            values[key] = run_step(key, run, needs, *(values[need] for need in needs))
+            for need in needs:
+                readers[need] -= 1
+                if not readers[need]:
+                    del values[need]
+        return (None, *(values[key] for key in self.pieces)) if self.pieces else values[self.steps[-1].key]
+
+
+def fuse(graph: dict[Key, Node], wanted: Collection[Key], kinds: Mapping[Key, int], cpus: float) -> None:
+    """Changes the graph in place. Only tasks in `kinds` are joined, and only with those of the same kind."""
+    readers: dict[Key, list[Key]] = defaultdict(list)
+    for key, node in graph.items():
+        for need in node.needs:
+            readers[need].append(key)
+    try:
+        order = list(TopologicalSorter({key: node.needs for key, node in graph.items()}).static_order())
+    except CycleError:
+        return  # `order_of` reports it
+    inner = {key for key in kinds if all(kinds.get(each) == kinds[key] for each in readers[key])}.difference(wanted)
+    cut = {key: readers[key] for key in inner if _is_only_cut(graph, readers[key])}
+    pieces = {piece for each in cut.values() for piece in each}
+    cut = {key: each for key, each in cut.items() if key not in pieces}
+    pieces = {piece for each in cut.values() for piece in each}
+    widths = Counter(map(_layer, kinds))
+    inputs = {key: Counter(_layer(need) for need in graph[key].needs if _is_computed(graph[need])) for key in kinds}
+
+    def loses_nothing(key: Any, reader: Any) -> bool:
+        if len(readers[key]) == 1 == inputs[reader].total():
+            return True
+        return key[1:] == reader[1:] and inputs[reader][key[0]] == 1 and widths[key[0]] >= cpus
+
+    last_of: dict[Key, Key] = {}
+    for key in reversed(order):
+        if key in inner and key not in cut and key not in pieces:
+            lasts = {last_of.get(reader, reader) for reader in readers[key]}
+            if len(lasts) == 1 and all(loses_nothing(key, reader) for reader in readers[key]):
+                (last_of[key],) = lasts
+    members: dict[Key, list[Key]] = {key: [] for key in cut}
+    for key in order:
+        if key in last_of:
+            members.setdefault(last_of[key], []).append(key)
+    for last, earlier in members.items():
+        own_pieces = tuple(cut.get(last, ()))
+        steps = [Step(key, (node := graph.pop(key)).run, node.needs) for key in (*earlier, last, *own_pieces)]
+        made = {step.key for step in steps}
+        needs = tuple(dict.fromkeys(need for step in steps for need in step.needs if need not in made))
+        graph[last] = Node(needs, Fused(steps, own_pieces))
+        graph.update((key, Node((last,), is_piece=True)) for key in own_pieces)
+
+
+def may_fuse(key: Key, node: Node) -> bool:
+    return type(key) is tuple and len(key) > 1 and node.run is not None and node.shuffle is None and not node.internal
+
+
+def _layer(key: Key) -> Key:
+    return key[0] if type(key) is tuple and key else key
+
+
+def _is_computed(node: Node) -> bool:
+    return node.run is not None or node.target is not None
+
+
+def _is_only_cut(graph: Mapping[Key, Node], readers: list[Key]) -> bool:
+    return len(readers) > 1 and len(set(map(_layer, readers))) == 1 and all(_cuts(graph[key]) for key in readers)
+
+
+def _cuts(node: Node) -> bool:
+    function, _ = next(calls_in(node.task), (None, ()))
+    package = str(getattr(function, "__module__", "")).partition(".")[0]
+    return len(node.needs) == 1 and package in CUTTER_PACKAGES and getattr(function, "__name__", "") in CUTTERS
