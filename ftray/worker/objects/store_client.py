@@ -15,8 +15,8 @@ message per `put`, and a request per `get` of an object put here).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
 from functools import partial
+from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
 from typing import TYPE_CHECKING
 
 from ftray import system
