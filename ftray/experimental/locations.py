@@ -64,8 +64,13 @@ def get_object_locations(
     deadline_s = system.monotonic() + (timeout_ms / 1000 if timeout_ms >= 0 else float("inf"))
     _ask_owners(core, [ref.binary() for ref in refs], deadline_s)
     found = get_local_object_locations(refs)
-    if stored := {ref.binary(): each for ref, each in found.items() if each["node_ids"]}:
+    with core.runtime.lock:
+        ids = {ref: _stored_id(core, ref.binary()) for ref, each in found.items() if each["node_ids"]}
+    if stored := {object_id: found[ref] for ref, object_id in ids.items()}:
         _ask_nodes(stored, deadline_s)
+    for ref, object_id in ids.items():  # slices of one container
+        found[ref]["node_ids"] = list(stored[object_id]["node_ids"])
+        found[ref]["did_spill"] = stored[object_id]["did_spill"]
     return found
 
 
@@ -75,13 +80,20 @@ def _checked(given: object, call: str) -> list[ObjectRef[Any]]:
     return check_refs(given, f"experimental.{call}")
 
 
+def _stored_id(core: Core, object_id: bytes) -> bytes:
+    """For a slice, that of its container."""
+    entry = core.runtime.entries.get(object_id)
+    is_slice = entry is not None and entry.state is INLINE and is_pointer(entry.value)
+    return slice_in(core.runtime.entries[object_id].value).container_id if is_slice else object_id
+
+
 def _known(core: Core, object_id: bytes) -> ObjectLocation:
     entry = core.runtime.entries.get(object_id)
+    if entry is not None and (container_id := _stored_id(core, object_id)) != object_id:
+        return {**_known(core, container_id), "object_size": slice_in(entry.value).size}
     location = location_of(entry)
     if location is None:
-        size = None
-        if entry is not None and entry.state is INLINE:
-            size = slice_in(entry.value).size if is_pointer(entry.value) else len(entry.value)
+        size = len(entry.value) if entry is not None and entry.state is INLINE else None
         return {"node_ids": [], "object_size": size, "did_spill": False}
     kept = core.objects.copies.kept.get(object_id)
     node_ids = [location.node_id, *(kept.nodes if kept is not None else ())]

@@ -10,7 +10,8 @@ Throttling is only a preference, and never waits for what cannot happen:
 - It needs a reader that can advance. A barrier has none, so its producers run and their results are spilled.
 - A slow producer, for which spilling costs less than waiting, is throttled only while readers queue for their turn.
 - Readers may wait for a throttled task in a way that the owner does not see. So the limit doubles each time that they
-  have freed nothing for `PATIENCE_US`. A reader that has ended late without such help raises the patience.
+  have freed nothing for `PATIENCE_US`. A reader that has ended late without such help raises the patience. Readers that
+  needed it, such as an actor that gathers a batch, are not waited for again until they have as much.
 - Retries and reconstruction are never throttled.
 
 Rejected: letting the store refuse a result (its task would keep a worker and its heap meanwhile).
@@ -40,6 +41,8 @@ SPILL_BYTES_PER_US: Final = 100
 MINOR_FACTOR: Final = 16
 """A result that is so many times smaller than the mean of the counted ones is not worth holding back."""
 OUTPUT_BYTES_MIN: Final = 1024
+DECAY: Final = 0.9
+"""The expected size is the largest recent one: a filter may have many small results between two large ones."""
 PATIENCE_US: Final = 5e6
 UNRELATED_US: Final = 1e6
 """A reader that ends so long after the last producer has not waited for it."""
@@ -92,6 +95,10 @@ class Backpressure:
         self._stalled_us = self._quiet_us = 0.0
         """The time without progress, and without the start or end of a producer."""
         self._patience_us = PATIENCE_US
+        self._has_doubled = False
+        """A doubling has released producers, and no reader has ended since."""
+        self._gathered_bytes: dict[Any, int] = {}
+        """By `_Count.queue`, for the latest readers that needed a doubling."""
 
     # --- counting ----------------------------------------------------------------------------------------------------
 
@@ -105,7 +112,7 @@ class Backpressure:
     def on_returned(self, task: TaskRecord, stored_bytes: int, node_id: bytes = b"", capacity_bytes: int = 0) -> None:
         """Learns the size of a function's stored results, and of the store that has them."""
         function = task.function
-        expected = (function.output_bytes + stored_bytes) // 2 if function.output_bytes else stored_bytes
+        expected = max(stored_bytes, int(function.output_bytes * DECAY))
         function.output_bytes = expected if stored_bytes or expected >= OUTPUT_BYTES_MIN else 0
         if stored_bytes and node_id not in self._stores:
             self._stores[node_id] = capacity_bytes
@@ -117,6 +124,8 @@ class Backpressure:
     def on_ended(self, task: TaskRecord) -> bool:
         """Returns whether `release` may now find a task."""
         count = self._uncount(task)
+        if count is not None and self._has_doubled:
+            self._learn_gathering(count)
         if count is None or not self.throttled:
             return False
         if count.input_bytes and self._bytes < self._lowest_bytes:
@@ -126,6 +135,16 @@ class Backpressure:
         elif count.output_bytes:
             self._quiet_us = 0.0
         return True
+
+    def _learn_gathering(self, ended: _Count) -> None:
+        if not ended.input_bytes:
+            self._quiet_us = 0.0
+            return
+        self._has_doubled = False
+        if self._quiet_us < UNRELATED_US:
+            self._gathered_bytes[ended.queue] = self._bytes + ended.input_bytes
+            if len(self._gathered_bytes) > SEARCHED_MAX:
+                del self._gathered_bytes[next(iter(self._gathered_bytes))]
 
     def _uncount(self, task: TaskRecord) -> _Count | None:
         count = self.counted.pop(task, None)
@@ -140,13 +159,13 @@ class Backpressure:
         return count
 
     def tick(self, elapsed_us: float) -> None:
+        self._quiet_us += elapsed_us
         if self.throttled:
             self._stalled_us += elapsed_us
-            self._quiet_us += elapsed_us
         elif not self._tasks.by_id:
             self._stores.clear()
             self._bytes_on.clear()
-            self._capacity_bytes, self._patience_us = 0, PATIENCE_US
+            self._capacity_bytes, self._patience_us, self._has_doubled = 0, PATIENCE_US, False
 
     # --- deciding ----------------------------------------------------------------------------------------------------
 
@@ -194,6 +213,8 @@ class Backpressure:
         for queue, readers in islice(self._readers.items(), SEARCHED_MAX):
             if own is not None and own.queue is queue:
                 readers -= 1
+            if self._bytes <= self._gathered_bytes.get(queue, -1):
+                continue
             if readers and queue.advances and (is_quick or (queue is not task.cls and queue.has_backlog(readers))):
                 return True
         return False
@@ -224,6 +245,7 @@ class Backpressure:
                 waiting.settle()
                 self._count_output(task)
                 self._lowest_bytes, self._quiet_us = self._bytes, 0.0
+                self._has_doubled |= self._stalled_us >= self._patience_us
                 yield task, rank
             if waiting.size != size:
                 del self.throttled[waiting.cls]

@@ -838,6 +838,10 @@ class TaskDispatcher:
             if len(self.reclaimed_early) > RECLAIMED_EARLY_MAX:
                 del self.reclaimed_early[next(iter(self.reclaimed_early))]
 
+    def recall_queued(self, cls: ClassQueue) -> None:
+        """Asks the workers of a class to return the tasks that they have not started."""
+        self.recalls += [(x, tuple(x.inflight)[1:]) for x in cls.leases.values() if len(x.inflight) > 1]
+
     def tick(self, linger_ticks: int) -> bool:
         """Recalls tasks from stuck leases and returns long idle leases. True while further ticks are needed."""
         for lease in list(self.leases.values()):

@@ -50,7 +50,7 @@ class FunctionInfo:
         self.mean_us = -1.0
         """Running mean of its measured time; negative until it has been measured."""
         self.output_bytes = 0
-        """Running mean of the size of a task's stored results; 0 if it has none."""
+        """The expected size of a task's stored results; 0 if it has none."""
         self.heap_bytes = 0
         """The memory that its tasks are admitted by; 0 if they need too little to matter."""
 

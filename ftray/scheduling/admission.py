@@ -9,6 +9,7 @@ Blocked workers (`Crowd`). Each lends its CPU to another task, which needs anoth
 - While a class is held, the allowance rises in steps, with growing pauses.
 - When nothing has woken for `STALL_MS`, and nothing is known to work on what the workers wait for, they probably wait
   for the held tasks, as at a barrier. Then nothing is held.
+- Workers that wake from actor calls, but end no task, may be polling for the held tasks. Then the pauses stay short.
 
 Measured memory (`Heap`). A lease is *hungry* if its class states a size, or its worker was seen to grow by much.
 - A class with a size is admitted if that fits beside the memory in use and what hungry leases are expected to take.
@@ -29,13 +30,14 @@ from ftray.backoff import Backoff
 from ftray.scheduling.memory import MIB, HeapRoom, size_text
 from ftray.scheduling.records import DemandClass, Lease, Shape
 from ftray.scheduling.resources import UNITS_PER_ONE
-from ftray.wire.placement import AWAITS_ANYTHING, AWAITS_RUNNING, Awaited
+from ftray.wire.placement import AWAITS_ANYTHING, AWAITS_CALL, AWAITS_RUNNING, Awaited
 
 BLOCKED_MIN, BLOCKED_PER_CPU = 8, 4
 """The first allowance. A worker with a fraction of a CPU counts as that fraction."""
 BLOCKED_CLASSES_MAX: Final = 4
 """If so many classes of a client have blocked leases, its other classes are held too."""
 STEP_PAUSE_MS: Final = Backoff(100.0, 4_000.0)
+POLLED_PAUSE_MS: Final = 200.0
 STALL_MS: Final = 1_000.0
 YOUNG_MS: Final = 500.0
 """The waking of a younger lease is no progress: a task may make some calls on its way to a barrier."""
@@ -53,7 +55,7 @@ class Crowd:
 
     __slots__ = (
         "workers", "_allowance", "_awaited", "_base", "_blocked", "_cpus", "_held_ms", "_pause_ms", "_quiet_ms",
-        "_step_ms", "_woken_since_ms",
+        "_step_ms", "_woken_since_ms", "_has_ended", "_ended_ms",
     )  # fmt: skip
 
     def __init__(self, cpu_units: int) -> None:
@@ -69,8 +71,11 @@ class Crowd:
         """When the oldest lease was granted that has woken since the last `advance`."""
         self._held_ms = self._quiet_ms = self._step_ms = -math.inf
         self._pause_ms = 0.0
+        self._has_ended, self._ended_ms = True, -math.inf
+        """Whether a task that had blocked has ended since the last `advance`, and when one last did."""
 
-    def on_blocked(self, lease: Lease, demand: DemandClass, awaited: Awaited) -> None:
+    def on_blocked(self, lease: Lease, demand: DemandClass, awaited: Awaited, after_task: bool = True) -> None:
+        self._has_ended |= after_task
         self._awaited = awaited
         self._count(lease, demand, 1)
 
@@ -103,6 +108,10 @@ class Crowd:
         """Raises the allowance if that is due. Call it regularly while a class is held."""
         if self._woken_since_ms <= now_ms - YOUNG_MS or now_ms > self._held_ms + CALM_MS:
             self._quiet_ms = now_ms
+        if self._has_ended or now_ms > self._held_ms + CALM_MS:
+            self._has_ended, self._ended_ms = False, now_ms
+        if self._awaited == AWAITS_CALL and now_ms - self._ended_ms >= STALL_MS:
+            self._step_ms = min(self._step_ms, now_ms + POLLED_PAUSE_MS)
         self._woken_since_ms, self._held_ms = math.inf, now_ms
         quiet_ms = now_ms - self._quiet_ms
         is_worked_on = self._awaited == AWAITS_RUNNING or (tasks_run and self._awaited == AWAITS_ANYTHING)

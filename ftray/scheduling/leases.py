@@ -319,14 +319,14 @@ class LeaseScheduler:
         lease = self._leases.get(lease_id)
         return max(lease.shape.priority, lease.demand.shape.priority) if lease and lease.demand else 0.0
 
-    def block(self, lease_id: int, awaited: Awaited = AWAITS_ANYTHING) -> None:
+    def block(self, lease_id: int, awaited: Awaited = AWAITS_ANYTHING, after_task: bool = True) -> None:
         """Lends the CPU of a worker blocked in `get`. Idempotent, and ignores an unknown lease."""
         lease = self._leases.get(lease_id)
         if lease is not None and not lease.blocked:
             self._node.release(lease.shape.cpu)
             self._set_blocked(lease, True)
             if lease.demand is not None and lease.shape.cpu:
-                self._crowd.on_blocked(lease, lease.demand, awaited)
+                self._crowd.on_blocked(lease, lease.demand, awaited, after_task)
 
     def unblock(self, lease_id: int, timed_out: bool = False) -> None:
         """Undoes `block`, whether or not the CPU is free."""

@@ -54,6 +54,8 @@ class WorkerBlocked(Message, tag=23):
     """The sending worker is blocked in `get`: lend its CPU."""
 
     awaited: Awaited = AWAITS_ANYTHING
+    after_task: bool = True
+    """An earlier task that blocked in this worker has ended since the last such message."""
 
 
 class WorkerUnblocked(Message, tag=24):

@@ -28,11 +28,11 @@ def cpu_releases(gate: Path | None = None) -> Iterator[list[int]]:
     release = execution.cpu.release
     times: list[int] = []
 
-    def counted() -> None:
+    def counted(*awaited: Any) -> None:
         times.append(1)
         if gate is not None:
             gate.touch()
-        release()
+        release(*awaited)
 
     execution.cpu.release = counted
     try:

@@ -407,3 +407,12 @@ def test_annotated_steps_get_their_resources(optimize: bool) -> None:
         assert (blocks + 1)[:1].sum().compute(**run) == 1.5  # fused with steps that have no annotation
     with dask.annotate(ray_remote_args={"widgets": 1}), pytest.raises(TypeError, match="unknown option 'widgets'"):
         dask.delayed(inc)(1).compute(**run)
+
+
+def test_a_generator_is_one_result() -> None:
+    def batches(items: Any) -> Iterator[list[int]]:
+        yield list(items)
+
+    bag = dask.bag.from_sequence(range(6), npartitions=2).map_partitions(batches)
+    assert bag.compute(scheduler=ftray_dask_get) == [[0, 1, 2], [3, 4, 5]]
+    assert dask.delayed(list)(dask.delayed(batches)("ab")).compute(scheduler=ftray_dask_get) == [["a", "b"]]

@@ -33,6 +33,8 @@ for i in range(3_000):
     ftray.put([i])
     if i % 50 == 0:
         assert ftray.get(nothing.remote()) is None
+gc.disable()  # Where the earlier collections fell depends on how much each call allocates.
+Cycle()
 gc.collect()
 assert outcomes["inside"] > 0 and outcomes["outside"] > 0, outcomes
 print("done")

@@ -116,6 +116,28 @@ def test_tasks_that_wait_for_one_behind_them_are_hardly_delayed(cluster):
 
 @pytest.mark.heavy
 @simulated(cpus=2)
+def test_tasks_that_poll_an_actor_for_each_other_all_start_soon(cluster):
+    @ftray.remote(num_cpus=0, max_concurrency=24)
+    class Meeting:
+        def __init__(self):
+            self.arrived = set()
+
+        def poll(self, number):
+            self.arrived.add(number)
+            time.sleep(0.3)
+            return len(self.arrived) == 24
+
+    @ftray.remote
+    def attend(meeting, number):
+        while not ftray.get(meeting.poll.remote(number)):
+            pass
+
+    meeting = Meeting.remote()
+    assert seconds_for(lambda: [attend.remote(meeting, number) for number in range(24)]) < 10
+
+
+@pytest.mark.heavy
+@simulated(cpus=2)
 def test_recursion_goes_down_instead_of_across(cluster):
     @ftray.remote
     def tree(depth):

@@ -160,6 +160,37 @@ def test_a_reader_that_waits_for_all_producers_gets_them(cluster):
 
 
 @small_store
+def test_an_actor_that_gathers_batches_delays_only_the_first(cluster):
+    @ftray.remote(num_cpus=0, max_concurrency=COUNT)
+    class Batcher:
+        calls = 0
+
+        def add(self, block):
+            self.calls += 1
+            full = -(-self.calls // COUNT) * COUNT
+            wait_until(lambda: self.calls >= full, "the batch is full", 600)
+
+    batcher = Batcher.remote()
+    get([batcher.add.remote(ref) for ref in loads()])
+    started = time.monotonic()
+    get([batcher.add.remote(ref) for ref in loads()])
+    assert time.monotonic() - started < 2
+
+
+@pytest.mark.parametrize("sizes", [[BLOCK, *[10] * 7] * COUNT, [10] * 200 + [BLOCK] * COUNT], ids=["filter", "late"])
+@small_store
+def test_small_results_do_not_hide_the_large_ones_of_a_function(cluster, sizes):
+    @ftray.remote
+    def make(size):
+        time.sleep(size / BLOCK / 1000)
+        return bytes(size)
+
+    reader = Reader.remote()
+    get([reader.first.remote(make.remote(size), 0.05 * size / BLOCK) for size in sizes])
+    assert spilled(cluster) == 0
+
+
+@small_store
 def test_throttled_tasks_say_why_are_passed_and_can_be_cancelled(cluster, tmp_path):
     @ftray.remote(num_cpus=0)
     class Stuck:

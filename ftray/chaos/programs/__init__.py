@@ -11,7 +11,7 @@
 
 from __future__ import annotations
 
-from ftray.chaos.programs.drawing import draw_program, transfers_stream, with_concurrency_groups
+from ftray.chaos.programs.drawing import draw_program, transfers_stream, with_concurrency_groups, with_hungry_tasks
 from ftray.chaos.programs.oracle import expected_values
 from ftray.chaos.programs.probe import Probe, Reporter, run_program
 from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
@@ -21,7 +21,8 @@ from ftray.chaos.programs.steps import Program, Shape
 from ftray.chaos.programs.verdict import judge, judge_resumed
 
 __all__ = [
-    "Program", "Shape", "draw_program", "transfers_stream", "with_concurrency_groups", "render", "expected_values",
+    "Program", "Shape", "draw_program", "transfers_stream", "with_concurrency_groups", "with_hungry_tasks",
+    "render", "expected_values",
     "Probe", "Reporter", "run_program",
     "FaultSummary", "Outcome", "Run", "Violation", "judge", "judge_resumed", "shrink",
 ]  # fmt: skip

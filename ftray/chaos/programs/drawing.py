@@ -58,6 +58,16 @@ def with_concurrency_groups(rng: Random, program: Program) -> Program:
     return Program(program.shape, tuple(steps))
 
 
+def with_hungry_tasks(rng: Random, program: Program) -> Program:
+    """Lets some tasks take much of their node's memory, for long enough to be measured."""
+    steps = list(program.steps)
+    for position, step in enumerate(steps):
+        if isinstance(step, s.Call) and not (step.actor or step.timeout_ms) and step.kind != "straggler":
+            if step.count != s.ENDLESS and (percent := rng.choice((0, 0, 30, 60, 110))):
+                steps[position] = replace(step, heap_percent=percent, sleep_ms=max(step.sleep_ms, 30))
+    return Program(program.shape, tuple(steps))
+
+
 class _DurableDrawer(Drawer):
     def __init__(self, rng: Random, shape: Shape, cycles: bool) -> None:
         super().__init__(rng, shape)

@@ -159,6 +159,8 @@ class Call(_Step, frozen=True):
     checkpoint: bool = False
     memory: int = 0
     priority: int = 0
+    heap_percent: int = 0
+    """In the simulator, its worker grows by this share of the machine's memory while it sleeps."""
     source: str = ""
     """For `recall`. That variable may have been dropped."""
     concurrency_group: Literal["", "one", "two"] = ""

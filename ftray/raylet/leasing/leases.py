@@ -235,7 +235,7 @@ class Leases:
         if not client.lease_id:
             return
         if isinstance(message, m.WorkerBlocked):
-            self.scheduler.block(client.lease_id, message.awaited)
+            self.scheduler.block(client.lease_id, message.awaited, message.after_task)
         elif client.lease_id not in self._suspended.lent:
             self.scheduler.unblock(client.lease_id, message.timed_out)
         self.pool.block(client.worker_id, isinstance(message, m.WorkerBlocked))

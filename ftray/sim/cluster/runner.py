@@ -24,6 +24,7 @@ from ftray import system
 from ftray.api import joining
 from ftray.chaos.faults import Fault
 from ftray.chaos.programs import Probe, Run, Shape, Violation, judge, judge_resumed, run_program
+from ftray.chaos.programs.steps import Call
 from ftray.config import Config
 from ftray.sim.cluster import invariants
 from ftray.sim.cluster.injector import Injector
@@ -31,7 +32,7 @@ from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated
 from ftray.sim.cluster.nodes import TOKEN, Host, SimCluster
 from ftray.sim.cluster.scenario import Layout, Scenario
 from ftray.sim.engine import LogHandler, Simulation
-from ftray.sim.kernel.processes import Machine, Process
+from ftray.sim.kernel.processes import MEMORY_BYTES, Machine, Process
 from ftray.sim.kernel.scheduler import KernelThread, running
 from ftray.sim.search import CRASH, LIVENESS, SAFETY
 from ftray.worker.execution.printing import MARKER
@@ -290,6 +291,7 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
     program = scenario.program
     world = World(scenario.seed, scenario.layout, program.shape, scenario.faults, log_level)
     started: set[int] = set()
+    hungry = {step.id: step for step in program.steps if isinstance(step, Call) and step.heap_percent}
 
     def on_pause(step: int) -> None:
         world.sim.note(f"the driver reaches pause {step}")
@@ -300,6 +302,9 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
     def on_run(run: Run) -> None:
         process = running.thread.process
         world.sim.note(f"{process} starts step {run.step}, attempt {run.attempt}")
+        if (call := hungry.get(run.step)) is not None:
+            process.heap_bytes = MEMORY_BYTES * call.heap_percent // 100
+            world.sim.later(call.sleep_ms, partial(setattr, process, "heap_bytes", 0))
         if run.step in started:
             world.injector.on_event("rerun", where=process)
         else:

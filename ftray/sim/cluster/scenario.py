@@ -17,7 +17,14 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from ftray.chaos.faults import Fault, FaultKind, Milliseconds
-from ftray.chaos.programs import Program, Shape, draw_program, transfers_stream, with_concurrency_groups
+from ftray.chaos.programs import (
+    Program,
+    Shape,
+    draw_program,
+    transfers_stream,
+    with_concurrency_groups,
+    with_hungry_tasks,
+)
 from ftray.chaos.programs.steps import Actor, Call
 from ftray.sim.cluster import fault_drawing
 from ftray.sim.cluster.fault_drawing import AFTER_DRAIN_MS, GROUPS
@@ -36,7 +43,7 @@ MEMORY_PERIOD_MS = 5
 SWARM_SHARE = 0.85
 VARIATION_SHARES = {
     "settings": 0.6, "kinds": 0.5, "messages": 0.45, "holds": 0.35, "memory": 0.08, "permanent": 0.3, "driver": 0.12,
-    "concurrency": 0.5, "cycles": 0.3,
+    "concurrency": 0.5, "cycles": 0.3, "hungry": 0.12,
 }  # fmt: skip
 """So many swarm seeds have each variation."""
 
@@ -112,6 +119,8 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
     program = draw_program(random.Random(f"{seed}/program"), shape, transfers, cycles="cycles" in varied)
     if concurrency := varied.get("concurrency"):
         program = with_concurrency_groups(concurrency, program)
+    if hungry := varied.get("hungry"):
+        program = with_hungry_tasks(hungry, program)
     layout = replace(layout, settings=without_deadlocks(layout.settings, program))
     weights = fault_drawing.usual_weights(choices.groups)
     if kinds := varied.get("kinds"):
@@ -131,7 +140,7 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         layout = replace(layout, pause_ms=AFTER_DRAIN_MS + 1.0)
     if holds := varied.get("holds"):
         faults = fault_drawing.add_holds(holds, faults, choices.groups)
-    if any(fault.kind == FaultKind.MEMORY_FULL for fault in faults):
+    if hungry or any(fault.kind == FaultKind.MEMORY_FULL for fault in faults):
         layout = replace(layout, settings={**layout.settings, "memory_monitor_period_ms": MEMORY_PERIOD_MS})
     if permanent := varied.get("permanent"):
         faults = fault_drawing.make_permanent(permanent, faults)

@@ -130,7 +130,7 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
         "set_process_name": lambda name: setattr(_process(), "name", name),
         "process_name": lambda pid: each.name if (each := _process().machine.processes.get(pid)) else "",
         "read_kernel_file": _read_kernel_file,
-        "machine_memory": lambda: (MEMORY_BYTES * _process().machine.is_memory_full(), MEMORY_BYTES),
+        "machine_memory": _machine_memory,
         "pthread_kill": lambda ident, signum: _process().send_signal(signum),
         "pthread_sigmask": _sigmask,
         "set_wakeup_fd": _set_wakeup_fd,
@@ -231,6 +231,13 @@ def _find(pid: int) -> Process:
     if found is None:
         raise os_error(errno.ESRCH)
     return found
+
+
+def _machine_memory() -> tuple[int, int]:
+    """Only a fault fills it, so that the oracle knows when a kill is allowed."""
+    machine = _process().machine
+    heaps = min(sum(each.heap_bytes for each in machine.alive()), MEMORY_BYTES * 3 // 4)
+    return MEMORY_BYTES if machine.is_memory_full() else heaps, MEMORY_BYTES
 
 
 def _read_kernel_file(path: str) -> str | None:

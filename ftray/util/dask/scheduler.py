@@ -17,7 +17,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Mapping
-from types import TracebackType
+from types import GeneratorType, TracebackType
 from typing import Any
 
 import dask
@@ -105,7 +105,9 @@ def ftray_dask_get_sync(dsk: Any, keys: Any, **options: Any) -> Any:
 def run_node(key: Any, run: Any, needs: tuple[Any, ...], /, *values: Any) -> Any:
     """In the worker: computes a node from the values of its dependencies."""
     try:
-        return resolved(run)(dict(zip(needs, values)))
+        value = resolved(run)(dict(zip(needs, values)))
+        # A generator cannot be pickled, and ftray would take its items for the task's results.
+        return iter(list(value)) if isinstance(value, GeneratorType) else value
     except Exception as error:
         error.add_note(_note(key))
         raise

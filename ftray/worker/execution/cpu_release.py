@@ -67,6 +67,7 @@ class CpuRelease:
         self._events = events
         self._raylet = raylet
         self._peers = peers
+        self._blocked_task = b""
         self.blocked_threads = 0
         self._probes: dict[int, _Probe] = {}
         """By the number of an unanswered ping."""
@@ -97,7 +98,8 @@ class CpuRelease:
         with runtime.lock:
             self.blocked_threads += 1
             if self.blocked_threads == 1:
-                self._raylet.send(WorkerBlocked(awaited))
+                former, self._blocked_task = self._blocked_task, runtime.context().task_id
+                self._raylet.send(WorkerBlocked(awaited, former not in (b"", self._blocked_task)))
                 if self._state.actor is None:
                     self._return_tasks()
                     runtime.reactor.watch(self._receiver.reactor.events_fileno(), self._return_tasks)

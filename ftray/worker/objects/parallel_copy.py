@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import os
 import sys
-import threading
 from collections import deque
 from contextlib import suppress
+
+from ftray import system
 
 PART_BYTES = 4 << 20
 THREADS_MAX = 4
@@ -32,7 +33,7 @@ def copy_in_parallel(target: memoryview, position: int, data: bytes | memoryview
                 start = starts.popleft()
                 place[start : start + PART_BYTES] = source[start : start + PART_BYTES]
 
-    threads = [threading.Thread(target=copy_parts, name="ftray-copy", daemon=True) for _ in range(helpers)]
+    threads = [system.Thread(target=copy_parts, name="ftray-copy", daemon=True) for _ in range(helpers)]
     try:
         with suppress(RuntimeError):  # No thread can be started.
             for thread in threads:
@@ -45,7 +46,7 @@ def copy_in_parallel(target: memoryview, position: int, data: bytes | memoryview
         raise
 
 
-def _join(threads: list[threading.Thread]) -> None:
+def _join(threads: list[system.Thread]) -> None:
     for thread in threads:
         if thread.ident is not None:
             thread.join()

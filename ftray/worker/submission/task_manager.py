@@ -60,7 +60,7 @@ class TaskManager:
         self.history = history
         self.log = log
         self.checkpoints: CheckpointedTasks | None = None
-        self.table = dispatcher.tasks
+        self.table, self._recall_queued = dispatcher.tasks, dispatcher.recall_queued
         self._pressure, self._counted, self._dispatch = dispatcher.pressure, dispatcher.pressure.counted, dispatch
         self.backups = Backups(dispatcher, self.yields)
         self._held: HeldResults[TaskRecord, Callable[[], None]] = HeldResults(self._finish_held)
@@ -206,6 +206,8 @@ class TaskManager:
         """Records a task's returns, takes over the references in them, and releases its arguments."""
         stored = [value for value in message.returns if value.kind == kinds.IN_STORE]
         node_id = stored[0].node_id if stored else b""
+        if stored and not task.function.output_bytes and task.actor is None:
+            self._recall_queued(task.cls)  # Order and backpressure do not reach them at the workers.
         self._pressure.on_returned(task, sum([value.size for value in stored]), node_id, message.store_bytes)
         if self.checkpoints is not None and self.checkpoints.holds_back(task, message, payload):
             return

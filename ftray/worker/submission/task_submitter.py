@@ -413,6 +413,8 @@ class TaskSubmitter:
     def describe_queue(self, cls: ClassQueue) -> str:
         why = self.infeasible_classes.get(cls.class_id)
         needs = ", ".join(f"{amount:g} {name}" for name, amount in cls.resources.items()) or "nothing"
+        if cls.heap_bytes:
+            needs += f" with {cls.heap_bytes >> 20:,} MiB of free memory, as measured"
         return f"queued for a lease of {needs}" + (f" ({why})" if why else "")
 
     def leave(self) -> None:

@@ -58,6 +58,7 @@ NOT_SIMULATED = {
 ALLOWED = {
     "checkpoints/storage.py": {"os.path.expanduser"},  # of the user's argument
     "checkpoints/fingerprint.py": {"threading.Lock", "threading.RLock", "threading.local"},  # types in users' values
+    "worker/objects/parallel_copy.py": {"os.sched_getaffinity"},  # it changes no outcome
     "api/init_types.py": {"os.path.abspath"},  # for a real node process
     "api/job_config.py": {"os.path.abspath"},  # for the real import path
     "worker/actor_host/durable/loops.py": {"selectors.EpollSelector"},  # as asyncio's own
