@@ -62,8 +62,8 @@ def with_hungry_tasks(rng: Random, program: Program) -> Program:
     """Lets some tasks take much of their node's memory, for long enough to be measured."""
     steps = list(program.steps)
     for position, step in enumerate(steps):
-        if isinstance(step, s.Call) and not (step.actor or step.timeout_ms) and step.kind != "straggler":
-            if step.count != s.ENDLESS and (percent := rng.choice((0, 0, 30, 60, 110))):
+        if isinstance(step, s.Call) and step.kind in ("task", "nested", "caller"):
+            if not (step.actor or step.timeout_ms) and (percent := rng.choice((0, 0, 30, 60, 110))):
                 steps[position] = replace(step, heap_percent=percent, sleep_ms=max(step.sleep_ms, 30))
     return Program(program.shape, tuple(steps))
 

@@ -398,9 +398,9 @@ class Drawer:
         size, count = self._shape.store_bytes // 4, self._rng.randint(5, 9)
         if self._shape.store_bytes > SMALL_STORE_BYTES or not self._afford(count * size):
             return
+        actor = self._some_actor() if self._chance(0.6) else None  # first: a new one may drop references
         model = replace(self._draft("task", []), sizes=(size,))
         made = [self._submit(replace(model, id=self._next_id), [])[0] for _ in range(count)]
-        actor = self._some_actor() if self._chance(0.6) else None
         for ref in made if self._chance(0.7) else reversed(made):
             self._submit(replace(self._draft("task", [ref], actor), sleep_ms=30), [ref])
             self._forget(ref)
