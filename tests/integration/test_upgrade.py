@@ -42,6 +42,10 @@ class Counter:
 def grow(data):
     return data + bytes(200_000)
 
+@ftray.remote(num_cpus=0, num_returns=8)
+def cut():
+    return [bytes([i]) * 30_000 for i in range(8)]
+
 def on(node, remote, **options):
     return remote.options(resources={node: 1}, **options)
 
@@ -56,6 +60,8 @@ while True:
     for node, other in (("old", "new"), ("new", "old")):
         assert ftray.get(ftray.get_actor(name + node).add.remote()) == rounds
         assert len(ftray.get(on(other, grow).remote(on(node, grow).remote(b"")))) == 400_000
+        pieces = on(node, cut).remote()
+        assert ftray.get(on(other, grow).remote(pieces[3]))[:30_000] == ftray.get(pieces[3]) == b"\\3" * 30_000
     assert ftray.get(on(("old", "new")[rounds % 2], Counter).remote().add.remote()) == 1
     group = placement_group([{"old": 1}, {"new": 1}])
     assert group.wait(30)
