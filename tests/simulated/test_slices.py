@@ -133,7 +133,7 @@ def test_borrowers_actors_and_coroutines_read_slices(cluster):
 
 @simulated(nodes=0)
 def test_a_task_runs_where_most_of_its_slices_are(cluster):
-    @ftray.remote(num_returns=COUNT)
+    @ftray.remote(num_returns=COUNT, num_cpus=0)  # Their leases would make the nodes look busy.
     def skewed(large):
         return [bytes(1_200_000 if index == large else 200_000) for index in range(COUNT)]
 

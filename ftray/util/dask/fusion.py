@@ -1,6 +1,6 @@
 """Joins the tasks of a Dask collection that would only pass large values to each other through the store.
 
-Role: pure, but for `Fused.run`. Dask's own workers keep such values in memory, so its optimizer leaves many of them.
+Role: rewrites Dask's graphs. Dask's own workers keep such values in memory, so its optimizer leaves many of them.
 Only keys of collections, `(layer, *partition)`, are joined: the tasks of `dask.delayed` stay as the user wrote them.
 
 Rules

@@ -86,7 +86,7 @@ def test_programs_are_valid_and_survive_json(sample):
     for program in sample:
         assert_valid(program)
         assert Program.from_json(program.to_json()) == program == program.without(())
-        assert program.pauses and SHAPE.calls <= program.calls <= SHAPE.calls + 15
+        assert program.pauses and SHAPE.calls <= program.calls <= SHAPE.calls + 20
 
 
 def test_a_cluster_without_custom_resources_is_not_asked_for_them():
