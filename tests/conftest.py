@@ -22,6 +22,8 @@ hypothesis_profiles.load()
 signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ["FTRAY_INCLUDE_DASHBOARD"] = "0"  # Tests of the dashboard ask for one.
 
+GC_THRESHOLDS = gc.get_threshold()
+
 
 def pytest_configure(config: pytest.Config) -> None:
     side_by_side.register(config)
@@ -29,8 +31,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:
-    """A third of the time of collecting would go into looking for garbage among what stays."""
-    gc.disable()
+    """A third of the time of collecting would go into looking for garbage among what stays. Not `gc.disable`: Dask
+    would take that state at its import, and restore it after each slicing of an array."""
+    gc.set_threshold(0)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -38,7 +41,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     Without this, simulations take several times as long in a run of all tests as alone."""
     gc.collect()
     gc.freeze()
-    gc.enable()
+    gc.set_threshold(*GC_THRESHOLDS)
 
 
 @pytest.fixture(scope="module", autouse=True)
