@@ -38,7 +38,7 @@ def run_loop(cluster, size):
         state = step.remote(state, ftray.put(bytes(200_000)), size)
         ftray.wait([state], fetch_local=False)
     assert len(get_core().runtime.entries) < 13
-    time.sleep(1)
+    wait_until(lambda: not any(kept.waiters for kept in get_core().objects.copies.kept.values()))
     cluster.kill_node(node)
     add_place(cluster)
     return ftray.get(state, timeout=LIMIT_S)[0]
