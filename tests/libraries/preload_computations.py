@@ -102,6 +102,8 @@ def with_sklearn(seed: int) -> list[Any]:
 def with_torch(seed: int) -> list[Any]:
     import torch
 
+    # In any new process, a first `tanh` on several threads may use a less precise kernel: pytorch/pytorch#188792.
+    torch.tanh(torch.zeros(1))
     generator = torch.Generator().manual_seed(seed)  # Threads share the default one.
     inputs, targets = torch.randn(2, 512, 128, generator=generator)
     model = torch.nn.Sequential(torch.nn.Linear(128, 128), torch.nn.Tanh(), torch.nn.Linear(128, 128))
