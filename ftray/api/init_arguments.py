@@ -25,6 +25,7 @@ def check_environment(runtime_env: Mapping[str, Any]) -> Mapping[str, Any]:
 def check_new_node(new_node: Mapping[str, Any]) -> None:
     """Raises TypeError or ValueError for invalid resources or labels."""
     from ftray.scheduling.resources import parse_resources
+    from ftray.wire.domains import check_labels
 
     parse_resources(new_node["num_cpus"], new_node["num_gpus"], new_node["memory"], new_node["resources"])
     store = new_node["object_store_memory"]
@@ -40,6 +41,7 @@ def check_new_node(new_node: Mapping[str, Any]) -> None:
         raise TypeError(f"labels are strings by strings, like {{'zone': 'b'}}, not {labels!r}")
     if not all(is_text(text) for label in labels.items() for text in label):
         raise ValueError(f"labels must be valid UTF-8 text, not {labels!r}")
+    check_labels(labels)
 
 
 def node_spec(new_node: Mapping[str, Any], system_config: Mapping[str, Any] | None) -> dict[str, Any]:

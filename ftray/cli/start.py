@@ -23,6 +23,7 @@ from ftray.session.addresses import sessions_at
 from ftray.session.folders import default_root
 from ftray.session.launcher import NodeProcess
 from ftray.session.own_address import ANYWHERE, address_for_peers, interface_addresses
+from ftray.wire.domains import check_labels, market_warning
 from ftray.wire.endpoints import normal_host, split_address, split_advertised, tcp_endpoint
 from ftray.wire.resolver import NAMES
 from ftray.wire.text import visible
@@ -176,11 +177,21 @@ def _spec(options: dict[str, Any]) -> dict[str, Any]:
         "num_gpus": options["num_gpus"],
         "memory": options["memory"],
         "resources": options["resources"] or {},
-        "labels": options["labels"] or {},
+        "labels": _labels(options["labels"] or {}),
         "object_store_bytes": options["object_store_memory"],
         "session_root": options["session_root"] or default_root(),
         "lifeline": bool(options["block"]),
     }
+
+
+def _labels(labels: dict[str, str]) -> dict[str, str]:
+    try:
+        check_labels(labels)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--labels") from None
+    if warning := market_warning(labels):
+        warn(warning)
+    return labels
 
 
 def _dashboard_spec(options: dict[str, Any]) -> dict[str, Any]:

@@ -47,6 +47,25 @@ def end_of(labels: Mapping[str, str]) -> float:
     return float(text) if text and re.fullmatch(r"[0-9]{1,12}(\.[0-9]*)?", text) else 0.0
 
 
+def check_labels(labels: Mapping[str, str]) -> None:
+    """Raises ValueError for an end that is no time, which would otherwise have no effect."""
+    if labels.get(ENDS_LABEL, "").strip() and not end_of(labels):
+        raise ValueError(
+            f"the label {ENDS_LABEL} is {labels[ENDS_LABEL]!r}, which is no time in seconds since the epoch: write it "
+            "as `date +%s` does, or leave it out"
+        )
+
+
+def market_warning(labels: Mapping[str, str]) -> str:
+    """For an unknown market type. It is allowed, since programs may select nodes by it."""
+    if not labels.get(MARKET_LABEL) or market_of(labels):
+        return ""
+    return (
+        f"the label {MARKET_LABEL} is {labels[MARKET_LABEL]!r}, so this node counts as neither spot nor stable: write "
+        f"{SPOT!r} or {ON_DEMAND!r}"
+    )
+
+
 def domain_of(endpoint: str, labels: Mapping[str, str], resources: Mapping[str, float]) -> Domain:
     """From the fields of a node's record."""
     market, is_head = market_of(labels), HEAD_RESOURCE in resources

@@ -119,6 +119,8 @@ def test_version() -> None:
         (["start", "--head", "--resources", '{"a": "b"}'], "not a number"),
         (["start", "--head", "--resources", '{"a": true}'], "not a number"),
         (["start", "--head", "--labels", '{"a": 1}'], "not a string"),
+        (["start", "--head", "--labels", '{"ftray.io/ends-at": "2026-12-31T10:00"}'], "no time in seconds"),
+        (["start", "--head", "--labels", '{"ftray.io/ends-at": "1798711200000"}'], "no time in seconds"),
         (["start", "--head", "--object-store-memory", "5XB"], "not a size"),
         (["start", "--head", "--object-store-memory", "0"], "positive"),
         (["logs", "-f"], "--follow"),
