@@ -33,6 +33,7 @@ per task; round-robin over those with capacity is as even).
 from __future__ import annotations
 
 import itertools
+import math
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -59,6 +60,8 @@ WIDENED_FROM = 256
 RECLAIMED_EARLY_MAX = 4096
 LONG_US = 1e6
 """Only longer tasks are kept from a node that will end before them."""
+RUN_STEP = 1.1
+"""Run times are rounded up to its powers, so that similar ones share a variant."""
 FAILED_ON_MAX = 3
 """A retry stays away from the nodes of its latest failures."""
 
@@ -76,7 +79,7 @@ class Lease:
     __slots__ = (
         "blocked", "closing", "cls", "done_count", "kill_pending", "ending", "endpoint", "idle_ticks", "has_free_slot",
         "inflight", "lease_id", "link", "load_us", "node_id", "node_lost", "only", "pid", "seen_count", "slow_ticks",
-        "solo", "started_ms", "worker_id", "amounts", "ends_ms",
+        "solo", "started_ms", "worker_id", "amounts", "ends_ms", "is_last_resort",
     )  # fmt: skip
 
     def __init__(
@@ -115,6 +118,8 @@ class Lease:
         """What it holds now, if other classes may share it: its node can shrink it."""
         self.ends_ms: float | None = None
         """When its node will be taken away, if that is known."""
+        self.is_last_resort = False
+        """It was granted although its node ends too early for its class."""
 
 
 class ClassQueue(TaskQueue):
@@ -123,7 +128,7 @@ class ClassQueue(TaskQueue):
     __slots__ = (
         "__weakref__", "base", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
         "group_removed", "heap_bytes", "leases", "name", "paused", "prefer", "priority", "resources", "retriable",
-        "room", "sent_want", "siblings", "speculative", "spread", "want", "want_extra", "want_max", "where",
+        "room", "run_ms", "sent_want", "siblings", "speculative", "spread", "want", "want_extra", "want_max", "where",
         "workers_max",
     )  # fmt: skip
 
@@ -140,6 +145,8 @@ class ClassQueue(TaskQueue):
         """The node that holds most of the arguments of its tasks, if that is another one."""
         self.heap_bytes = 0
         """For a variant: the memory that each of its tasks is expected to need."""
+        self.run_ms = 0
+        """For a variant: the time that each of its tasks is expected to need."""
         self.priority = 0.0
         """That of its next task, as last reported."""
         self.spread = False
@@ -182,6 +189,11 @@ class ClassQueue(TaskQueue):
 
     def has(self, task: TaskRecord) -> bool:
         return task.state is QUEUED and task.cls is self
+
+    @property
+    def next_name(self) -> str:
+        """The function of its next task. `name` is that of its first, which may have ended long ago."""
+        return self.queue[0].function.name if self.queue else self.name
 
     @property
     def family(self) -> ClassQueue:
@@ -305,14 +317,24 @@ class TaskDispatcher:
         made.failed_on, made.full_nodes = nodes, full_nodes
         return made
 
-    def elsewhere_if_late(self, lease: Lease, task: TaskRecord, now_ms: float) -> ClassQueue:
-        """The task's class, or a variant that prefers other nodes if the lease's would end before the task."""
+    def move_if_late(self, lease: Lease, task: TaskRecord, now_ms: float) -> bool:
+        """Takes back a pushed task that would outlast its node, and queues it in a variant that states its run time."""
         cls: ClassQueue = task.cls
-        mean_us = task.function.mean_us
-        if lease.ends_ms is None or mean_us < LONG_US or now_ms + mean_us / 1000.0 <= lease.ends_ms:
-            return cls
-        is_last_resort = lease.node_id in cls.failed_on or len(cls.failed_on) >= FAILED_ON_MAX
-        return cls if is_last_resort or task.original else self.after_failure(cls, lease.node_id, cls.full_nodes)
+        run_ms = task.function.mean_us / 1000.0
+        if lease.ends_ms is None or run_ms * 1000.0 < LONG_US or now_ms + run_ms <= lease.ends_ms:
+            return False
+        if task.original or task.cancelled or not self.has_variants(cls) or task.task_id not in lease.inflight:
+            return False
+        if lease.cls.run_ms >= run_ms:
+            self.close(lease)  # The variant's next task is placed anew.
+            if lease.is_last_resort:
+                return False
+        self.take_back(lease, task)
+        rounded_ms = int(RUN_STEP ** math.ceil(math.log(run_ms, RUN_STEP))) + 1
+        task.cls = made = self._variant(cls, "run", rounded_ms, cls.failed_on, cls.full_nodes)
+        made.run_ms, made.failed_on, made.full_nodes = rounded_ms, cls.failed_on, cls.full_nodes
+        self.enqueue(task)
+        return True
 
     def pause(self, family: ClassQueue, for_all: Iterable[bytes], for_retries: Iterable[bytes]) -> None:
         """Sets the nodes that a class and its variants stay away from."""

@@ -38,6 +38,7 @@ from typing import Any, NamedTuple
 from ftray.ids import plain_resource
 from ftray.scheduling.memory import HeapRoom
 from ftray.scheduling.resources import CPU, GPU, UNITS_PER_ONE, ResourceSet
+from ftray.wire.domains import end_of
 from ftray.wire.placement import Where, is_driver_node, labels_of
 
 HALF = 2
@@ -55,7 +56,8 @@ _NOTHING: dict[str, Any] = {}
 
 class _Node:
     __slots__ = (
-        "free", "guessed", "heap", "labels", "last_turn", "promised", "recorded", "silent", "store_used", "total",
+        "ends_s", "free", "guessed", "heap", "labels", "last_turn", "promised", "recorded", "silent", "store_used",
+        "total",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -64,6 +66,7 @@ class _Node:
         self.total: Mapping[str, int] = _NOTHING
         self.free: Mapping[str, int] = _NOTHING
         self.labels: Mapping[str, str] = _NOTHING
+        self.ends_s = 0.0
         self.promised: dict[str, int] = _NOTHING
         """Requested and not yet granted. Replaced, never changed."""
         self.store_used = 0.0
@@ -154,7 +157,7 @@ class ClusterView:
     def label(self, node_id: bytes, labels: Mapping[str, str]) -> None:
         node = self._node(node_id)
         if labels and node.labels != labels:
-            node.labels = labels
+            node.labels, node.ends_s = labels, end_of(labels)
             self._feasible.clear()
             if is_driver_node(labels):
                 self._driver_nodes.add(node_id)
@@ -198,6 +201,10 @@ class ClusterView:
         if len(budgets) == len(able) and (most := max(budgets.values(), default=0)) < heap_bytes:
             heap_bytes = most * 3 // 4
         return tuple(x for x, budget in budgets.items() if budget < heap_bytes)
+
+    def ending_before(self, wall_s: float) -> list[bytes]:
+        """The nodes whose machines are known to be taken away before that time."""
+        return [node_id for node_id, node in self._nodes.items() if 0 < node.ends_s < wall_s]
 
     def had_turn(self, node_id: bytes) -> None:
         """A `SPREAD` lease on the node has ended."""

@@ -6,7 +6,9 @@ grants and ended leases.
 
 Rules: a satisfied demand costs nothing until it changes. Levels are resent after a node's link breaks. The local
 scheduler counts the local leases. A client that has waited `STARVED_MS` without any lease on the other nodes may use
-avoided ones, and those with too little memory for its tasks' measured size.
+avoided ones, and those with too little memory for its tasks' measured size. A demand with a run time first waits
+`ENDING_WAIT_MS` for nodes that last long enough, since idle leases may fill them; then it uses the others while these
+are full.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from ftray.wire.placement import Where
 Key = tuple[bytes, int]
 """A client and its scheduling class."""
 STARVED_MS = 5_000.0
+ENDING_WAIT_MS = 500.0
 UNFIT_MAX = 2
 """An environment that has failed on more nodes, and works on none, is broken itself."""
 
@@ -44,6 +47,9 @@ class _Demand(Struct, eq=False):
     turns: dict[bytes, int] | None
     """If its leases are to go round the nodes: how many each has had and given back since nothing was wanted."""
     heap_bytes: int = 0
+    run_ms: int = 0
+    waited_ms: float = 0.0
+    """With a run time: since it was last met."""
     want: int = 0
     priority: float = 0.0
     is_resent: bool = False
@@ -109,9 +115,9 @@ class Demands:
 
     def declare(
         self, key: Key, request: ResourceSet, prefer: bytes = b"", spread: bool = False, where: Where | None = None,
-        heap_bytes: int = 0,
+        heap_bytes: int = 0, run_ms: int = 0,
     ) -> None:  # fmt: skip
-        self._demands[key] = _Demand(request, prefer, where, {} if spread else None, heap_bytes)
+        self._demands[key] = _Demand(request, prefer, where, {} if spread else None, heap_bytes, run_ms)
 
     def want(
         self, key: Key, count: int, last: bool = False, failed_on: tuple[bytes, ...] = (),
@@ -169,11 +175,14 @@ class Demands:
         return True
 
     def age(self, elapsed_ms: float) -> bool:
-        """Counts the time that demands have starved beside avoided nodes. Returns whether to divide again."""
+        """Counts the time that demands have waited beside nodes that they avoid. Returns whether to divide again."""
         due = False
         serving: dict[bytes, set[bytes]] | None = None
         for key in self._unmet:
             demand = self._demands[key]
+            if demand.run_ms and demand.waited_ms < ENDING_WAIT_MS:
+                demand.waited_ms += elapsed_ms
+                due = due or demand.waited_ms >= ENDING_WAIT_MS
             if not (self.avoided or demand.excluded or demand.unfit or demand.too_small):
                 continue
             serving = self._serving() if serving is None else serving
@@ -296,8 +305,8 @@ class Demands:
             if at == node_id and self.view.within_reach(self._demands[key].request, self._demands[key].where)
         ]  # fmt: skip
 
-    def divide(self) -> list[LeaseTarget]:
-        """Returns the changed levels to send to the nodes."""
+    def divide(self, wall_s: float = 0.0) -> list[LeaseTarget]:
+        """Returns the changed levels to send to the nodes. `wall_s` is the time since the epoch."""
         levels: list[LeaseTarget] = []
         own = self.view.own
         for key in list(self._unmet):
@@ -315,6 +324,14 @@ class Demands:
                 demand.starved_ms = 0.0
             elif demand.starved_ms >= STARVED_MS:
                 excluded, failed_on = (), (*failed_on, *excluded)
+            if demand.run_ms:
+                ending = self.view.ending_before(wall_s + demand.run_ms / 1000.0)
+                if demand.want <= sum(held.values()):
+                    demand.waited_ms = 0.0
+                if demand.waited_ms < ENDING_WAIT_MS:
+                    excluded = (*excluded, *ending)
+                else:
+                    failed_on = (*failed_on, *ending)
             asked = self.view.divide(
                 key, demand.request, demand.want, held, demand.prefer, demand.turns, where, excluded, failed_on,
                 demand.heap_bytes,

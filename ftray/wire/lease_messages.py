@@ -42,6 +42,8 @@ class LeaseDemand(Message, tag=21):
     """That of the class's next task. A node serves higher ones first."""
     heap_bytes: Count = 0
     """The memory that each task is expected to need, as measured. It is fixed for a class."""
+    run_ms: Count = 0
+    """The time that each task is expected to need, if a node was found to end earlier. It is fixed too."""
 
 
 class ReturnLeases(Message, tag=22):

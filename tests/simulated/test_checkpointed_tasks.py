@@ -47,10 +47,10 @@ def ran(path):
 
 
 @contextmanager
-def warnings_logged():
+def warnings_logged(logger="ftray.checkpoints"):
     handler, found = logging.Handler(), []
     handler.emit = lambda record: found.append(record.getMessage())
-    logging.getLogger("ftray.checkpoints").addHandler(handler)
+    logging.getLogger(logger).addHandler(handler)
     yield found
 
 

@@ -9,6 +9,7 @@ import time
 import pytest
 from integration.harness import wait_for_file, wait_until
 from simulated.harness import id_of, simulated
+from simulated.test_checkpointed_tasks import warnings_logged
 
 import ftray
 from ftray import system
@@ -392,3 +393,42 @@ def test_a_long_task_avoids_a_node_that_ends_before_it_unless_no_other_has_room(
     ending = add(cluster, 2, {ENDS_LABEL: str(system.wall_time() + left_s)}, places=2)
     assert get([long.remote() for _ in range(2)]) == [id_of(lasting)] * 2
     assert set(get([long.remote() for _ in range(6)])) == set(map(id_of, [lasting, *ending]))
+
+
+@simulated(nodes=0)
+def test_idle_leases_and_many_ending_nodes_do_not_hide_the_node_that_lasts(cluster):
+    @ftray.remote
+    def where(seconds):
+        time.sleep(seconds)
+        return ftray.get_runtime_context().get_node_id()
+
+    lasting = cluster.add_node(2)
+    get(where.remote(3))
+    for _ in range(5):
+        cluster.add_node(1, labels={ENDS_LABEL: str(system.wall_time() + 1)})
+    for strategies in [("SPREAD", "SPREAD"), ("DEFAULT", "SPREAD"), ("DEFAULT", "DEFAULT")] * 2:
+        get([ftray.remote(lambda: None).remote() for _ in range(30)])
+        assert get([where.options(scheduling_strategy=x).remote(3) for x in strategies]) == [id_of(lasting)] * 2
+
+
+@simulated(nodes=0)
+def test_the_warning_of_a_wait_names_the_task_that_waits(cluster):
+    @ftray.remote(**THERE)
+    def first():
+        pass
+
+    @ftray.remote(**THERE)
+    def second():
+        pass
+
+    hosts = add(cluster, 1)
+    get(first.remote())
+    with warnings_logged("ftray.worker") as warnings:
+        kill(cluster, hosts)
+        time.sleep(1)
+        waiting = second.remote()
+        wait_until(lambda: "waits for a node" in str(warnings), LIMIT_S, "the warning")
+    assert "second waits for a node" in str(warnings)
+    assert "first waits" not in str(warnings)
+    add(cluster, 1)
+    get(waiting)

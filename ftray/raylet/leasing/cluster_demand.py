@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any
 
+from ftray import system
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.lost_resources import LostResources
 from ftray.gcs.state.tables import NodeRecord, NodeState
@@ -102,7 +103,9 @@ class ClusterDemand:
             if message.resources is None or request is None or not client.job_id:
                 self._leases.demand(client, message)  # which reports the error
                 return
-            self._demands.declare(key, request, message.prefer, message.spread, message.where, message.heap_bytes)
+            self._demands.declare(
+                key, request, message.prefer, message.spread, message.where, message.heap_bytes, message.run_ms
+            )
             self._declared[key] = message
             is_announcement = message.environment and not message.want and not message.last and message.where is None
             if is_announcement and (has_installer(message.environment) or has_preload(message.environment)):
@@ -364,7 +367,7 @@ class ClusterDemand:
         if self._demands.unmet and (pause_ms := PAUSE_MS_EACH * (self.view.watched_count - QUEUE_NODES)) > 0:
             now_ms = self._reactor.now_ms()
             self._next_division_ms = min(max(self._next_division_ms, now_ms - BURST * pause_ms), now_ms) + pause_ms
-        levels = self._demands.divide()
+        levels = self._demands.divide(system.wall_time())
         for level in levels:
             self._send(level, arguments if len(levels) == 1 else NOTHING)
         self.on_divided.emit()

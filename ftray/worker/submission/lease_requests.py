@@ -72,11 +72,11 @@ class LeaseRequests:
                     observer.on_leases_requested(cls.name, cls.want)
                 raylet.send(
                     LeaseDemand(
-                        cls.class_id, cls.want, None if cls.declared else cls.resources, cls.name,
+                        cls.class_id, cls.want, None if cls.declared else cls.resources, cls.next_name,
                         "" if cls.declared else cls.environment, cls.retriable, cls.prefer, cls.spread,
                         self._next_arguments(cls) if cls.queue and self._reconstruction.enabled else {},
                         None if cls.declared else cls.where, False, cls.failed_on, cls.excluded, cls.priority,
-                        cls.heap_bytes,
+                        cls.heap_bytes, cls.run_ms,
                     )
                 )  # fmt: skip
                 cls.declared = True
@@ -130,15 +130,19 @@ class LeaseRequests:
         if _needs_only_group_resources(cls) or not self._groups.is_created(cls):
             self.infeasible_classes[message.class_id] = "its placement group is not ready yet"
             return
+        if message.waits and not cls.size and not cls.leases:  # The lost node had only idle leases.
+            self._dispatcher.lower_demand(cls, self._dispatcher.demands)
+            self.send()
+            return
         if message.waits:
             if message.missing not in self.infeasible_classes.values():
-                log.warning("%s %s", cls.name, message.missing)
+                log.warning("%s %s", cls.next_name, message.missing)
             self.infeasible_classes[message.class_id] = AwaitedNode(message.missing)
             return
         if message.class_id not in self.infeasible_classes and not message.never:
             log.warning(
                 "%s cannot be scheduled: %s. It fails in %.1f s unless a node that fits joins.",
-                cls.name, message.missing, self._runtime.config.infeasible_timeout_ms / 1000.0,
+                cls.next_name, message.missing, self._runtime.config.infeasible_timeout_ms / 1000.0,
             )  # fmt: skip
         self.infeasible_classes[message.class_id] = message.missing
         self.fail_if_still_infeasible(cls, 0 if message.never else self._runtime.config.infeasible_timeout_ms)

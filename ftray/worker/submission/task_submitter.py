@@ -305,14 +305,9 @@ class TaskSubmitter:
                     dirty.append(link)
 
     def _moves_if_late(self, lease: Lease, task: TaskRecord) -> bool:
-        dispatcher = self.dispatcher
-        cls = dispatcher.elsewhere_if_late(lease, task, self._runtime.reactor.now_ms())
-        if cls is task.cls or task.cancelled or not dispatcher.take_back(lease, task):
-            return False
-        task.cls = cls
-        dispatcher.enqueue(task)
-        self._runtime.tick_soon()
-        return True
+        if is_moved := self.dispatcher.move_if_late(lease, task, self._runtime.reactor.now_ms()):
+            self._runtime.tick_soon()
+        return is_moved
 
     def _starts_backup(self, lease: Lease, backup: TaskRecord) -> bool:
         if lease.inflight.get(backup.task_id) is not backup or not self.backups.on_push(lease, backup):
@@ -356,6 +351,7 @@ class TaskSubmitter:
             lease.amounts = cls.resources
         if message.left_ms is not None:
             lease.ends_ms = self._runtime.reactor.now_ms() + message.left_ms
+            lease.is_last_resort = message.left_ms < cls.run_ms
         dispatcher.grant(lease, message.once)
         self.dispatch()
         self._runtime.tick_soon()
