@@ -388,7 +388,8 @@ def test_a_fault_of_a_library_server_costs_no_work(start, fault):
     pid = ask(first, os.getpid)
     (server,) = servers()
     fault(server.pid)
-    task = ftray.remote(max_retries=0, runtime_env=PLAIN)(facts)
+    # Its worker must exit, or the last actor could take it for the library that it has imported.
+    task = ftray.remote(max_retries=0, max_calls=1, runtime_env=PLAIN)(facts)
     assert [mode for _, mode in ftray.get([runner().run.remote(facts, "plain"), task.remote("plain")])] == [None] * 2
     wait_until(lambda: not is_running(server.pid))
     assert ask(first, os.getpid) == pid
