@@ -32,7 +32,7 @@ from ftray.session.addresses import AUTO, sessions_at
 from ftray.session.folders import default_root, find_sessions
 from ftray.session.spec import endpoints_of
 from ftray.wire.handshake import ANY_CLUSTER
-from ftray.wire.reactor import Reactor
+from ftray.wire.reactor import CANNOT_CONNECT, Reactor
 from ftray.wire.tls_setting import tls_dir_of
 
 TIMEOUT_S = 10.0
@@ -188,6 +188,19 @@ class ClusterConnection:
         if record is None:
             raise FtrayError("the cluster is still starting: try again")
         return bytes(msgspec.msgpack.decode(record.value)[0])
+
+    def why_unreachable(self, patience_s: float) -> str:
+        """Why no connection to any head could be made in this time; empty if one was, or may still be."""
+        outcomes: list[Any] = []
+        with self._reactor.lock:
+            handle = self._gcs.read(Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"), outcomes.append, cached=True)
+        self.wait(lambda: bool(outcomes or self._gcs.served_by) or self._refusal() is not None, patience_s)
+        with self._reactor.lock:
+            self._gcs.cancel_read(handle)
+            failures = {each: self._gcs.failures.get(each, "") for each in self._gcs.endpoints}
+            if outcomes or self._gcs.served_by or not all(x.startswith(CANNOT_CONNECT) for x in failures.values()):
+                return ""
+        return "; ".join(f"{endpoint.removeprefix('tcp:')}: {why}" for endpoint, why in failures.items())
 
     def suggest_heads(self, endpoints: Sequence[str]) -> None:
         """For a connection that was idle while the heads were replaced. Ignored while it has a leader."""

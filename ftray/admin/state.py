@@ -79,6 +79,8 @@ class ClusterState:
         answer = self._list(kind, [], LIMIT_MAX if short or kind != "tasks" else LIMIT, prefix)
         listed = answer.pop("rows")
         found = [row for row in listed if name_key and row[name_key] == identifier]
+        if kind == "jobs":  # The earlier drivers of a restarted job have its submission id too.
+            found = [row for row in found if row["type"] == "SUBMISSION"]
         found = [row for row in found if row["state"] not in ("DEAD", "REMOVED")] or found[-1:]
         found = found or [x for x in listed if str(x[id_key]).startswith(prefix) and str(x[id_key]).endswith(suffix)]
         ids = list(dict.fromkeys(str(row[id_key]) for row in found))

@@ -312,6 +312,9 @@ def _begin(
         address, new_node = os.environ["FTRAY_FORCED_ADDRESS"], {}
     if address is None or (address == "auto" and "FTRAY_JOB" in os.environ):  # A submitted job stays on its node.
         address = os.environ.get("FTRAY_ADDRESS") or address
+        if "FTRAY_JOB" in os.environ and address not in (None, "local"):
+            load("ftray.api.settings_warnings").warn_of_node_in_job(new_node)
+            new_node = {}
     own_cluster = address in (None, "local")
     if own_cluster:
         _node = NodeProcess(own_session=False)

@@ -27,6 +27,16 @@ def warn_of_settings(address: str | None, config: Config, system_config: Mapping
         warnings += unused_ray_address(os.environ)
     elif address != "local":
         warnings += overruled_settings(config, os.environ, system_config or {})
+    _log_once(warnings)
+
+
+def warn_of_node_in_job(new_node: Mapping[str, Any]) -> None:
+    """A program that sizes its own node on a laptop runs unchanged as a submitted job."""
+    if given := [name for name, value in new_node.items() if value is not None]:
+        _log_once([f"a submitted job uses its cluster's nodes, so ftray.init() ignores {', '.join(given)}"])
+
+
+def _log_once(warnings: list[str]) -> None:
     for text in warnings:
         if text not in _state.logged:
             _state.logged.add(text)

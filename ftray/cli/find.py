@@ -78,6 +78,9 @@ def connect_to(cluster: ClusterAddress) -> Iterator[ClusterConnection]:
     """Like `connect`, for a cluster that was found already."""
     try:
         with ClusterConnection(cluster) as connection:
+            if cluster.session is None and (why := connection.why_unreachable(IDENTIFY_TIMEOUT_S)):
+                remedy = "check the address and its port (6380 by default), and that the heads are running"
+                raise Failure(f"no head was found ({why})", remedy, NOT_FOUND)
             yield connection
     except ValueError as error:
         raise Failure(str(error), exit_code=USAGE) from None

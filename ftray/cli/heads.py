@@ -17,7 +17,7 @@ import click
 from ftray import VERSION
 from ftray.admin.backup import back_up, restore
 from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.heads import heads_report, members_of
+from ftray.admin.heads import heads_report, members_of, read_heads
 from ftray.cli.confirmation import will_ask, yes_option
 from ftray.cli.find import confirm_on, connect_to, find_cluster, heads_in
 from ftray.cli.launch import TOKEN_REMEDY
@@ -50,10 +50,10 @@ def _show(answer: dict[str, Any]) -> None:
             click.echo(line.format(_short(row["endpoint"]), row["replica"][:8], role, "", "", "", row["why"]))
         else:
             more = "its disk is full" if row["disk_full"] else ""
-            text = line.format(
-                _short(row["endpoint"]), row["replica"][:8], role, row["term"], row["last_index"], row["lag"], more
-            )
-            click.echo(text.rstrip())
+            if row["term"] is None:
+                more = "the only head: the cluster stops while it is down"
+            numbers = ["" if row[name] is None else row[name] for name in ("term", "last_index", "lag")]
+            click.echo(line.format(_short(row["endpoint"]), row["replica"][:8], role, *numbers, more).rstrip())
     members = {row["endpoint"] for row in answer["heads"]}
     for guest in answer["waiting"]:
         at = _short(guest["endpoint"])
@@ -127,7 +127,11 @@ def _common(show: Callable[[dict[str, Any]], None]) -> Callable[[Callable[..., d
 @_common(_show)
 def list_command(address: str | None, session_root: str | None) -> dict[str, Any]:
     """Show each head's role, term, log position and lag."""
-    return _report(_Heads(address, session_root))
+    try:
+        return _report(_Heads(address, session_root))
+    except _NotReplicated:
+        with _connect(find_cluster(session_root, address)) as connection:
+            return read_heads(connection)
 
 
 @command.command("add")
@@ -248,6 +252,10 @@ def _name(text: str) -> str:
     return _endpoint(text) if ":" in text else text
 
 
+class _NotReplicated(Failure):
+    """Nodes answer, and none of them is one of several heads."""
+
+
 class _Heads:
     """A client for the heads of one cluster. Raises Failure."""
 
@@ -262,8 +270,8 @@ class _Heads:
                 NOT_FOUND,
             )
         self.failures: dict[str, str] = {}
-        self.silent: set[str] = set()
-        """The failed endpoints that did not answer at all."""
+        self._others: set[str] = set()
+        """The failed endpoints at which a node answers that is no replicated head."""
         self._routes: dict[str, str] = {}
         """For each head's advertised endpoint, the address through which it last answered."""
 
@@ -279,7 +287,7 @@ class _Heads:
     def statuses(self) -> dict[str, dict[str, Any]]:
         """The status of each head, by its advertised endpoint. Heads that others name are asked too."""
         found: dict[str, dict[str, Any]] = {}
-        self.failures, self.silent = {}, set()
+        self.failures, self._others = {}, set()
         todo = list(dict.fromkeys(self.endpoints))
         tried_at: set[str] = set()
         for _ in range(ALIAS_TRIES):
@@ -298,10 +306,13 @@ class _Heads:
                 break
         if not found:
             tried = "; ".join(f"{_short(endpoint)}: {why}" for endpoint, why in self.failures.items())
-            if self.silent == set(self.failures):
-                remedy = "start the heads, each with its directory: acknowledged writes are on their disks"
-            else:
-                remedy = "a cluster whose head was started without --heads has only that one"
+            if self._others:
+                raise _NotReplicated(
+                    f"no replicated head answers at {', '.join(map(_short, sorted(self._others)))}",
+                    "a cluster whose head was started without --heads has only that one",
+                    NOT_FOUND,
+                )
+            remedy = "check the address, or start the heads, each with its directory, which has the acknowledged writes"
             raise Failure(f"no replicated head answers ({tried})", remedy, NOT_FOUND)
         return found
 
@@ -314,8 +325,9 @@ class _Heads:
             raise Failure(f"the head at {_short(endpoint)} does not accept the token", TOKEN_REMEDY) from None
         except (OSError, FtrayError) as error:
             self.failures[endpoint] = getattr(error, "strerror", None) or str(error)
-            if not isinstance(error, FtrayError):
-                self.silent.add(endpoint)
+            if isinstance(error, ToolError):
+                self._others.add(endpoint)
+                self.failures[endpoint] = "the node there is no replicated head"
             return None
         return status
 

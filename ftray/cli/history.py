@@ -15,6 +15,7 @@ from ftray.history.costs import duration
 from ftray.wire.text import visible
 
 COLOURS = {"recovered": "green", "recovering": "yellow", "lost": "red", "warning": "yellow", "error": "red"}
+OUTCOMES = {"PENDING": "running", "RUNNING": "running", "SUCCEEDED": "finished", "STOPPED": "stopped"}
 TITLE_CHARS_MAX = 300
 
 
@@ -44,7 +45,7 @@ def _show(answer: dict[str, Any]) -> None:
         rows = Rows("JOB", "STARTED", "DURATION", "USEFUL", "REPEATED", "WAITING", "ENTRYPOINT", "OUTCOME")
         for job in reversed(answer["jobs"]):
             start_s, end_s = job["start_s"], job["end_s"]
-            outcome = f"failed: {job['reason']}" if job["failed"] else "finished" if end_s else "running"
+            outcome = f"failed: {job['reason']}" if job["failed"] else OUTCOMES[job["status"]]
             took = duration(end_s - start_s) if start_s and end_s else ""
             cost = [duration(job["cost"][x]) if job["cost"] else "" for x in ("useful_s", "repeated_s", "waiting_s")]
             started = date_time(start_s) if start_s else ""
@@ -78,6 +79,15 @@ def _show_rest(count: int, noun: str) -> None:
         click.echo(f"Older {noun} not shown: {count}. Raise --limit to see them.")
 
 
+def _with_status(job: dict[str, Any], listed: dict[str, Any] | None) -> dict[str, Any]:
+    """The status is that of `ftray list jobs`. Only for a job that it has forgotten do the events decide."""
+    if listed is None:
+        return job | {"status": "FAILED" if job["failed"] else "SUCCEEDED" if job["end_s"] else "RUNNING"}
+    failed = listed["status"] == "FAILED"
+    reason = job["reason"] or (listed["message"] or "").partition(" Its last output:")[0]
+    return job | {"status": listed["status"], "failed": failed, "reason": reason if failed else ""}
+
+
 @click.command("history")
 @click.option("--events", "as_events", is_flag=True, help="List the single events instead.")
 @click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True,
@@ -101,13 +111,16 @@ def command(connect: Connect, as_events: bool, limit: int) -> dict[str, Any]:
       3  no cluster was found
     """
     from ftray.admin.history import incidents, read_history, with_costs
+    from ftray.admin.state import ClusterState
     from ftray.history.incidents import outcomes_of_jobs
+    from ftray.wire.filters import LIMIT_MAX
 
     with connect() as connection:
         events = read_history(connection)
         if as_events:
             return {"events": events[-limit:], "total": len(events)}
         jobs = [{"job_id": job_id, **each} for job_id, each in reversed(outcomes_of_jobs(events).items())]
-        shown = with_costs(connection, jobs[:limit])
+        listed = {row["job_id"]: row for row in ClusterState(connection).list("jobs", (), LIMIT_MAX)["rows"]}
+        shown = [_with_status(job, listed.get(job["job_id"])) for job in with_costs(connection, jobs[:limit])]
     found = incidents(events)
     return {"incidents": found[:limit], "total": len(found), "jobs": shown, "total_jobs": len(jobs)}

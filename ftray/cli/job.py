@@ -18,7 +18,7 @@ import click
 from ftray.cli import EXIT_CODES
 from ftray.cli.confirmation import INTERRUPTED, confirm, yes_option
 from ftray.cli.options import Amount, ByteSize, JsonObject, address_option_with, prints_answer, session_root_option
-from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, tell
+from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, tell, warn
 from ftray.cli.tables import Rows, console, date_time
 from ftray.exceptions import ClusterNotFoundError
 from ftray.wire.text import plain, visible
@@ -205,17 +205,25 @@ def read_environment(path: str | None, text: str | None) -> dict[str, Any]:
 
 
 def _yaml(text: str) -> Any:
-    import yaml
+    from ftray.user_input.yaml_files import load_yaml
+
+    value = load_yaml(text)
+    if isinstance(value, dict) and isinstance(value.get("env_vars"), dict):
+        # Variables are text as written: `DEBUG: true` and `VERSION: 1.10` must not change.
+        written = load_yaml(text, as_written=True).get("env_vars", {})
+        value["env_vars"] = value["env_vars"] if "<<" in written or not written else written
+    return value
+
+
+def _existing(client: JobSubmissionClient, submission_id: str | None) -> JobDetails | None:
+    """Asked beforehand, since the submission itself may reach the heads twice."""
+    from ftray.job_submission import JobRequestError
 
     try:
-        value = yaml.safe_load(text)
-        if isinstance(value, dict) and isinstance(value.get("env_vars"), dict):
-            # Variables are text as written: `DEBUG: true` and `VERSION: 1.10` must not change.
-            written = yaml.load(text, yaml.BaseLoader).get("env_vars", {})
-            value["env_vars"] = value["env_vars"] if "<<" in written or not written else written
-        return value
-    except (yaml.YAMLError, RecursionError) as error:
-        raise ValueError(f"it is not valid YAML: {error}") from None
+        job = client.get_job_info(submission_id) if submission_id else None
+    except JobRequestError:
+        return None
+    return job if job is not None and job.submission_id == submission_id else None
 
 
 @_job_command("submit", _show_submitted)
@@ -251,8 +259,16 @@ def submit(
     if working_dir is not None:
         env["working_dir"] = working_dir
     client = connect()
+    earlier = _existing(client, arguments["submission_id"])
     job_id = client.submit_job(entrypoint=shell_command(entrypoint), runtime_env=env, **arguments)
-    tell(f"Job '{visible(job_id)}' submitted successfully")
+    if earlier is None:
+        tell(f"Job '{visible(job_id)}' submitted successfully")
+    else:
+        warn(
+            f"nothing was started: the job '{visible(job_id)}' was already submitted at "
+            f"{date_time((earlier.start_time or 0) / 1000)}, and this is its output. To run it again, use another id, "
+            "or `ftray job delete` first"
+        )
     if no_wait:
         return client.get_job_info(job_id).model_dump()
     logs = _follow(client, job_id)

@@ -61,6 +61,11 @@ class JobSupervisor:
         threading.Thread(target=supervision.main, name="ftray-job", daemon=True).start()
 
 
+def was_killed(exit_code: int) -> bool:
+    """A shell reports its command's death as 128 plus the signal. Higher codes, as of `sys.exit(-1)`, are failures."""
+    return exit_code < 0 or 128 < exit_code < 128 + signal.NSIG
+
+
 def outcome_of(exit_code: int, stopped: bool, tail: bytes) -> Outcome:
     if stopped:
         return Outcome(records.STOPPED, records.STOPPED_MESSAGE, now_ms(), exit_code=exit_code)
@@ -180,7 +185,7 @@ class _Supervision:
                     continue
         exit_code = entrypoint.exit_code
         assert exit_code is not None, "its output could not be read"
-        killed = (exit_code < 0 or exit_code > 128) and not stopped
+        killed = was_killed(exit_code) and not stopped
         if exit_code and not stopped:
             self._exit_if_node_failed(name, killed)
         self._exit_if_replaced()

@@ -5,6 +5,7 @@ Role: shell. Every request of the Jobs API may be repeated, so one that got no r
 
 from __future__ import annotations
 
+import logging
 import os
 import ssl
 import time
@@ -16,6 +17,8 @@ import httpx
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError, TlsError
 from ftray.jobs.servers import Server, further_servers, is_on_loopback
 from ftray.wire.text import visible
+
+log = logging.getLogger("ftray.jobs")
 
 CONNECT_TIMEOUT_S = 3.0
 REPLY_TIMEOUT_S = 15.0
@@ -79,7 +82,7 @@ class Transport:
         """Raises AuthenticationError, ClusterNotFoundError if no head responds, and JobRequestError for a status other
         than 200 and `allowed`."""
         timeout = httpx.Timeout(timeout_s, connect=CONNECT_TIMEOUT_S)
-        deadline = None
+        deadline, unavailable = None, ""
         while True:
             failures, servers = [], self._servers
             refusal: AuthenticationError | None = None
@@ -97,6 +100,9 @@ class Transport:
                     continue
                 if response.status_code in _UNAVAILABLE:
                     failures.append(f"{server.url} ({_reason(response)})")
+                    if self._patience_s and not unavailable:
+                        log.warning("waiting up to %g s more for the heads: %s", self._patience_s, failures[-1])
+                    unavailable = failures[-1]
                 elif response.status_code == 401:
                     refusal = self._refusal(server)
                 else:
@@ -107,6 +113,11 @@ class Transport:
             if refusal is not None and (not failures or not self._patience_s):
                 raise refusal
             deadline = deadline or time.monotonic() + self._patience_s
+            if time.monotonic() >= deadline and unavailable in failures:
+                raise ClusterNotFoundError(
+                    f"a dashboard responds, but its heads do not: {unavailable}. A majority of them must run; see "
+                    "`ftray heads list`"
+                )
             if time.monotonic() >= deadline:
                 raise ClusterNotFoundError(
                     f"no dashboard responds at {', '.join(failures)}: check the address, and that the heads are running"

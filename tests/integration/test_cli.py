@@ -117,6 +117,7 @@ def test_start_status_and_stop_for_scripts(shell: Shell) -> None:
     assert status["store"]["capacity_bytes"] == 64 << 20
     assert status == {**shell.ask("status", "--address", head["address"]), "workers": status["workers"]}
     shell.ask("status", "--address", "127.0.0.1:1", code=3)
+    assert f"{head['address']} leader the only head" in " ".join(shell.run("heads", "list").stdout.split())
     assert [row["pid"] for row in shell.ask("stop")["stopped"]] == [head["pid"]]
 
 

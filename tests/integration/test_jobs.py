@@ -93,8 +93,8 @@ def is_gone(pid: int) -> bool:
         return True
 
 
-def cli(cluster: Cluster, *words: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "ftray.cli", "job", *words]
+def cli(cluster: Cluster, *words: str, group: str = "job") -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "ftray.cli", group, *words]
     return subprocess.run(command, env=os.environ | cluster.environ, capture_output=True, text=True, check=False)
 
 
@@ -153,6 +153,29 @@ def test_the_cli_passes_on_the_exit_code_and_keeps_terminal_codes_as_text(cluste
     assert "out\\x1b[31m\n--json\n" in done.stdout
     assert "exit code 7" in done.stderr
     assert "\x1b" not in done.stdout + done.stderr
+
+
+@slow
+def test_a_restarted_job_that_fails_has_one_outcome_everywhere(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "main.py").write_text(
+        f"import ftray, os, sys\nftray.init(num_cpus=2, checkpoint_dir={str(tmp_path / 'saved')!r})\n"
+        f"if not os.path.exists(once := {str(tmp_path / 'once')!r}):\n    os.mkdir(once)\n    os.kill(os.getpid(), 9)\n"
+        "sys.exit(-1)"
+    )
+    words = ("submit", "--submission-id", "twice", "--max-restarts", "-1", "--", "python", str(tmp_path / "main.py"))
+    first, again = cli(cluster, *words), cli(cluster, *words)
+    assert (first.returncode, again.returncode) == (255, 255)
+    assert "ftray.init() ignores num_cpus" in first.stdout
+    assert ("submitted successfully" in again.stdout, "nothing was started" in again.stderr) == (False, True)
+    row = json.loads(cli(cluster, "job", "twice", "--json", group="get").stdout)["row"]
+    assert (row["status"], row["restarts"]) == ("FAILED", 1)
+    jobs = json.loads(cli(cluster, "--json", group="history").stdout)["jobs"]
+    (job,) = (each for each in jobs if each["job_id"] == row["job_id"])
+    assert (job["status"], job["failed"], job["reason"]) == (
+        "FAILED",
+        True,
+        "The entrypoint failed with exit code 255.",
+    )
 
 
 @slow

@@ -216,6 +216,19 @@ def test_no_cluster_is_exit_code_3_with_and_without_json(arguments: list[str]) -
     assert said["ok"] is False and said["error"]
 
 
+def test_a_wrong_port_is_no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FTRAY_TOKEN", "ab" * 32)
+    monkeypatch.setattr("ftray.cli.find.IDENTIFY_TIMEOUT_S", 0.5)
+    result = run("status", "--address", "127.0.0.1:1")
+    assert result.exit_code == 3
+    assert "check the address and its port" in result.stderr
+
+
+def test_a_misspelt_command_gets_the_nearest_one() -> None:
+    result = run("stauts")
+    assert (result.exit_code, "did you mean 'status'?" in result.stderr) == (2, True)
+
+
 def test_a_head_that_is_not_there_and_a_missing_token(monkeypatch: pytest.MonkeyPatch) -> None:
     result = run("start", "--address", "127.0.0.1:1")
     assert result.exit_code == 1 and "FTRAY_TOKEN" in result.stderr

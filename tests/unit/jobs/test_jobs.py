@@ -20,6 +20,7 @@ from ftray.jobs.entrypoint import variables_for
 from ftray.jobs.output import choose_copies
 from ftray.jobs.requests import environment_of, parse_request
 from ftray.jobs.servers import Server, find_servers, further_servers
+from ftray.jobs.supervisor import was_killed
 from ftray.raylet.admin.job_logs import JobLogFiles
 
 
@@ -158,6 +159,31 @@ def test_entrypoints_keep_their_words() -> None:
 def test_environment_files_work_as_people_save_them(tmp_path: Path, name: str, text: str, encoding: str) -> None:
     (tmp_path / name).write_bytes(text.encode(encoding))
     assert read_environment(str(tmp_path / name), None) == {"env_vars": {"A": "1.10", "B": "é"}}
+
+
+def test_aliases_and_merged_keys_work_in_an_environment_file(tmp_path: Path) -> None:
+    (tmp_path / "a.yaml").write_text("config: &base {A: x, B: y}\nenv_vars:\n  <<: *base\n  B: z\n")
+    assert read_environment(str(tmp_path / "a.yaml"), None)["env_vars"] == {"A": "x", "B": "z"}
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("a0: &a0 [x]\n" + "".join(f"a{i + 1}: &a{i + 1} [*a{i}, *a{i}]\n" for i in range(60)), "counting aliases"),
+        ("a: &a [*a]", "counting aliases"),
+        ("pip: [a]\nenv_vars: {}\npip: [b]", "'pip' twice, at lines 1 and 3"),
+        ("env_vars:\n  A: 1\n  A: 2", "'A' twice"),
+    ],
+    ids=["doubling", "circular", "field", "variable"],
+)
+def test_huge_aliases_and_repeated_keys_are_refused(tmp_path: Path, text: str, reason: str) -> None:
+    (tmp_path / "a.yaml").write_text(text)
+    with pytest.raises(ValueError, match=reason):
+        read_environment(str(tmp_path / "a.yaml"), None)
+
+
+def test_only_the_exit_codes_of_signals_count_as_kills() -> None:
+    assert [code for code in (-9, 0, 1, 128, 137, 143, 200, 254, 255) if was_killed(code)] == [-9, 137, 143]
 
 
 @pytest.mark.parametrize("text", ["- a list", "a: [", "a: !!python/name:os.getpid", "[" * 5_000])
