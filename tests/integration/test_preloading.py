@@ -120,7 +120,8 @@ def count(path):
 
 def test_a_restarted_actor_and_a_retried_task_get_the_library_that_was_imported(start, tmp_path):
     start()
-    actor = runner(None, "import numpy.random", max_restarts=1, max_task_retries=1)
+    # One module only: a task does not wait for a server that is importing a second one.
+    actor = runner(None, "import numpy", max_restarts=1, max_task_retries=1)
     assert not ask(actor, was_preloaded, "numpy")
     wait_until(servers)
     pid = ask(actor, os.getpid)
