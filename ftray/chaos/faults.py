@@ -111,6 +111,11 @@ class FaultKind(StrEnum):
         return f"{self.action} {self.target}"
 
     @property
+    def takes_group(self) -> bool:
+        """Whether it takes several spot nodes away at once."""
+        return self.action in ("kill", "preempt") and self.target in ("group", "nodes")
+
+    @property
     def lasts(self) -> bool:
         """Whether the real fault has a duration, `for_s`."""
         return self.action in ("freeze", *NETWORK_ACTIONS, "fill-disk", "fill-memory", "fill-store")
@@ -134,10 +139,11 @@ def targets_of(action: str) -> tuple[str, ...]:
 INVOLVED = -1
 """As a target: the node or worker that the event happened in, else the node that stores most. Of heads, the leader."""
 
-Event = Literal["start", "pause", "run", "rerun", "fault", "transfer", "send", "receive"]
+Event = Literal["start", "pause", "run", "rerun", "fault", "transfer", "send", "receive", "save"]
 """The program starts; it reaches the pause `step`; the call `step` starts to run; any call starts to run again, after
 the previous fault; the previous fault fires; nodes have sent each other `step` KiB of objects, and the
-last sender is involved; a process is about to send or to handle a message (see `sim/cluster/aims.py`)."""
+last sender is involved; a process is about to send or to handle a message (see `sim/cluster/aims.py`); the call `step`
+starts to save its progress."""
 MESSAGE_EVENTS: tuple[Event, ...] = ("send", "receive")
 
 Milliseconds = Annotated[float, Meta(ge=0.0, le=600_000.0)]
@@ -167,7 +173,7 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
             "start": "the start", "pause": f"pause {self.step}", "run": f"step {self.step} starts to run",
             "rerun": "a call starts to run again", "fault": "the previous fault",
             "transfer": f"{self.step} KiB have been transferred", "send": f"a process sends {message}",
-            "receive": f"a process receives {message}",
+            "receive": f"a process receives {message}", "save": f"step {self.step} starts to save its progress",
         }  # fmt: skip
         target = "" if self.target == INVOLVED else f" of number {self.target}"
         lasts = "for good" if self.permanent else f"for {self.duration_ms:g} ms"

@@ -29,8 +29,9 @@ def _groups(ctx: click.Context, param: click.Parameter, value: str | None) -> tu
 @click.command("programs")
 @seed_options
 @click.option(
-    "--faults", callback=_groups, metavar="KINDS", help="Any of crash,drain,freeze,cut,lag,disk,memory,driver. [all]"
-)
+    "--faults", callback=_groups, metavar="KINDS",
+    help="Any of crash,drain,freeze,cut,lag,disk,memory,driver,spot. [all]",
+)  # fmt: skip
 @click.option("--heads", type=click.IntRange(1, 9), help="How many heads. [drawn: 1 or 3]")
 @click.option("--nodes", type=click.IntRange(1, 20), help="How many nodes run tasks. [drawn: 2 to 4]")
 @click.option("--calls", type=click.IntRange(1, 2_000), help="About how many remote calls. [drawn: 6 to 100]")
@@ -45,6 +46,10 @@ def _groups(ctx: click.Context, param: click.Parameter, value: str | None) -> tu
 @click.option(
     "--swarm/--no-swarm", default=None,
     help="Whether seeds also vary the settings, the mix of faults and the way that they strike. [drawn: 17 in 20]",
+)  # fmt: skip
+@click.option(
+    "--spot/--no-spot", default=None,
+    help="Whether nodes have market labels, and are taken away in groups. [drawn: 1 in 4 of the swarm seeds]",
 )  # fmt: skip
 @click.option(
     "--scenario", "scenario_file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
@@ -87,7 +92,7 @@ def programs(seeds: range | None, seed: int | None, scenario_file: Path | None, 
     from ftray.sim.cluster.scenario import Choices
     from ftray.sim.program_search import ProgramSearch
 
-    names = ("faults", "heads", "nodes", "calls", "durability", "transfers", "swarm")
+    names = ("faults", "heads", "nodes", "calls", "durability", "transfers", "swarm", "spot")
     drawn = {name: batch.pop(name) for name in names}
     if drawn["transfers"] and drawn["durability"] is False:
         raise click.UsageError("--transfers and --no-durability are mutually exclusive: accounts are durable actors")

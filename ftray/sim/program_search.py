@@ -112,7 +112,7 @@ class ProgramSearch:
                 words.append(f"--{name} {value}")
         if self.choices.groups != tuple(GROUPS):
             words.append(f"--faults {','.join(self.choices.groups) or 'none'}")
-        for name, flag in (("durable", "durability"), ("transfers", "transfers"), ("swarm", "swarm")):
+        for name, flag in {"durable": "durability", "transfers": "transfers", "swarm": "swarm", "spot": "spot"}.items():
             if (value := getattr(self.choices, name)) is not None:
                 words.append(f"--{flag}" if value else f"--no-{flag}")
         if self.debug:

@@ -43,7 +43,8 @@ _STEP_RANGES = {
     "count": (ENDLESS, COUNT_MAX), "padding": (0, VALUE_BYTES_MAX), "sleep_ms": (0, 60_000), "fails": (0, ALWAYS),
     "retries": (-1, ALWAYS), "restarts": (-1, ALWAYS), "backpressure": (0, COUNT_MAX),
     "recut": (-COUNT_MAX, COUNT_MAX), "cpus": (0, 64), "bundles": (1, 64), "copies": (1, 2),
-    "timeout_ms": (0, 60_000), "hangs": (0, COUNT_MAX), "checkpoint_every": (0, ALWAYS),
+    "timeout_ms": (0, 60_000), "hangs": (0, COUNT_MAX), "checkpoint_every": (0, ALWAYS), "saves": (0, COUNT_MAX),
+    "saved_bytes": (0, VALUE_BYTES_MAX), "save_ms": (0, 60_000),
 }  # fmt: skip
 _PAYMENT_RANGES = {
     "amount": (1, ALWAYS), "padding": (0, VALUE_BYTES_MAX), "receipt_bytes": (0, VALUE_BYTES_MAX),
@@ -185,6 +186,8 @@ def _value_problems(step: Step, program: Program) -> Problems:
             yield ("kind",), "a 'caller' needs the 'handle' of an actor"
         if step.kind == "pass_box" and not any(arg.ref for arg in step.args):
             yield ("kind",), "a 'pass_box' needs a reference in 'args'"
+        if step.saves and not s.may_save(step):
+            yield ("saves",), "only a 'task_box', or a 'task', 'nested' or 'put_box' without 'actor', saves progress"
         if step.hangs and not step.timeout_ms:
             yield ("hangs",), "a call that hangs needs a 'timeout_ms'"
         if step.kind == "recall" and not (step.actor and step.source):

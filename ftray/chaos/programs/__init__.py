@@ -11,9 +11,16 @@
 
 from __future__ import annotations
 
-from ftray.chaos.programs.drawing import draw_program, transfers_stream, with_concurrency_groups, with_hungry_tasks
+from ftray.chaos.programs.drawing import (
+    draw_program,
+    transfers_stream,
+    with_concurrency_groups,
+    with_hungry_tasks,
+    with_progress,
+)
 from ftray.chaos.programs.oracle import expected_values
 from ftray.chaos.programs.probe import Probe, Reporter, run_program
+from ftray.chaos.programs.progress import judge_progress
 from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
 from ftray.chaos.programs.rendering import render
 from ftray.chaos.programs.shrinking import shrink
@@ -22,7 +29,7 @@ from ftray.chaos.programs.verdict import judge, judge_resumed
 
 __all__ = [
     "Program", "Shape", "draw_program", "transfers_stream", "with_concurrency_groups", "with_hungry_tasks",
-    "render", "expected_values",
+    "with_progress", "render", "expected_values",
     "Probe", "Reporter", "run_program",
-    "FaultSummary", "Outcome", "Run", "Violation", "judge", "judge_resumed", "shrink",
+    "FaultSummary", "Outcome", "Run", "Violation", "judge", "judge_progress", "judge_resumed", "shrink",
 ]  # fmt: skip

@@ -27,6 +27,9 @@ TIMEOUT_MS = 2_000
 """Added to the time that a task sleeps."""
 HANGS_MAX = 3
 TRANSFERS_SHARE = 0.4
+SLOW_SAVERS_MAX, SLOW_SAVE_MS = 2, 700
+PARTS_BYTES = (4 << 20) + 1_000
+"""Progress of this size is sent in two parts."""
 
 
 def transfers_stream(rng: Random, wanted: bool | None = None) -> Random | None:
@@ -65,6 +68,22 @@ def with_hungry_tasks(rng: Random, program: Program) -> Program:
         if isinstance(step, s.Call) and step.kind in ("task", "nested", "caller"):
             if not (step.actor or step.timeout_ms) and (percent := rng.choice((0, 0, 30, 60, 110))):
                 steps[position] = replace(step, heap_percent=percent, sleep_ms=max(step.sleep_ms, 30))
+    return Program(program.shape, tuple(steps))
+
+
+def with_progress(rng: Random, program: Program) -> Program:
+    """Lets some tasks save their progress. A few take so long that an attempt on a silent node meets its successor."""
+    steps, slow_left, large_left = list(program.steps), SLOW_SAVERS_MAX, int(program.shape.store_bytes > PARTS_BYTES)
+    able = [position for position, step in enumerate(steps) if isinstance(step, s.Call) and s.may_save(step)]
+    for position in rng.sample(able, min(len(able), rng.choice((1, 2, 4)))):
+        call, saves = steps[position], rng.randint(1, 4)
+        assert isinstance(call, s.Call)
+        size, save_ms = rng.choice((0, 1_000, program.shape.inline_bytes + 1_000)), rng.choice((0, 5, 30))
+        if not call.timeout_ms and slow_left and rng.random() < 0.6:
+            slow_left, saves, save_ms = slow_left - 1, saves + 1, SLOW_SAVE_MS
+        if not (call.timeout_ms or call.children) and large_left and rng.random() < 0.15:
+            large_left, size = 0, PARTS_BYTES
+        steps[position] = replace(call, saves=saves, saved_bytes=size, save_ms=save_ms)
     return Program(program.shape, tuple(steps))
 
 

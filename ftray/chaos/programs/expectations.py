@@ -4,7 +4,8 @@ Role: logic.
 
 The errors of an object are those of its own call and of its whole ancestry. A cancellation, a kill or a removal counts
 only for reads that come after it. The rules restate docs/recovery.md ("Retry budgets"), docs/clusters.md ("What
-survives what", "Taking a node away"), docs/actors.md ("Restarts", "Ending") and docs/durability.md.
+survives what", "Taking a node away"), docs/actors.md ("Restarts", "Ending"), docs/durability.md and
+docs/spot.md ("What survives").
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ class Expectations:
         if any(isinstance(step, s.Put | s.Call) and step.copies > 1 for step in steps):
             errors |= self._of_copying().errors
         if any(isinstance(step, s.Queue) for step in steps):
-            errors.update([ACTOR_DIED] * self.may_lose_state(0), [CRASHED] * (faults.total >= CRASHES_FATAL))
+            errors.update([ACTOR_DIED] * self.may_lose_state(0), [CRASHED] * (faults.in_turn >= CRASHES_FATAL))
         return frozenset(errors)
 
     def must_take_effect(self, call: s.Call) -> bool:
@@ -112,7 +113,7 @@ class Expectations:
         # A dropped generator is cancelled.
         ends = (s.Cancel, s.Drop) if call.kind in ("stream", "dynamic") else (s.Cancel,)
         cancelled = any(isinstance(step, ends) and step.uses[0] in call.defines for step in self._program.steps)
-        return not (cancelled or self._of_arguments(call).errors or self._faults.total >= CRASHES_FATAL)
+        return not (cancelled or self._of_arguments(call).errors or self._faults.in_turn >= CRASHES_FATAL)
 
     def is_stored(self, size: int) -> bool:
         return size + PICKLE_BYTES > self._program.shape.inline_bytes
@@ -273,7 +274,7 @@ class Expectations:
     def _cut_by_drain(self, call: s.Call) -> bool:
         """Whether it may still have been running at the deadline of a drain."""
         faults = self._faults
-        waits = call.children or call.backpressure or call.args or faults.total > faults.drains
+        waits = call.children or call.saves or call.backpressure or call.args or faults.total > faults.drains
         seconds = SHORT_CALL_S + (call.sleep_ms * max(1, call.count) + call.hangs * call.timeout_ms) / 1000
         return faults.drains > 0 and (bool(waits) or seconds > faults.drain_deadline_s)
 
@@ -373,7 +374,7 @@ class Expectations:
         spent += ALWAYS if faults.disk_full else 0
         if may_be_dead:
             errors.append(ACTOR_DIED)
-        if actor.durable and deaths + faults.drains >= CRASHES_FATAL:
+        if actor.durable and deaths + faults.drains - faults.simultaneous >= CRASHES_FATAL:
             errors.append(CRASHED)
         if (interruptions or may_be_dead) and _exceeds(spent + may_be_dead, budget):
             errors += [ACTOR_DIED, UNAVAILABLE] if interruptions or actor.restarts else [ACTOR_DIED]
@@ -388,6 +389,8 @@ class Expectations:
     def may_lose_state(self, restarts: int) -> bool:
         """A durable actor's state is in its process and on one other node."""
         faults = self._faults
+        if faults.stable_nodes_served:
+            return False
         return faults.may_lose_all_copies or bool(faults.node_deaths and faults.worker_kills + restarts)
 
     def _ends(self, how: type[s.Kill | s.Exit | s.Drop], name: str) -> list[Step]:

@@ -155,7 +155,7 @@ class Ledger:
     def _may_give_up(self, name: str) -> bool:
         """Whether a call may have been interrupted so often that it fails without effect."""
         faults = self._faults
-        crashes = faults.worker_kills + faults.node_deaths + faults.silences + faults.drains
+        crashes = faults.worker_kills + faults.node_deaths + faults.silences + faults.drains - faults.simultaneous
         return crashes + self._restarts[name] >= CRASHES_FATAL
 
     def _failures(self, deposit: Deposit) -> set[str]:

@@ -1,6 +1,7 @@
 """The source of the functions and classes that rendered programs call.
 
-Role: logic. A line that ends in `#? feature` is rendered only for programs that have this feature.
+Role: logic. A line that ends in `#? feature` is rendered only for programs that have this feature, and one
+that ends in `#? !feature` only for the others.
 """
 
 from __future__ import annotations
@@ -56,8 +57,20 @@ def inner(box):
 def take(generator):
     return next(generator, None) or generator.completed()
 """,
+    "progress": """\
+def advance(step, saves, size, sleep):
+    report.load_progress(step)
+    for number in range(saves):
+        time.sleep(sleep)
+        report.load_progress(step)
+        report.save_progress(step, number, size)
+    report.load_progress(step, is_last=True)
+""",
     "compute": """\
-def compute(step, attempt, size, args, sleep=0, fails=0, hangs=0):
+def compute(step, attempt, size, args, sleep=0, fails=0, hangs=0):  #? !progress
+def compute(step, attempt, size, args, sleep=0, fails=0, hangs=0, progress=None):  #? progress
+    if progress:  #? progress
+        advance(step, *progress)  #? progress
     if attempt < hangs:  #? hangs
         time.sleep(3600)  #? hangs
     args = [unbox(each) for each in args]  #? unbox
@@ -262,4 +275,6 @@ ASYNC_METHODS = {
 def select(source: str, features: Set[str]) -> str:
     """The lines of `source` that a program with these features needs."""
     lines = (line.partition("  #? ") for line in source.splitlines())
-    return "\n".join(code for code, _, feature in lines if not feature or feature in features)
+    return "\n".join(
+        code for code, _, wish in lines if not wish or (wish.removeprefix("!") in features) != wish.startswith("!")
+    )

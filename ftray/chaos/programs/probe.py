@@ -17,7 +17,8 @@ from typing import Any
 import msgspec
 
 import ftray
-from ftray.chaos.programs.records import Outcome, Run, Statement, balances_text, digest
+from ftray.chaos.programs.oracle import mix
+from ftray.chaos.programs.records import Outcome, ProgressEvent, Run, Statement, balances_text, digest
 from ftray.chaos.programs.rendering import Source, source_of
 from ftray.chaos.programs.steps import Program
 from ftray.exceptions import FtrayError, TaskError
@@ -51,6 +52,33 @@ class Reporter:
             _probes[self.name].record(run)
         return attempt
 
+    def save_progress(self, step: int, number: int, size: int) -> None:
+        name = f"value {number} of attempt {_attempt()}"
+        self._note(ProgressEvent("saving", step, _task(), _attempt(), name))
+        ftray.save_progress((name, size, mix(step, size, [name.encode()])))
+        self._note(ProgressEvent("saved", step, _task(), _attempt(), name))
+
+    def load_progress(self, step: int, is_last: bool = False) -> None:
+        self._note(ProgressEvent("loading", step, _task(), _attempt()))
+        name, size, data = ftray.load_progress(("", 0, b""))
+        is_whole = data == mix(step, size, [name.encode()])
+        self._note(ProgressEvent("loaded", step, _task(), _attempt(), name if is_whole else f"a damaged {name}"))
+        if is_last:
+            self._note(ProgressEvent("done", step, _task(), _attempt()))
+
+    def _note(self, event: ProgressEvent) -> None:
+        if self.name in _probes:
+            _probes[self.name].on_progress(event)
+
+
+def _task() -> str:
+    return ftray.get_runtime_context().get_task_id() or ""
+
+
+def _attempt() -> str:
+    context = ftray.get_runtime_context()
+    return f"{context.get_attempt_number()} in {context.get_worker_id()[:12]}"
+
 
 class Probe:
     """The harness's view of one run of a program.
@@ -66,6 +94,8 @@ class Probe:
         self.finished = False
         self.reporter = Reporter(name, str(path))
         self.on_run: Callable[[Run], object] = lambda run: None
+        self.on_progress: Callable[[ProgressEvent], object] = lambda event: None
+        """Called in the worker, if runs are collected in memory."""
         self._on_pause = on_pause
         self._runs: list[Run] = []
         self._frame: FrameType | None = None

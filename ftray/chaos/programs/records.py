@@ -49,6 +49,23 @@ class Run(msgspec.Struct, frozen=True, omit_defaults=True):
     """For methods: how many calls the instance had begun before."""
 
 
+Standing = Literal["counts", "given up", "unknown"]
+"""What an attempt is to the owner of its task."""
+
+
+class ProgressEvent(msgspec.Struct, frozen=True):
+    """An attempt begins or ends a call of `load_progress` or `save_progress`, or is done with them."""
+
+    what: Literal["loading", "loaded", "saving", "saved", "done"]
+    step: int
+    task: str
+    attempt: str
+    """Its number and its worker."""
+    value: str = ""
+    """The name of the value, which no other has."""
+    standing: Standing = "unknown"
+
+
 class FaultSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The faults that overlapped a program. The driver and its node survive them, unless `driver_lost`."""
 
@@ -76,10 +93,16 @@ class FaultSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """Freezes and delays that can make a task exceed its timeout. Any real machine has some."""
     outages: int | None = None
     """How many faults have hit nodes, networks or disks, if known: a power loss is a death and a silence."""
+    stable_nodes_served: bool = False
+    """It is known that no stable node was lost, and that each could take copies until the last loss of another."""
+    simultaneous: int = 0
+    """Those deaths, drains and silences that happened at the same instant as another of their sort, in one fault."""
 
     @property
     def may_lose_all_copies(self) -> bool:
         """Whether a node died while another may not have held, or could not offer, the second copy of something."""
+        if self.stable_nodes_served:
+            return False
         outages = self.outages
         if outages is None:
             outages = self.node_deaths + self.silences + self.head_faults + self.disk_full + self.corruptions
@@ -90,13 +113,18 @@ class FaultSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         lost = self.worker_kills + self.node_deaths + self.corruptions + self.driver_lost
         return lost + self.drains + self.silences + self.disk_full + self.head_faults
 
+    @property
+    def in_turn(self) -> int:
+        """How many of all faults can interrupt one process after another."""
+        return self.total - self.simultaneous
+
 
 class Violation(msgspec.Struct, frozen=True):
-    kind: Literal["value", "error", "missing", "runs", "order", "state", "deposit"]
+    kind: Literal["value", "error", "missing", "runs", "order", "state", "deposit", "progress"]
     step: int
     message: str
     error: str = ""
-    """For the kind `error`, the name of its type; for `deposit`, what is wrong, such as `lost` or `doubled`."""
+    """For the kind `error`, the name of its type; for `deposit` and `progress`, what is wrong, such as `lost`."""
 
     @property
     def signature(self) -> tuple[str, str]:

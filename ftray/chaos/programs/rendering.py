@@ -226,8 +226,8 @@ class _Renderer:
     def _call(self, call: s.Call) -> str:
         several, endless, puts = len(call.sizes) > 1, call.count == ENDLESS, call.kind == "put_box"
         flags = {
-            "returns": several, "endless": endless, "sleep": call.sleep_ms or call.hangs, "fails": call.fails,
-            "recut": call.recut, "hangs": call.hangs,
+            "returns": several, "endless": endless, "sleep": call.sleep_ms or call.hangs or call.saves,
+            "fails": call.fails, "recut": call.recut, "hangs": call.hangs, "progress": call.saves,
         }  # fmt: skip
         self._features.update((name for name, used in flags.items() if used), _HELPERS.get(call.kind, ()))
         function = "stream" if call.kind == "dynamic" else call.kind
@@ -255,6 +255,7 @@ class _Renderer:
             "actor": call.handle, "count": 0 if endless else call.count, "padding": call.padding,
             "sleep": call.sleep_ms / 1000, "fails": call.fails, "recut": call.recut, "hangs": call.hangs,
             "copies": puts and call.copies > 1 and call.copies, "source": call.source and self._makers[call.source].id,
+            "progress": call.saves and (call.saves, call.saved_bytes, call.save_ms / 1000),
         }  # fmt: skip
         size = (
             []

@@ -165,6 +165,11 @@ class Call(_Step, frozen=True):
     """For `recall`. That variable may have been dropped."""
     concurrency_group: Literal["", "one", "two"] = ""
     """For a method of an actor that is not plain. The name is the group's limit."""
+    saves: int = 0
+    """Each attempt of the task, or of its children, saves its progress so often, and loads it before and after."""
+    saved_bytes: int = 0
+    save_ms: int = 0
+    """The time before each save."""
 
     @property
     def defines(self) -> tuple[str, ...]:
@@ -450,6 +455,11 @@ class Program(msgspec.Struct, frozen=True):
     def replacing(self, step: Step) -> Program:
         """A valid program with this in place of the step with the same id."""
         return Program(self.shape, tuple(step if each.id == step.id else each for each in self.steps)).without(())
+
+
+def may_save(call: Call) -> bool:
+    """Whether its work is done by tasks that can have progress."""
+    return call.kind == "task_box" or (not call.actor and call.kind in ("task", "nested", "put_box"))
 
 
 def is_box(step: Step) -> bool:

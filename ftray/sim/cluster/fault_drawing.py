@@ -29,6 +29,7 @@ GROUPS: dict[str, dict[Kind, float]] = {
     "disk": {Kind.DISK_FULL: 0.8, Kind.SLOW_DISK: 0.5, Kind.CORRUPT_SPILL: 0.3},
     "memory": {Kind.MEMORY_FULL: 0},
     "driver": {Kind.KILL_DRIVER: 0, Kind.KILL_DRIVER_NODE: 0},
+    "spot": {Kind.KILL_GROUP: 0, Kind.KILL_NODES: 0, Kind.PREEMPT_GROUP: 0, Kind.PREEMPT_NODES: 0},
 }  # fmt: skip
 """The groups that `--faults` selects, with the usual weight of each kind. Only swarm seeds draw those with 0."""
 SIMULATED = tuple(kind for group in GROUPS.values() for kind in group)
@@ -51,6 +52,11 @@ AT_MESSAGES = {
     Kind.FREEZE_NODE: 1, Kind.FREEZE_WORKER: 1.5, Kind.PARTITION: 1.5, Kind.OUTAGE: 1, Kind.HOLD: 5,
     Kind.MEMORY_FULL: 2,
 }  # fmt: skip
+MASS_LOSSES = {Kind.KILL_NODES: 4, Kind.KILL_GROUP: 2, Kind.PREEMPT_NODES: 2, Kind.PREEMPT_GROUP: 1.5}
+AT_SAVES = {
+    Kind.KILL_WORKER: 3, Kind.KILL_NODE: 2, Kind.POWER_LOSS: 1, Kind.FREEZE_NODE: 4, Kind.OUTAGE: 4, Kind.PARTITION: 2,
+    Kind.HOLD: 1, Kind.DRAIN: 1,
+}  # fmt: skip
 NEW_TYPES = (56, 15)
 """About how many types of messages are new after the start of a program, and after a crash."""
 Weights = Mapping[Kind, float]
@@ -62,7 +68,8 @@ def usual_weights(groups: Sequence[str]) -> Weights:
 
 def swarm_weights(rng: Random, groups: Sequence[str]) -> Weights:
     """A random subset of the kinds, with random weights. Rare kinds then dominate some seeds, and meet each other."""
-    groups = [group for group in groups if group != "driver"]  # The program would end before the other faults.
+    # A driver's loss would end the program before the other faults. Mass losses come with labels.
+    groups = [group for group in groups if group not in ("driver", "spot")]
     kinds = {kind: math.sqrt(max(weight, 1.0)) for group in groups for kind, weight in GROUPS[group].items()}
     chosen = rng.sample(list(kinds), min(len(kinds), rng.choice((1, 2, 3, 5, 8))))
     return {kind: kinds[kind] * rng.choice((0.3, 1.0, 3.0)) for kind in chosen}
@@ -180,6 +187,47 @@ def add_driver_loss(
     event = _draw_event(rng, program, chained=bool(faults))
     loss = Fault(kind, *event, duration_ms=_draw_duration(rng, Kind.KILL_NODE), flag=rng.random() < 0.3)
     return (*faults, _at_message(rng, loss, faults) if rng.random() < 0.3 else loss)
+
+
+def add_mass_losses(
+    rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str]
+) -> tuple[Fault, ...]:
+    """Nodes are taken away in groups, up to three times. Half of these scenarios have other faults around that."""
+    if "spot" not in groups:
+        return faults
+    losses: list[Fault] = []
+    for kind in rng.choices(list(MASS_LOSSES), list(MASS_LOSSES.values()), k=rng.choice((1, 1, 2, 2, 3))):
+        after, step, delay_ms = _draw_event(rng, program, chained=False)
+        if not losses and program.pauses and rng.random() < 0.4:
+            after, step, delay_ms = "pause", _most_exposed_pause(program), 0.0
+        elif losses and rng.random() < 0.35:
+            after, step, delay_ms = "rerun", 0, log_uniform(rng, 0.01, 20.0)
+        elif losses and rng.random() < 0.5:  # The replacements have just joined.
+            after, step, delay_ms = "fault", 0, losses[-1].duration_ms + log_uniform(rng, 5.0, 1_500.0)
+        duration_ms, flag = _draw_duration(rng, Kind.KILL_NODE), rng.random() < 0.25
+        loss = Fault(kind, after, step, delay_ms, INVOLVED, rng.randrange(64), duration_ms, flag)
+        losses.append(_at_message(rng, loss, losses) if rng.random() < 0.2 else loss)
+    others = faults[: rng.choice((0, 0, 0, 1, 2, 4))]
+    position = rng.randint(0, len(others))
+    return (*others[:position], *losses, *others[position:])
+
+
+def add_fault_at_save(
+    rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str]
+) -> tuple[Fault, ...]:
+    """It hits a task while a value is on its way. A silence ends when the next attempt may have saved its own."""
+    weights = {kind: AT_SAVES[kind] for group in groups for kind in GROUPS[group] if kind in AT_SAVES}
+    savers = [step for step in program.steps if isinstance(step, Call) and step.saves]
+    if not (weights and savers):
+        return faults
+    (kind,) = rng.choices(list(weights), list(weights.values()))
+    (call,) = rng.choices(savers, [1 + each.save_ms for each in savers])
+    duration_ms = 0.0 if kind == Kind.KILL_WORKER else _draw_duration(rng, kind)
+    if kind in (Kind.FREEZE_NODE, Kind.OUTAGE, Kind.PARTITION):
+        duration_ms = log_uniform(rng, 1_800.0, 4_500.0)
+    delay_ms = log_uniform(rng, 0.05, 5.0) + rng.choice((0, 0, call.save_ms))
+    step = rng.choice(call.children or [call.id])
+    return (*faults, Fault(kind, "save", step, round(delay_ms, 2), INVOLVED, rng.randrange(8), duration_ms))
 
 
 def make_permanent(rng: Random, faults: tuple[Fault, ...]) -> tuple[Fault, ...]:

@@ -10,6 +10,8 @@ majority of the heads, as many nodes as its shape says, and the one with the sca
 | kind | victim | `flag` | `other` |
 | --- | --- | --- | --- |
 | kill_node, power_loss | a node | a new machine replaces it | |
+| kill_nodes, preempt_nodes | all nodes that are not stable | their machines lose power | selects the notice |
+| kill_group, preempt_group | two or more of them | the same | also selects how many |
 | kill_worker, freeze_worker | a worker | freeze_worker: the driver | |
 | kill_fork_server | that of a node, and so its workers | | |
 | kill_driver | the driver | | |
@@ -32,6 +34,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from signal import SIGKILL, SIGTERM
+
+from msgspec.structs import replace
 
 from ftray.chaos.faults import INVOLVED, MESSAGE_EVENTS, Event, Fault
 from ftray.chaos.faults import FaultKind as Kind
@@ -56,6 +60,7 @@ RECOVERY_MS = 3_000.0
 """Silences that are closer together count as one."""
 HOME_SILENCE_MAX_MS = 6_000.0
 DRAIN_DEADLINES_S = (0.0, 0.05, 1.0, 1.0, 5.0, 5.0)
+NOTICES_MS = (2_000.0, 500.0, 50.0, 5.0)
 OVERLOADED_WAKE_MS = (1.0, 3.0, 10.0, 20.0)
 LATENCIES_MS = (5.0, 20.0, 75.0)
 SLOW_SYNCS_MS = (10.0, 100.0, 500.0)
@@ -71,6 +76,8 @@ OUTAGES = (
     Kind.KILL_NODE, Kind.POWER_LOSS, Kind.KILL_HEAD, Kind.FREEZE_NODE, Kind.FREEZE_HEAD, Kind.OVERLOAD, Kind.OUTAGE,
     Kind.PARTITION, Kind.DISK_FULL, Kind.CORRUPT_SPILL, Kind.KILL_DRIVER_NODE,
 )  # fmt: skip
+HINDRANCES = (Kind.FREEZE_NODE, Kind.FREEZE_HEAD, Kind.OVERLOAD, Kind.OUTAGE, Kind.PARTITION)
+"""These can hide a stable node from a live one, which then puts its copies elsewhere."""
 
 
 class Injector:
@@ -106,6 +113,10 @@ class Injector:
         """Nodes whose drain overlapped a fault that can delay it."""
         self._disturbed_until_ms = 0.0
         self._drain_deadlines_s: list[float] = []
+        self._is_hindered = False
+        """A stable node may have been unable to take a copy."""
+        self._is_exposed = False
+        """A stable node was lost, or another one after a hindrance."""
         if any(fault.after in MESSAGE_EVENTS for fault in faults):
             messages.watch(self._on_message)
 
@@ -168,6 +179,7 @@ class Injector:
         victim = None if node is None else action(fault, node, where)
         self._counts["stall"] += bool(victim) and fault.kind in STALLS
         self._counts["outage"] += bool(victim) and fault.kind in OUTAGES
+        self._is_hindered |= bool(victim) and fault.kind in HINDRANCES
         self._sim.note(f"FAULT {fault}: {victim or 'skipped, there is no victim'}")
 
     def _node(self, fault: Fault, where: Process | None) -> Host | None:
@@ -218,7 +230,20 @@ class Injector:
             dead_nodes=(*dead, *fenced), stalls=counts["stall"],
             driver_lost=self.driver_lost,
             outages=counts["outage"] + len(self._incomplete_drains()),
+            stable_nodes_served=self._stable_nodes_served(), simultaneous=counts["simultaneous"],
         )  # fmt: skip
+
+    def _stable_nodes_served(self) -> bool:
+        """Nodes that are fenced, or whose drains are cut short, may have been lost at any time."""
+        incomplete = self._incomplete_drains()
+        is_late = self._is_hindered and bool(incomplete)
+        return not (self._is_exposed or is_late or self._fenced() or self._counts["corruption"])
+
+    def _note_loss(self, host: Host) -> None:
+        assert host.node is not None
+        self._dead[host.node.info.node_id.hex()] = None
+        self._draining.pop(host, None)
+        self._is_exposed |= host.is_stable or self._is_hindered
 
     def _incomplete_drains(self) -> list[str]:
         """A delayed drain counts as a death, unless the node reports that it has moved everything."""
@@ -257,9 +282,7 @@ class Injector:
         return fault.permanent and host in self._doomed
 
     def _fall_silent_for_good(self, host: Host) -> str:
-        assert host.node is not None
-        self._dead[host.node.info.node_id.hex()] = None
-        self._draining.pop(host, None)
+        self._note_loss(host)
         self._silence([host.machine], self._cluster.config.node_timeout_max_ms)
         return self._abandon(host)
 
@@ -271,9 +294,8 @@ class Injector:
     # --- crashes ------------------------------------------------------------------------------------------------------
 
     def _crash(self, host: Host, fault: Fault, power: bool, replace_machine: bool) -> str:
-        assert host.process is not None and host.node is not None
-        self._dead[host.node.info.node_id.hex()] = None
-        self._draining.pop(host, None)
+        assert host.process is not None
+        self._note_loss(host)
         away_ms = self._cluster.config.node_timeout_max_ms if self._dooms(fault, host) else fault.duration_ms
         if power or host in self._cluster.heads:
             self._disturb(away_ms + RECOVERY_MS)
@@ -362,6 +384,7 @@ class Injector:
         self._counts["drain"] += 1
         self._drain_deadlines_s.append(deadline_s)
         self._draining[host] = host.node
+        self._is_hindered |= host.is_stable
         host.expects_exit = True
         if self._sim.now_ms < self._disturbed_until_ms:
             self._disturb(0.0)
@@ -410,6 +433,49 @@ class Injector:
         for process in (*others, host.process):
             process.send_signal(SIGTERM)
         return host.machine.name + (", all processes" if fault.flag else "")
+
+    # --- mass losses --------------------------------------------------------------------------------------------------
+
+    def group_of(self, fault: Fault, host: Host) -> list[Host]:
+        """The victims of a mass loss. `host` is the first, unless it is stable."""
+        nodes = self._cluster.nodes
+        first = nodes.index(host) if host in nodes else 0
+        group = [each for each in (*nodes[first:], *nodes[:first]) if each.running and not each.is_stable]
+        return group if fault.kind.target == "nodes" else group[: 2 + fault.other // 8 % max(1, len(group) - 2)]
+
+    def _take_away(self, fault: Fault, group: Sequence[Host]) -> None:
+        self._counts["outage"] += len(group)
+        self._counts["simultaneous"] += max(0, len(group) - 1) * (1 + fault.flag)
+        for host in group:
+            self._crash(host, fault, fault.flag, True)
+
+    def _kill_group(self, fault: Fault, host: Host, where: Process | None) -> str:
+        group = self.group_of(fault, host)
+        names = _names([each.machine for each in group])
+        self._take_away(fault, group)
+        return names
+
+    def _preempt_group(self, fault: Fault, host: Host, where: Process | None) -> str:
+        """The notice is SIGTERM or a request to drain. No replacement starts before it has run out."""
+        group, notice_ms = self.group_of(fault, host), NOTICES_MS[fault.other % len(NOTICES_MS)]
+        drain = replace(fault, duration_ms=notice_ms + fault.duration_ms)
+        nodes = {each: node for each in group if (node := each.running) is not None}
+        warned = [each for each in group if self._begin_drain(each, drain, notice_ms / 1000.0)]
+        self._counts["simultaneous"] += max(0, len(warned) - 1)
+        self._disturb(notice_ms)
+        for each in warned:
+            if fault.other // len(NOTICES_MS) % 2:
+                each.machine.spawn("cli", partial(self._request_drain, each, nodes[each], notice_ms / 1000.0))
+            elif each.process is not None:
+                each.process.send_signal(SIGTERM)
+
+        def end() -> None:
+            self._take_away(fault, [x for x in group if x.running is nodes[x] and x in self._cluster.nodes])
+
+        self._later(notice_ms, end)
+        return _names([each.machine for each in group]) + f", with a notice of {notice_ms:g} ms" * bool(group)
+
+    _kill_nodes, _preempt_nodes = _kill_group, _preempt_group
 
     # --- freezes ------------------------------------------------------------------------------------------------------
 
@@ -509,6 +575,7 @@ class Injector:
             return end_ms if aimed else self._rng.uniform(self._sim.now_ms, end_ms)
 
         self._counts["outage"] += is_noticed
+        self._is_hindered |= is_noticed
         self._disturb(fault.duration_ms)
         cluster.network.hold(held_until_ms, fault.duration_ms)
         self._later(fault.duration_ms, bool)
@@ -539,6 +606,7 @@ class Injector:
     def _disk_full(self, fault: Fault, host: Host, where: Process | None) -> str:
         machines = [each.machine for each in self._cluster.nodes] if fault.flag else [host.machine]
         self._disturb(fault.duration_ms)
+        self._is_hindered |= any(each.is_stable and each.machine in machines for each in self._cluster.nodes)
         for machine in machines:
             self._counts["disk"] += 1
             machine.disk.full = True

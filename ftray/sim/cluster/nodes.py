@@ -22,6 +22,7 @@ from ftray.sim.kernel.network import Network
 from ftray.sim.kernel.processes import Machine, Process
 from ftray.sim.kernel.scheduler import Scheduler
 from ftray.sim.kernel.syscalls import install
+from ftray.wire.domains import MARKET_LABEL, ON_DEMAND, market_of
 from ftray.worker import core as core_module
 from ftray.worker.core import Core
 
@@ -76,6 +77,10 @@ class Host:
     def running(self) -> Node | None:
         """The node, if it has joined and its process is alive."""
         return self.node if self.process is not None and self.process.alive else None
+
+    @property
+    def is_stable(self) -> bool:
+        return self.spec.head or market_of(self.spec.labels or {}) == ON_DEMAND
 
     def start(self, replace_machine: bool = False) -> None:
         if replace_machine:
@@ -152,11 +157,15 @@ class SimCluster:
             self.new_host(f"node{number}", shape.cpus, shape.resources_of(number))
             for number in range(shape.nodes + layout.spare_nodes)
         ]
+        for number, host in enumerate(self.nodes):
+            host.spec.labels = layout.labels_of(number)
         self.abandoned: list[Host] = []
         """Hosts that are broken for good. They are no longer among `hosts`, and nothing is expected of them."""
         self.home = self.heads[0] if layout.driver_on_head else self.new_host("home", 0, {})
         """Where the driver runs."""
         self.home.spec.num_cpus = shape.driver_cpus
+        if layout.driver_market:
+            self.home.spec.labels = {MARKET_LABEL: layout.driver_market}
 
     def new_host(self, name: str, cpus: float, resources: dict[str, float]) -> Host:
         spec = NodeSpec(head=False, address=self._address, num_cpus=cpus, resources=resources, **self._common)

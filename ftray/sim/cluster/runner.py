@@ -20,13 +20,16 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from ftray import system
 from ftray.api import joining
 from ftray.chaos.faults import Fault
-from ftray.chaos.programs import Probe, Run, Shape, Violation, judge, judge_resumed, run_program
+from ftray.chaos.programs import Probe, Run, Shape, Violation, judge, judge_progress, judge_resumed, run_program
+from ftray.chaos.programs.records import ProgressEvent
 from ftray.chaos.programs.steps import Call
 from ftray.config import Config
-from ftray.sim.cluster import invariants
+from ftray.sim.cluster import attempts, invariants
 from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated
 from ftray.sim.cluster.nodes import TOKEN, Host, SimCluster
@@ -35,7 +38,9 @@ from ftray.sim.engine import LogHandler, Simulation
 from ftray.sim.kernel.processes import MEMORY_BYTES, Machine, Process
 from ftray.sim.kernel.scheduler import KernelThread, running
 from ftray.sim.search import CRASH, LIVENESS, SAFETY
+from ftray.worker.core import get_core
 from ftray.worker.execution.printing import MARKER
+from ftray.worker.runtime.context import current_task
 
 START_MS = 30_000.0
 HANG_MS = 90_000.0
@@ -291,6 +296,7 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
     program = scenario.program
     world = World(scenario.seed, scenario.layout, program.shape, scenario.faults, log_level)
     started: set[int] = set()
+    progress: list[ProgressEvent] = []
     hungry = {step.id: step for step in program.steps if isinstance(step, Call) and step.heap_percent}
 
     def on_pause(step: int) -> None:
@@ -312,6 +318,15 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
             started.add(run.step)
             world.injector.on_event("run", run.step, process)
 
+    def on_progress(event: ProgressEvent) -> None:
+        process, task, may_die = running.thread.process, current_task.get(), world.injector.may_be_declared_dead
+        assert task is not None
+        standing = attempts.standing(world.cluster, task.task_id, task.attempt, get_core().runtime.worker_id, may_die)
+        progress.append(replace(event, standing=standing))
+        world.sim.note(f"{process}: step {event.step}, attempt {task.attempt} ({standing}): {event.what} {event.value}")
+        if event.what == "saving":
+            world.injector.on_event("save", event.step, process)
+
     def report(violations: list[Violation], context: str) -> None:
         if violations:
             world.report.kind = ""  # A wrong result explains more than a leak that follows from it.
@@ -319,13 +334,14 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
 
     def judge_first() -> None:
         summary = world.injector.summary()
-        report(judge(program, probe.outcomes, probe.runs, summary), f"The faults were: {summary}")
+        violations = [*judge(program, probe.outcomes, probe.runs, summary), *judge_progress(progress, summary)]
+        report(violations, f"The faults were: {summary}")
 
     def judge_second() -> None:
         report(judge_resumed(program, probe.outcomes, second.outcomes, second.runs), "The program was resumed.")
 
     probe = Probe(on_pause)
-    probe.on_run = on_run
+    probe.on_run, probe.on_progress = on_run, on_progress
     world.where = probe.where
     if world.run(partial(run_program, program, probe), judge_first).ok and program.shape.checkpoints:
         world.sim.note("a new driver resumes the program")

@@ -10,7 +10,7 @@ seldom reach a state that needs much of one thing and none of another.
 from __future__ import annotations
 
 import random
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -24,11 +24,13 @@ from ftray.chaos.programs import (
     transfers_stream,
     with_concurrency_groups,
     with_hungry_tasks,
+    with_progress,
 )
 from ftray.chaos.programs.steps import Actor, Call
 from ftray.sim.cluster import fault_drawing
 from ftray.sim.cluster.fault_drawing import AFTER_DRAIN_MS, GROUPS
 from ftray.sim.cluster.settings import draw_inline_bytes, draw_settings, without_deadlocks
+from ftray.wire.domains import MARKET_LABEL, ZONE_LABEL
 
 VERSION = 1
 DURABLE_SHARE = 0.75
@@ -38,14 +40,16 @@ AIMED_SHARE = 0.6
 fault."""
 AT_ACCOUNTS_SHARE = 0.9
 """So many programs with transfers get faults that are aimed at accounts. Most of them get no other fault."""
+AT_SAVES_SHARE = 0.7
 MEMORY_PERIOD_MS = 5
 """Most calls would end between two polls of the usual period."""
 SWARM_SHARE = 0.85
 VARIATION_SHARES = {
     "settings": 0.6, "kinds": 0.5, "messages": 0.45, "holds": 0.35, "memory": 0.08, "permanent": 0.3, "driver": 0.12,
-    "concurrency": 0.5, "cycles": 0.3, "hungry": 0.12,
+    "concurrency": 0.5, "cycles": 0.3, "hungry": 0.12, "spot": 0.25, "progress": 0.2,
 }  # fmt: skip
 """So many swarm seeds have each variation."""
+Market = Literal["", "spot", "on-demand"]
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -64,6 +68,17 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Those of the cluster that differ from the defaults."""
     spare_nodes: Annotated[int, Meta(ge=0, le=20)] = 0
     """Nodes beyond those of the shape. So many may be lost for good."""
+    markets: tuple[Market, ...] = ()
+    """The market type of each node. Further ones have no label."""
+    driver_market: Market = ""
+    """That of the driver's own node."""
+    zones: Annotated[int, Meta(ge=0, le=20)] = 0
+    """The nodes are in so many zones, in turn."""
+
+    def labels_of(self, node: int) -> dict[str, str]:
+        market = self.markets[node] if node < len(self.markets) else ""
+        labels = {MARKET_LABEL: market, ZONE_LABEL: f"zone{node % self.zones}" if self.zones else ""}
+        return {name: value for name, value in labels.items() if value}
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -87,10 +102,11 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True):
     transfers: bool | None = None
     """Only durable programs have them, so True makes all programs durable."""
     swarm: bool | None = None
+    spot: bool | None = None
 
 
 def draw_scenario(seed: int, choices: Choices) -> Scenario:
-    rng, varied = random.Random(f"{seed}/cluster"), _draw_variations(seed, choices.swarm)
+    rng, varied = random.Random(f"{seed}/cluster"), _draw_variations(seed, choices)
     heads, nodes = rng.choice((1, 1, 1, 1, 3)), rng.choice((2, 2, 3, 3, 4))
     (calls,) = rng.choices((6, 10, 15, 25, 40, 100), (20, 28, 25, 16, 8, 3))
     shape = Shape(
@@ -121,6 +137,8 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         program = with_concurrency_groups(concurrency, program)
     if hungry := varied.get("hungry"):
         program = with_hungry_tasks(hungry, program)
+    if progress := varied.get("progress"):
+        program = with_progress(progress, program)
     layout = replace(layout, settings=without_deadlocks(layout.settings, program))
     weights = fault_drawing.usual_weights(choices.groups)
     if kinds := varied.get("kinds"):
@@ -134,6 +152,10 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         faults = fault_drawing.add_full_memory(memory, program, faults, choices.groups)
     if messages := varied.get("messages"):
         faults = fault_drawing.add_faults_at_messages(messages, faults, choices.groups)
+    if spot := varied.get("spot"):
+        faults = fault_drawing.add_mass_losses(spot, program, faults, choices.groups)
+    if progress and progress.random() < AT_SAVES_SHARE:
+        faults = fault_drawing.add_fault_at_save(progress, program, faults, choices.groups)
     if driver := varied.get("driver"):
         faults = fault_drawing.add_driver_loss(driver, program, faults, choices.groups)
     if any(fault.after == "pause" and fault.delay_ms == AFTER_DRAIN_MS for fault in faults):
@@ -146,7 +168,19 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         faults = fault_drawing.make_permanent(permanent, faults)
         layout = replace(layout, spare_nodes=min(2, sum(x.permanent and x.kind.target == "node" for x in faults)))
         program = _without_unused_scarce(program)
+    if spot:
+        layout = _with_markets(spot, layout, shape.nodes + layout.spare_nodes)
     return Scenario(seed=seed, layout=layout, faults=faults, program=program)
+
+
+def _with_markets(rng: random.Random, layout: Layout, nodes: int) -> Layout:
+    """Most nodes are spot nodes, or have no label. One may be stable."""
+    usual: tuple[Market, ...] = rng.choice((("spot",), ("spot",), ("spot",), ("spot", ""), ("",)))
+    markets = [rng.choice(usual) for _ in range(nodes)]
+    if rng.random() < 0.35:
+        markets[rng.randrange(nodes)] = "on-demand"
+    driver_market: Market = "on-demand" if not layout.driver_on_head and rng.random() < 0.5 else ""
+    return replace(layout, markets=tuple(markets), driver_market=driver_market, zones=rng.choice((0, 0, 2, 3)))
 
 
 def _without_unused_scarce(program: Program) -> Program:
@@ -157,9 +191,11 @@ def _without_unused_scarce(program: Program) -> Program:
     return Program(replace(program.shape, scarce=""), program.steps)
 
 
-def _draw_variations(seed: int, swarm: bool | None) -> dict[str, random.Random]:
+def _draw_variations(seed: int, choices: Choices) -> dict[str, random.Random]:
     """The variations that this seed has, each with its random stream."""
-    if not (random.Random(f"{seed}/swarm").random() < SWARM_SHARE if swarm is None else swarm):
-        return {}
+    is_swarm = random.Random(f"{seed}/swarm").random() < SWARM_SHARE if choices.swarm is None else choices.swarm
     streams = {name: random.Random(f"{seed}/swarm/{name}") for name in VARIATION_SHARES}
-    return {name: rng for name, rng in streams.items() if rng.random() < VARIATION_SHARES[name]}
+    chosen = {name: rng.random() < VARIATION_SHARES[name] and is_swarm for name, rng in streams.items()}
+    if choices.spot is not None or choices.groups == ("spot",):  # No other variation draws that group.
+        chosen["spot"] = choices.spot is not False
+    return {name: rng for name, rng in streams.items() if chosen[name]}

@@ -1,0 +1,50 @@
+"""Checks what the attempts of a task have loaded against what they have saved.
+
+Role: logic. The rules restate docs/spot.md ("Progress inside a task").
+
+An owner counts on one attempt at a time. So if an attempt still counts when its save returns, the values that are later
+are its own next ones, and those of attempts that begin afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from ftray.chaos.programs.records import FaultSummary, ProgressEvent, Violation
+
+
+def judge_progress(events: Sequence[ProgressEvent], faults: FaultSummary) -> list[Violation]:
+    """`events` are in the order in which they happened."""
+    by_task: dict[str, list[ProgressEvent]] = {}
+    for event in events:
+        by_task.setdefault(event.task, []).append(event)
+    return [violation for each in by_task.values() for violation in _check_task(each, faults)]
+
+
+def _check_task(events: Sequence[ProgressEvent], faults: FaultSummary) -> Iterator[Violation]:
+    began: dict[str, int] = {}
+    saves: dict[str, tuple[int, ProgressEvent]] = {}
+    safe: tuple[int, ProgressEvent] | None = None  # the latest return of a save that counted
+    due: dict[str, tuple[int, ProgressEvent] | None] = {}  # the same when each attempt began its latest load
+    for at, event in enumerate(events):
+        began.setdefault(event.attempt, at)
+        if event.what == "saving":
+            saves[event.value] = at, event
+        elif event.what == "saved" and event.standing == "counts":
+            safe = at, event
+        elif event.what == "loading":
+            due[event.attempt] = safe
+        elif event.what == "done":  # The task may end now, which drops its progress.
+            safe = None if event.standing != "given up" else safe
+        elif event.what == "loaded":
+            text = f"attempt {event.attempt} loaded {event.value or 'nothing'}"
+            saved_at, save = saves.get(event.value, (-1, None))
+            if event.value and save is None:
+                yield Violation("progress", event.step, f"{text}, which its task has never saved", "wrong")
+            elif save is not None and save.standing == "given up":
+                yield Violation("progress", event.step, f"{text}, of an attempt that was given up", "given up")
+            elif (last := due[event.attempt]) and event.standing == "counts" and not faults.driver_lost:
+                returned_at, returned = last
+                is_next = save is not None and save.attempt == returned.attempt and saved_at >= saves[returned.value][0]
+                if not is_next and (save is None or began[save.attempt] < returned_at):
+                    yield Violation("progress", event.step, f"{text} after {returned.value} was saved", "stale")

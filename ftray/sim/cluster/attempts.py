@@ -1,0 +1,32 @@
+"""Whether the owner of a task still counts on one of its attempts, which the attempt itself cannot know.
+
+Role: reads production state, and changes none of it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ftray.chaos.programs.records import Standing
+from ftray.sim.cluster.nodes import SimCluster
+from ftray.sim.kernel.processes import Machine
+
+
+def standing(
+    cluster: SimCluster, task_id: bytes, attempt: int, worker_id: bytes, may_be_declared_dead: Callable[[Machine], bool]
+) -> Standing:
+    """It is unknown without an owner, and with one that a successor may have replaced."""
+    cores = [(process, core) for process, core in cluster.cores() if not core.runtime.closed]
+    for process, core in cores:
+        task, runtime = core.submitter.table.by_id.get(task_id), core.runtime
+        if task is None or may_be_declared_dead(process.machine) or core.peers.absent:
+            continue
+        if any(
+            x.runtime.worker_id == runtime.worker_id and x.runtime.generation > runtime.generation for _, x in cores
+        ):
+            continue
+        leases = core.submitter.dispatcher.leases.values()
+        if task.attempt == attempt and any(x.worker_id == worker_id and task_id in x.inflight for x in leases):
+            return "counts"
+        return "given up" if task.attempt > attempt else "unknown"
+    return "unknown"
