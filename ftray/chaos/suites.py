@@ -5,6 +5,8 @@ Role: shell: reads the TOML files in the top-level `chaos/suites/`.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from ftray.chaos import SHIPPED
 from ftray.chaos.suite import ClusterSpec, Suite, WorkloadSpec, checked, read
 
@@ -19,6 +21,11 @@ def names() -> list[str]:
 def read_named(name: str) -> Suite:
     """Reads one of `names`."""
     return read((FOLDER / f"{name}.toml").read_bytes())
+
+
+def with_program(suite: Suite, workload: WorkloadSpec) -> Suite:
+    """The cluster and the faults of a suite, for a user's program. Raises ImpossibleError."""
+    return checked(replace(suite, workload=workload))
 
 
 def of_program(workload: WorkloadSpec, started: bool = True) -> Suite:

@@ -62,6 +62,7 @@ def command() -> None:
       ftray chaos list
       ftray chaos run workers
       ftray chaos run program.py --duration 60
+      ftray chaos run program.py --suite spot
       ftray chaos run -m jobs.sales --compare totals.csv -- --year 2026
 
     \b
@@ -107,6 +108,10 @@ def _section(title: str, rows: list[tuple[str, str]]) -> None:
 @click.argument("suite", metavar="SUITE|FILE.toml|PROGRAM.py [-- ARGS]", required=False)
 @click.option("-m", "module", metavar="MODULE", help="Run this module as the program, like python -m.")
 @click.option(
+    "--suite", "borrowed", metavar="SUITE",
+    help="Run the program on this suite's cluster and under its faults, such as spot, in place of its workload.",
+)  # fmt: skip
+@click.option(
     "--compare", multiple=True, metavar="PATH",
     help="Also compare this file, directory or glob that the program writes. It is put back as it was before each "
     "run, and at the end. Repeatable.",
@@ -138,7 +143,7 @@ def _section(title: str, rows: list[tuple[str, str]]) -> None:
 def run(
     context: click.Context, suite: str | None, module: str | None, compare: tuple[str, ...], ignore: tuple[str, ...],
     as_ray: bool, timeout: float | None, seed: int | None, duration: float | None, size: int | None,
-    report: Path | None, against: str | None, as_json: bool,
+    report: Path | None, against: str | None, as_json: bool, borrowed: str | None,
 ) -> None:  # fmt: skip
     """Start a cluster, run a workload on it, inject faults, and check the results.
 
@@ -176,6 +181,8 @@ def run(
     name = module if suite is None else suite
     assert name is not None
     chosen, default_plan = _suite(name, suite is None, started=against is None)
+    if borrowed is not None:
+        chosen, default_plan = _under_suite(borrowed, chosen, default_plan), False
     chosen = _with_program_options(chosen, arguments, compare, ignore, as_ray, timeout)
     chosen = _with_size(_with_duration(chosen, duration), size)
     number = secrets.randbits(SEED_BITS) if seed is None else seed
@@ -186,7 +193,7 @@ def run(
             raise click.UsageError(f"--report {report}: {error}") from None
     words = ["ftray", "chaos", "run", *["-m"] * (suite is None), name, "--seed", str(number)]
     given = [
-        ("--duration", None if duration is None else f"{duration:g}"),
+        ("--suite", borrowed), ("--duration", None if duration is None else f"{duration:g}"),
         ("--size", None if size is None else f"{chosen.workload.size_mb}MiB"), ("--against", against),
         ("--timeout", None if timeout is None else f"{timeout:g}"), *(("--compare", each) for each in compare),
         *(("--ignore", each) for each in ignore),
@@ -290,6 +297,22 @@ def _suite(name: str, is_module: bool, started: bool) -> tuple[Suite, bool]:
         raise click.UsageError(f"{name}: {error}") from None
     except OSError as error:
         raise click.UsageError(f"{name}: {error.strerror}") from None
+
+
+def _under_suite(name: str, own: Suite, is_program: bool) -> Suite:
+    """The suite `name` with the program of `own`. Raises click.UsageError."""
+    from ftray.chaos.suite import ImpossibleError
+    from ftray.chaos.suites import with_program
+
+    if not is_program:
+        raise click.UsageError("--suite is for programs of your own: ftray chaos run program.py --suite spot")
+    suite, is_default = _suite(name, False, True)
+    if is_default:
+        raise click.UsageError(f"--suite {name} is a program: name a suite of `ftray chaos list`, or a .toml file")
+    try:
+        return with_program(suite, own.workload)
+    except ImpossibleError as error:
+        raise click.UsageError(f"--suite {name}: {error}") from None
 
 
 def _with_program_options(

@@ -80,8 +80,8 @@ command.add_command(week)
 @seed_options
 @click.option(
     "--faults", metavar="KINDS",
-    help="For a program: any of kill_worker,kill_node,power_loss,drain,freeze,cut, or all or none [kill_worker,"
-    "kill_node]. For heads: any of crash,freeze,cut,disk,clock,lag,outage [all].",
+    help="For a program: any of kill_worker,kill_node,power_loss,drain,freeze,cut,spot, or all or none "
+    "[kill_worker,kill_node]. For heads: any of crash,freeze,cut,disk,clock,lag,outage [all].",
 )  # fmt: skip
 @click.option("--compare", multiple=True, metavar="PATH", help="Also compare this file, folder or glob. Repeatable.")
 @click.option("--ignore", multiple=True, metavar="REGEX", help="Don't compare lines that match. Repeatable.")

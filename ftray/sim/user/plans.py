@@ -18,11 +18,13 @@ from ftray.user_input.files import suggest_names
 
 WEIGHTS = {
     Kind.KILL_WORKER: 6.0, Kind.KILL_NODE: 4.0, Kind.POWER_LOSS: 1.0, Kind.DRAIN: 1.5, Kind.FREEZE_WORKER: 1.0,
-    Kind.FREEZE_NODE: 1.0, Kind.OUTAGE: 1.5,
+    Kind.FREEZE_NODE: 1.0, Kind.OUTAGE: 1.5, Kind.KILL_GROUP: 0.5, Kind.KILL_NODES: 1.0, Kind.PREEMPT_GROUP: 0.25,
+    Kind.PREEMPT_NODES: 0.5,
 }  # fmt: skip
 GROUPS = {
     "crash": (Kind.KILL_WORKER, Kind.KILL_NODE, Kind.POWER_LOSS), "freeze": (Kind.FREEZE_WORKER, Kind.FREEZE_NODE),
-    "cut": (Kind.OUTAGE,), "all": tuple(WEIGHTS), "none": (),
+    "cut": (Kind.OUTAGE,), "spot": tuple(kind for kind in WEIGHTS if kind.takes_group), "all": tuple(WEIGHTS),
+    "none": (),
 }  # fmt: skip
 DEFAULT_KINDS = (Kind.KILL_WORKER, Kind.KILL_NODE)
 """The others take seconds, which a correct program's own timeouts may not allow."""
@@ -85,7 +87,7 @@ def _draw_moment(rng: random.Random, usage: Usage) -> tuple[Moment, int, float]:
 def _draw_duration(rng: random.Random, kind: Kind) -> float:
     if kind == Kind.KILL_WORKER:
         return 0.0
-    if kind in (Kind.KILL_NODE, Kind.POWER_LOSS, Kind.DRAIN):
+    if kind in (Kind.KILL_NODE, Kind.POWER_LOSS, Kind.DRAIN) or kind.takes_group:
         return log_uniform(rng, 1.0, 200.0)
     if kind != Kind.FREEZE_WORKER and rng.random() < 0.5:
         return log_uniform(rng, *DECLARED_DEAD_MS)

@@ -88,6 +88,8 @@ class Order:
     program: Program
     seed: int
     faults: tuple[Trigger, ...] = ()
+    spot: bool = False
+    """The nodes are labelled as spot machines."""
     libraries: tuple[str, ...] = ()
     """Modules to import before the run."""
     left_out: tuple[str, ...] = ()

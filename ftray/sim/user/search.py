@@ -104,7 +104,10 @@ class Search:
         """The run of the lowest seed that went otherwise when it was repeated, and that repetition."""
         self._interpreters = interpreters
         self._jobs = jobs
-        self._base = Order(program=program, seed=0, libraries=program.libraries, cpu_limit_s=program.cpu_limit_s)
+        self._base = Order(
+            program=program, seed=0, spot=any(kind.takes_group for kind in kinds), libraries=program.libraries,
+            cpu_limit_s=program.cpu_limit_s,
+        )  # fmt: skip
         self._plain_runs = 0
         self._seen: set[tuple[str, ...]] = set()
 

@@ -143,7 +143,7 @@ class Run:
         self._checkpoints = CheckpointDirectories(
             cluster.home.machine, folder, dict(order.downloads), lambda name: recorder.add("checkpoints", name)
         )
-        self._sessions = Sessions(cluster, self._injector, program, self._refuse, self._checkpoints.simulated)
+        self._sessions = Sessions(cluster, self._injector, order, self._refuse, self._checkpoints.simulated)
         on_write, on_change = self._guarded(self._calls.on_write), self._guarded(recorder.changes)
         self._files = Files(folder, (root, self._alias), on_write, on_change)
         refusals.install(self._refuse)

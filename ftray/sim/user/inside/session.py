@@ -20,7 +20,8 @@ from ftray.api import joining, lifecycle, packaging
 from ftray.api.init_arguments import check_environment, check_new_node, node_spec
 from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.nodes import TOKEN, Host, SimCluster
-from ftray.sim.user.records import Program
+from ftray.sim.user.records import Order
+from ftray.wire.domains import MARKET_LABEL, SPOT
 
 NODES, NUM_CPUS = 2, 4
 STORE_BYTES = 1 << 30
@@ -32,14 +33,15 @@ class Sessions:
     """`refuse` ends the run with a message. `directory` gives the simulated place of a checkpoint directory."""
 
     def __init__(
-        self, cluster: SimCluster, injector: Injector, program: Program, refuse: Callable[[str], None],
+        self, cluster: SimCluster, injector: Injector, order: Order, refuse: Callable[[str], None],
         directory: Callable[[str], str],
     ) -> None:  # fmt: skip
         self._directory = directory
         self.description = "no cluster"
         self._cluster = cluster
         self._injector = injector
-        self._program = program
+        self._program = order.program
+        self._labels = {MARKET_LABEL: SPOT} if order.spot else {}
         self._refuse = refuse
         self._settings = {**cluster.home.spec.config, "verify_read_only": 1}
         self._started = 0
@@ -78,12 +80,13 @@ class Sessions:
         cluster, program, head = self._cluster, self._program, self._cluster.home
         count = program.nodes or (1 if states_resources else NODES)
         cpus = next(each for each in (program.num_cpus, wanted["num_cpus"], NUM_CPUS) if each is not None)
-        self.description = f"a head for the driver, and {count} node{'s' * (count > 1)} with {cpus:g} CPUs"
+        nodes = f"{count} {'spot ' * bool(self._labels)}node{'s' * (count > 1)}"
+        self.description = f"a head for the driver, and {nodes} with {cpus:g} CPUs"
         self._started += 1
         head.spec.config, head.spec.gcs_dir = {**wanted["config"], **self._settings}, f"/gcs{self._started}"
         cluster.nodes[:] = [cluster.new_host(f"node{x + 1}", cpus, dict(wanted["resources"])) for x in range(count)]
         for host in cluster.nodes:
-            host.spec.num_gpus, host.spec.labels = wanted["num_gpus"] or 0, wanted["labels"]
+            host.spec.num_gpus, host.spec.labels = wanted["num_gpus"] or 0, {**(wanted["labels"] or {}), **self._labels}
             host.spec.memory = wanted["memory"] or host.spec.memory
         for group in ([head], cluster.nodes):
             for host in group:

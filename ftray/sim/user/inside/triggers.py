@@ -6,7 +6,8 @@ Rules
 - A task without retries is spared, and no positive limit is exceeded. If its node has to be spared, a fault kills only
   the worker. An actor that cannot restart is not spared: it is a single point of failure.
 - Nothing is promised for two losses together. So no node is lost until the cluster has restored the copies and records
-  that the previous fault took.
+  that the previous fault took. Spot nodes that are taken away in groups are the exception, since the head keeps these:
+  such a fault waits only for the end of a silence.
 - A limit can still be used up later, by the program's own failures. The run then has an *excuse*.
 """
 
@@ -31,15 +32,18 @@ from ftray.sim.cluster.nodes import Host, SimCluster
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import sleep
 from ftray.sim.user.inside.calls import Call, Calls
-from ftray.sim.user.plans import DEFAULT_KINDS
 from ftray.sim.user.records import Moment, Trigger
 
 DRAIN_DEADLINE = 5
 """Selects the injector's longest deadline."""
+GROUP_SIZE_STEP = 8
+"""Its multiples select the injector's sizes of groups, all with the longest notice."""
 WHAT_HAPPENS = {
     Kind.KILL_WORKER: "a worker on {node} died", Kind.KILL_NODE: "{node} died", Kind.POWER_LOSS: "{node} lost power",
     Kind.DRAIN: "{node} was drained", Kind.FREEZE_WORKER: "a worker on {node} froze for {seconds:.1f} s",
     Kind.FREEZE_NODE: "{node} froze for {seconds:.1f} s", Kind.OUTAGE: "{node} was cut off for {seconds:.1f} s",
+    Kind.KILL_GROUP: "{node} died", Kind.KILL_NODES: "{node} died",
+    Kind.PREEMPT_GROUP: "{node} got a notice of 2 s", Kind.PREEMPT_NODES: "{node} got a notice of 2 s",
 }  # fmt: skip
 CONSEQUENCES_MAX = 4
 RECOVERY_MS, SILENCE_RECOVERY_MS = 3_000.0, 15_000.0
@@ -75,6 +79,8 @@ class FaultTriggers:
         self.excuse = ""
         self.last_ms = self.recovered_ms = 0.0
         """When the latest fault fired, and when the runtime has had the time to notice all of them."""
+        self._audible_ms = 0.0
+        """When no fault hides the head from a node any more."""
         self._thaws_ms: list[float] = []
         self._cluster = cluster
         self._sim = cluster.sim
@@ -106,21 +112,27 @@ class FaultTriggers:
         host = next((each for each in self._cluster.nodes if each.machine is process.machine and each.running), None)
         if not process.alive or call.process is not process:
             return
-        if fault.kind.target == "node" and not self._may_lose(host):
-            if fault.kind in (Kind.FREEZE_NODE, Kind.OUTAGE, Kind.DRAIN):
+        other = GROUP_SIZE_STEP * (fault.call + fault.number) if fault.kind.takes_group else DRAIN_DEADLINE
+        hosts = [] if host is None else [host]
+        if host is not None and fault.kind.takes_group:
+            hosts = self._injector.group_of(Fault(fault.kind, other=other), host)
+        if fault.kind.target != "worker" and not self._may_lose(hosts, fault.kind):
+            if fault.kind.action not in ("kill", "vanish"):
                 return
             fault = replace(fault, kind=Kind.KILL_WORKER)
-        victims = [process] if host is None or fault.kind.target == "worker" else host.workers()
+        victims = [process] if fault.kind.target == "worker" else [x for each in hosts for x in each.workers()]
         if fault.kind == Kind.KILL_WORKER and (objection := next(self._objections(victims, None), "")):
             self.spared[objection] = None
             return
         if fault.kind == Kind.KILL_WORKER and self._is_last_keeper(process):
             return
         node = "the driver's node" if host is None else host.name.replace("node", "node ")
+        if fault.kind.takes_group and len(hosts) > 1:
+            node = f"{len(hosts)} of {len(self._cluster.nodes)} spot nodes at once"
         happening = WHAT_HAPPENS[fault.kind].format(node=node, seconds=fault.duration_ms / 1000.0)
         text = f"{happening} {self._when(fault, call, what)}"
         halfway = fault.moment in ("write", "yield", "during") and not call.ran
-        hit = Hit(text, self._callees(call, victims), fault.kind.target == "node", halfway)
+        hit = Hit(text, self._callees(call, victims), fault.kind.target != "worker", halfway)
         self.fired.append(_Fired(fault, hit, call, victims))
         self.last_ms = self._sim.now_ms
         self._sim.note(f"FAULT {fault.number}: {text}")
@@ -129,21 +141,26 @@ class FaultTriggers:
             self._sim.later(fault.duration_ms, process.thaw)
             self._thaws_ms.append(self.last_ms + fault.duration_ms)
             return
-        recovery_ms = RECOVERY_MS if fault.kind in DEFAULT_KINDS else SILENCE_RECOVERY_MS
+        recovery_ms = RECOVERY_MS if fault.kind.action == "kill" else SILENCE_RECOVERY_MS
         self.recovered_ms = max(self.recovered_ms, self.last_ms + fault.duration_ms + recovery_ms)
+        if fault.kind in (Kind.FREEZE_NODE, Kind.OUTAGE):
+            self._audible_ms = self.recovered_ms
         self._deaths.update(state.actor_id for x in victims if (state := self.calls.workers.get(x)))
-        injected = Fault(fault.kind, other=DRAIN_DEADLINE, duration_ms=fault.duration_ms)
+        injected = Fault(fault.kind, other=other, duration_ms=fault.duration_ms)
         self._injector.apply_to(injected, host or self._cluster.home, process)
-        if fault.kind == Kind.KILL_NODE:  # At once: a worker would outlive its raylet for long enough to reply.
-            for each in process.machine.alive():
+        if fault.kind.action == "kill" and hit.node:
+            # At once: a worker would outlive its raylet for long enough to reply.
+            for each in [x for lost in hosts for x in lost.machine.alive()]:
                 each.send_signal(SIGKILL)
 
-    def _may_lose(self, host: Host | None) -> bool:
-        if host is None or self._sim.now_ms < self.recovered_ms or any(self._objections(host.workers(), host)):
+    def _may_lose(self, hosts: Sequence[Host], kind: Kind) -> bool:
+        if not hosts or self._sim.now_ms < (self._audible_ms if kind.takes_group else self.recovered_ms):
             return False
-        return not self.fired or self._held_state([host]) <= self._held_state(
-            x for x in self._cluster.hosts if x is not host
-        )
+        objection = next((text for host in hosts for text in self._objections(host.workers(), host)), "")
+        if objection and kind.takes_group:
+            self.spared[objection] = None
+        others = (each for each in self._cluster.hosts if each not in hosts)
+        return not objection and (not self.fired or self._held_state(hosts) <= self._held_state(others))
 
     def _held_state(self, hosts: Iterable[Host]) -> set[bytes]:
         """The durable actors of whose state these nodes have a copy."""
@@ -213,7 +230,8 @@ class FaultTriggers:
     def _cause(self, process: Process | None) -> _Fired | None:
         """The latest fault that hit a process, or its node."""
         for fired in reversed(self.fired) if process is not None else ():
-            if process in fired.victims or (fired.hit.node and process and process.machine is fired.victims[0].machine):
+            machines = [each.machine for each in fired.victims] * fired.hit.node
+            if process in fired.victims or (process and process.machine in machines):
                 return fired
         return None
 
