@@ -142,11 +142,18 @@ class Lineage:
 
     def evict_for_space(self, found: LineageEntry) -> list[LineageEntry]:
         """Like `evict`, and remembers the reason."""
-        self._evicted[found.task_id] = None
         gone = self.evict(found)
+        self.note_evicted((found.task_id,))
+        return gone
+
+    def evicted(self) -> tuple[bytes, ...]:
+        """The tasks that were evicted for lack of space, oldest first."""
+        return tuple(self._evicted)
+
+    def note_evicted(self, task_ids: Iterable[bytes]) -> None:
+        self._evicted.update(dict.fromkeys(task_ids))
         while len(self._evicted) > EVICTED_MAX:
             self._evicted.popitem(last=False)
-        return gone
 
     def freed(self, object_id: bytes) -> list[LineageEntry]:
         """Records that a result was freed. Returns the tasks removed as a result."""

@@ -91,6 +91,8 @@ class PackedLineage(msgspec.Struct, array_like=True):
     lost_nodes: dict[bytes, str]
     """The nodes on which objects were lost, and why."""
     copies: Copies = {}
+    evicted: tuple[bytes, ...] = ()
+    """Tasks that are missing for lack of space, which the errors of their results say."""
 
 
 def pack(
@@ -99,7 +101,7 @@ def pack(
     """No task of the lineage may be running."""
     packed = pack_tasks(lineage.tasks.values())
     packed.functions = {x: functions[x] for x in (each.function.function_id for each in packed.tasks if not each.actor)}
-    packed.lost_nodes, packed.copies = dict(lost_nodes), copies or {}
+    packed.lost_nodes, packed.copies, packed.evicted = dict(lost_nodes), copies or {}, lineage.evicted()
     return msgspec.msgpack.encode(packed)
 
 

@@ -59,6 +59,8 @@ class ObjectRecord(msgspec.Struct, array_like=True, omit_defaults=True, gc=False
     """The durable actors whose states refer to it."""
     lender: tuple[bytes, str] | None = None
     """For a borrowed object, which has nothing else: its owner and the endpoint."""
+    evicted: bool = False
+    """Its lineage was evicted for lack of space."""
 
 
 class Arguments(msgspec.Struct, array_like=True):
@@ -196,6 +198,7 @@ class EscapeLog:
         else:
             record = ObjectRecord(_FAILED, owner.packed_error(entry.value)) if entry.state is FAILED else ObjectRecord()
         if entry.owner is None:
+            record.evicted = self._lineage.was_evicted(object_id)
             if entry.contains:
                 record.contains = entry.contains
                 left += entry.contains
@@ -264,6 +267,8 @@ class EscapeLog:
         if not self._write_tasks(task_id, left) and task_id in self._tasks:
             self.size_bytes -= self._tasks.pop(task_id)[0]
             self._delete(task_id)
+            for object_id in filter(self._lineage.was_evicted, self.results_of(task_id)):
+                self._write_object(object_id, left)
         self.add(left)
 
     def depended_on(self, object_ids: Iterable[bytes], wanted: Container[bytes]) -> list[bytes]:
@@ -347,6 +352,7 @@ def read_records(
     for object_id, record in objects.items():
         if record.state == _IN_STORE and (record.copies or object_id[16:] == PUT_INDEX):
             lineage.copies[object_id] = record.copies or 2, ()
+    lineage.evicted = tuple(x[:16] for x, record in objects.items() if record.evicted)
     return _snapshot(objects, lineage, actors), lineage
 
 

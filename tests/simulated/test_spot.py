@@ -12,7 +12,12 @@ from simulated.harness import id_of, simulated
 
 import ftray
 from ftray import system
-from ftray.exceptions import ActorDiedError, ProgressError, SerializationError
+from ftray.exceptions import (
+    ActorDiedError,
+    ObjectReconstructionFailedLineageEvictedError,
+    ProgressError,
+    SerializationError,
+)
 from ftray.wire.domains import ENDS_LABEL, MARKET_LABEL
 from ftray.worker.core import get_core
 
@@ -111,6 +116,26 @@ def test_the_loss_of_all_workers_loses_no_durable_actor_escaped_reference_or_cop
     assert get([each.add.remote() for each in counters]) == [3] * 3
     assert get(copied) == [b"c" * SIZE] * 3
     assert [get(refs) for refs in lent] == [[b"l" * SIZE, "small"]] * 3
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+@simulated(nodes=0, settings={"lineage_bytes_max": 10_000, "protect_results": 0})
+def test_a_successor_knows_that_lineage_was_evicted_before_or_after_the_reference_left(cluster, when):
+    @ftray.remote(**THERE)
+    class Owner:
+        def make(self, count):
+            self.refs = [ftray.remote(**THERE)(lambda: bytes(SIZE)).remote() for _ in range(count)]
+            ready(self.refs)
+            return self.refs[:1]
+
+    hosts, owner = add(cluster, 1, places=2), Owner.remote()
+    (ref,) = get(owner.make.remote(30 if when == "before" else 1))
+    get(owner.make.remote(30))
+    time.sleep(1)
+    kill(cluster, hosts)
+    add(cluster, 1)
+    with pytest.raises(ObjectReconstructionFailedLineageEvictedError, match="lineage_bytes_max"):
+        get(ref)
 
 
 @simulated(nodes=0)

@@ -158,6 +158,7 @@ class OwnershipTransfer:
                 self._groups.use(cls)
         self._functions.inherit(packed.functions)
         self._reconstruction.references.restore(make_tasks(packed, classes, self._actors.watch))
+        self._reconstruction.lineage.note_evicted(packed.evicted)
         for node_id, why in packed.lost_nodes.items():
             self._recovery.on_node_dead(node_id, why)
         for object_id, state in packed.copies.items():
