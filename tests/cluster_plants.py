@@ -16,12 +16,14 @@ from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.ownership.durable_log import DurableLog
 from ftray.ownership.lineage import Lineage
 from ftray.ownership.lineage_references import LineageReferences
+from ftray.ownership.progress import Saved
 from ftray.ownership.references import ReferenceTable, TaskMayReply
 from ftray.raylet.cluster.peer_server import PeerServer
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.transfers import Fetched, Sent
 from ftray.raylet.raylet import Raylet
+from ftray.scheduling.copy_placement import Domains
 from ftray.sim.cluster.runner import Report, run_scenario
 from ftray.sim.cluster.scenario import Choices, draw_scenario
 from ftray.succession.node import NodeSuccession
@@ -52,10 +54,10 @@ class Defect:
         return report if re.search(self.symptom, report.message) and run_scenario(scenario).ok else None
 
 
-def defect(symptom, seeds_max, faults="", durable=False, **choices):
+def defect(symptom, seeds_max, faults="", durable=False, swarm=False, **choices):
     def register(plant):
         groups = tuple(faults.split())
-        chosen = Choices(heads=1, groups=groups, durable=durable, transfers=False, swarm=False, **choices)
+        chosen = Choices(heads=1, groups=groups, durable=durable, transfers=False, swarm=swarm, **choices)
         DEFECTS[plant.__name__] = Defect(plant, chosen, symptom, seeds_max)
         return plant
 
@@ -232,6 +234,28 @@ def record_replica_starts_a_second_successor():
 @defect("raised OwnerDiedError", 100, "crash", durable=True, calls=10)
 def escaped_references_are_not_recorded():
     skip(Escapes, "escape", True)
+
+
+# --- spot nodes -------------------------------------------------------------------------------------------------------
+
+
+@defect("raised (ActorDiedError|OwnerDiedError|Object)|ActorDiedError ended", None, "spot", durable=True, calls=10)
+def copies_ignore_stable_nodes():
+    @wrap(Domains, "rank")
+    def rank(original, domains, *args, **kwargs):
+        blind = Domains()
+        for node_id, domain in domains.by_node.items():
+            blind.add(node_id, domain._replace(is_stable=False))
+        return original(blind, *args, **kwargs)
+
+
+@defect("loaded .* after .* was saved", None, "freeze cut", swarm=True, calls=6)
+def keeper_takes_a_lower_rank():
+    @wrap(Saved, "add")
+    def add(original, saved, rank, index, *args):
+        if index == 0:
+            saved.rank = saved._staged_rank = ()
+        return original(saved, rank, index, *args)
 
 
 # --- measuring --------------------------------------------------------------------------------------------------------

@@ -487,3 +487,19 @@ def test_a_reconstructed_task_is_the_culprit() -> None:
         ftray.sim.run(path, faults="kill_node")
     (failure,) = raised.value.result.failures
     assert failure.culprit == "task shuffle" and "`shuffle` ran again to reconstruct" in failure.story[0]
+
+
+@heavy
+def test_all_spot_nodes_die_at_once_and_a_task_goes_on_from_its_progress() -> None:
+    def program() -> None:
+        @ftray.remote
+        def count() -> int:
+            for number in range(ftray.load_progress(0), 3):
+                ftray.save_progress(number + 1)
+            return ftray.load_progress()
+
+        assert ftray.get(count.remote()) == 3
+        assert sum(node["Labels"].get("ray.io/market-type") == "spot" for node in ftray.nodes()) >= 3
+
+    result = ftray.sim.run(program, seed=0, faults="kill_nodes", nodes=3)
+    assert "3 of 3 spot nodes at once died" in result.faults[0]

@@ -55,6 +55,19 @@ def test_a_report_that_can_not_be_written_is_refused_at_once(outcome: list[Outco
     assert [path.name for path in tmp_path.iterdir()] == ["run.json"]
 
 
+def test_a_program_runs_on_the_cluster_and_under_the_faults_of_a_suite(outcome: list[Outcome], tmp_path: Path) -> None:
+    (tmp_path / "own.py").touch()
+    done = CliRunner().invoke(command, ["run", "own.py", "--suite", "spot", "--report", "run.html"])
+    assert done.exit_code == 0, done.output
+    assert "--suite spot" in decode((tmp_path / "run.json").read_bytes()).command
+    for program, suite, said in (
+        ("workers", "spot", "programs of your own"), ("own.py", "own.py", "is a program"),
+        ("own.py", "spots", "there is no suite"), ("own.py", "owners", "--suite owners: only the workloads"),
+    ):  # fmt: skip
+        done = CliRunner().invoke(command, ["run", program, "--suite", suite])
+        assert done.exit_code == 2 and said in done.output
+
+
 def test_a_terminal_shows_lines_above_and_the_state_below() -> None:
     out = io.StringIO()
     run = Run(suite="x", seed=1, command="x", began="", phases=[Phase("start", 0)], notes=["[bold]text[/bold]"])
