@@ -80,7 +80,7 @@ def with_progress(rng: Random, program: Program) -> Program:
         assert isinstance(call, s.Call)
         size, save_ms = rng.choice((0, 1_000, program.shape.inline_bytes + 1_000)), rng.choice((0, 5, 30))
         if not call.timeout_ms and slow_left and rng.random() < 0.6:
-            slow_left, saves, save_ms = slow_left - 1, saves + 1, SLOW_SAVE_MS
+            slow_left, saves, save_ms = slow_left - 1, saves + 2, SLOW_SAVE_MS
         if not (call.timeout_ms or call.children) and large_left and rng.random() < 0.15:
             large_left, size = 0, PARTS_BYTES
         steps[position] = replace(call, saves=saves, saved_bytes=size, save_ms=save_ms)

@@ -213,7 +213,7 @@ def add_mass_losses(
 
 
 def add_fault_at_save(
-    rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str]
+    rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str], latency_ms: float
 ) -> tuple[Fault, ...]:
     """It hits a task while a value is on its way. A silence ends when the next attempt may have saved its own."""
     weights = {kind: AT_SAVES[kind] for group in groups for kind in GROUPS[group] if kind in AT_SAVES}
@@ -224,8 +224,10 @@ def add_fault_at_save(
     (call,) = rng.choices(savers, [1 + each.save_ms for each in savers])
     duration_ms = 0.0 if kind == Kind.KILL_WORKER else _draw_duration(rng, kind)
     if kind in (Kind.FREEZE_NODE, Kind.OUTAGE, Kind.PARTITION):
-        duration_ms = log_uniform(rng, 1_800.0, 4_500.0)
-    delay_ms = log_uniform(rng, 0.05, 5.0) + rng.choice((0, 0, call.save_ms))
+        duration_ms = log_uniform(rng, 1_900.0, 3_500.0)
+    delay_ms = rng.uniform(0.8, 1.6) * latency_ms + 0.1  # The attempt has got its turn, and sends the value.
+    if rng.random() < 0.3:
+        delay_ms = log_uniform(rng, 0.05, 20.0) + rng.choice((0, call.save_ms))
     step = rng.choice(call.children or [call.id])
     return (*faults, Fault(kind, "save", step, round(delay_ms, 2), INVOLVED, rng.randrange(8), duration_ms))
 

@@ -155,7 +155,7 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
     if spot := varied.get("spot"):
         faults = fault_drawing.add_mass_losses(spot, program, faults, choices.groups)
     if progress and progress.random() < AT_SAVES_SHARE:
-        faults = fault_drawing.add_fault_at_save(progress, program, faults, choices.groups)
+        faults = fault_drawing.add_fault_at_save(progress, program, faults, choices.groups, layout.latency_ms)
     if driver := varied.get("driver"):
         faults = fault_drawing.add_driver_loss(driver, program, faults, choices.groups)
     if any(fault.after == "pause" and fault.delay_ms == AFTER_DRAIN_MS for fault in faults):
