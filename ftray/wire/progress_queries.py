@@ -71,3 +71,4 @@ class ForgetProgress(PeerQuery):
     what = "forget_progress"
     task_id: bytes
     checkpoint: Checkpoint | None
+    last_turn: Rank

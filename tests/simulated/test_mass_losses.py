@@ -71,6 +71,14 @@ def test_a_delayed_value_that_replaces_a_later_attempts_is_found():
     assert re.search(defect.symptom, run_scenario(case, defect.plant).message)
 
 
+def test_a_value_that_arrives_after_the_end_of_its_task_is_not_kept():
+    steps = (Call(1, saves=1, where=REMOTE), Read(2, ("r1",)), Call(3, sleep_ms=6_000), Read(4, ("r3",)))
+    report = run_scenario(
+        scenario(steps, Fault(FaultKind.OUTAGE, "save", 1, 0.45, duration_ms=2_500.0), markets=("", ""))
+    )
+    assert report.ok, report.message
+
+
 @pytest.mark.parametrize(
     ("history", "problem"),
     [

@@ -17,7 +17,7 @@ from msgspec.msgpack import encode
 
 from ftray import system
 from ftray.exceptions import FtrayError
-from ftray.ownership.progress import Saved, rank_of
+from ftray.ownership.progress import Ended, Rank, Saved, rank_of
 from ftray.ownership.task_states import SENT
 from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.codec import serialize
@@ -55,7 +55,7 @@ class ProgressTurns:
             reply(b"")
             return
         checkpoint = tasks.checkpoints.key_of(task) if tasks.checkpoints is not None else None
-        tasks.on_end[task.task_id] = partial(self._forget, task.task_id, query.keeper, checkpoint)
+        tasks.on_end[task.task_id] = partial(self._forget, task.task_id, query.keeper, checkpoint, rank)
         if query.saves:
             tasks.costs.on_progress_saved(task.task_id, self._runtime.reactor.now_ms())
         reply(encode(Turn(rank, checkpoint)))
@@ -65,8 +65,10 @@ class ProgressTurns:
             return [each.attempt for each in race.running.values()]
         return [task.attempt] if task.state is SENT else []
 
-    def _forget(self, task_id: bytes, keeper: tuple[bytes, str], checkpoint: Checkpoint | None, failed: bool) -> None:
-        query = ForgetProgress(task_id, None if failed else checkpoint)
+    def _forget(
+        self, task_id: bytes, keeper: tuple[bytes, str], checkpoint: Checkpoint | None, turn: Rank, failed: bool
+    ) -> None:
+        query = ForgetProgress(task_id, None if failed else checkpoint, turn)
         if keeper[0] == self._runtime.worker_id:
             self._keeper.forget(query)
         elif not self._runtime.closed and (channel := self._peers.link_to(*keeper)) is not None:
@@ -77,6 +79,8 @@ class _Slot(Saved[ObjectRef[bytes]]):
     def __init__(self, owner: bytes) -> None:
         super().__init__()
         self.owner = owner
+        self.newest: Rank = ()
+        """Of all parts that have arrived, stored or not."""
         self.lock = system.Lock()
         self.has_read_file = self.is_forgotten = False
 
@@ -87,13 +91,22 @@ class ProgressKeeper:
         self.files: ProgressFiles | None = None
         """Set in the driver of a job with a checkpoint directory."""
         self.slots: dict[bytes, _Slot] = {}
+        self._ended = Ended()
         peers.serve(SaveProgress, lambda peer, query, reply: self._start(query, partial(self._save, query), reply))
         peers.serve(LoadProgress, lambda peer, query, reply: self._start(query, partial(self._load, query), reply))
         peers.serve(ForgetProgress, self._on_forget)
 
     def _start(self, query: SaveProgress | LoadProgress, work: Callable[[_Slot], bytes], reply: Reply) -> None:
+        if isinstance(query, SaveProgress) and self._ended.is_late(query.task_id, query.rank):
+            reply(b"")
+            return
         slot = self.slots.get(query.task_id) or _Slot(query.owner[0])
-        if slot.owner == self._runtime.worker_id or self._peers.link_to(*query.owner):  # The link shows its death.
+        if isinstance(query, SaveProgress):
+            slot.newest = max(slot.newest, query.rank)
+        # A load needs a slot only for the parts of a file, and may be late too.
+        is_kept = isinstance(query, SaveProgress) or (query.checkpoint is not None and query.task_id not in self._ended)
+        # The link shows the owner's death.
+        if is_kept and (slot.owner == self._runtime.worker_id or self._peers.link_to(*query.owner)):
             self.slots[query.task_id] = slot
 
         def run() -> None:
@@ -142,6 +155,9 @@ class ProgressKeeper:
 
     def forget(self, query: ForgetProgress) -> None:
         """Under the lock."""
+        self._ended.add(query.task_id, query.last_turn)
+        if query.task_id in self.slots and not self._ended.is_late(query.task_id, self.slots[query.task_id].newest):
+            return  # A reconstruction has saved its own meanwhile.
         slot, checkpoint, files = self.slots.pop(query.task_id, None), query.checkpoint, self.files
         self._runtime.tick_soon()
         if slot is not None and checkpoint is not None and files is not None:
