@@ -22,7 +22,7 @@ from ftray.dashboard.app import guarded_app
 from ftray.dashboard.credentials import SESSION_LIFETIME_S, TICKET_LIFETIME_S, Credentials
 from ftray.dashboard.replies import body_limit, int_param, json_body, json_reply
 from ftray.dashboard.routes import login
-from ftray.dashboard.server import serve
+from ftray.dashboard.server import PROBES, serve
 from ftray.exceptions import GcsUnavailableError
 from ftray.session import dashboard
 
@@ -206,6 +206,17 @@ def test_connections_are_limited_and_garbage_ends_only_its_own(monkeypatch):
             second.recv(1)
         for _ in range(10):  # A closed connection frees its slot at once.
             wait_until(lambda: status_of(client, "GET /echo", BEARER) == 200)
+
+
+def test_a_health_probe_is_not_refused_at_the_limit_of_connections(monkeypatch):
+    monkeypatch.setattr(limits, "CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(limits, "IDLE_S", 3600.0)
+    monkeypatch.setattr("ftray.dashboard.server.PROBES", (b"GET /echo?n=1 ", *PROBES))
+    monkeypatch.setattr("ftray.dashboard.server.BUSY_LINGER_S", 20.0)
+    with serving() as client, connect(client):
+        assert status_of(client, "GET /echo", BEARER) == 503
+        assert status_of(client, "GET /echo?n=1", BEARER) == 200
+        assert status_of(client, "GET /api/local_raylet_healthz", BEARER) != 503
 
 
 def test_tickets_and_cookies_expire_and_are_not_interchangeable():

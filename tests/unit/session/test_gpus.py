@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ftray.scheduling.devices import visible
-from ftray.session.gpus import GPUS_MAX, Gpus, find_gpus
+from ftray.session.gpus import GPUS_MAX, WSL_NVML, Gpus, find_gpus
 from ftray.session.spec import NodeSpec, SpecError, gpus_of, resources_of
 
 NVIDIA = ("dev/nvidia0", "dev/nvidia1", "dev/nvidia2", "dev/nvidia3", "dev/nvidiactl", "dev/nvidia-uvm", "dev/null")
@@ -63,6 +63,17 @@ def test_a_node_knows_the_model_of_its_devices(name: str, model: str, tmp_path: 
     assert resources_of(NodeSpec(num_cpus=1), gpus)[f"accelerator_type:{model}"] == 1
     assert not any(key.startswith("accelerator") for key in resources_of(NodeSpec(num_cpus=1, num_gpus=0), gpus))
     assert find_gpus({"CUDA_VISIBLE_DEVICES": ""}, root=root).model == ""
+
+
+def test_a_container_has_none_of_the_devices_that_only_its_hosts_driver_lists(tmp_path: Path) -> None:
+    root = machine(tmp_path, "dev/null", *BUS, simd_counts=(0, 256))
+    assert find_gpus({"KUBERNETES_SERVICE_HOST": "10.0.0.1"}, root=root).ids == ()
+    assert find_gpus({}, root=machine(tmp_path, ".dockerenv")).ids == ()
+    assert find_gpus({}, root=machine(tmp_path, "dev/nvidia1")).ids == ("0",)
+
+
+def test_wsl_has_a_device_if_windows_provides_nvidias_library(tmp_path: Path) -> None:
+    assert find_gpus({}, root=machine(tmp_path, "dev/dxg", WSL_NVML)).ids == ("0",)
 
 
 def test_nvidia_before_the_device_files_are_made(tmp_path: Path) -> None:
