@@ -92,9 +92,10 @@ def bare_heads(nodes: Iterable[NodeRecord]) -> tuple[str, ...]:
 def off_heads(
     resources: Mapping[str, float], where: Where | None, heads: tuple[str, ...], types: Iterable[Launchable]
 ) -> Where | None:
-    """An actor's constraints without `heads`, if it names no node and a launched node could host it."""
+    """An actor's constraints without `heads`, if it names no node and a launched node with CPUs could host it."""
     asked, given = to_units(resources), where or Where()
-    if not heads or "CPU" in asked or given.node or not any(_fits(each, b"", asked, where) for each in types):
+    able = (each.resources.get("CPU") and _fits(each, b"", asked, where) for each in types)
+    if not heads or "CPU" in asked or given.node or not any(able):
         return where
     return Where(b"", given.soft, (*given.hard, LabelRule(NODE_ID_LABELS[0], NOT_IN, heads)), given.preferred)
 

@@ -85,7 +85,7 @@ class ActorManager:
 
     __slots__ = (
         "_dirty", "_infeasible_after_ms", "_lost", "placement", "_queued", "_capacity_freed", "_seen", "_waiting",
-        "_tracked", "_wake_at_ms", "_hides_load", "is_connected",
+        "_tracked", "_wake_at_ms", "_hides_load", "is_connected", "_bare_heads",
     )  # fmt: skip
 
     def __init__(
@@ -111,6 +111,8 @@ class ActorManager:
         self._seen = 0
         """`Placement.changes` at that scan; bundles share the placement."""
         self._queued: list[Effect] = []
+        self._bare_heads: tuple[str, ...] | None = None
+        """None after a node's record has changed."""
         for node in state.store.nodes.values():
             self._on_node(node.node_id, node)
         for actor in state.store.actors.values():
@@ -126,6 +128,7 @@ class ActorManager:
             elif change.table is Table.NODES:
                 assert change.record is None or isinstance(change.record, NodeRecord)
                 self._on_node(change.key, change.record)
+                self._bare_heads = None
             elif isinstance(change.record, GroupRecord) and change.record.state is GroupState.REMOVED:
                 self._capacity_freed = True  # actors that wait for it never will be placed
 
@@ -315,8 +318,9 @@ class ActorManager:
             where = durable_where(state.store, actor, self.placement, self.is_connected)
         wanted = actor.where
         if (types := self._lost.launchable) and "CPU" not in asked:
-            heads = bare_heads(state.store.nodes.values())
-            where, wanted = (off_heads(actor.resources, each, heads, types) for each in (where, wanted))
+            if self._bare_heads is None:
+                self._bare_heads = bare_heads(state.store.nodes.values())
+            where, wanted = (off_heads(actor.resources, each, self._bare_heads, types) for each in (where, wanted))
         shape = (tuple(sorted(asked.items())), where)
         node_id = None
         if shape not in no_room:
