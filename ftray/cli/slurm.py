@@ -94,9 +94,11 @@ def _run(program: tuple[str, ...], as_json: bool, options: dict[str, Any]) -> di
     if shutil.which(program[0]) is None:
         remedy = "check its path, or name its interpreter: ftray slurm run -- python program.py"
         raise Failure(f"{program[0]!r} is not an executable program", remedy, NO_PROGRAM)
-    shares = allocation.shares_of(job, call(["scontrol", "show", "job", "--details", job], os.environ))
+    details = call(allocation.details_command(job), {**os.environ, **allocation.EPOCH_TIMES})
+    shares = allocation.shares_of(job, details)
+    labels = allocation.end_labels(allocation.end_of_job(job, details)) | (options["labels"] or {})
     cluster = AllocationCluster(
-        plan_of(job, shares, options),
+        plan_of(job, shares, options | {"labels": labels}),
         {name: value for name, value in os.environ.items() if name != "FTRAY_ADDRESS"},
         lambda text: click.echo(f"ftray: {text}", err=True),
     )

@@ -425,9 +425,13 @@ def _show(answer: dict[str, Any], blocking: bool) -> None:
 
 def _block(spec: dict[str, Any], as_json: bool, wait_s: float) -> None:
     """Runs in the foreground until the node exits, or Ctrl-C or SIGTERM stops it."""
+    from ftray.session.spec import OUTLASTS_SIGTERM_VARIABLE
+
     # PID 1 in a container receives only signals that it handles.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     service_manager = os.environ.pop("NOTIFY_SOCKET", "")  # Not for the programs that tasks start.
+    if os.environ.pop(OUTLASTS_SIGTERM_VARIABLE, ""):
+        spec["outlasts_sigterm"] = True
     try:
         node, answer = _start(spec, wait_s)
     except Failure as failure:

@@ -5,7 +5,7 @@ that, then runs `Shutdown.run` while the reactor is still driven.
 
 Rules: SIGINT stops the node at once. SIGTERM first drains what drivers on other nodes need; a second one stops it at
 once, unless it is a duplicate: a supervisor may signal both this process and a parent that forwards the signal. A
-driver's private node also drains when its program ends.
+driver's private node also drains when its program ends. A node of `ftray slurm run` outlasts SIGTERM.
 """
 
 from __future__ import annotations
@@ -94,7 +94,10 @@ class Shutdown:
         terminated_at = None
         async for signum in signals:
             reason = f"{signal.Signals(signum).name} arrived"
-            if signum == signal.SIGTERM and terminated_at is None:
+            if signum == signal.SIGTERM and self._spec.outlasts_sigterm:
+                with self._services.locked():
+                    self._processes.forker.send(Terminating())  # The workers have got it too, and must stay.
+            elif signum == signal.SIGTERM and terminated_at is None:
                 terminated_at = trio.current_time()
                 nursery.start_soon(self._drain, reason)
             elif signum == signal.SIGINT or trio.current_time() - (terminated_at or 0.0) > SIGTERM_SPREAD_S:

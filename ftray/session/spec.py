@@ -28,6 +28,8 @@ from ftray.wire.placement import is_driver_node
 from ftray.wire.text import is_text
 from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
 
+OUTLASTS_SIGTERM_VARIABLE = "FTRAY_OUTLASTS_SIGTERM"
+"""How the agent of `ftray slurm run` asks `ftray start --block` for `NodeSpec.outlasts_sigterm`."""
 TOKEN_BYTES = 32
 
 
@@ -77,6 +79,8 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """How long the node may take to join its cluster."""
     lifeline: bool = False
     """Stop when standard input closes, without a grace period for workers."""
+    outlasts_sigterm: bool = False
+    """A SIGTERM to all of the node's processes is a warning for a program, and neither drains nor stops the node."""
     token: str | None = None
     """Hex."""
     tls_dir: str | None = None

@@ -7,6 +7,9 @@ nor a known port is needed.
 2. A head reserves a free port, and reports `listening`.
 3. It reads the addresses of all heads, starts the node, and reports `ready`.
 4. It reports `ended` last: after a failure, the node's exit, or the end of stdin.
+
+Slurm warns of a preemption with SIGTERM to the steps alone. So the agent reports that signal like the other warnings,
+and its node stays for the program to save its state.
 """
 
 from __future__ import annotations
@@ -107,8 +110,8 @@ def _serve(name: str, orders: BinaryIO, cleanup: contextlib.ExitStack) -> str:
         arguments.append(f"--num-cpus={cpus}")
 
     outcomes: queue.SimpleQueue[str] = queue.SimpleQueue()
-    node = Node([*arguments, *plan.options[name]], root)
-    signal.signal(signal.SIGTERM, lambda signum, frame: node.process.send_signal(signum))  # It drains.
+    node = Node([*arguments, *plan.options[name]], root, outlasts_sigterm=True)
+    signal.signal(signal.SIGTERM, lambda signum, frame: _report(Report(name, "signalled", str(signum))))
     if plan.log_dir:
         cleanup.callback(node.save_logs, os.path.join(plan.log_dir, name))
     cleanup.callback(node.stop)

@@ -11,7 +11,9 @@ from typing import NamedTuple
 
 from ftray.exceptions import FtrayError
 from ftray.scheduling.memory import HEAP_SHARE, MIB, STORE_BYTES_MIN, STORE_SHARE
+from ftray.wire.domains import ENDS_LABEL, MARKET_LABEL, SPOT
 
+EPOCH_TIMES = {"SLURM_TIME_FORMAT": "%s"}
 _DETAIL = re.compile(r"^ +Nodes=(\S+) CPU_IDs=\S* Mem=(\d+) GRES(?:_IDX)?=(\S*)", re.MULTILINE)
 _GPUS = re.compile(r"(?:^|,)(gpu(?::[^:,(]+)??)(?::(\d+))?(?:\((?:IDX:([\d,-]+)|CNT:(\d+))[^)]*\))?(?=,|$)")
 _STEP_SETTINGS = (
@@ -62,16 +64,39 @@ def job_id(environ: Mapping[str, str]) -> str:
 
 def shares_of(job: str, details: str) -> list[Share]:
     """The job's nodes in Slurm's order, from `scontrol show job --details`. Raises AllocationError."""
-    # The id of a job array or a heterogeneous job selects the records of all its parts.
-    record = next((each for each in re.split(r"(?m)^(?=JobId=)", details) if each.startswith(f"JobId={job} ")), "")
     shares = [
         Share(node, int(memory) * MIB, _gpus(gres))
-        for nodes, memory, gres in _DETAIL.findall(record)
+        for nodes, memory, gres in _DETAIL.findall(_record(job, details))
         for node in expand_hosts(nodes)
     ]
     if not shares:
         raise AllocationError("`scontrol show job --details` lists no nodes for this job: check that it still runs")
     return shares
+
+
+def details_command(job: str) -> list[str]:
+    """Run it with `EPOCH_TIMES` in its environment."""
+    return ["scontrol", "show", "job", "--details", job]
+
+
+def end_of_job(job: str, details: str) -> int:
+    """When Slurm ends the job, in seconds since the epoch; 0 without a limit. A preemption moves it forward."""
+    found = re.search(r"\sEndTime=([0-9]{1,12})(?!\S)", _record(job, details))
+    return int(found[1]) if found else 0
+
+
+def end_labels(end_s: int) -> dict[str, str]:
+    return {ENDS_LABEL: str(end_s)} if end_s else {}
+
+
+def market_labels(partition: str) -> dict[str, str]:
+    """From `scontrol show partition`. A job that is only suspended keeps its node."""
+    return {MARKET_LABEL: SPOT} if re.search(r"\sPreemptMode=\S*(CANCEL|REQUEUE)", partition) else {}
+
+
+def _record(job: str, details: str) -> str:
+    """The id of a job array or a heterogeneous job selects the records of all its parts."""
+    return next((each for each in re.split(r"(?m)^(?=JobId=)", details) if each.startswith(f"JobId={job} ")), "")
 
 
 def _gpus(gres: str) -> tuple[tuple[str, int], ...]:

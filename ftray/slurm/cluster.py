@@ -132,6 +132,8 @@ class AllocationCluster:
                     ) from None
                 if isinstance(arrived, int):
                     raise _InterruptedError(arrived)
+                if isinstance(arrived, Report) and arrived.event == "signalled" and int(arrived.text) == signal.SIGTERM:
+                    raise _InterruptedError(signal.SIGTERM)
                 if isinstance(arrived, subprocess.Popen):
                     raise SlurmError(
                         f"srun exited with code {arrived.returncode} before the cluster was ready; see its "

@@ -20,6 +20,7 @@ from typing import Any
 from ftray.session import folders, scratch
 from ftray.session.launcher import python_command
 from ftray.session.signals import tied
+from ftray.session.spec import OUTLASTS_SIGTERM_VARIABLE
 from ftray.slurm.commands import SlurmError, one_line
 
 STOP_TIMEOUT_S = 15.0
@@ -48,7 +49,7 @@ def session_root(parent: str | None) -> Iterator[str]:
 class Node:
     """Create it in the main thread. The node stops if this process is killed."""
 
-    def __init__(self, arguments: Sequence[str], root: str) -> None:
+    def __init__(self, arguments: Sequence[str], root: str, outlasts_sigterm: bool = False) -> None:
         """`arguments` are those of `ftray`, with `start` and `--block`."""
         self.root = root
         tie = tied(signal.SIGINT)
@@ -61,6 +62,7 @@ class Node:
 
         self.process = subprocess.Popen(
             [*python_command("ftray.cli"), *arguments, "--json", f"--session-root={root}"],
+            env={**os.environ, OUTLASTS_SIGTERM_VARIABLE: "1"} if outlasts_sigterm else None,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             preexec_fn=prepare,

@@ -50,7 +50,10 @@ ReturnToService=1
 EnforcePartLimits=ALL
 MaxJobCount=200
 {nodes}
-PartitionName=main Nodes=ALL Default=YES MaxTime=60
+PreemptType=preempt/partition_prio
+PreemptMode=CANCEL
+PartitionName=main Nodes=ALL Default=YES MaxTime=60 PriorityTier=2 PreemptMode=OFF
+PartitionName=scavenger Nodes=n1,n2 MaxTime=60 PriorityTier=1 GraceTime=40
 PartitionName=closed Nodes=ALL State=DOWN
 """
 
@@ -164,6 +167,10 @@ class Slurm:
                 if "SLURM_JOB_ID" in environ and all(environ.get(k) == v for k, v in wanted.items() if v):
                     found.append(process)
         return found
+
+    def preempt(self) -> None:
+        """Submits a job that needs the machines of the partition `scavenger`."""
+        self.run("sbatch", "--nodelist=n1,n2", "--exclusive", "--output=/dev/null", "--wrap=true")
 
     def wait_until_idle(self) -> None:
         until(lambda: self.run("sinfo", "-h", "-p", "main", "-o", "%t %D") == f"idle {len(NODES)}", "idle nodes")

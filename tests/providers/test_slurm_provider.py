@@ -7,6 +7,7 @@ import json
 import os
 import secrets
 import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, Machine, M
 from ftray.autoscaler.providers.slurm import Options, create
 from ftray.autoscaler.spec import NodeType
 from ftray.cluster_utils import Cluster
+from ftray.wire.domains import MARKET_LABEL, SPOT, end_of
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing())
 
@@ -191,13 +193,12 @@ def test_a_node_drains_before_its_time_limit(slurm: Slurm, tmp_path: Path) -> No
         provider.launch(launch)
         node = until(lambda: [each for each in ftray.nodes() if each["Labels"].get("a") == label], "the node")[0]
         assert node["Resources"]["memory"] == pytest.approx(300 << 20, abs=1)  # 60% of the partition's default
+        assert MARKET_LABEL not in node["Labels"]
         job = machine_in(provider, launch, MachineState.RUNNING).name
         log = tmp_path / f".ftray/slurm/ftray-{job}.log"
 
         @ftray.remote(max_retries=0)
         def outlast_a_plain_stop() -> bytes:
-            import time
-
             while "drain" not in log.read_text().lower():
                 time.sleep(0.1)
             time.sleep(6)
@@ -209,6 +210,31 @@ def test_a_node_drains_before_its_time_limit(slurm: Slurm, tmp_path: Path) -> No
         until(lambda: not slurm.jobs(), "the job's end")
         assert "JobState=COMPLETED" in slurm.run("scontrol", "show", "job", job), log.read_text()
         assert len(ftray.get(result)) == 1 << 20
+
+
+def test_a_preempted_node_drains_within_the_grace_time(slurm: Slurm) -> None:
+    with Cluster(heads=1, nodes=0) as cluster:
+        cluster.connect()
+        provider = provider_of(msgspec.structs.replace(ACCESS, token=cluster.token))
+        arguments = f"--address={cluster.address}", "--num-cpus=1", '--resources={"here": 1}'
+        provider.launch(launch_of(*arguments, partition="scavenger", time_limit=30))
+        node = until(lambda: [each for each in ftray.nodes() if "here" in each["Resources"]], "the node")[0]
+        assert node["Labels"][MARKET_LABEL] == SPOT
+        assert end_of(node["Labels"]) == pytest.approx(time.time() + 1_740, abs=60)
+
+        @ftray.remote(max_retries=0, resources={"here": 1})
+        def await_notice() -> tuple[str, float, bytes]:
+            while (notice := ftray.get_runtime_context().get_drain_notice()) is None:
+                time.sleep(0.1)
+            return notice.reason, notice.seconds_left, bytes(1 << 20)
+
+        result = await_notice.remote()
+        until(lambda: not ftray.available_resources().get("here"), "the task to start")
+        until(lambda: "ftray-notice" in slurm.run("squeue", "--steps", "--format=%j"), "the step")
+        slurm.preempt()
+        until(lambda: not slurm.jobs(), "the job's end")
+        reason, left_s, _ = ftray.get(result)
+        assert "preempted" in reason and 0 < left_s <= 30
 
 
 def test_a_job_grows_the_cluster_loses_a_node_and_the_leader_and_shrinks_it(slurm: Slurm, tmp_path: Path) -> None:

@@ -253,6 +253,35 @@ def test_each_signal_reaches_the_program_once(slurm: Slurm, tmp_path: Path) -> N
     assert len(roots) == 2 and not [root for root in roots if root.exists()]
 
 
+PREEMPTED = """
+got = []
+signal.signal(signal.SIGTERM, lambda signum, frame: got.append(signum))
+
+@ftray.remote(num_cpus=1)
+class Model:
+    def save(self):
+        return "saved"
+
+models = [Model.remote() for _ in range(2)]
+ftray.get([each.save.remote() for each in models])
+tell("started", [float(node["Labels"]["ftray.io/ends-at"]) - time.time() for node in nodes().values()])
+while not got:
+    time.sleep(0.05)
+time.sleep(7)  # A node that drained would be gone by now.
+tell("saved", [ftray.get([each.save.remote() for each in models]), len(nodes()), got])
+"""
+
+
+def test_a_preempted_program_is_told_and_keeps_its_cluster_for_the_grace_time(slurm: Slurm, tmp_path: Path) -> None:
+    job = Job(slurm, tmp_path, "--partition=scavenger --nodes=2 --time=10", PREEMPTED)
+    assert job.told("started") == [pytest.approx(540, abs=60)] * 2
+    roots = job.roots()
+    slurm.preempt()
+    assert job.told("saved") == [["saved", "saved"], 2, [signal.SIGTERM]]
+    job.exit_code()
+    assert len(roots) == 2 and not [root for root in roots if root.exists()]
+
+
 def test_the_time_limit_ends_the_program_and_the_cluster(slurm: Slurm, tmp_path: Path) -> None:
     program = (
         "signal.signal(signal.SIGTERM, lambda *_: (tell('ended'), os._exit(0)))\ntell('started')\nawait_file('go')"

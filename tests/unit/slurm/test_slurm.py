@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shlex
+import threading
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -17,8 +19,9 @@ from ftray.autoscaler.providers.slurm_jobs import Job, NodeOptions, Options
 from ftray.autoscaler.spec import NodeType
 from ftray.cli import main
 from ftray.scheduling.memory import MIB
-from ftray.slurm import allocation
+from ftray.slurm import allocation, launched
 from ftray.slurm.allocation import AllocationError, Share
+from ftray.wire.domains import ENDS_LABEL, MARKET_LABEL, SPOT
 
 ACCESS = ClusterAccess(name="a b|c\n", cluster_id="ab12", token="5ec7e7")
 
@@ -60,6 +63,20 @@ def test_other_tasks_of_a_job_array_are_not_part_of_the_job() -> None:
     assert [share.node for share in allocation.shares_of("7", text)] == ["b1", "b2"]
     with pytest.raises(AllocationError, match="lists no nodes"):
         allocation.shares_of("8", text)
+
+
+@pytest.mark.parametrize(("end", "labels"), [("1800000000", {ENDS_LABEL: "1800000000"}), ("Unknown", {}), ("1-2", {})])
+def test_the_end_of_a_job_is_a_label(end: str, labels: dict[str, str]) -> None:
+    text = details("StartTime=1 EndTime=5", job=71) + details(f"StartTime=1 EndTime={end} Deadline=N/A")
+    assert allocation.end_labels(allocation.end_of_job("7", text)) == labels
+
+
+@pytest.mark.parametrize(
+    ("mode", "spot"), [("OFF", False), ("GANG,SUSPEND", False), ("CANCEL", True), ("REQUEUE", True)]
+)
+def test_a_partition_whose_jobs_are_preempted_has_spot_nodes(mode: str, spot: bool) -> None:
+    text = f"PartitionName=low\n   OverTimeLimit=NONE PreemptMode={mode}\n   State=UP\n"
+    assert allocation.market_labels(text) == ({MARKET_LABEL: SPOT} if spot else {})
 
 
 def test_heads_are_not_on_the_programs_node_if_there_are_enough_others() -> None:
@@ -181,6 +198,41 @@ def test_a_listing_has_only_this_clusters_jobs() -> None:
     (job,) = slurm_jobs.parse_jobs("\n".join([*lines, lines[0].replace("ab12", "ab123")]), ACCESS)
     assert (job.launch_id, job.machine_state) == ("0f", MachineState.PENDING)
     assert job.explanation == "Slurm job 5 is pending: ReqNodeNotAvail, UnavailableNodes:n[1-2]"
+
+
+@pytest.mark.parametrize(
+    ("listed", "queued"),
+    [("PENDING|Priority", True), ("PENDING|JobHeldAdmin", False), ("PENDING|launch failed requeued held", False)],
+)
+def test_a_held_job_is_in_no_queue(listed: str, queued: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    line = f"{slurm_jobs.job_name(ACCESS, '0f')}|5|{listed}"
+    monkeypatch.setattr("ftray.autoscaler.providers.slurm.call", lambda *arguments: line)
+    (machine,) = create(Options(), ACCESS).machines()
+    assert (machine.state, machine.queued) == (MachineState.PENDING, queued)
+
+
+def test_a_node_types_labels_win_over_those_of_its_job() -> None:
+    arguments = launched.with_labels(["start", '--labels={"a": "type"}'], {"a": "job", "b": "job"})
+    assert arguments[-1] == '--labels={"a": "type", "b": "job"}'
+
+
+def test_a_signal_to_the_jobs_steps_is_the_notice_of_a_preemption(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The stand-in signals the step at the moment when that begins to wait.
+    script = 'for last; do :; done; exec /bin/sh -c "${last%read line*} kill -TERM \\$\\$; read line"'
+    (tmp_path / "srun").write_text(f"#!/bin/sh\n{script}\n")
+    (tmp_path / "srun").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    told = threading.Event()
+    with launched.watching_for_preemption("7", told.set):
+        assert told.wait(20)
+
+
+def test_a_job_without_srun_still_has_its_node(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+    monkeypatch.setenv("PATH", "/missing")
+    with launched.watching_for_preemption("7", pytest.fail):
+        assert "gets no notice of a preemption" in capsys.readouterr().out
 
 
 def test_of_duplicates_the_running_job_stays() -> None:
