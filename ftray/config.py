@@ -17,6 +17,8 @@ PROTOCOL_VERSION = 2
 CLUSTER_NAMESPACE = "ftray.cluster"
 """The key-value namespace with the cluster's id and settings."""
 
+NODE_SETTINGS = {"FTRAY_" + name.upper(): name for name in ("spill_bytes_max", "spill_free_percent", "stop_drain_ms")}
+"""By variable, the settings that describe a machine. A joining node's own value replaces the cluster's."""
 MEMORY_LIMIT_BYTES_MIN = 256 << 20
 _POSITIVE = frozenset(
     ("lease_want_max", "pipeline_depth_max", "pipeline_work_ms", "recall_after_ms", "protected_bytes_per_s")
@@ -150,6 +152,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """1: objects are lost when their owner crashes, and nothing is recorded for a successor."""
     stop_drain_ms: int = 5_000
     """How long a stopping node may take to transfer state that drivers on other nodes need."""
+    spill_free_percent: float = 0.0
+    """The share of a node's disk that spilling leaves free. Other nodes do not adopt it."""
 
     @property
     def node_timeout_max_ms(self) -> int:
@@ -174,11 +178,18 @@ def settings_of_cluster(stored: Mapping[str, object]) -> dict[str, object]:
     `heartbeat_timeout_protected_ms` stored their default timeout too. Neither counts as the user's choice.
     """
     settings = {name: value for name, value in stored.items() if name in _NAMES}
+    settings.pop("spill_free_percent", None)  # It suits the head's disk, and could keep another from spilling at all.
     if "heartbeat_late_ms" not in stored and settings.get("heartbeat_timeout_ms") == 1_000:
         del settings["heartbeat_timeout_ms"]
     if "heartbeat_timeout_protected_ms" not in stored and settings.get("heartbeat_timeout_ms") == 10_000:
         del settings["heartbeat_timeout_ms"]
     return settings
+
+
+def own_settings(environ: Mapping[str, str]) -> dict[str, object]:
+    """Those of `NODE_SETTINGS` that the variables set. Raises ValueError."""
+    config = config_from(environ)
+    return {name: getattr(config, name) for variable, name in NODE_SETTINGS.items() if variable in environ}
 
 
 def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | None = None) -> Config:
@@ -218,6 +229,8 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
         )
     if config.spill_threshold_percent > 100.0:
         raise ValueError(f"spill_threshold_percent must be from 0 to 100, not {config.spill_threshold_percent:g}")
+    if config.spill_free_percent > 100.0:
+        raise ValueError(f"spill_free_percent must be from 0 to 100, not {config.spill_free_percent:g}")
     if not 1.0 <= config.memory_threshold_percent <= 100.0:
         raise ValueError(f"memory_threshold_percent must be from 1 to 100, not {config.memory_threshold_percent:g}")
     return config

@@ -117,6 +117,12 @@ def hostname() -> str:
     return os.uname().nodename
 
 
+def disk_bytes(path: str) -> int:
+    """The size of the file system."""
+    about = os.statvfs(path)
+    return about.f_blocks * about.f_frsize
+
+
 def free_disk_bytes(path: str) -> int:
     about = os.statvfs(path)
     return about.f_bavail * about.f_frsize

@@ -305,9 +305,12 @@ def _first_in_journal(directory: str, endpoints: list[str]) -> str | None:
 
 def _start(spec: dict[str, Any], wait_s: float) -> tuple[NodeProcess, dict[str, Any]]:
     from ftray.cli import launch
+    from ftray.config import own_settings
 
     spec["tls_dir"] = _tls_dir_for(spec)
     launch.check_text(spec)
+    with contextlib.suppress(ValueError):  # The node reports it.
+        spec["config"] = own_settings(os.environ) | spec.get("config", {})
     if spec["advertise"]:
         launch.retry(lambda: launch.check_name(split_advertised(spec["advertise"])[0]), wait_s)
     if spec["host"]:
@@ -354,16 +357,18 @@ def _start(spec: dict[str, Any], wait_s: float) -> tuple[NodeProcess, dict[str, 
 
 
 def _ignored_settings(spec: dict[str, Any], ready: dict[str, Any]) -> list[str]:
+    from ftray.config import NODE_SETTINGS
     from ftray.session.ignored_settings import SETTINGS, overruled_settings, unknown_variables
 
     warnings = list(unknown_variables(os.environ))
-    if not spec["head"] and not SETTINGS.keys().isdisjoint(os.environ):
+    shared = {name: value for name, value in os.environ.items() if name in SETTINGS and name not in NODE_SETTINGS}
+    if not spec["head"] and shared:
         from ftray.admin.connection import ClusterAddress, ClusterConnection
         from ftray.exceptions import FtrayError
 
         cluster = ClusterAddress(tuple(ready["gcs_endpoints"]), bytes.fromhex(spec["token"]), None, spec["tls_dir"])
         with contextlib.suppress(FtrayError, OSError), ClusterConnection(cluster, timeout_s=2.0) as connection:
-            warnings += overruled_settings(connection.config(), os.environ, {})
+            warnings += overruled_settings(connection.config(), shared, {})
     return warnings
 
 

@@ -77,6 +77,8 @@ class Limits(NamedTuple):
     """The total size of spill files; 0 is limited only by the disk."""
     room_wait_ms: float
     """How long a creation may be stuck."""
+    setting: str = "spill_bytes_max"
+    """The setting from which `file_bytes_max` follows."""
 
 
 class Refusal(Enum):
@@ -160,8 +162,8 @@ class _PinRequest:
         self.dead = False
 
 
-def _over(most: int) -> str:
-    return f"spilled objects may have {most:,} bytes in all (spill_bytes_max)"
+def _over(limits: Limits) -> str:
+    return f"spilled objects may have {limits.file_bytes_max:,} bytes in all ({limits.setting})"
 
 
 class _Lane(Enum):
@@ -458,7 +460,7 @@ class SpillingStore:
     def _refuse(self, full: Full) -> Refused:
         """The cause is always the disk, since objects that do not fit in memory go there."""
         if self._over_limit(full.needed):
-            return Refused(Refusal.DISK_FULL, full, _over(self.limits.file_bytes_max))
+            return Refused(Refusal.DISK_FULL, full, _over(self.limits))
         return Refused(Refusal.DISK_FULL if self._disk_full else Refusal.FULL, full, self._disk_text)
 
     def _can_never_fit(self, full: Full) -> bool:
@@ -511,7 +513,7 @@ class SpillingStore:
                 return
             if self._over_limit(size):
                 table.postpone_spill()
-                self.file_failed(True, _over(self.limits.file_bytes_max), now_ms)
+                self.file_failed(True, _over(self.limits), now_ms)
                 return
             job = table.begin_spill()
             assert job is not None

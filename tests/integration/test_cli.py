@@ -17,6 +17,8 @@ import psutil
 import pytest
 from integration.harness import environ_where_the_folder_is_gone, environ_without_settings, freeze
 
+import ftray
+from ftray.api.entry import running_core
 from ftray.session.dir_lock import start_ticks
 from ftray.session.folders import find_sessions
 
@@ -129,6 +131,15 @@ def test_a_second_node_joins_with_the_token_at_hand(shell: Shell) -> None:
     assert {each["state"] for each in nodes} == {"ALIVE"}
     stopped = shell.ask("stop")["stopped"]
     assert [row["head"] for row in stopped] == [False, True]
+
+
+def test_a_nodes_own_limits_replace_the_clusters(shell: Shell) -> None:
+    settings = {"FTRAY_STOP_DRAIN_MS": "1000", "FTRAY_SPILL_BYTES_MAX": "5000000", "FTRAY_SPILL_FREE_PERCENT": "16"}
+    head = shell.ask("start", "--head", "--port", "0", "--num-cpus", "0", **settings)
+    node = shell.ask("start", "--address", head["address"], "--num-cpus", "1", FTRAY_STOP_DRAIN_MS="2000")
+    with ftray.init(address=node["session_dir"]):
+        config = running_core().runtime.config
+    assert (config.stop_drain_ms, config.spill_bytes_max, config.spill_free_percent) == (2_000, 5_000_000, 0)
 
 
 def test_a_node_that_is_killed_is_known_to_be_dead(shell: Shell) -> None:

@@ -118,8 +118,7 @@ class Replicas:
         if size > room:
             with contextlib.suppress(OSError):
                 room = system.free_disk_bytes(self._session_dir) - DISK_FREE_BYTES_MIN
-            if config.spill_bytes_max:
-                room = min(room, config.spill_bytes_max - stats.spill_file_bytes)
+            room = int(min(room, self._store.spill_room_bytes()))
         held, now_ms = stats.pinned_bytes + stats.spilled_bytes, self._reactor.now_ms()
         return self._intake.refusal(size, held, config.protected_bytes_max, room, config.protected_bytes_per_s, now_ms)
 

@@ -18,7 +18,9 @@ that holds the whole store would hang silently).
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import os
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable
 from typing import Any, NamedTuple
@@ -26,6 +28,7 @@ from typing import Any, NamedTuple
 import trio
 from msgspec.structs import astuple
 
+from ftray import system
 from ftray.config import Config
 from ftray.ids import short
 from ftray.raylet.base.clients import Client
@@ -43,6 +46,7 @@ from ftray.wire.store_messages import DISK_FULL, EXISTS, IN_FILE, REFUSED, LoanT
 log = logging.getLogger("ftray.raylet")
 
 DEAD_OWNERS_MAX = 10_000
+MEASURE_DISK_MS = 250.0
 TICK_MS = 20
 """The poll period for requests that wait for space."""
 _NOWHERE = (-1, 0)
@@ -78,6 +82,7 @@ class StoreService:
         self.arena = arena
         self._files = SpillFiles(services, spill_directory, arena, self._on_disk_done)
         self._spill_directory = spill_directory
+        self._measure_disk_ms = 0.0
         self._ticker: trio.CancelScope | None = None
         self._touched_bytes = 0
         """The high-water mark of allocations in the arena."""
@@ -98,6 +103,8 @@ class StoreService:
     def create(self, client: Client, message: m.CreateObject, primary: bool = True) -> None:
         """Allocates a new object, and replies once there is space. Not `primary`: an evictable copy."""
         self._read_ledgers()
+        if self._config.spill_free_percent:
+            self._leave_disk_free()
         self._clients[client.worker_id] = client
         if message.owner_node and message.owner_node != self._node_id:
             self._remote_owners.setdefault(message.owner, message.owner_node)  # an old reference names the former node
@@ -314,6 +321,8 @@ class StoreService:
         if self._reactor.config is not self._config:  # this node has joined a cluster
             self._config = self._reactor.config
             store.limits = limits_of(self._config, store.table.capacity_bytes)
+        if self._config.spill_free_percent:
+            self._leave_disk_free()
         store.settle(self._reactor.now_ms())
         for effect in store.take_effects():
             if isinstance(effect, spilling.CreateAnswer):
@@ -332,6 +341,21 @@ class StoreService:
             self.on_short()
         if store.waiting and self._ticker is None:
             self._ticker = self._services.every(TICK_MS, self._tick)
+
+    def _leave_disk_free(self) -> None:
+        """Limits the spill files to what the disk allows now. Other programs write to it too."""
+        if (now_ms := self._reactor.now_ms()) < self._measure_disk_ms:
+            return
+        self._measure_disk_ms = now_ms + MEASURE_DISK_MS
+        limits, path = limits_of(self._config, self.table.capacity_bytes), self._spill_directory
+        while not system.exists(path) and path != (parent := os.path.dirname(path)):
+            path = parent
+        with contextlib.suppress(OSError):  # A write reports it.
+            room = system.free_disk_bytes(path) - system.disk_bytes(path) * self._config.spill_free_percent / 100
+            most = max(1, int(self.table.file_bytes + room))
+            if not 0 < limits.file_bytes_max <= most:
+                limits = limits._replace(file_bytes_max=most, setting="what spill_free_percent leaves of the disk")
+        self._store.limits = limits
 
     def _tick(self) -> None:
         self._run_effects()
@@ -460,6 +484,11 @@ class StoreService:
             "read_direct_bytes_total": store.read_direct_bytes_total,
             "waiting_creations": store.waiting_creations,
         }
+
+    def spill_room_bytes(self) -> float:
+        """How much more the settings allow in spill files."""
+        most = self._store.limits.file_bytes_max
+        return most - self.table.file_bytes if most else float("inf")
 
     def capacity_and_free(self) -> tuple[int, int]:
         """In bytes. Copies that can be evicted count as free."""

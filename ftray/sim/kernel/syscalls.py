@@ -96,6 +96,7 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
         "raw_output": descriptors.RawOutput,
         "interface_addresses": lambda: [_process().machine.address],
         "hostname": lambda: _process().machine.name,
+        "disk_bytes": lambda path: 1 << 40,
         "free_disk_bytes": lambda path: 1 << 40,
         "open_fd": _open,
         "pread": _pread,
