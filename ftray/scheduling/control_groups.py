@@ -109,6 +109,11 @@ def memory_of(read: Read, group: Group) -> Usage | None:
     return Usage(max(0, used - droppable), limit, f"the control group {group.directory}")
 
 
+def dies_whole(read: Read, groups: Iterable[Group]) -> bool:
+    """Whether the kernel's OOM killer ends all processes of a group with its victim, as the kubelet has it do."""
+    return any(each.version == 2 and _number(read(f"{each.directory}/memory.oom.group")) == 1 for each in groups)
+
+
 def cpus_allowed(read: Read, groups: Iterable[Group], usable: int) -> int:
     """How many of its `usable` CPUs a process can keep busy: rounded down, and at least one."""
     least = float(usable)

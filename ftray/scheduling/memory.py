@@ -28,6 +28,9 @@ STORE_SHARE = 0.3
 STORE_BYTES_MIN = 1 << 20
 HEAP_SHARE = 0.6
 """The fraction of memory that tasks may request."""
+GROWTH_BYTES_PER_MS = 8 * MIB
+"""More than a few workers that fill new pages reach together."""
+POLL_MS_MIN = 10.0
 
 
 class Candidate(NamedTuple):
@@ -63,6 +66,11 @@ class HeapRoom(NamedTuple):
 
 def is_short(usage: Usage, threshold_percent: float) -> bool:
     return usage.used_bytes * 100.0 > usage.limit_bytes * threshold_percent
+
+
+def safe_pause_ms(readings: Iterable[Usage]) -> float:
+    """How long workers cannot reach any of these limits."""
+    return max(POLL_MS_MIN, min(each.limit_bytes - each.used_bytes for each in readings) / GROWTH_BYTES_PER_MS)
 
 
 def choose(candidates: Iterable[Candidate]) -> Candidate | None:

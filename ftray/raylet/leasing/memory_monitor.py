@@ -2,7 +2,9 @@
 
 Role: shell, under the reactor's lock. It polls memory usage every `memory_monitor_period_ms`: four times as often near
 the threshold, a quarter as often far from it. `scheduling/memory.py` decides whether to kill, and which worker.
-While hungry tasks run or wait, it polls at the highest rate, so that `heap_watch.py` sees their peaks.
+While hungry tasks run or wait, it polls at the highest rate, so that `heap_watch.py` sees their peaks. Where the
+kernel would kill the whole node (`memory.oom.group`), it polls a node with work before the free memory can be used up,
+and suspends its victim until the kill.
 
 Rules: the task's owner is notified first (`WorkerKillNotice`) and acknowledges, so it charges a separate retry budget
 (`task_oom_retries`) instead of assuming a crash. The monitor waits at most `ACK_WAIT_MS` for that. It kills one worker
@@ -16,9 +18,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import signal
 
 import trio
 
+from ftray import system
 from ftray.ids import short
 from ftray.raylet.base.clients import Client, Clients, KillCause
 from ftray.raylet.base.events import Debounced, Event
@@ -31,7 +35,7 @@ from ftray.raylet.leasing.task_lease import TaskLease
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.workers.pool import State
 from ftray.raylet.workers.processes import Processes
-from ftray.scheduling.memory import Candidate, Usage, choose, explain, is_short
+from ftray.scheduling.memory import Candidate, Usage, choose, explain, is_short, safe_pause_ms
 from ftray.wire.messages import WorkerKillAck, WorkerKillNotice
 from ftray.wire.reactor import Reactor
 
@@ -56,6 +60,7 @@ class MemoryMonitor:
         self._gauge = MemoryGauge(0)
         self.heap = HeapWatch(clients, leases, self._gauge.trees.size_of)
         self._extra_poll = Debounced(reactor, self._poll_again)
+        self._guard_poll = Debounced(reactor, self._poll_again)
         self._preloaded: set[int] = set()
         self._victim = b""
         self._reason = ""
@@ -89,9 +94,19 @@ class MemoryMonitor:
             self.heap.begin(lease, worker)
             if lease.heap_bytes:
                 self._poll_soon()
+            if self._gauge.dies_whole:
+                self._poll_before_limit()
+
+    def spare_bytes(self) -> int | None:
+        """How far the last reading was below the threshold."""
+        share = self._reactor.config.memory_threshold_percent / 100
+        return min((int(each.limit_bytes * share) - each.used_bytes for each in self._gauge.readings), default=None)
 
     def _poll_soon(self) -> None:
         self._extra_poll.schedule(self._reactor.config.memory_monitor_period_ms / 4)
+
+    def _poll_before_limit(self) -> None:
+        self._guard_poll.schedule(safe_pause_ms(self._gauge.readings) if self._gauge.readings else 0.0)
 
     def _poll_again(self) -> None:
         self.poll()
@@ -105,11 +120,13 @@ class MemoryMonitor:
         threshold = self._reactor.config.memory_threshold_percent
         if self._leases.by_id or is_short(usage, threshold):
             self._gauge.trees.refresh(pids)
-        self.heap.update(min(int(x.limit_bytes * threshold / 100) - x.used_bytes for x in self._gauge.readings))
+        self.heap.update(self.spare_bytes() or 0)
         if self._victim and self._victim not in self._processes.by_id:
             self._victim = b""
         if not self._victim and is_short(usage, threshold) and not preloading.free_memory():
             self._kill_one(usage, threshold)
+        if self._gauge.dies_whole and (self._leases.by_id or self._actors.hosted):
+            self._poll_before_limit()
         if self._leases.scheduler.needs_memory_readings:
             self._poll_soon()
             return 1.0
@@ -155,6 +172,9 @@ class MemoryMonitor:
             self._kill(victim.worker_id)
             return
         size = self.heap.hungry_bytes(self._leases.by_id[client.lease_id])
+        if self._gauge.dies_whole:  # It must not grow while its owner answers.
+            with contextlib.suppress(ProcessLookupError):
+                system.kill(victim.pid, signal.SIGSTOP)
         owner.link.send(WorkerKillNotice(victim.worker_id, reason, heap_bytes=size))
         self._reactor.call_later(ACK_WAIT_MS, lambda: self._kill(victim.worker_id))
 

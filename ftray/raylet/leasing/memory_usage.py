@@ -21,7 +21,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from ftray import system
-from ftray.scheduling.control_groups import Group
+from ftray.scheduling.control_groups import Group, dies_whole
 from ftray.scheduling.memory import MIB, Usage
 from ftray.session.machine import memory_groups, memory_readings
 
@@ -149,6 +149,8 @@ class MemoryGauge:
         self.trees = ProcessTrees()
         self.readings: list[Usage] = []
         """The usage of each limit, as last read."""
+        self.dies_whole = False
+        """Whether the kernel would kill the node together with a worker that exceeds a limit."""
         self._groups: tuple[Group, ...] | None = None
         """Looked up once; their limits may change."""
         self._preloaded: Collection[int] = ()
@@ -157,7 +159,8 @@ class MemoryGauge:
         """The usage that is nearest to its limit. `pids` are those of the workers and library servers, and `preloaded`
         those among them that share libraries. Raises OSError."""
         if self._groups is None:
-            self._groups = memory_groups()
+            groups = memory_groups()
+            self._groups, self.dies_whole = groups, dies_whole(system.read_kernel_file, groups)
         readings = memory_readings(self._groups)
         if self.limit_bytes:
             self.trees.refresh(pids)

@@ -1,11 +1,13 @@
-"""The memory monitor keeps polling after a failed poll."""
+"""The memory monitor keeps polling after a failed poll, and acts in time where the kernel would kill the node."""
 
 from __future__ import annotations
 
 import errno
 import logging
+import signal
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock, Mock
 
 import pytest
 import trio
@@ -16,6 +18,7 @@ from ftray.config import Config
 from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.scheduling.leases import LeaseScheduler
+from ftray.scheduling.memory import GIB, Candidate
 from ftray.wire.reactor import Reactor
 
 
@@ -60,3 +63,35 @@ def test_polling_continues_after_a_bug(monitor: MemoryMonitor, reactor: Reactor)
     monitor._gauge = None  # type: ignore[assignment]
     run(monitor, periods=3.5)
     assert len(reactor.handler_errors) == 3
+
+
+@pytest.mark.parametrize("whole", [True, False])
+def test_a_growing_worker_is_stopped_before_the_kernel_would_kill_its_whole_pod(
+    whole: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It takes 2 GiB a second of a pod with 2 GiB, and its owner is slow to answer."""
+    limit, now_ms, timers, signals = 2 * GIB, 0.0, [], []
+    files = {
+        "/proc/self/cgroup": "0::/\n", "/proc/self/mountinfo": "31 22 0:27 / /cg rw - cgroup2 cgroup2 rw\n",
+        "/cg/memory.max": str(limit), "/cg/memory.oom.group": str(int(whole)),
+    }  # fmt: skip
+
+    def used() -> int:
+        return int(GIB // 4 + 2 * GIB * now_ms / 1000)
+
+    monkeypatch.setattr(
+        system, "read_kernel_file", lambda path: (files | {"/cg/memory.current": str(used())}).get(path)
+    )
+    monkeypatch.setattr(system, "machine_memory", lambda: (0, 100 * GIB))
+    monkeypatch.setattr(system, "kill", lambda pid, signum: signals.append((pid, signum, used() < limit)))
+    monkeypatch.setattr(MemoryMonitor, "_candidates", lambda self: [Candidate(b"w", 7, "f", 0.0, True, False, GIB)])
+    reactor, rest = Mock(config=Config()), MagicMock()
+    reactor.call_later = lambda delay_ms, action: timers.append((now_ms + delay_ms, action))
+    rest.scheduler.needs_memory_readings, rest.preloading.free_memory = False, lambda: False
+    monitor = MemoryMonitor(reactor, rest, rest, rest, rest, rest, rest)
+    monitor.heap = Mock(hungry_bytes=lambda lease: 0)
+    monitor.poll()
+    while timers and not monitor.kills:
+        now_ms, action = timers.pop(0)
+        action()
+    assert signals == ([(7, signal.SIGSTOP, True)] if whole else [])
