@@ -149,6 +149,9 @@ class _Reader:
         types = tuple(
             self._node_type(name, table, top.max_nodes, module.NodeOptions) for name, table in top.node_types.items()
         )
+        if (implied := getattr(module, "implied_labels", None)) is not None:
+            settings = msgspec.convert(options, module.Options)
+            types = tuple(msgspec.structs.replace(x, labels=implied(settings, x) | x.labels) for x in types)
         needed = sum(each.min_nodes for each in types)
         if top.max_nodes is not None and needed > top.max_nodes:
             raise self._error(("max_nodes",), f"{top.max_nodes} is below the sum of all min_nodes, {needed}")

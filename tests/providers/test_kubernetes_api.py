@@ -119,6 +119,7 @@ def test_values_reach_the_pod(plane: ControlPlane) -> None:
     gpu = {
         "resources": {"CPU": 1.5, "GPU": 2, "memory": 3 << 30}, "maxNodes": 2, "labels": {"note": 'a "b" <ü>\n'},
         "image": "cuda:1", "nodeSelector": {"pool": "gpu"}, "tolerations": [toleration],
+        "ephemeralStorage": "10GiB",
         "podTemplate": {"spec": {"containers": [{"name": "ftray", "env": [{"name": "B", "value": "2"}]}]}},
     }  # fmt: skip
     values = {
@@ -135,6 +136,8 @@ def test_values_reach_the_pod(plane: ControlPlane) -> None:
     assert container["resources"]["limits"] == {"cpu": "1500m", "memory": "5816101547", "nvidia.com/gpu": "2"}
     assert (container["image"], spec["nodeSelector"], spec["tolerations"][0]) == ("cuda:1", {"pool": "gpu"}, toleration)
     environ = {each["name"]: each.get("value") or each["valueFrom"] for each in container["env"]}
+    assert container["resources"]["requests"]["ephemeral-storage"] == str(10 << 30)
+    assert (environ["FTRAY_SPILL_BYTES_MAX"], environ["FTRAY_STOP_DRAIN_MS"]) == (str(8 << 30), "50000")
     assert environ["FTRAY_TOKEN"] == {"secretKeyRef": {"name": "mine", "key": "hex"}}
     assert (environ["A"], environ["B"], pod["metadata"]["annotations"]["team"]) == ("1", "2", "x")
     assert [each["name"] for each in spec["volumes"]] == ["tmp", "tls"]  # No service account token.

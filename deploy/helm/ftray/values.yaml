@@ -53,7 +53,7 @@ autoscaling:
   joinTimeoutSeconds: 300
 
 # Each type takes resources, labels, minNodes, maxNodes, objectStoreMemory, image, nodeSelector, tolerations,
-# imagePullPolicy, serviceAccount, gpuResource and podTemplate. `default: null` removes this one.
+# imagePullPolicy, serviceAccount, gpuResource, ephemeralStorage and podTemplate. `default: null` removes this one.
 nodeTypes:
   default:
     resources: {CPU: 2, memory: 4GiB}

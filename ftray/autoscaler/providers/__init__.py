@@ -1,7 +1,8 @@
 """The providers, by the name that a cluster file gives.
 
 Each module defines the structs `Options` and `NodeOptions`, for the file's settings, and `create(options, access)`. It
-imports its client library only in `create`.
+imports its client library only in `create`. It may define `implied_labels(options, node_type)`, which become the
+type's default labels when the file is read, so that the planner sees them too.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ import msgspec
 from ftray.autoscaler.provider import ClusterAccess, Launch, Machine, MachineState
 from ftray.autoscaler.spec import FilePath, NodeType
 from ftray.scheduling.memory import HEAP_SHARE, MIB, STORE_SHARE
+from ftray.user_input.sizes import parse_size
 from ftray.wire.domains import MACHINE_LABEL, MARKET_LABEL, SPOT, ZONE_LABEL, market_of
 
 CLUSTER_LABEL = "ftray.io/cluster"
@@ -34,11 +35,18 @@ CANNOT_START = ("ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "Cr
 """Kubernetes keeps such a pod pending for ever."""
 NODE_BYTES = 256 * MIB
 """For the node's own processes."""
+EXIT_S = 10
+"""The part of the grace period that is left after the drain."""
+SPILL_SHARE = 0.8
+"""Of a pod's disk. The rest is for logs, runtime environments and the tasks' files."""
+DISK_FREE_PERCENT = 16
+"""By default the kubelet evicts pods below 10 % of free disk, or 15 % if the images are on the same one."""
 MARKET_KEYS = (
     "karpenter.sh/capacity-type", "eks.amazonaws.com/capacityType", "cloud.google.com/gke-provisioning",
     "kubernetes.azure.com/scalesetpriority",
 )  # fmt: skip
 SPOT_FLAGS = ("cloud.google.com/gke-spot", "cloud.google.com/gke-preemptible")
+OOM_ADVICE = ": its work outgrew the pod's memory; raise the node type's memory, or have tasks request theirs"
 
 Json = dict[str, Any]
 Text = Annotated[str, msgspec.Meta(min_length=1)]
@@ -52,10 +60,14 @@ class PodOptions(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_field
     service_account: Name | None = None
     node_selector: dict[str, str] = {}
     tolerations: list[Json] = []
+    ephemeral_storage: str | int | None = None
+    """The disk that a pod requests, and may use for `/tmp`."""
     pod_template: Json | list[Json] = {}
     """A pod's `metadata` and `spec`, merged over the generated ones. Several are merged in order."""
 
     def __post_init__(self) -> None:
+        if self.ephemeral_storage is not None and _bytes_of(self.ephemeral_storage) < MIB:
+            raise ValueError(f'write ephemeral_storage as a size such as "20GiB", not {self.ephemeral_storage!r}')
         for template in self.templates:
             _check_template(template)
 
@@ -100,6 +112,14 @@ def _check_template(template: Json) -> None:
         raise ValueError(
             f"pod_template.spec.containers must be a list of tables with names; the node's is {CONTAINER!r}"
         )
+
+
+def _bytes_of(size: object) -> int:
+    """0 for anything that is no size."""
+    try:
+        return parse_size(str(size))
+    except ValueError:
+        return 0
 
 
 def _all_named(items: object) -> bool:
@@ -179,9 +199,14 @@ def manifest(options: Options, access: ClusterAccess, launch: Launch, owner_uid:
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,  # A Service named ftray would set variables that start with FTRAY_.
         "terminationGracePeriodSeconds": options.termination_grace_s,
-        "nodeSelector": options.node_selector | own.node_selector,
-        "tolerations": options.tolerations + own.tolerations,
+        **_placement(options, own),
     }
+    if disk_bytes := _bytes_of(own.ephemeral_storage or options.ephemeral_storage):
+        spec["volumes"][0]["emptyDir"]["sizeLimit"] = str(disk_bytes)
+        container["resources"]["requests"] = {
+            **container["resources"]["requests"],
+            "ephemeral-storage": str(disk_bytes),
+        }
     if policy := own.image_pull_policy or options.image_pull_policy:
         container["imagePullPolicy"] = policy
     if account := own.service_account or options.service_account:
@@ -199,7 +224,7 @@ def manifest(options: Options, access: ClusterAccess, launch: Launch, owner_uid:
     # The autoscaler depends on these, so no template changes them.
     fixed = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"restartPolicy": "Never"}}
     pod: Json = functools.reduce(merge, (*options.templates, *own.templates, fixed), {"spec": spec})
-    _add_domain(pod["spec"])
+    _tell_node(pod["spec"])
     # Without this, the Cluster Autoscaler keeps the machine of a pod with an emptyDir.
     pod["metadata"] = merge(
         {"annotations": {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"}}, pod["metadata"]
@@ -207,25 +232,55 @@ def manifest(options: Options, access: ClusterAccess, launch: Launch, owner_uid:
     return pod
 
 
-def domain_labels(spec: Json) -> dict[str, str]:
+def _at(value: Any, *keys: str) -> Any:
+    """None where a template has put something else than a table."""
+    for key in keys:
+        value = value.get(key) if isinstance(value, dict) else None
+    return value
+
+
+def implied_labels(options: Options, node_type: NodeType) -> dict[str, str]:
     """The market type and zone that a pod's selector and tolerations imply. A pod that tolerates spot may be there."""
-    selector = spec.get("nodeSelector") or {}
-    tolerated = {x.get("key"): x.get("value") for x in spec.get("tolerations") or () if isinstance(x, dict)}
-    markets = [market_of({MARKET_LABEL: str(selector.get(key))}) for key in MARKET_KEYS]
-    markets += [SPOT for key in SPOT_FLAGS if selector.get(key) == "true" or key in tolerated]
+    own = msgspec.convert(node_type.options, NodeOptions)
+    base = {"spec": _placement(options, own)}
+    spec = functools.reduce(merge, (*options.templates, *own.templates), base)["spec"]
+    selected = functools.partial(_at, spec, "nodeSelector")
+    tolerations = spec["tolerations"] if isinstance(spec["tolerations"], list) else []
+    tolerated = {str(_at(each, "key")): _at(each, "value") for each in tolerations}
+    markets = [market_of({MARKET_LABEL: str(selected(key))}) for key in MARKET_KEYS]
+    markets += [SPOT for key in SPOT_FLAGS if selected(key) == "true" or key in tolerated]
     markets += [SPOT for key in MARKET_KEYS if key in tolerated and str(tolerated[key] or SPOT).lower() == SPOT]
-    labels = {MARKET_LABEL: next(filter(None, markets), ""), ZONE_LABEL: selector.get("topology.kubernetes.io/zone")}
-    return {key: value for key, value in labels.items() if value}
+    labels = {MARKET_LABEL: next(filter(None, markets), ""), ZONE_LABEL: selected("topology.kubernetes.io/zone")}
+    return {key: str(value) for key, value in labels.items() if value}
 
 
-def _add_domain(spec: Json) -> None:
-    """Adds the failure domain to the node's labels. Those of its type win."""
+def _placement(options: Options, own: NodeOptions) -> Json:
+    return {
+        "nodeSelector": options.node_selector | own.node_selector,
+        "tolerations": options.tolerations + own.tolerations,
+    }
+
+
+def _tell_node(spec: Json) -> None:
+    """Gives the node its machine, and the limits of the merged pod. A template's own variables win."""
     container = next(each for each in spec["containers"] if each["name"] == CONTAINER)
-    known = {MACHINE_LABEL: "$(NODE_NAME)", **domain_labels(spec)}
+    machine = {MACHINE_LABEL: "$(NODE_NAME)"}
     container["args"] = [
-        f"--labels={json.dumps(known | json.loads(each.partition('=')[2]))}" if each.startswith("--labels=") else each
+        f"--labels={json.dumps(machine | json.loads(each.partition('=')[2]))}" if each.startswith("--labels=") else each
         for each in container["args"]
     ]
+    settings: dict[str, float] = {}
+    if isinstance(grace_s := spec["terminationGracePeriodSeconds"], int):
+        settings["FTRAY_STOP_DRAIN_MS"] = max(grace_s - EXIT_S, grace_s / 2) * 1_000
+    volumes = spec["volumes"] if isinstance(spec["volumes"], list) else []
+    scratch = next((_at(each, "emptyDir") for each in volumes if _at(each, "name") == "tmp"), None)
+    if scratch is not None:
+        settings["FTRAY_SPILL_FREE_PERCENT"] = DISK_FREE_PERCENT
+        sizes = _at(scratch, "sizeLimit"), _at(container, "resources", "limits", "ephemeral-storage")
+        if limits := list(filter(None, map(_bytes_of, sizes))):
+            settings["FTRAY_SPILL_BYTES_MAX"] = min(limits) * SPILL_SHARE
+    variables = [{"name": name, "value": str(int(value))} for name, value in settings.items()]
+    container["env"] = merge(variables, container["env"], "env")
 
 
 def machine_of(access: ClusterAccess, pod: Json) -> Machine | None:
@@ -253,7 +308,8 @@ def _state(pod: Json) -> tuple[MachineState, str]:
     if status.get("phase") == "Failed" and status.get("reason"):  # Evicted, for example.
         return MachineState.ENDED, _reason(status)
     if ended := node.get("terminated"):  # A sidecar may keep the pod running.
-        return MachineState.ENDED, f"the node exited with code {ended.get('exitCode')} ({_reason(ended)})"
+        advice = OOM_ADVICE if ended.get("reason") == "OOMKilled" else ""
+        return MachineState.ENDED, f"the node exited with code {ended.get('exitCode')} ({_reason(ended)}){advice}"
     if status.get("phase") in ("Succeeded", "Failed"):
         return MachineState.ENDED, f"the pod is in phase {status['phase']}"
     if "deletionTimestamp" in pod["metadata"]:

@@ -9,10 +9,16 @@ from typing import Any
 import msgspec
 import pytest
 
+from ftray.autoscaler.cluster_file import parse_cluster_file
+from ftray.autoscaler.planner import Bin, Need
 from ftray.autoscaler.provider import ClusterAccess, Failure, Launch, MachineState, ProviderError
 from ftray.autoscaler.providers.kubernetes import ApiError, Options, create
 from ftray.autoscaler.providers.kubernetes_pods import LAUNCH_LABEL, machine_of, manifest
 from ftray.autoscaler.spec import NodeType
+from ftray.config import Config, own_settings
+from ftray.scheduling.memory import GIB, STORE_SHARE
+from ftray.wire.domains import MARKET_LABEL, SPOT, ZONE_LABEL
+from ftray.wire.placement import IN, LabelRule, Where
 
 ACCESS = ClusterAccess(name="demo", cluster_id="ab" * 16, token="cd" * 32)
 LAUNCH_ID = "0123456789abcdef"
@@ -53,9 +59,8 @@ def test_templates_merge_by_name_but_cannot_change_a_pods_identity() -> None:
         {"pod_template": template("own")}, pod_template=[template("all"), {"spec": {"containers": [{"name": "b"}]}}]
     )
     node, sidecar = made["spec"]["containers"]
-    assert [each["name"] for each in node["env"]] == ["POD_IP", "NODE_NAME", "FTRAY_TOKEN", "A"] and sidecar == {
-        "name": "b"
-    }
+    assert [each["name"] for each in node["env"]][-4:] == ["POD_IP", "NODE_NAME", "FTRAY_TOKEN", "A"]
+    assert sidecar == {"name": "b"}
     assert node["env"][-1]["value"] == made["metadata"]["labels"]["team"] == "own"
     assert made["spec"]["restartPolicy"] == "Never" and machine_of(ACCESS, made).launch_id == LAUNCH_ID
 
@@ -65,7 +70,7 @@ def test_a_template_replaces_a_variables_source_and_adds_mounts() -> None:
     container = {"name": "ftray", "env": [{"name": "POD_IP", "value": "::"}], "volumeMounts": mounts}
     volume = {"name": "tmp", "hostPath": {"path": "/scratch"}}
     spec = pod(pod_template={"spec": {"containers": [container], "volumes": [volume]}})["spec"]
-    assert spec["volumes"] == [volume] and spec["containers"][0]["env"][0] == {"name": "POD_IP", "value": "::"}
+    assert spec["volumes"] == [volume] and {"name": "POD_IP", "value": "::"} in spec["containers"][0]["env"]
     assert [each["mountPath"] for each in spec["containers"][0]["volumeMounts"]] == ["/tmp", "/a", "/b"]
 
 
@@ -73,6 +78,81 @@ def test_a_template_replaces_a_variables_source_and_adds_mounts() -> None:
 def test_a_malformed_template_is_refused(template: dict[str, Any]) -> None:
     with pytest.raises(msgspec.ValidationError, match="pod_template"):
         options(pod_template=template)
+
+
+@pytest.mark.parametrize(("memory", "store"), [(GIB // 2, None), (32 * GIB, None), (4 * GIB, GIB), (GIB, 8 * GIB)])
+def test_the_offered_memory_and_a_full_store_fit_below_the_monitors_threshold(memory: int, store: int | None) -> None:
+    node_type = NodeType(name="t", resources={"memory": memory}, object_store_bytes=store)
+    made = manifest(options(), ACCESS, Launch(launch_id=LAUNCH_ID, node_type=node_type, arguments=()))
+    limit = int(made["spec"]["containers"][0]["resources"]["limits"]["memory"])
+    assert memory + (store or limit * STORE_SHARE) < limit * Config().memory_threshold_percent / 100
+
+
+def settings_of(made: dict[str, Any]) -> dict[str, object]:
+    return own_settings({each["name"]: each.get("value", "") for each in made["spec"]["containers"][0]["env"]})
+
+
+def test_a_node_drains_for_as_long_as_its_pods_grace_period_allows() -> None:
+    variable = {"name": "ftray", "env": [{"name": "FTRAY_STOP_DRAIN_MS", "value": "7"}]}
+    pods = (
+        pod(), pod(termination_grace_s=4), pod({"pod_template": {"spec": {"terminationGracePeriodSeconds": 120}}}),
+        pod(pod_template={"spec": {"containers": [variable]}}),
+    )  # fmt: skip
+    assert [settings_of(each)["stop_drain_ms"] for each in pods] == [50_000, 2_000, 110_000, 7]
+
+
+def test_a_node_stops_spilling_before_the_kubelet_would_evict_it() -> None:
+    assert settings_of(pod())["spill_free_percent"] > 15 and "spill_bytes_max" not in settings_of(pod())
+    made = pod({"ephemeral_storage": "10GiB"}, ephemeral_storage="1GiB")
+    assert made["spec"]["volumes"][0]["emptyDir"] == {"sizeLimit": str(10 * GIB)}
+    assert made["spec"]["containers"][0]["resources"]["requests"]["ephemeral-storage"] == str(10 * GIB)
+    assert settings_of(made)["spill_bytes_max"] == 8 * GIB
+
+    def with_volume(**source: Any) -> dict[str, object]:
+        return settings_of(pod(pod_template={"spec": {"volumes": [{"name": "tmp", **source}]}}))
+
+    assert with_volume(emptyDir={"sizeLimit": "5Gi"})["spill_bytes_max"] == 4 * GIB
+    assert with_volume(hostPath={"path": "/scratch"}).keys() == {"stop_drain_ms"}
+    with pytest.raises(msgspec.ValidationError, match="write ephemeral_storage as a size"):
+        options(ephemeral_storage="plenty")
+
+
+@pytest.mark.parametrize(
+    ("settings", "labels"),
+    [
+        ("", {}),
+        ('provider.node_selector."karpenter.sh/capacity-type" = "spot"', {MARKET_LABEL: SPOT}),
+        ('provider.node_selector."eks.amazonaws.com/capacityType" = "ON_DEMAND"', {MARKET_LABEL: "on-demand"}),
+        ('provider.tolerations = [{key = "cloud.google.com/gke-spot"}]', {MARKET_LABEL: SPOT}),
+        ('provider.pod_template.spec.nodeSelector."topology.kubernetes.io/zone" = "b"', {ZONE_LABEL: "b"}),
+        ('provider.pod_template.spec = {nodeSelector = 1, tolerations = "x"}', {}),
+        (
+            'provider.node_selector."cloud.google.com/gke-spot" = "true"\nlabels."ray.io/market-type" = "on-demand"',
+            {MARKET_LABEL: "on-demand"},
+        ),
+    ],
+)
+def test_the_planner_sees_the_labels_that_a_pods_placement_implies(settings: str, labels: dict[str, str]) -> None:
+    text = '[provider]\ntype = "kubernetes"\nimage = "i"\ntoken_secret = "s"\n'
+    text += f"[node_types.t]\nresources.CPU = 1\nmax_nodes = 1\n{settings}"
+    (node_type,) = parse_cluster_file(text.encode(), "/").spec.node_types
+    assert node_type.labels == labels
+    on_spot, planned = Need.of({}, Where(hard=(LabelRule(MARKET_LABEL, IN, (SPOT,)),))), Bin.of(node_type)
+    assert planned.room(on_spot, planned.total, 1) == (labels.get(MARKET_LABEL) == SPOT)
+
+
+def test_kubernetes_may_evict_a_pod_for_maintenance() -> None:
+    launch = Launch(launch_id=LAUNCH_ID, node_type=NodeType(name="t", resources={}), arguments=())
+    metadata = manifest(options(owner_config_map="owner"), ACCESS, launch, "uid")["metadata"]
+    assert metadata["ownerReferences"][0]["controller"]
+    assert metadata["annotations"] == {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"}
+
+
+def test_a_pod_is_queued_only_until_it_has_a_machine() -> None:
+    creating = container("Pending", waiting={"reason": "ContainerCreating"})
+    bound = creating | {"conditions": [{"type": "PodScheduled", "status": "True"}]}
+    waiting = {"phase": "Pending", "conditions": [UNSCHEDULABLE]}
+    assert [machine_of(ACCESS, pod() | {"status": each}).queued for each in (waiting, bound)] == [True, False]
 
 
 def test_only_this_clusters_pods_are_machines() -> None:
@@ -98,6 +178,7 @@ UNSCHEDULABLE = {"type": "PodScheduled", "status": "False", "reason": "Unschedul
         (container("Pending", waiting={"reason": "ImagePullBackOff"}), MachineState.ENDED, "check its image"),
         (container("Running", running={}), MachineState.RUNNING, ""),
         (container("Running", terminated={"exitCode": 137, "reason": "OOMKilled"}), MachineState.ENDED, "137 (OOM"),
+        (container("Running", terminated={"exitCode": 137, "reason": "OOMKilled"}), MachineState.ENDED, "raise the"),
         ({"phase": "Failed", "reason": "Evicted", "message": "low\ndisk"}, MachineState.ENDED, "Evicted: low disk"),
     ],
 )

@@ -9,7 +9,12 @@ spec:
   securityContext: {{ toJson .Values.podSecurityContext }}
   containers:
     - name: ftray
-      env: {{ toJson .Values.env }}
+      env:
+        - name: FTRAY_STOP_DRAIN_MS
+          value: {{ mul .Values.drainSeconds 1000 | quote }}
+        {{- range .Values.env }}
+        - {{ toJson . }}
+        {{- end }}
       securityContext: {{ toJson .Values.securityContext }}
 {{- end }}
 
@@ -57,6 +62,7 @@ type = "kubernetes"
   "node_selector" $own.nodeSelector
   "tolerations" $own.tolerations
   "service_account" $own.serviceAccount
+  "ephemeral_storage" $own.ephemeralStorage
   "gpu_resource" $own.gpuResource
   "pod_template" $own.podTemplate) }}
 {{- end }}

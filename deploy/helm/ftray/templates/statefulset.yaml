@@ -105,6 +105,9 @@ spec:
                   key: {{ .Values.token.key | quote }}
             - name: FTRAY_STOP_DRAIN_MS
               value: {{ mul .Values.drainSeconds 1000 | quote }}
+            # The kubelet evicts pods from a disk that has less than 15 % free.
+            - name: FTRAY_SPILL_FREE_PERCENT
+              value: "16"
             {{- if .Values.tls.existingSecret }}
             - name: FTRAY_TLS_DIR
               value: /etc/ftray/tls
