@@ -220,6 +220,15 @@ def exited_child() -> int:
     return 0 if found is None else found.si_pid
 
 
+def has_children() -> bool:
+    """Whether this process has a child that it has not reaped."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
+
+
 @cache
 def _prctl() -> Any:
     import ctypes

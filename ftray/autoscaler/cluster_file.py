@@ -18,7 +18,7 @@ import msgspec
 from msgspec import inspect
 
 from ftray.autoscaler import providers
-from ftray.autoscaler.spec import ClusterSpec, FilePath, NodeType
+from ftray.autoscaler.spec import ClusterSpec, FilePath, MovedActors, NodeType
 from ftray.exceptions import FtrayError
 from ftray.scheduling.memory import STORE_BYTES_MIN
 from ftray.scheduling.resources import CPU, GPU, MEMORY, parse_resources
@@ -88,6 +88,7 @@ class _Top(msgspec.Struct, kw_only=True):
     max_nodes: _Count | None = None
     idle_timeout_s: Annotated[float, msgspec.Meta(ge=0)] | None = None
     join_timeout_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
+    move_idle_actors: MovedActors = "lossless"
     provider: dict[str, Any] = {}
     head: dict[str, Any] = {}
     node_types: dict[str, dict[str, Any]] = {}
@@ -158,6 +159,7 @@ class _Reader:
         timeouts = {"idle_timeout_s": top.idle_timeout_s, "join_timeout_s": top.join_timeout_s}
         spec = ClusterSpec(
             name=top.name, node_types=types, provider=provider, provider_options=options, max_nodes=top.max_nodes,
+            move_idle_actors=top.move_idle_actors,
             **{key: value for key, value in timeouts.items() if value is not None},
         )  # fmt: skip
         return ClusterFile(spec, self._head(top.head))

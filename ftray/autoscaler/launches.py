@@ -80,6 +80,7 @@ class Drain(NamedTuple):
 
     node_id: bytes
     reason: str
+    only_lossless: bool
 
 
 class Note(NamedTuple):
@@ -181,13 +182,14 @@ class Launches:
             launch = self._add(record, now_ms)
             self._note("launched", f"launching {launch.name}: {reason}")
 
-    def remove(self, launch: Tracked, reason: str, drain: bool = True) -> None:
+    def remove(self, launch: Tracked, reason: str, drain: bool = True, only_lossless: bool = False) -> None:
         if launch.storing or launch.record.phase is Phase.TERMINATING:
             return
         if not drain or launch.record.phase is Phase.REQUESTED:
             self._end(launch, reason)
         elif launch.record.phase is Phase.JOINED and launch.node is not None:
             self.effects.append(Cordon(launch.node.node_id))
+            launch.record = replace(launch.record, only_lossless=only_lossless)
             self._move(launch, Phase.DRAINING, reason)
             self._note("draining", f"draining {launch.name}: {reason}")
 
@@ -328,7 +330,7 @@ class Launches:
                 if launch.node is not None and not launch.node.draining and self.is_due(launch.retry_ms, now_ms):
                     launch.retry_ms = now_ms + DRAIN_RETRY_MS
                     self.is_due(launch.retry_ms, now_ms)
-                    self.effects.append(Drain(launch.node.node_id, launch.record.reason))
+                    self.effects.append(Drain(launch.node.node_id, launch.record.reason, launch.record.only_lossless))
             elif phase is Phase.TERMINATING:
                 if launch.machines:
                     self._call(launch, Terminate(launch.machines[0]), now_ms)

@@ -144,6 +144,21 @@ def plan(
     return packing.plan
 
 
+def repack(needs: Mapping[Need, int], free: Mapping[Bin, Mapping[str, int]]) -> dict[Bin, dict[str, int]]:
+    """Fits all needs into `free`. Returns what is left in the bins that it uses, or nothing if they do not fit."""
+    left: dict[Bin, dict[str, int]] = {}
+    for need, count in sorted(needs.items(), key=lambda each: -sum(units for _, units in each[0].units)):
+        for target, amounts in free.items():
+            if count and (share := target.room(need, left.get(target, amounts), count)):
+                count -= share
+                amounts = left.setdefault(target, dict(amounts))
+                for name, units in need.units:
+                    amounts[name] -= units * share
+        if count:
+            return {}
+    return left
+
+
 class _Packing:
     def __init__(
         self, spec: ClusterSpec, bins: Sequence[Bin], machines: Mapping[str, int], allowed: Mapping[str, int]

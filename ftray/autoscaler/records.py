@@ -54,6 +54,8 @@ class LaunchRecord(msgspec.Struct, frozen=True):
     reason: str
     created_s: float
     """Seconds since the epoch, only for display."""
+    only_lossless: bool = False
+    """Its drain leaves an actor in place that would lose state."""
 
 
 class RequestedBundle(msgspec.Struct, frozen=True):

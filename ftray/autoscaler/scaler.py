@@ -6,6 +6,7 @@ Rules
 - A shortage must last `CONFIRM_MS`, because reports from different nodes arrive at different times.
 - Machines count against the maximums until they are gone.
 - After a type has failed, it has one launch at a time until a node of it joins.
+- Idle actors are moved only to nodes that stay anyway, and only while no work waits.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from math import inf
 from msgspec.structs import replace
 
 from ftray.autoscaler.launches import Effect, Launches, Tracked
-from ftray.autoscaler.planner import Bin, Plan, Unmet, labels_of_type, launchable_types, plan
+from ftray.autoscaler.planner import REQUEST, Bin, Plan, Unmet, labels_of_type, launchable_types, plan, repack
 from ftray.autoscaler.provider import Launch
 from ftray.autoscaler.records import LaunchRecord, Phase, StoredSpec
 from ftray.autoscaler.status import Decision, DemandStatus, LaunchStatus, Status, TypeStatus
@@ -64,6 +65,7 @@ class Scaler:
         self._short_since_ms = inf
         self._unused_since_ms: dict[str, float] = {}
         """By launch id: nodes without work, and pending launches that no work waits for."""
+        self._resting_since_ms: dict[bytes, float] = {}
 
     def configure(self, stored: StoredSpec) -> None:
         self.stored = stored
@@ -82,6 +84,7 @@ class Scaler:
             self._plan = self._make_plan(survey, now_ms)
             self._add(now_ms, wall_s)
             self._remove_unused(survey, now_ms)
+            self._remove_resting(survey, now_ms)
         launches.reconcile(now_ms)
         effects, launches.effects = launches.effects, []
         return effects
@@ -188,6 +191,61 @@ class Scaler:
                     self.launches.remove(launch, f"waiting work needs another node type, and max_nodes = {limit}")
                 return
             able = rest
+
+    def _remove_resting(self, survey: Survey, now_ms: float) -> None:
+        """Drains the nodes whose idle actors fit on other nodes, those with the fewest first."""
+        spec, launches = self.stored.spec, self.launches
+        due = self._rested(survey, now_ms)
+        if not due or self._is_unsettled(survey):
+            return
+        staying = {each.record.launch_id: each for each in self._staying()}
+        counted = {each.record.launch_id: each for each in self._up_to_date()}
+        spare = _count(counted.values())
+        spare.subtract({each.name: each.min_nodes for each in spec.node_types})
+        kept, memory = set(self._plan.needed), dict(survey.spare_bytes)
+        free = {
+            each: dict(each.free) for each in survey.bins.values()
+            if not launches.is_ours(each.launch_id)
+            or (each.launch_id in staying and (each.launch_id in kept or each.node_id not in survey.idle))
+        }  # fmt: skip
+        for node_id in sorted(due, key=lambda each: survey.resting[each][1].total()):
+            source, (report, needs) = survey.bins.get(node_id), survey.resting[node_id]
+            if source is None or source.launch_id in kept:
+                continue
+            if (launch := staying.get(source.launch_id)) is None or launch.storing:
+                continue
+            name = launch.record.node_type.name
+            if source.launch_id in counted and spare[name] <= 0:
+                continue
+            roomy = {x: left for x, left in free.items() if memory.get(x.node_id, inf) >= report.size_bytes}
+            roomy.pop(source, None)
+            if not (filled := repack(needs, roomy)):
+                continue
+            free.pop(source, None)
+            free.update(filled)
+            kept.update(each.launch_id for each in filled)
+            memory.update({x.node_id: memory[x.node_id] - report.size_bytes for x in filled if x.node_id in memory})
+            spare[name] -= source.launch_id in counted
+            reason = f"its actors have been idle for idle_timeout_s = {spec.idle_timeout_s:g}, and fit on other nodes"
+            launches.remove(launch, reason, only_lossless=spec.move_idle_actors == "lossless")
+
+    def _rested(self, survey: Survey, now_ms: float) -> list[bytes]:
+        """The nodes whose actors may all be moved, and have been idle for long enough."""
+        spec, before = self.stored.spec, self._resting_since_ms
+        self._resting_since_ms = {
+            node_id: before.get(node_id, now_ms) for node_id, (report, _) in survey.resting.items()
+            if spec.move_idle_actors == "restartable" or (spec.move_idle_actors == "lossless" and report.lossless)
+        }  # fmt: skip
+        timeout_ms = spec.idle_timeout_s * 1000.0
+        return [x for x, since in self._resting_since_ms.items() if self.launches.is_due(since + timeout_ms, now_ms)]
+
+    def _is_unsettled(self, survey: Survey) -> bool:
+        """Whether work waits for the free resources, or soon will because a drain is about to begin."""
+        infeasible = {each.demand for each in self._plan.infeasible}
+        return any(each.kind != REQUEST and each not in infeasible for each in survey.demands) or any(
+            each.record.phase is Phase.DRAINING and each.node is not None and each.node.node_id in survey.bins
+            for each in self.launches.tracked.values()
+        )
 
     # --- status -------------------------------------------------------------------------------------------------------
 

@@ -5,12 +5,14 @@ Role: pure data. `cluster_file.py` reads it from a user's file.
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 
 FilePath = Annotated[str, msgspec.Meta(extra={"path": True})]
 """The type of a setting that names a file or folder. In a cluster file it may be relative to that file."""
+
+MovedActors = Literal["never", "lossless", "restartable"]
 
 
 class NodeType(msgspec.Struct, kw_only=True, frozen=True):
@@ -41,3 +43,5 @@ class ClusterSpec(msgspec.Struct, kw_only=True, frozen=True):
     """How long a node stays without work."""
     join_timeout_s: float = 300.0
     """How long a machine that has left the provider's queue may take to start, and then to join the cluster."""
+    move_idle_actors: MovedActors = "lossless"
+    """Which idle actors are restarted elsewhere to free a node: those that lose no state by it, or all."""

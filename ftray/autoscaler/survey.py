@@ -15,10 +15,20 @@ from ftray.autoscaler.records import ResourceRequest
 from ftray.gcs.state.lifecycle import ON_NODE, WAITING, waits_for_node
 from ftray.gcs.state.lost_resources import bare_heads, off_heads
 from ftray.gcs.state.placement import to_units
-from ftray.gcs.state.tables import ActorRecord, BundleState, GroupRecord, GroupState, NodeRecord, NodeState, Strategy
+from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
+from ftray.gcs.state.tables import (
+    ActorRecord,
+    ActorState,
+    BundleState,
+    GroupRecord,
+    GroupState,
+    NodeRecord,
+    NodeState,
+    Strategy,
+)
 from ftray.ids import group_among
 from ftray.wire.placement import LAUNCH_LABEL, Where, is_driver_node, labels_of
-from ftray.wire.usage import Launchable, NodeUsage
+from ftray.wire.usage import Launchable, NodeUsage, Resting
 
 
 @dataclass(slots=True)
@@ -29,6 +39,9 @@ class Survey:
     launched: dict[str, NodeRecord] = field(default_factory=dict)
     """By launch id, dead nodes too."""
     idle: set[bytes] = field(default_factory=set)
+    spare_bytes: dict[bytes, int] = field(default_factory=dict)
+    resting: dict[bytes, tuple[Resting, Counter[Need]]] = field(default_factory=dict)
+    """The nodes that have only idle actors which may be moved, with what these need."""
 
 
 def survey(
@@ -36,6 +49,8 @@ def survey(
     usage: Mapping[bytes, NodeUsage], request: ResourceRequest, types: Sequence[Launchable] = (),
 ) -> Survey:  # fmt: skip
     found = Survey(idle={node_id for node_id, report in usage.items() if not report.busy})
+    found.resting = {node_id: (x.resting, Counter()) for node_id, x in usage.items() if x.resting is not None}
+    found.spare_bytes = {node_id: x.spare_bytes for node_id, x in usage.items() if x.spare_bytes is not None}
     free: dict[bytes, dict[str, int]] = {}
     draining: set[bytes] = set()
     heads = bare_heads(nodes := list(nodes))
@@ -72,13 +87,20 @@ def survey(
             ask(TASK, each.resources, each.where, each.waiting)
             for node_id, count in each.held.items():
                 hold(node_id, each.resources, count)
+                found.resting.pop(node_id, None)
     queued = {actor_id for report in usage.values() for actor_id in report.queued_actors}
+    actors = list(actors)
+    parents = {each.owner_worker_id for each in actors if each.state is not ActorState.DEAD} if found.resting else ()
     for actor in actors:
         moves = actor.actor_id in queued or (actor.node_id in draining and _is_movable(actor))
         if waits_for_node(actor) or (actor.state in ON_NODE and moves):
             ask(ACTOR, actor.resources, off_heads(actor.resources, actor.where, heads, types))
         elif actor.state in ON_NODE:
             hold(actor.node_id, actor.resources)
+            if actor.worker_id in parents or not _may_be_packed(actor):
+                found.resting.pop(actor.node_id, None)
+            elif (resting := found.resting.get(actor.node_id)) is not None:
+                resting[1][Need.of(actor.resources, off_heads(actor.resources, actor.where, heads, types))] += 1
         if actor.leftover is not None and actor.state not in WAITING:
             found.idle.discard(actor.leftover.node_id)
     for group in groups:
@@ -95,6 +117,13 @@ def survey(
 def _is_movable(actor: ActorRecord) -> bool:
     """Whether a drain restarts it elsewhere. It does so only once another node can host it."""
     return actor.detached or actor.max_restarts < 0 or actor.restarts < actor.max_restarts
+
+
+def _may_be_packed(actor: ActorRecord) -> bool:
+    """Whether it may be restarted only to free a node. A limit on restarts says that they are not free for it."""
+    where = actor.where or Where()
+    placed_freely = not (where.node or where.spreads or group_among(actor.resources))
+    return actor.max_restarts < 0 and actor.namespace != SUBMISSIONS and placed_freely
 
 
 def _demand_of(group: GroupRecord) -> Demand | None:

@@ -30,6 +30,7 @@ from ftray.raylet.admin.store_sizes import StoreSizes
 from ftray.raylet.admin.task_queries import TaskQueries
 from ftray.raylet.admin.timeline import Timeline
 from ftray.raylet.admin.worker_queries import WorkerQueries
+from ftray.raylet.autoscaling.resting_actors import RestingActors
 from ftray.raylet.autoscaling.usage_reports import UsageReports
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.history import HistoryWriter
@@ -193,7 +194,8 @@ class Raylet:
         self.timeline = Timeline(router)
         self.task_queries = TaskQueries(router, clients, actors, queries, config.task_events_max, self.costs)
         self.metrics = NodeMetrics(reactor, clients, store, pulls, leases, self.memory, queries, router)
-        self.usage = UsageReports(reactor, clients, leases, actors, groups, demand)
+        resting = RestingActors(info, clients, leases, actors, groups, self.memory, queries.ask)
+        self.usage = UsageReports(reactor, clients, leases, actors, groups, demand, resting)
         self.query_server = self._query_server(control)
 
         self._route_clients()

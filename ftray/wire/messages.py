@@ -283,6 +283,8 @@ class ExitWorker(Message, tag=50):
     """The actor migrates to another node: finish the started calls and return the others."""
     now: bool = False
     """Interrupt running work and exit without finishing it. Independent of `moves`."""
+    only_lossless: bool = False
+    """With `moves`: an actor that would lose state stays. Its first call may have come after the decision."""
 
 
 class ClientQuery(Message, tag=54):

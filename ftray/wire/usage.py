@@ -30,9 +30,20 @@ class ClassUsage(msgspec.Struct, array_like=True, frozen=True):
     """Leases by node."""
 
 
+class Resting(msgspec.Struct, frozen=True):
+    """A node is busy only with restartable actors, and none of them has worked lately."""
+
+    lossless: bool
+    """None of them would lose state by a restart."""
+    size_bytes: int
+
+
 class NodeUsage(msgspec.Struct, frozen=True):
     busy: bool = False
     """The node has had a lease, an actor, a bundle or a driver since its last report."""
     classes: tuple[ClassUsage, ...] = ()
     queued_actors: tuple[bytes, ...] = ()
     """Actors that were placed here, and wait for tasks to release resources."""
+    resting: Resting | None = None
+    spare_bytes: int | None = None
+    """The memory that it could give to more actors, if that is known."""

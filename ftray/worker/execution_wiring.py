@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from ftray import system
 from ftray.wire import messages
 from ftray.worker.actor_host.host import ActorHost
+from ftray.worker.actor_host.idleness import Idleness
 from ftray.worker.actor_host.startup import ActorStartup, LoadArguments
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.attempt_clock import AttemptClock
@@ -140,9 +141,10 @@ class Execution:
         startup = ActorStartup(
             runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable
         )
+        self._idleness = Idleness(state, events, submitter.table.by_id)
         self.executor = Executor(
             runtime, state, receiver, runner, results, replies, owned, setup, migration, shutdown, deferred,
-            startup.create_actor,
+            startup.create_actor, self._idleness.is_lossless,
         )  # fmt: skip
 
         interrupts.install()
@@ -170,3 +172,6 @@ class Execution:
 
     def recent_events(self, limit: int) -> list[dict[str, Any]]:
         return self.events.rows(limit)
+
+    def idleness(self) -> dict[str, Any]:
+        return {"since_s": self._idleness.since_s(), "lossless": self._idleness.is_lossless()}

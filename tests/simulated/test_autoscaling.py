@@ -13,6 +13,7 @@ from simulated.harness import simulated
 
 import ftray
 from ftray.admin import autoscaling
+from ftray.admin.history import incidents, read_history
 from ftray.api.admin_access import session_connection
 from ftray.api.entry import running_core
 from ftray.autoscaler.launches import Launches, Store
@@ -20,10 +21,12 @@ from ftray.autoscaler.records import TYPE_LABEL
 from ftray.autoscaler.sdk import request_resources
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.exceptions import ActorUnschedulableError, FtrayError, TaskUnschedulableError
+from ftray.raylet.autoscaling.node_links import NodeLinks
 from ftray.sim.cluster.autoscaling import Blow, Scenario, draw_scenario, run_scenario
 from ftray.sim.cluster.cloud import CloudFaults, SimCloud
 from ftray.util.executor import FtrayExecutor
 from ftray.util.placement_group import placement_group, remove_placement_group
+from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 CPU = NodeType(name="cpu", resources={"CPU": 2}, max_nodes=3)
 BIG = NodeType(name="big", resources={"CPU": 4, "disk": 1}, labels={"zone": "b"}, max_nodes=1)
@@ -171,6 +174,84 @@ def test_results_that_overflow_the_heads_store_survive_the_shrinking(cluster):
     ftray.wait(refs, num_returns=6, fetch_local=False)
     shrink(cloud)
     assert [len(ftray.get(ref)) for ref in refs] == [600_000] * 6
+
+
+class Counter:
+    def __init__(self):
+        self.count = 0
+
+    def add(self):
+        self.count += 1
+        return self.count
+
+
+def counters_on_two_nodes(cluster, options, **settings):
+    """Each is made while tasks keep the other node full."""
+    cloud, connection = start(cluster, replace(SPEC, node_types=(CPU,), **settings), call_ms=0.0, boot_ms=0.0)
+    counters, tasks = [], []
+    for _ in range(2):
+        counters.append(ftray.remote(num_cpus=1, **options)(Counter).remote())
+        ftray.get(counters[-1].__ftray_ready__.remote())
+        tasks.append(ftray.remote(type_here).remote(60.0))
+        wait_until(lambda: not ftray.available_resources().get("CPU"), 30, "the node is full")
+    assert len(cloud.existing()) == 2
+    for task in tasks:
+        ftray.cancel(task, force=True)
+    return cloud, connection, counters
+
+
+def add_to(counters):
+    return ftray.get([each.add.remote() for each in counters])
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("options", "calls"), [({"durable": True}, 1), ({"max_restarts": -1}, 0)])
+@simulated(nodes=0)
+def test_idle_actors_that_lose_nothing_move_together_and_that_is_no_incident(cluster, options, calls):
+    cloud, connection, counters = counters_on_two_nodes(cluster, options)
+    for _ in range(calls):
+        add_to(counters)
+    wait_until(lambda: len(cloud.existing()) == 1, 30, "a node is removed")
+    assert add_to(counters) == [calls + 1] * 2
+    time.sleep(3)
+    events = read_history(connection)
+    assert "actors_restarted" in {each["kind"] for each in events} and incidents(events) == []
+
+
+@pytest.mark.heavy
+@simulated(nodes=0)
+def test_idle_actors_with_unsaved_state_move_only_if_the_cluster_file_allows_it(cluster):
+    cloud, connection, counters = counters_on_two_nodes(cluster, {"max_restarts": -1})
+    add_to(counters)
+    time.sleep(6)
+    assert not autoscaling.read_status(connection)["node_types"][0]["removing"] and add_to(counters) == [2, 2]
+    autoscaling.store_spec(connection, replace(SPEC, node_types=(CPU,), move_idle_actors="restartable"))
+    wait_until(lambda: len(cloud.existing()) == 1, 30, "a node is removed")
+    assert sorted(add_to(counters)) == [1, 3]
+
+
+@pytest.mark.heavy
+@simulated(nodes=0)
+def test_an_actor_whose_first_call_crosses_the_decision_to_move_it_keeps_its_state(cluster):
+    _, connection, counters = counters_on_two_nodes(cluster, {"max_restarts": -1})
+    held = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(NodeLinks, "drain", lambda *arguments: held.append(arguments))
+        wait_until(lambda: held, 30, "the autoscaler decides")
+        assert add_to(counters) == [1, 1]
+    wait_until(lambda: "node_draining" in {each["kind"] for each in read_history(connection)}, 30, "the drain begins")
+    time.sleep(2)
+    assert add_to(counters) == [2, 2]
+
+
+@pytest.mark.heavy
+@simulated(nodes=0)
+def test_an_actor_without_cpus_gets_a_node_instead_of_a_head_without_cpus(cluster):
+    start(cluster, call_ms=0.0, boot_ms=0.0)
+    time.sleep(1)
+    actor, here = ftray.remote(Resident), ftray.get_runtime_context().get_node_id()
+    pinned = actor.options(scheduling_strategy=NodeAffinitySchedulingStrategy(here, soft=False)).remote()
+    assert ftray.get([actor.remote().type_here.remote(), pinned.type_here.remote()]) == ["cpu", None]
 
 
 # --- seeded scenarios -------------------------------------------------------------------------------------------------

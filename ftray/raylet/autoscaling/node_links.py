@@ -53,9 +53,10 @@ class NodeLinks(FailsAlone):
                 self._endpoints[node.node_id] = self._info.raylet_endpoint if is_own else node.endpoint
                 self._connect(node.node_id)
 
-    def drain(self, node_id: bytes, reason: str) -> None:
+    def drain(self, node_id: bytes, reason: str, only_lossless: bool) -> None:
         if (link := self._links.get(node_id)) is not None:
-            link.send(ToolQuery(DRAIN, "drain", {"deadline_s": DRAIN_DEADLINE_S, "reason": SCALE_DOWN + reason}))
+            arguments = {"deadline_s": DRAIN_DEADLINE_S, "reason": SCALE_DOWN + reason, "only_lossless": only_lossless}
+            link.send(ToolQuery(DRAIN, "drain", arguments))
 
     def close(self) -> None:
         for node_id in list(self._endpoints):

@@ -213,8 +213,8 @@ class AutoscalerService:
                 self._provider.start(lambda x: x.machines(), then(on_listed))
             case effects.Cordon(node_id):
                 self._leader.actors.placement.leave(node_id)
-            case effects.Drain(node_id, reason):
-                self._nodes.drain(node_id, reason)
+            case effects.Drain(node_id, reason, only_lossless):
+                self._nodes.drain(node_id, reason, only_lossless)
             case effects.Note(kind, text):
                 log.log(logging.WARNING if kind == "failed" else logging.INFO, "%s", text)
                 self._decisions.append(Decision(time_s=system.wall_time(), text=text))

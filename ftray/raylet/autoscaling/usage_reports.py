@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from ftray.raylet.autoscaling.resting_actors import RestingActors
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.events import Debounced
 from ftray.raylet.base.query_server import Query
@@ -24,8 +25,9 @@ BATCH_MS = 100.0
 class UsageReports:
     def __init__(
         self, reactor: Reactor, clients: Clients, leases: Leases, actors: Actors, groups: PlacementGroups,
-        demand: ClusterDemand,
+        demand: ClusterDemand, resting: RestingActors,
     ) -> None:  # fmt: skip
+        self._resting = resting
         self._clients, self._leases, self._actors, self._groups, self._demand = clients, leases, actors, groups, demand
         self._queries: dict[Link, Query] = {}
         """A deposed leader's may stay for a while."""
@@ -48,8 +50,13 @@ class UsageReports:
             self._send_soon(BATCH_MS)
 
     def on_tick(self) -> None:
-        """Notices drivers that come and go without work."""
-        if self._queries and self._sent is not None and self._sent.busy != self._is_busy():
+        """Notices drivers that come and go without work, and actors without calls."""
+        if self._queries:
+            self._resting.ask(self._send_if_changed)
+
+    def _send_if_changed(self) -> None:
+        now = self._is_busy(), self._resting.report(), self._resting.spare_bytes()
+        if (sent := self._sent) is not None and (sent.busy, sent.resting, sent.spare_bytes) != now:
             self._send_soon()
 
     def on_node_joined(self) -> None:
@@ -64,7 +71,8 @@ class UsageReports:
     def _send(self) -> None:
         busy = self._is_busy()
         queued = tuple(actor.actor_id for actor in self._actors.queued())
-        usage = NodeUsage(busy or self._worked, self._demand.usage(), queued)
+        resting = None if self._worked else self._resting.report()
+        usage = NodeUsage(busy or self._worked, self._demand.usage(), queued, resting, self._resting.spare_bytes())
         if self._worked and not busy:
             self._send_soon(BATCH_MS)
         self._worked = False

@@ -46,6 +46,8 @@ class NodeStatus(msgspec.Struct):
     """No new work starts, except tasks that local workers wait for and no other node can run."""
     task_deadline_ms: float = math.inf
     """From this time on, a draining node starts no work at all."""
+    only_lossless: bool = False
+    """The drain is only to save a node, so no actor loses state for it."""
     ending_workers: bool = False
     """The workers were asked to exit, and get no successors."""
     stopping: bool = False

@@ -184,6 +184,8 @@ class NodeDrain:
         if not isinstance(deadline_s, int | float) or isinstance(deadline_s, bool) or not deadline_s >= 0:
             raise ValueError(f"deadline_s must be a non-negative number of seconds, not {deadline_s!r}")
         again = self._status.draining
+        if not again:
+            self._status.only_lossless = query.arguments.get("only_lossless") is True
 
         def done(error: str) -> None:
             if error:

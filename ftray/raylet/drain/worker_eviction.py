@@ -100,7 +100,7 @@ class WorkerEviction:
                     if now or self._setups.is_under_way(client):
                         self._interrupt(client, why, moves=True)
                     else:
-                        client.link.send(ExitWorker(why, moves=True))
+                        client.link.send(ExitWorker(why, moves=True, only_lossless=self._status.only_lossless))
                 case d.EndActor(token):
                     reason = why if token in supervisors else f"{why}, and it may not be restarted"
                     if client := self._actors.begin_move(token, reason):

@@ -124,6 +124,7 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
         "killpg": _kill_group,
         "setpgid": lambda pid, group: setattr(_find(pid), "group", group or _find(pid).pid),
         "exited_child": lambda: next((pid for pid, each in _process().children.items() if each.status is not None), 0),
+        "has_children": lambda: bool(_process().children),
         "waitpid": _waitpid,
         "register_at_fork": _ignore,
         "adopt_orphans": _ignore,

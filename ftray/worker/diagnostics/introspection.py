@@ -40,6 +40,7 @@ class TaskActivity(Protocol):
     def running_name(self) -> str | None: ...
     def started_ms(self) -> dict[str, int]: ...
     def recent_events(self, limit: int) -> list[dict[str, Any]]: ...
+    def idleness(self) -> dict[str, Any]: ...
 
 
 class Introspector:
@@ -65,6 +66,7 @@ class Introspector:
             "pending": self._pending,
             "stack": lambda limit: {"threads": stacks.snapshot(limit)},
             "events": lambda limit: {"events": [] if activity is None else activity.recent_events(limit)},
+            "idle": lambda limit: {} if activity is None else activity.idleness(),
             "running": lambda limit: {},  # every answer names the running task
             "settle": self._release_idle_leases,
         }

@@ -38,7 +38,7 @@ class Executor:
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, runner: TaskRunner, results: ResultWriter,
         replies: ReplySender, owned: OwnedState, setup: JobSetup, migration: Migration, shutdown: Shutdown,
-        deferred: DeferredCalls, create_actor: Callable[[CreateActor, bytes], None],
+        deferred: DeferredCalls, create_actor: Callable[[CreateActor, bytes], None], is_lossless: Callable[[], bool],
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._state = state
@@ -52,6 +52,7 @@ class Executor:
         self._shutdown = shutdown
         self._deferred = deferred
         self._create_actor = create_actor
+        self._is_lossless = is_lossless
         if runtime.observer is not None:
             runtime.observer.on_worker_built(state)
 
@@ -113,6 +114,8 @@ class Executor:
             self._setup.apply_environment(message)
         elif isinstance(message, ExitWorker):
             if message.reason == IDLE_EXIT and self._is_needed():
+                return
+            if message.only_lossless and not self._is_lossless():
                 return
             if state.actor is not None:
                 if message.moves:

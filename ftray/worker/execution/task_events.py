@@ -38,6 +38,10 @@ class TaskEvents:
         now = system.perf_counter()
         self.append((task_id, int((now - started_s) * 1e6), False, now, system.get_ident()))
 
+    def last_ended_s(self) -> float | None:
+        """The `time.perf_counter` of the newest event; 0 before the first, and None if none are kept."""
+        return self._ring[-1][3] if self._ring else 0.0 if self.capacity else None
+
     def rows(self, limit: int) -> list[dict[str, Any]]:
         """The newest `limit`, oldest first, with times in microseconds since the epoch."""
         newest = list(self._ring)[-limit:] if limit else []

@@ -14,12 +14,16 @@ from ftray.autoscaler import records
 from ftray.autoscaler.planner import GROUP, TASK, Bin, Demand, Need, cpus_max, plan
 from ftray.autoscaler.provider import Failure, Machine, MachineState, ProviderError
 from ftray.autoscaler.records import LAUNCH_LABEL, RequestedBundle, ResourceRequest, StoredSpec
-from ftray.autoscaler.scaler import Scaler
+from ftray.autoscaler.scaler import Scaler, launchable
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.autoscaler.survey import survey
 from ftray.exceptions import FtrayError
-from ftray.gcs.state.tables import KvRecord, NodeRecord, NodeState
-from ftray.wire.usage import ClassUsage, NodeUsage
+from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
+from ftray.gcs.state.submissions import SUPERVISOR
+from ftray.gcs.state.tables import ActorRecord, ActorState, KvRecord, NodeRecord, NodeState
+from ftray.ids import HEAD_RESOURCE
+from ftray.wire.placement import Where
+from ftray.wire.usage import ClassUsage, NodeUsage, Resting
 
 SMALL = NodeType(name="small", resources={"CPU": 2}, max_nodes=50)
 LARGE = NodeType(name="large", resources={"CPU": 16}, max_nodes=50)
@@ -34,6 +38,7 @@ def spec_of(*types, **more):
 class Rig:
     def __init__(self, spec, waiting=0):
         self.now_ms, self.waiting, self.request = 0.0, waiting, ResourceRequest()
+        self.wanted, self.queued, self.actors, self.usage, self.drains = {"CPU": 1}, True, [], {}, []
         self.stored, self.machines, self.nodes, self.started = {}, {}, {}, []
         self.refuse = lambda record: None
         self.state = lambda record: MachineState.RUNNING
@@ -55,9 +60,10 @@ class Rig:
     def run(self, seconds):
         until_ms, launches = self.now_ms + seconds * 1000.0, self.scaler.launches
         while self.now_ms < until_ms:
-            usage = {each.node_id: NodeUsage() for each in self.nodes.values()}
-            usage[b"head"] = NodeUsage(True, (ClassUsage({"CPU": 1}, None, self.waiting, {}),))
-            due = self.scaler.step(survey(self.nodes.values(), (), (), usage, self.request), self.now_ms, 0.0)
+            usage = {each.node_id: NodeUsage() for each in self.nodes.values()} | self.usage
+            usage[b"head"] = NodeUsage(True, (ClassUsage(self.wanted, None, self.waiting, {}),))
+            found = survey(self.nodes.values(), self.actors, (), usage, self.request)
+            due = self.scaler.step(found, self.now_ms, 0.0)
             for effect in due:
                 self._carry_out(launches, effect)
             self.now_ms = self.now_ms + 1.0 if due else min(launches.wake_ms, until_ms)
@@ -72,14 +78,15 @@ class Rig:
                 self.started.append(record)
                 if (error := self.refuse(record)) is None:
                     machine = Machine(launch_id=record.launch_id, name=record.launch_id, state=self.state(record))
-                    self.machines[record.launch_id] = machine
+                    self.machines[record.launch_id] = replace(machine, queued=self.queued)
                 launches.on_started(record.launch_id, error, self.now_ms)
             case effects.Terminate(machine):
                 del self.machines[machine.launch_id]
                 launches.on_terminated(machine, None, self.now_ms)
             case effects.ListMachines():
                 launches.on_listed(list(self.machines.values()), self.now_ms, 0.0)
-            case effects.Drain(node_id, _):
+            case effects.Drain(node_id, _, only_lossless):
+                self.drains.append(only_lossless)
                 self.kill(node_id.decode())
 
     def types(self):
@@ -163,6 +170,104 @@ def test_a_queued_machine_keeps_its_place_until_another_type_serves():
     rig.scaler.configure(StoredSpec(spec_of(SMALL, LARGE)))
     rig.run(10)
     assert rig.types() == ["large"]
+
+
+def test_a_pending_machine_that_is_in_no_queue_is_replaced():
+    rig = Rig(spec_of(SMALL), 2)
+    rig.state, rig.queued = lambda record: MachineState.PENDING, False
+    rig.run(19)
+    (stuck,) = rig.machines
+    rig.run(11)
+    assert len(rig.machines) == 1 and stuck not in rig.machines
+
+
+@pytest.mark.parametrize(("min_nodes", "types"), [(0, ["gpu", "small"]), (2, ["small", "small"])])
+def test_at_the_limit_only_as_many_idle_nodes_make_way_as_are_needed(min_nodes, types):
+    rig = Rig(spec_of(replace(SMALL, min_nodes=min_nodes), GPU, max_nodes=2, idle_timeout_s=600.0), 4)
+    rig.run(1)
+    rig.join()
+    rig.wanted, rig.waiting = {"GPU": 1}, 1
+    rig.run(10)
+    assert rig.types() == types
+
+
+@pytest.mark.parametrize(("offered", "launched"), [({"CPU": 2}, True), ({"disk": 1}, False)])
+def test_a_submitted_job_stays_off_a_head_without_cpus_if_a_node_type_has_some(offered, launched):
+    head = NodeRecord(b"head", "", {HEAD_RESOURCE: 1}, {}, 1, "", 1)
+    job = ActorRecord(b"a", b"job", None, b"head", SUPERVISOR, "job#1", SUBMISSIONS, 0, True, {}, b"")
+    spec = spec_of(replace(SMALL, resources=offered))
+    found = survey([head], [job], (), {}, ResourceRequest(), launchable(StoredSpec(spec)))
+    assert len(plan(spec, list(found.bins.values()), found.demands, {}, {}, {}).launches) == launched
+
+
+def with_resting_actors(resources=None, lossless=True, spare_bytes=None, actor=None, node_type=SMALL, **settings):
+    """Three nodes with one idle actor each."""
+    rig = Rig(spec_of(node_type, **settings), 6)
+    rig.run(1)
+    rig.join()
+    rig.waiting = 0
+    for node_id in (each.node_id for each in rig.nodes.values()):
+        record = ActorRecord(node_id, b"job", b"driver", b"head", "A", "", "", -1, False, resources or {}, b"")
+        placed = replace(record, state=ActorState.ALIVE, node_id=node_id, worker_id=node_id)
+        rig.actors.append(replace(placed, **actor or {}))
+        rig.usage[node_id] = NodeUsage(True, resting=Resting(lossless, 100), spare_bytes=spare_bytes)
+    return rig
+
+
+def drains_after(rig, seconds):
+    """The first decision. The rig does not move actors, so later ones would count on room that is taken."""
+    until_ms = rig.now_ms + seconds * 1000.0
+    while not rig.drains and rig.now_ms < until_ms:
+        rig.run(0.001 if any(each.phase is records.Phase.DRAINING for each in rig.stored.values()) else 0.5)
+    return rig.drains
+
+
+@pytest.mark.parametrize(
+    ("case", "drains"),
+    [
+        ({}, [True, True]),
+        ({"move_idle_actors": "never"}, []),
+        ({"lossless": False}, []),
+        ({"lossless": False, "move_idle_actors": "restartable"}, [False, False]),
+        ({"resources": {"CPU": 2}}, []),
+        ({"spare_bytes": 99}, []),
+        ({"node_type": replace(SMALL, min_nodes=2)}, [True]),
+        ({"actor": {"max_restarts": 5}}, []),
+        ({"actor": {"namespace": SUBMISSIONS}}, []),
+        ({"actor": {"where": Where(node=b"n", soft=True)}}, []),
+    ],
+)
+def test_nodes_are_not_kept_for_idle_actors_that_may_move_and_fit_elsewhere(case, drains):
+    rig = with_resting_actors(**case)
+    assert drains_after(rig, 4) == []
+    assert drains_after(rig, 60) == drains
+
+
+@pytest.mark.parametrize("case", [{"resources": {"CPU": 1}}, {"spare_bytes": 150}])
+def test_room_for_one_more_actor_is_given_once(case):
+    rig = with_resting_actors(**case)
+    rig.run(4.9)
+    rig.scaler.step(survey(rig.nodes.values(), rig.actors, (), rig.usage, rig.request), rig.now_ms + 1_000, 0.0)
+    phases = [each.record.phase for each in rig.scaler.launches.tracked.values()]
+    assert phases.count(records.Phase.DRAINING) == 1
+    rig.scaler.step(survey(rig.nodes.values(), rig.actors, (), rig.usage, rig.request), rig.now_ms + 1_001, 0.0)
+    assert [each.record.phase for each in rig.scaler.launches.tracked.values()] == phases
+
+
+def test_an_actor_that_has_created_others_keeps_its_node():
+    rig = with_resting_actors()
+    rig.actors += [replace(x, actor_id=b"child", owner_worker_id=x.worker_id, node_id=b"head") for x in rig.actors]
+    assert drains_after(rig, 60) == []
+
+
+def test_a_call_restarts_the_wait_before_actors_move():
+    rig = with_resting_actors()
+    for _ in range(3):
+        rig.run(4)
+        resting, rig.usage = rig.usage, dict.fromkeys(rig.usage, NodeUsage(True))
+        rig.run(0.1)
+        rig.usage = resting
+    assert rig.drains == []
 
 
 def test_idle_nodes_go_down_to_the_floor_and_then_to_the_minimum():
