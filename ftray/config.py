@@ -178,7 +178,6 @@ def settings_of_cluster(stored: Mapping[str, object]) -> dict[str, object]:
     `heartbeat_timeout_protected_ms` stored their default timeout too. Neither counts as the user's choice.
     """
     settings = {name: value for name, value in stored.items() if name in _NAMES}
-    settings.pop("spill_free_percent", None)  # It suits the head's disk, and could keep another from spilling at all.
     if "heartbeat_late_ms" not in stored and settings.get("heartbeat_timeout_ms") == 1_000:
         del settings["heartbeat_timeout_ms"]
     if "heartbeat_timeout_protected_ms" not in stored and settings.get("heartbeat_timeout_ms") == 10_000:
