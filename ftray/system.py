@@ -117,6 +117,12 @@ def hostname() -> str:
     return os.uname().nodename
 
 
+def disk_bytes(path: str) -> int:
+    """The size of the file system."""
+    about = os.statvfs(path)
+    return about.f_blocks * about.f_frsize
+
+
 def free_disk_bytes(path: str) -> int:
     about = os.statvfs(path)
     return about.f_bavail * about.f_frsize
@@ -212,6 +218,15 @@ def exited_child() -> int:
     except ChildProcessError:
         return 0
     return 0 if found is None else found.si_pid
+
+
+def has_children() -> bool:
+    """Whether this process has a child that it has not reaped."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
 
 
 @cache

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import inspect
 
 from ftray.autoscaler import providers
-from ftray.autoscaler.spec import ClusterSpec, FilePath, NodeType
+from ftray.autoscaler.spec import ClusterSpec, FilePath, MovedActors, NodeType
 from ftray.exceptions import FtrayError
 from ftray.scheduling.memory import STORE_BYTES_MIN
 from ftray.scheduling.resources import CPU, GPU, MEMORY, parse_resources
@@ -88,6 +88,7 @@ class _Top(msgspec.Struct, kw_only=True):
     max_nodes: _Count | None = None
     idle_timeout_s: Annotated[float, msgspec.Meta(ge=0)] | None = None
     join_timeout_s: Annotated[float, msgspec.Meta(gt=0)] | None = None
+    move_idle_actors: MovedActors = "lossless"
     provider: dict[str, Any] = {}
     head: dict[str, Any] = {}
     node_types: dict[str, dict[str, Any]] = {}
@@ -149,12 +150,16 @@ class _Reader:
         types = tuple(
             self._node_type(name, table, top.max_nodes, module.NodeOptions) for name, table in top.node_types.items()
         )
+        if (implied := getattr(module, "implied_labels", None)) is not None:
+            settings = msgspec.convert(options, module.Options)
+            types = tuple(msgspec.structs.replace(x, labels=implied(settings, x) | x.labels) for x in types)
         needed = sum(each.min_nodes for each in types)
         if top.max_nodes is not None and needed > top.max_nodes:
             raise self._error(("max_nodes",), f"{top.max_nodes} is below the sum of all min_nodes, {needed}")
         timeouts = {"idle_timeout_s": top.idle_timeout_s, "join_timeout_s": top.join_timeout_s}
         spec = ClusterSpec(
             name=top.name, node_types=types, provider=provider, provider_options=options, max_nodes=top.max_nodes,
+            move_idle_actors=top.move_idle_actors,
             **{key: value for key, value in timeouts.items() if value is not None},
         )  # fmt: skip
         return ClusterFile(spec, self._head(top.head))
