@@ -1,16 +1,24 @@
-"""Checks that the cluster has enough nodes for `copies=`, at the call that asks for them."""
+"""Checks that the cluster has enough nodes for `copies=`, at the call that asks for them.
+
+Rule: spot nodes that were taken away count, since their replacements are expected. A task then gets its copies later,
+and `put` waits for them.
+"""
 
 from __future__ import annotations
+
+import logging
 
 from ftray import system
 from ftray.api.gcs_queries import ask_gcs
 from ftray.exceptions import CopiesUnavailableError
 from ftray.gcs.state.tables import NodeState
+from ftray.wire.domains import SPOT, market_of
 from ftray.wire.placement import is_driver_node
 from ftray.worker.core import Core
 
 POLL_S = 0.02
 POLLS_MAX = 250
+REPLACEMENT_POLL_S = 0.25
 
 
 def check_nodes(core: Core, count: int, what: str) -> None:
@@ -21,7 +29,10 @@ def check_nodes(core: Core, count: int, what: str) -> None:
     for _ in range(POLLS_MAX):
         if count <= copies.count_nodes():
             return
-        if _nodes_in_gcs(core) < count:
+        able, taken = _nodes_in_gcs(core)
+        if able < count <= able + taken:
+            return
+        if able < count:
             break
         system.sleep(POLL_S)  # a node has just joined, and the raylet is about to hear of it
     nodes = "1 node that can" if copies.nodes == 1 else f"{copies.nodes} nodes that can"
@@ -31,6 +42,27 @@ def check_nodes(core: Core, count: int, what: str) -> None:
     )
 
 
-def _nodes_in_gcs(core: Core) -> int:
-    records = ask_gcs(core, "counting the cluster's nodes", core.gcs.nodes) or ()
-    return sum(x.state is NodeState.ALIVE and not x.draining and not is_driver_node(x.labels) for x in records)
+def keep_put(core: Core, object_id: bytes, count: int) -> None:
+    """Waits for the copies of a value that was just put. Raises CopiesUnavailableError."""
+    copies, taken_before = core.objects.copies, 0
+    while True:
+        try:
+            return copies.keep_put(object_id, count)
+        except CopiesUnavailableError:
+            able, taken = _nodes_in_gcs(core)
+            is_explained = able < count or taken != taken_before  # A replacement may have joined since.
+            if not is_explained or able + taken < count:
+                raise
+            taken_before = taken
+        if able < count:
+            logging.getLogger("ftray.worker").warning("put(copies=%d) waits for spot nodes to be replaced", count)
+        while copies.count_nodes() < count:
+            system.sleep(REPLACEMENT_POLL_S)
+
+
+def _nodes_in_gcs(core: Core) -> tuple[int, int]:
+    """Those that can keep copies, and the spot nodes that no longer can."""
+    nodes = ask_gcs(core, "counting the cluster's nodes", core.gcs.nodes) or ()
+    records = [x for x in nodes if not is_driver_node(x.labels)]
+    gone = [x for x in records if x.state is not NodeState.ALIVE or x.draining]
+    return len(records) - len(gone), sum(market_of(x.labels) == SPOT for x in gone)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ftray.api.actor import ActorHandle
-from ftray.api.copies import check_nodes
+from ftray.api.copies import check_nodes, keep_put
 from ftray.api.entry import get_core
 from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, wait_mixed
 from ftray.api.options import check_integer
@@ -52,7 +52,7 @@ def put(value: R, *, copies: int | None = None, _owner: None = None, _tensor_tra
     check_nodes(core, copies, "ftray.put")
     ref = put(value)
     try:
-        core.objects.copies.keep_put(ref._id, copies)
+        keep_put(core, ref._id, copies)
     except BaseException:
         del ref  # the traceback would keep the value
         raise

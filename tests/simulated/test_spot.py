@@ -15,6 +15,7 @@ import ftray
 from ftray import system
 from ftray.exceptions import (
     ActorDiedError,
+    CopiesUnavailableError,
     ObjectReconstructionFailedLineageEvictedError,
     ProgressError,
     SerializationError,
@@ -434,6 +435,22 @@ def test_idle_leases_and_many_ending_nodes_do_not_hide_the_node_that_lasts(clust
     for strategies in [("SPREAD", "SPREAD"), ("DEFAULT", "SPREAD"), ("DEFAULT", "DEFAULT")] * 2:
         get([ftray.remote(lambda: None).remote() for _ in range(30)])
         assert get([where.options(scheduling_strategy=x).remote(3) for x in strategies]) == [id_of(lasting)] * 2
+
+
+@simulated(nodes=0)
+def test_copies_wait_for_the_replacements_of_spot_nodes(cluster, tmp_path):
+    kill(cluster, add(cluster))
+    wait_until(lambda: sum(node["Alive"] for node in ftray.nodes()) == 1, LIMIT_S, "the deaths")
+    with pytest.raises(CopiesUnavailableError, match="needs 4 nodes"):
+        ftray.put(bytes(SIZE), copies=4)
+    result = step.options(copies=2).remote(tmp_path / "ran", 0)
+    putter = ftray.remote(num_cpus=0)(lambda: len(ftray.get(ftray.put(bytes(SIZE), copies=2)))).remote()
+    assert not ftray.wait([putter], timeout=60)[0]
+    hosts = add(cluster, 1)
+    assert get(putter) == SIZE
+    ready([result])
+    kill(cluster, hosts)
+    assert len(get(result)) == SIZE
 
 
 @simulated(nodes=0)
