@@ -12,7 +12,6 @@ from ftray import system
 from ftray.api.gcs_queries import ask_gcs
 from ftray.exceptions import CopiesUnavailableError
 from ftray.gcs.state.tables import NodeState
-from ftray.wire.domains import SPOT, market_of
 from ftray.wire.placement import is_driver_node
 from ftray.worker.core import Core
 
@@ -62,6 +61,8 @@ def keep_put(core: Core, object_id: bytes, count: int) -> None:
 
 def _nodes_in_gcs(core: Core) -> tuple[int, int]:
     """Those that can keep copies, and the spot nodes that no longer can."""
+    from ftray.wire.domains import SPOT, market_of  # Few programs need it.
+
     nodes = ask_gcs(core, "counting the cluster's nodes", core.gcs.nodes) or ()
     records = [x for x in nodes if not is_driver_node(x.labels)]
     gone = [x for x in records if x.state is not NodeState.ALIVE or x.draining]

@@ -25,7 +25,6 @@ def check_environment(runtime_env: Mapping[str, Any]) -> Mapping[str, Any]:
 def check_new_node(new_node: Mapping[str, Any]) -> None:
     """Raises TypeError or ValueError for invalid resources or labels."""
     from ftray.scheduling.resources import parse_resources
-    from ftray.wire.domains import check_labels
 
     parse_resources(new_node["num_cpus"], new_node["num_gpus"], new_node["memory"], new_node["resources"])
     store = new_node["object_store_memory"]
@@ -41,6 +40,8 @@ def check_new_node(new_node: Mapping[str, Any]) -> None:
         raise TypeError(f"labels are strings by strings, like {{'zone': 'b'}}, not {labels!r}")
     if not all(is_text(text) for label in labels.items() for text in label):
         raise ValueError(f"labels must be valid UTF-8 text, not {labels!r}")
+    from ftray.wire.domains import check_labels  # Few programs give labels.
+
     check_labels(labels)
 
 
