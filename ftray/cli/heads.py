@@ -351,16 +351,19 @@ class _Heads:
 
     def ask_leader(self, what: str, **arguments: Any) -> Any:
         """Queries the leader, and retries if leadership moves. Raises Failure."""
-        began = time.monotonic()
-        deadline = began + DONE_TIMEOUT_S
+        deadline = time.monotonic() + DONE_TIMEOUT_S
+        leader, refused_at = "", dict[str, float]()
         while True:
+            before, refused_at = refused_at, {}  # After an election, a new head needs time to find the leader again.
             try:
-                return self.ask(self.leader(), what, **arguments)
+                leader = self.leader()
+                return self.ask(leader, what, **arguments)
             except ToolError as error:
                 text, code = str(error), error.code
                 wait = code in (Code.NOT_LEADER, Code.UNAVAILABLE)
                 if code == NO_CANDIDATE and self._status(arguments["endpoint"]) is not None:
-                    wait = time.monotonic() < began + CANDIDATE_TIMEOUT_S  # it is still finding the leader
+                    refused_at[leader] = before.get(leader, time.monotonic())
+                    wait = time.monotonic() < refused_at[leader] + CANDIDATE_TIMEOUT_S
             except (OSError, FtrayError) as error:
                 text, wait = str(error), True
             except Failure as failure:
