@@ -22,6 +22,8 @@ TOOLS = {
 }
 SHORTER = {"sim": ("--seeds", "0..9"), "chaos": ("--duration", "8")}
 """For the fixes. A search ends at the first failure, so only these would take their whole time."""
+LONGER = {("chaos", "licence"): ("--duration", "90")}
+"""Most kills hit a task that only waits for the lock, so the default of about eight faults can miss its holder."""
 
 
 def test_each_program_has_a_fix_and_a_row() -> None:
@@ -47,7 +49,7 @@ def verdict(tool: str, name: str, folder, *options: str) -> Run:
 @pytest.mark.parametrize("name", CULPRITS)
 @pytest.mark.parametrize("tool", TOOLS)
 def test_the_bug_is_found(tool, name, tmp_path) -> None:
-    run = verdict(tool, name, tmp_path)
+    run = verdict(tool, name, tmp_path, *LONGER.get((tool, name), ()))
     assert run.exit_code == 1 and run.diagnosis.check == "results"
     assert CULPRITS[name] in run.diagnosis.culprit
 
