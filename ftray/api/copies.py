@@ -11,8 +11,8 @@ import logging
 from ftray import system
 from ftray.api.gcs_queries import ask_gcs
 from ftray.exceptions import CopiesUnavailableError
-from ftray.gcs.state.tables import NodeState
-from ftray.wire.placement import is_driver_node
+from ftray.gcs.state.tables import NodeRecord, NodeState
+from ftray.wire.placement import SCALE_DOWN, is_driver_node
 from ftray.worker.core import Core
 
 POLL_S = 0.02
@@ -54,16 +54,22 @@ def keep_put(core: Core, object_id: bytes, count: int) -> None:
                 raise
             taken_before = taken
         if able < count:
-            logging.getLogger("ftray.worker").warning("put(copies=%d) waits for spot nodes to be replaced", count)
+            logging.getLogger("ftray.worker").warning(
+                "put(copies=%d) waits for lost spot nodes to be replaced: start one, or set min_nodes if an autoscaler "
+                "launches them", count,
+            )  # fmt: skip
         while copies.count_nodes() < count:
             system.sleep(REPLACEMENT_POLL_S)
 
 
 def _nodes_in_gcs(core: Core) -> tuple[int, int]:
-    """Those that can keep copies, and the spot nodes that no longer can."""
+    """Those that can keep copies, and the spot nodes that were taken away. None replaces one that was scaled down."""
     from ftray.wire.domains import SPOT, market_of  # Few programs need it.
+
+    def is_taken(node: NodeRecord) -> bool:
+        return market_of(node.labels) == SPOT and not node.draining.startswith(SCALE_DOWN)
 
     nodes = ask_gcs(core, "counting the cluster's nodes", core.gcs.nodes) or ()
     records = [x for x in nodes if not is_driver_node(x.labels)]
     gone = [x for x in records if x.state is not NodeState.ALIVE or x.draining]
-    return len(records) - len(gone), sum(market_of(x.labels) == SPOT for x in gone)
+    return len(records) - len(gone), len([x for x in gone if is_taken(x)])

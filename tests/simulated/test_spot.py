@@ -21,6 +21,7 @@ from ftray.exceptions import (
     SerializationError,
 )
 from ftray.wire.domains import ENDS_LABEL, MARKET_LABEL
+from ftray.wire.placement import SCALE_DOWN
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
@@ -451,6 +452,13 @@ def test_copies_wait_for_the_replacements_of_spot_nodes(cluster, tmp_path):
     ready([result])
     kill(cluster, hosts)
     assert len(get(result)) == SIZE
+
+
+@simulated(nodes=0)
+def test_copies_do_not_wait_for_a_spot_node_that_was_scaled_down(cluster):
+    cluster.drain(*add(cluster, 1), reason=f"{SCALE_DOWN}it is idle")
+    with pytest.raises(CopiesUnavailableError):
+        ftray.put(bytes(SIZE), copies=2)
 
 
 @simulated(nodes=0)
