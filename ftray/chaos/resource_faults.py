@@ -19,7 +19,7 @@ from ftray.chaos.injector import Injection, NoVictimError, Victim, board_of, bus
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
 from ftray.cluster_utils import ClusterError, NodeProcess
-from ftray.gcs.raft_host import HEADS_JOURNAL_NAME
+from ftray.gcs.journal import HEADS_JOURNAL_NAME
 from ftray.gcs.state.errors import JournalCorruptError
 from ftray.session.spec import SpecError
 

@@ -61,6 +61,8 @@ def _show(answer: dict[str, Any]) -> None:
             click.echo(f"{at} waits to replace the former head there: ftray heads replace {at} {at}")
         else:
             click.echo(f"{at} waits to be added: ftray heads add {at}, or ftray heads replace OLD {at}")
+    if sum(row["voter"] for row in answer["heads"]) == 2:
+        click.secho("Two heads need each other, so they survive no failure: add a third.", fg="yellow")
     if answer["problem"]:
         click.secho(answer["problem"], fg="red")
 
@@ -309,7 +311,8 @@ class _Heads:
             if self._others:
                 raise _NotReplicated(
                     f"no replicated head answers at {', '.join(map(_short, sorted(self._others)))}",
-                    "a cluster whose head was started without --heads has only that one",
+                    "if that is a cluster's only head, first start another: ftray start --head --address ADDRESS "
+                    "--host HOST --port PORT",
                     NOT_FOUND,
                 )
             remedy = "check the address, or start the heads, each with its directory, which has the acknowledged writes"

@@ -20,7 +20,7 @@ import click
 from ftray.cli.options import Amount, ByteSize, Folder, JsonObject, addresses, json_option, session_root_option
 from ftray.cli.output import FAILED, OK, Failure, fail, finish, tell, warn
 from ftray.session.addresses import sessions_at
-from ftray.session.folders import default_root
+from ftray.session.folders import default_gcs_dir, default_root
 from ftray.session.launcher import NodeProcess
 from ftray.session.own_address import ANYWHERE, address_for_peers, interface_addresses
 from ftray.wire.domains import check_labels, market_warning
@@ -37,7 +37,7 @@ MAJORITY_WAIT_MAX_S = 7 * 86_400
 LOG_TAIL_BYTES = 16_384
 DEFAULT_HOST = "127.0.0.1"
 HEADS_JOURNAL = "heads.journal"
-"""As in `gcs/raft_host.py`, which would be slow to import."""
+"""As in `gcs/journal.py`, which would be slow to import."""
 
 
 @click.command("start")
@@ -111,8 +111,8 @@ def command(**options: Any) -> None:
     FTRAY_TOKEN on every other machine; the head's own machine finds the token automatically.
 
     A cluster with three heads survives the loss of one, and with five the loss of two. Start each with the same list
-    and FTRAY_TOKEN; it is ready when a majority runs. To add a head to a running cluster, start it with --head
-    --address, then run `ftray heads add`.
+    and FTRAY_TOKEN; it is ready when a majority runs. To add a head to a running cluster, also to one with a single
+    head, start it with --head --address, then run `ftray heads add`.
 
     \b
     Examples:
@@ -238,7 +238,9 @@ def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) ->
     public_host, public_port = split_advertised(options["advertise"]) if options["advertise"] else (None, None)
     if not options["head"]:
         return {"host": host, "port": port or public_port or 0}  # Without a host the node chooses one.
-    directory = options["gcs_dir"] or None
+    directory, root = options["gcs_dir"] or None, options["session_root"] or default_root()
+    if directory is None and not heads and not address:
+        directory = _grown_directory(default_gcs_dir(root, host or DEFAULT_HOST, port or public_port or DEFAULT_PORT))
     # A head that resumes from its directory needs no list.
     again = directory is not None and os.path.exists(os.path.join(directory, HEADS_JOURNAL))
     if not heads and not address and not again:
@@ -255,7 +257,7 @@ def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) ->
         mine = f"tcp:{host or DEFAULT_HOST}:{(public_port or DEFAULT_PORT) if port is None else port}"
     own_host, _, own_port = mine.removeprefix("tcp:").rpartition(":")
     if directory is None:
-        directory = os.path.join(options["session_root"] or default_root(), f"gcs-{own_host}-{own_port}")
+        directory = default_gcs_dir(root, own_host, own_port)
     return {
         "host": host or (own_host if heads else None),
         "port": port or int(own_port),
@@ -264,6 +266,27 @@ def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) ->
         "join": bool(address),
         "gcs_dir": directory,
     }
+
+
+def _grown_directory(directory: str) -> str | None:
+    """That directory, if a head that was started like this one has since been given others, with the same token.
+
+    A second, empty cluster at the address of that head would attract the nodes that join.
+    """
+    if not os.path.isdir(directory):
+        return None
+    from pathlib import Path
+
+    from ftray.gcs.files import OS_FILES
+    from ftray.gcs.journal import stored_header
+    from ftray.wire.handshake import is_salted_cluster_id
+
+    header = stored_header(Path(directory, HEADS_JOURNAL), OS_FILES)
+    with contextlib.suppress(ValueError):
+        if header and is_salted_cluster_id(bytes.fromhex(os.environ.get("FTRAY_TOKEN", "")), header.cluster_id):
+            warn(f"this head resumes from {directory}, as one of several. For a new cluster, delete that folder.")
+            return directory
+    return None
 
 
 def _which_one(heads: list[str], host: str | None, port: int | None, subject: str) -> str:
@@ -333,6 +356,10 @@ def _start(spec: dict[str, Any], wait_s: float) -> tuple[NodeProcess, dict[str, 
         # Among heads only a new one needs an answer; an existing member resumes from its journal.
         heads = spec["heads"] if new else spec["address"].split(",")
         launch.retry(lambda: launch.check_heads(heads, bytes.fromhex(spec["token"]), spec["tls_dir"]), wait_s)
+    if new:
+        from ftray.cli.start_new_head import prepare_cluster
+
+        spec["cluster_id"] = prepare_cluster(spec["heads"], bytes.fromhex(spec["token"]), spec["tls_dir"])
     if "head_endpoint" in spec and (spec["join"] or not spec["heads"]):
         _name_unlisted_head(spec)
     if "head_endpoint" in spec and wait_s > MAJORITY_WAIT_S:

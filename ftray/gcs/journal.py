@@ -41,6 +41,7 @@ from ftray.gcs.journal_format import (
     REPLICA_ID_BYTES,
     SALT_BYTES,
     FrameHead,
+    Header,
     Record,
     decode_frame_head,
     decode_header,
@@ -53,6 +54,8 @@ from ftray.gcs.journal_format import (
 from ftray.gcs.state import errors
 from ftray.gcs.sync_policy import SyncPolicy
 
+HEADS_JOURNAL_NAME = "heads.journal"
+"""The file of a replicated head. That of an only head is `replica.JOURNAL_NAME`."""
 _CHUNK_BYTES = 1 << 20
 
 _NO_LOCKS = (
@@ -76,6 +79,19 @@ _OPEN_REMEDIES = {
     errno.EOPNOTSUPP: _NO_LOCKS,
 }
 """Advice for each errno."""
+
+
+def stored_header(path: Path, files: Files) -> Header | None:
+    """The header of a journal that need not be open. None if it cannot be read; `Journal.open` then says why."""
+    try:
+        fd = files.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            header = decode_header(files.pread(fd, HEADER_BYTES, 0))
+        finally:
+            files.close(fd)
+    except OSError:
+        return None
+    return None if isinstance(header, str) else header
 
 
 class _File(NamedTuple):

@@ -4,8 +4,7 @@ Role: shell around `gcs/raft`. It opens the journal, dials the heads that the re
 serves the CLI (`ftray heads`). Each turn of `GcsServer` flushes the replica.
 
 Rules
-- The cluster id derives from the cluster's token. Heads therefore agree on it before they meet, and another cluster's
-  journal is rejected on opening.
+- The cluster id is tied to the token (`wire/handshake.py`), so another cluster's journal is rejected on opening.
 - An unreachable head is redialled with backoff; a head whose link has closed is redialled at once.
 - This module imports the Raft library, so clusters with one head never load it.
 """
@@ -24,11 +23,12 @@ from ftray import system
 from ftray.backoff import Backoff
 from ftray.exceptions import ProtocolError
 from ftray.gcs.files import OS_FILES, Files
-from ftray.gcs.journal import Journal
+from ftray.gcs.journal import HEADS_JOURNAL_NAME, Journal
+from ftray.gcs.raft import conversion
 from ftray.gcs.raft.errors import MembershipMismatchError
 from ftray.gcs.raft.membership import Table, show
 from ftray.gcs.raft.replica import RaftReplica
-from ftray.gcs.replica import JOURNAL_NAME, ReplicaClosedError
+from ftray.gcs.replica import ReplicaClosedError
 from ftray.gcs.server import GcsServer
 from ftray.gcs.state.tables import Code, Result
 from ftray.wire.handshake import ROLE_GCS, ROLE_HEAD, ROLE_TOOL
@@ -39,7 +39,6 @@ from ftray.wire.reactor import Handler, Link, Reactor, Timer
 
 log = logging.getLogger("ftray.gcs")
 
-HEADS_JOURNAL_NAME = "heads.journal"
 DIAL_MS = Backoff(10.0, 250.0)
 NOTES_MAX = 100
 """Above this many remembered endpoints, those of replaced heads are dropped."""
@@ -97,11 +96,7 @@ class RaftHost(FailsAlone):
         self.endpoint = endpoint
         self.on_failed = on_failed
         path = Path(directory)
-        if files.exists(path / JOURNAL_NAME):
-            raise MembershipMismatchError(
-                f"the directory {path} belongs to a single-head cluster, which can't become a multi-head one. Start "
-                "this head with another directory"
-            )
+        conversion.check_directory(path, files)
         if not heads and not files.exists(path / HEADS_JOURNAL_NAME):
             raise MembershipMismatchError(f"the directory {path} has no membership: list the heads (--heads)")
         journal = Journal.open(
@@ -116,6 +111,7 @@ class RaftHost(FailsAlone):
         except BaseException:
             journal.close()
             raise
+        conversion.delete_old_journal(path, files)
         if journal.note:
             log.warning("%s", journal.note)
         self.heads = tuple(heads)

@@ -282,6 +282,13 @@ class SingleReplica:
             self.close()  # The journal and the state in memory may differ now.
             raise
 
+    def settle(self) -> None:
+        """Executes the commands that have been proposed, blocking. Raises the errors of `flush`, ReplicaClosedError."""
+        journal = self._open_journal()
+        self._wait_for_batch(journal)
+        self.flush()
+        self._wait_for_batch(journal)
+
     def _wait_for_batch(self, journal: Journal) -> None:
         if self._written:
             journal.sync()

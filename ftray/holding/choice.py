@@ -86,6 +86,11 @@ class ReplicaChoice:
         pauses = (now_ms + backoff.pause(count) for backoff in (RETRY_MS, STABLE_RETRY_MS))
         self._setbacks[address] = _Setback(failure, reason, count + 1, *pauses)
 
+    def set_heads(self, addresses: Sequence[str]) -> None:
+        if addresses != self.heads:
+            self.heads = addresses
+            self._heads_seen.clear()  # An only head gains a disk when others join it.
+
     def set_others(self, addresses: Sequence[str], stable: Sequence[str] = ()) -> None:
         self.others, self._stable = addresses, stable
         known = {self._local, *self.heads, *addresses, *stable}

@@ -75,6 +75,7 @@ class StateWriter(c.StateClient[Phase]):
         self.shortfall = ""
         """Which replicas were missing last, and why."""
         self._to_disk, self._repairs = to_disk, repairs
+        self._announced_heads: tuple[str, ...] = ()
         self._choice = ReplicaChoice(local, to_disk, not repairs, found.had_disk)
         self._parts: list[Part] = found.parts
         self._number = self._done = 1
@@ -138,6 +139,7 @@ class StateWriter(c.StateClient[Phase]):
             link.copy_id = message.copy_id
         elif type(message) is ReplicaCandidates:
             self._choice.set_others(message.addresses, message.stable)
+            self._announced_heads = message.heads
             self.plan(now_ms)
         elif type(message) is ReplicaHello and link is not self._adviser:
             link.hello = message
@@ -187,7 +189,7 @@ class StateWriter(c.StateClient[Phase]):
     def plan(self, now_ms: float) -> None:
         """Moves towards the replicas that are wanted now."""
         choice = self._choice
-        choice.heads = self.heads
+        choice.set_heads(self._announced_heads or self.heads)
         plan = choice.plan(now_ms)
         recorded = [*self._members, *self._proposed]
         for link in [x for x in self._links.values() if x.address not in plan.wanted and x not in recorded]:

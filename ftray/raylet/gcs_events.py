@@ -19,7 +19,6 @@ from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.cluster.membership import Membership
 from ftray.raylet.gcs_host import GcsHost, is_sole_head
 from ftray.raylet.shutdown import ExitState
-from ftray.session.spec import NodeSpec
 from ftray.wire.endpoints import split_address
 from ftray.wire.messages import GcsEndpoints, Message, NodeFenced
 from ftray.wire.reactor import Reactor
@@ -35,6 +34,8 @@ class GcsSubscriber(Protocol):
 
     def on_gcs_connected(self) -> None: ...
 
+    def on_heads(self) -> None: ...
+
     def on_fenced(self, reason: str, incarnation: int) -> None: ...
 
 
@@ -42,11 +43,11 @@ class GcsEvents:
     """The callbacks of the GCS client, the membership and the hosted head. `announce` rewrites `node.json`."""
 
     def __init__(
-        self, reactor: Reactor, spec: NodeSpec, info: NodeInfo, status: NodeStatus, exit_state: ExitState,
+        self, reactor: Reactor, info: NodeInfo, status: NodeStatus, exit_state: ExitState,
         gcs: GcsClient, hosting: GcsHost | None, membership: Membership, clients: Clients, subscriber: GcsSubscriber,
         announce: Callable[[], None],
     ) -> None:  # fmt: skip
-        self._reactor, self._spec, self._info, self._status, self._exit = reactor, spec, info, status, exit_state
+        self._reactor, self._info, self._status, self._exit = reactor, info, status, exit_state
         self._gcs, self._hosting, self._membership = gcs, hosting, membership
         self._clients, self._subscriber, self._announce = clients, subscriber, announce
 
@@ -73,7 +74,7 @@ class GcsEvents:
         elif KILLED_BY_REQUEST in reason:
             self._subscriber.on_fenced(reason, self._membership.incarnation)
             self._exit.stop(reason)
-        elif self._membership.registered and not is_sole_head(self._spec):
+        elif self._membership.registered and not is_sole_head(self._hosting):
             log.warning("this node is fenced: %s; it rejoins as a new incarnation", reason)
             self._subscriber.on_fenced(reason, self._membership.incarnation)
             self._membership.rejoin()
@@ -87,8 +88,9 @@ class GcsEvents:
                 NAMES.resolve(split_address(endpoint)[0])
         known, self._info.gcs_endpoints = self._info.gcs_endpoints, tuple(endpoints)  # for later clients
         if self._membership.registered and set(known) != set(endpoints):
-            self._announce_again()
+            self.announce_again()
             self._clients.broadcast(GcsEndpoints(tuple(endpoints)))
+        self._subscriber.on_heads()
 
     def on_head_failed(self, error: Exception) -> None:
         """This node's head has left the GCS, by removal or failure."""
@@ -97,7 +99,7 @@ class GcsEvents:
         if isinstance(error, ReplicaRemovedError) and self._membership.registered and self._hosting is not None:
             log.warning("%s; the node keeps running", error)
             self._info.head, self._hosting.removed = False, True
-            self._announce_again()
+            self.announce_again()
             self._reactor.call_later(0, self._retire_head)
             return
         self._exit.failure, self._exit.code = str(error), 1
@@ -110,7 +112,7 @@ class GcsEvents:
         if self._hosting is not None:
             self._hosting.retire(lambda: (gcs.served_by if gcs.connected else "", self._info.gcs_endpoints))
 
-    def _announce_again(self) -> None:
+    def announce_again(self) -> None:
         try:
             self._announce()
         except OSError as error:

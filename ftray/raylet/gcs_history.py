@@ -155,6 +155,11 @@ class HeadHistory(FailsAlone, GcsObserver):
             self._scheduled = True
             self._reactor.call_later(max(DELAY_MS, self._rate.reserve(self._reactor.now_ms())), self._write)
 
+    def write_now(self) -> None:
+        """Proposes what is not stored yet, before this head's replica is replaced."""
+        if not self._in_flight:
+            self._write()
+
     def _write(self) -> None:
         self._scheduled = False
         if not self._replica.is_leader:

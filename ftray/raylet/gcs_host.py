@@ -2,8 +2,11 @@
 
 Role: shell, a part of `node.py`. Creates the replica and the listeners for GCS clients.
 
-Rules: without `gcs_dir`, the journal ends with the session. A replicated head reports its quorum status, which appears
-in its clients' errors.
+Rules
+- Without `gcs_dir`, the journal of an only head ends with the session.
+- A replicated head reports its quorum status, which appears in its clients' errors.
+- An only head becomes a replicated one when another head asks to join (`replicate`). Its clients then reconnect and
+  resend their requests, as after a change of the leader.
 
 Rejected: the Raft replica for every cluster (its library takes 60 ms to import).
 """
@@ -15,11 +18,14 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ftray import system
 from ftray.config import Config
 from ftray.gcs.files import Files
-from ftray.gcs.state.errors import JournalOpenError
+from ftray.gcs.state.errors import GcsError, JournalOpenError
 from ftray.raylet.base.services import Services
+from ftray.session.folders import default_gcs_dir
 from ftray.session.spec import NodeSpec
+from ftray.wire import handshake
 from ftray.wire.handshake import ROLE_GCS
 from ftray.wire.head_messages import GcsFollower, GcsHello, GcsPing
 from ftray.wire.messages import Message
@@ -30,21 +36,25 @@ if TYPE_CHECKING:
     from ftray.gcs.replica import Replica
     from ftray.gcs.server import GcsServer
 
-HEADS_JOURNAL = "heads.journal"
-"""As in `gcs/raft_host.py`, which would be slow to import."""
 RESIGN_TIMEOUT_MS = 500.0
 """How long a stopping head may take to transfer leadership."""
 
 
-def is_sole_head(spec: NodeSpec) -> bool:
+def is_sole_head(hosting: GcsHost | None) -> bool:
     """Whether the node hosts its cluster's only head, without Raft."""
-    return spec.head and spec.head_endpoint is None
+    return hosting is not None and hosting.host is None
 
 
-def _keep_history(server: GcsServer) -> None:
-    from ftray.raylet.gcs_history import HeadHistory  # after the fork server has been forked
+def cluster_id_for(spec: NodeSpec, token: bytes, files: Files) -> bytes:
+    """The id that a head starts with. Heads that start together, and a journal of an only head, derive it from the
+    token. A cluster that began with neither keeps its salted id when it grows."""
+    from ftray.gcs.journal import HEADS_JOURNAL_NAME, stored_header
 
-    server.observe(HeadHistory(server))
+    if spec.head_endpoint is None and spec.gcs_dir is None:
+        return handshake.salted_cluster_id(token, system.urandom(handshake.CLUSTER_SALT_BYTES))
+    header = stored_header(Path(spec.gcs_dir, HEADS_JOURNAL_NAME), files) if spec.gcs_dir else None
+    known = bytes.fromhex(spec.cluster_id) if header is None else header.cluster_id
+    return known if handshake.is_salted_cluster_id(token, known) else handshake.cluster_id_of(token)
 
 
 class _FormerHead:
@@ -80,7 +90,8 @@ class GcsHost:
         self.host: RaftHost | None = None
         self.replica: Replica
         self.server: GcsServer
-        self._files, self._listen, self._others = files, listen, others
+        self._spec, self._reactor, self._session_dir, self._files = spec, reactor, session_dir, files
+        self._on_failed, self._others = on_failed, others
         self.listens = ""
         """The endpoint for other machines; empty if there is none."""
         self.removed = False
@@ -89,57 +100,93 @@ class GcsHost:
         self.endpoints: list[str] = []
         """GCS endpoints for local clients, this head first."""
         self.fsync = spec.fsync if spec.fsync is not None else spec.port is not None or spec.head_endpoint is not None
-        directory = spec.gcs_dir or os.path.join(session_dir, "gcs")
+        self.directory = spec.gcs_dir
+        """The folder of the state, if that outlives the node."""
+        self._close: Callable[[], None] = lambda: None
+        cleanups.append(lambda: self._close())
+        directory, local = spec.gcs_dir or os.path.join(session_dir, "gcs"), f"unix:{session_dir}/sockets/gcs.sock"
+        accept = lambda link: self._accept(link) or others(link)  # noqa: E731
         if spec.head_endpoint is None:
-            self._host_alone(spec, reactor, session_dir, directory, cleanups)
+            self._host_alone(directory, local)
+            self.endpoints.append(reactor.listen(local, self._accept))
+            if spec.port is not None:
+                self.listens = listen(spec.port, accept)
+                self.endpoints.append(self.listens)
         else:
-            self._host_with_others(spec, spec.head_endpoint, reactor, directory, cleanups, on_failed)
+            self.listens = spec.head_endpoint
+            host = self._host_with_others(directory)
+            listen(spec.port or parse_endpoint(self.listens)[1][1], accept)
+            self.endpoints += [self.listens, *(each for each in host.endpoints() if each != self.listens)]
             if spec.advertise:  # Behind NAT a machine may be unable to reach its own public address.
-                self.endpoints.append(reactor.listen(f"unix:{session_dir}/sockets/gcs.sock", self._accept))
+                self.endpoints.append(reactor.listen(local, self._accept))
 
-    def _host_alone(
-        self, spec: NodeSpec, reactor: Reactor, session_dir: str, directory: str, cleanups: list[Callable[[], None]]
-    ) -> None:
+    def _host_alone(self, directory: str, endpoint: str) -> None:
+        from ftray.gcs.journal import HEADS_JOURNAL_NAME
         from ftray.gcs.replica import SingleReplica
         from ftray.gcs.server import GcsServer
 
-        if self._files.exists(Path(directory, HEADS_JOURNAL)):
+        if self._files.exists(Path(directory, HEADS_JOURNAL_NAME)):
             raise JournalOpenError(
                 f"the directory {directory} is that of one of several heads: start this head as that one again (--host "
                 "and --port, and --heads if there is a list), or with another directory"
             )
-        endpoint = f"unix:{session_dir}/sockets/gcs.sock"
-        limit = reactor.config.value_bytes_max
-        self.replica = replica = SingleReplica(
-            directory, reactor.cluster_id, fsync=self.fsync, endpoint=endpoint, value_bytes_max=limit,
-            now_ms=reactor.now_ms, files=self._files,
+        reactor = self._reactor
+        replica = SingleReplica(
+            directory, reactor.cluster_id, fsync=self.fsync, endpoint=endpoint,
+            value_bytes_max=reactor.config.value_bytes_max, now_ms=reactor.now_ms, files=self._files,
         )  # fmt: skip
-        cleanups.append(replica.close)
-        self.server = server = GcsServer(reactor, replica, reactor.config)
-        cleanups.append(server.close)
-        _keep_history(server)
-        self.endpoints.append(reactor.listen(endpoint, server.accept))
-        if spec.port is not None:
-            self.listens = self._listen(spec.port, lambda link: server.accept(link) or self._others(link))
-            self.endpoints.append(self.listens)
+        server = GcsServer(reactor, replica, reactor.config)
 
-    def _host_with_others(
-        self, spec: NodeSpec, endpoint: str, reactor: Reactor, directory: str,
-        cleanups: list[Callable[[], None]], on_failed: Callable[[Exception], None],
-    ) -> None:  # fmt: skip
+        def close() -> None:
+            server.close()
+            replica.close()
+
+        self._serve(server, close)
+
+    def _host_with_others(self, directory: str) -> RaftHost:
         from ftray.gcs.raft_host import RaftHost
 
         self.host = host = RaftHost(
-            reactor, directory, endpoint, spec.heads, join=spec.join, fsync=self.fsync, on_failed=on_failed,
-            files=self._files, node_query_handler=self._others,
+            self._reactor, directory, self.listens, self._spec.heads, join=self._spec.join, fsync=self.fsync,
+            on_failed=self._on_failed, files=self._files, node_query_handler=self._others,
         )  # fmt: skip
-        cleanups.append(host.close)
-        _keep_history(host.server)
-        self.replica, self.server = host.replica, host.server
-        _, (_, port) = parse_endpoint(endpoint)
-        self._listen(spec.port or port, lambda link: self._accept(link) or self._others(link))
-        self.listens = endpoint
-        self.endpoints += [endpoint, *(each for each in host.endpoints() if each != endpoint)]
+        self._serve(host.server, host.close)
+        return host
+
+    def _serve(self, server: GcsServer, close: Callable[[], None]) -> None:
+        from ftray.raylet.gcs_history import HeadHistory  # after the fork server has been forked
+
+        self.replica, self.server, self._close = server.replica, server, close
+        self._history = HeadHistory(server)
+        server.observe(self._history)
+
+    def replicate(self) -> bool:
+        """Makes an only head the first member of a replicated cluster. Returns False if it is one already.
+
+        Raises ValueError if it stays an only head, or has stopped.
+        """
+        from ftray.gcs.raft.conversion import convert
+        from ftray.gcs.replica import SingleReplica
+
+        if not isinstance(self.replica, SingleReplica):
+            return False
+        if not self.listens:
+            raise ValueError("this head belongs to a program, and has no port: start one with `ftray start --head`")
+        port = self._spec.port or parse_endpoint(self.listens)[1][1]
+        directory = self.directory or default_gcs_dir(os.path.dirname(self._session_dir), self._spec.host or "", port)
+        self._history.write_now()
+        try:
+            convert(self.replica, Path(directory), self.listens, self.fsync, self._files)
+        except (GcsError, OSError) as error:
+            raise ValueError(f"its state could not be prepared for replication: {error}") from None
+        self._close()
+        self.directory = directory
+        try:
+            self._host_with_others(directory)
+        except (GcsError, OSError) as error:
+            self._on_failed(error)
+            raise ValueError(f"it has stopped: {error}. Start it again with --gcs-dir {directory}") from None
+        return True
 
     def adopt_config(self, config: Config) -> None:
         if self.host is not None:
@@ -162,7 +209,7 @@ class GcsHost:
     def _accept(self, link: Link) -> Handler | None:
         if self._former is not None and link.role == ROLE_GCS:
             return self._former
-        return self.host.accept(link) if self.host is not None else None
+        return self.server.accept(link) if self.host is None else self.host.accept(link)
 
     def retire(self, where: Callable[[], tuple[str, Sequence[str]]]) -> None:
         """Closes a removed head. Clients with an old address list are redirected: `where()` gives the leader ('' if

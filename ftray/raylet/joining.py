@@ -87,7 +87,7 @@ class Joiner:
     async def join(self, on_registering: Callable[[], None]) -> str:
         """Returns a warning for the user who starts the node, or ''. Raises FtrayError, OSError."""
         spec, info, gcs, services = self._spec, self._info, self._gcs, self._services
-        alone = is_sole_head(spec)
+        alone = is_sole_head(self._hosting)
         if spec.head:
             value = msgspec.msgpack.encode((info.cluster_id, msgspec.structs.asdict(self._reactor.config)))
             with services.locked():  # With several heads, the first one's settings win.
@@ -177,7 +177,7 @@ class Joiner:
 
     async def _admit(self, records: Mapping[bytes, NodeRecord]) -> None:
         info, spec = self._info, self._spec
-        heads = [] if is_sole_head(spec) else [each for each in self._gcs.endpoints if each != info.address]
+        heads = [] if is_sole_head(self._hosting) else [each for each in self._gcs.endpoints if each != info.address]
         alive = [each.endpoint for each in records.values() if each.state is NodeState.ALIVE]
         admission = Admission(self._reactor, self._services, heads, [each for each in alive if each != info.address])
         await admission.check_python(spec.head)

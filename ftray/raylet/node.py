@@ -28,7 +28,7 @@ from ftray.gcs.state.tables import Code, Result
 from ftray.ids import NODE_ID_BYTES, address_resources
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
-from ftray.raylet.gcs_host import GcsHost, is_sole_head
+from ftray.raylet.gcs_host import GcsHost, cluster_id_for, is_sole_head
 from ftray.raylet.workers.fork_client import ForkServerSpec, start_by_fork
 from ftray.scheduling.accelerators import device_ids
 from ftray.scheduling.resources import ResourceSet
@@ -48,7 +48,7 @@ from ftray.session.spec import (
 )
 from ftray.store.arena import Arena
 from ftray.wire.endpoints import tcp_endpoint
-from ftray.wire.handshake import ANY_CLUSTER, PYTHON_MINOR, cluster_id_of
+from ftray.wire.handshake import ANY_CLUSTER, PYTHON_MINOR
 from ftray.wire.internal_errors import log_error
 from ftray.wire.placement import LAUNCH_LABEL
 from ftray.wire.reactor import Handler, Link, Reactor
@@ -57,7 +57,9 @@ from ftray.wire.text import shown
 
 if TYPE_CHECKING:
     from ftray.raylet.autoscaling.host import AutoscalerHost
+    from ftray.raylet.base.query_server import Query
     from ftray.raylet.dashboard import DashboardSupervisor
+    from ftray.raylet.holding.replica import HeadDirectory
 
 log = logging.getLogger("ftray.raylet")
 
@@ -117,17 +119,13 @@ class Node:
         from ftray.raylet.cluster.membership import Membership
         from ftray.raylet.failure import NodeFailure
         from ftray.raylet.gcs_events import GcsEvents
-        from ftray.raylet.holding.replica import HeadDirectory
         from ftray.raylet.joining import Joiner, bind_address, listen_tcp
         from ftray.raylet.raylet import Raylet
         from ftray.raylet.shutdown import ExitState, Shutdown
 
         NAMES.share(session_dir, saves=True)
-        node_id, cluster_id = system.urandom(NODE_ID_BYTES), ANY_CLUSTER
-        if spec.head:
-            # An id that a journal keeps, or that several heads share, is derived from the token.
-            shared = spec.head_endpoint is not None or spec.gcs_dir is not None
-            cluster_id = cluster_id_of(token) if shared else system.urandom(len(ANY_CLUSTER))
+        node_id = system.urandom(NODE_ID_BYTES)
+        cluster_id = cluster_id_for(spec, token, self._storage.files) if spec.head else ANY_CLUSTER
         reactor = self.reactor = Reactor(
             config, token, cluster_id, name="node", tls_dir=self._tls_dir, policy=self._on_internal_error
         )
@@ -142,10 +140,7 @@ class Node:
                 spec, reactor, session_dir, self._storage.files, cleanups, lambda error: events.on_head_failed(error),
                 partial(listen_tcp, reactor, spec, bind), self._accept,
             )  # fmt: skip
-            address, endpoints = hosting.listens, hosting.endpoints
-            if spec.gcs_dir is not None:
-                self._storage.keep(spec.gcs_dir)  # the journal of an idle cluster is old, and needed
-                directory = HeadDirectory(self._storage.files, spec.gcs_dir, hosting.fsync)
+            address, endpoints, directory = hosting.listens, hosting.endpoints, self._keep_directory(hosting)
         self.hosting: GcsHost | None = hosting
         gcs = self.gcs = GcsClient(
             reactor, endpoints, node_id, node_id, on_other=lambda message, payload: events.on_message(message, payload),
@@ -176,7 +171,7 @@ class Node:
         )  # fmt: skip
         exit_state = self.exit = ExitState(membership)
         events: GcsEvents = GcsEvents(
-            reactor, spec, info, status, exit_state, gcs, hosting, membership, raylet.clients, raylet, self._announce
+            reactor, info, status, exit_state, gcs, hosting, membership, raylet.clients, raylet, self._announce
         )
         self._joiner = Joiner(
             reactor, services, spec, info, exit_state, gcs, hosting, membership, raylet.peers, bind, self._accept
@@ -188,6 +183,7 @@ class Node:
         if hosting is not None:
             self.autoscaler = AutoscalerHost(hosting.server, services, info, raylet.history)
             raylet.query_server.register("autoscaler", self.autoscaler.on_query)
+            raylet.query_server.register("replicate", partial(self._replicate, hosting, events.announce_again))
         if spec.head and spec.include_dashboard:
             from ftray.raylet.dashboard import DashboardSupervisor
 
@@ -195,6 +191,30 @@ class Node:
             cleanups.append(self.dashboard.close)
         raylet.dispatcher.on_dispatched.subscribe(membership.load_changed)
         services.every(TIDY_PERIOD_MS, raylet.tidy)
+
+    def _keep_directory(self, hosting: GcsHost) -> HeadDirectory | None:
+        from ftray.raylet.holding.replica import HeadDirectory
+
+        if hosting.directory is None:
+            return None
+        self._storage.keep(hosting.directory)  # the journal of an idle cluster is old, and needed
+        return HeadDirectory(self._storage.files, hosting.directory, hosting.fsync)
+
+    def _replicate(self, hosting: GcsHost, announce: Callable[[], None], query: Query) -> None:
+        """A new head is about to join. Raises ValueError."""
+        had_directory = hosting.directory is not None
+        if is_sole_head(hosting) and (self.exit.reason or not self.membership.registered):
+            raise ValueError("it is starting or stopping; try again")
+        if changed := hosting.replicate():
+            log.info("this head is replicated from now on; its state is in %s", hosting.directory)
+            self.gcs.own_endpoint = hosting.listens
+            if self.autoscaler is not None:
+                self.autoscaler.attach(hosting.server)
+            if not had_directory and (directory := self._keep_directory(hosting)) is not None:
+                self.raylet.state_replica.gain_directory(directory)
+                announce()
+        new_directory = hosting.directory if changed and not had_directory else ""
+        query.reply({"cluster_id": self.info.cluster_id.hex(), "new_directory": new_directory})
 
     # --- the main task ------------------------------------------------------------------------------------------------
 
@@ -279,8 +299,8 @@ class Node:
             known["private"] = True
         if LAUNCH_LABEL in self.info.labels:
             known["launched"] = True
-        if self.spec.gcs_dir:
-            known["gcs_dir"] = self.spec.gcs_dir
+        if self.hosting is not None and self.hosting.directory:
+            known["gcs_dir"] = self.hosting.directory
         self._storage.announce({**self.ready(), **known})
 
     def _on_registered(self, first: bool) -> None:
@@ -301,7 +321,7 @@ class Node:
     def _heartbeat_share(self) -> float:
         if not self.info.head:
             return 0.0
-        return HEAD_BEAT_SHARE if is_sole_head(self.spec) or self.gcs.is_local else HEADS_BEAT_SHARE
+        return HEAD_BEAT_SHARE if is_sole_head(self.hosting) or self.gcs.is_local else HEADS_BEAT_SHARE
 
     # --- for the raylet (`NodeControl`) -------------------------------------------------------------------------------
 

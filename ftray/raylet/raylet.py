@@ -176,11 +176,11 @@ class Raylet:
             reactor, status, clients, processes, setups, leases, actors, groups, owners, demand.view
         )
         self.migration = ObjectMigration(reactor, node_id, clients, peers, store, pulls, copies, owners)
-        self.state_replica = StateReplica(
-            reactor, services, info, status, partial(replica_candidates, node_id, peers, demand.view.stays), directory
-        )
+        candidates = partial(replica_candidates, node_id, peers, demand.view.stays, gcs)
+        self.state_replica = StateReplica(reactor, services, info, status, candidates, directory)
         self.upkeep = Upkeep(reactor, info, status, gcs, peers, self.state_replica, demand.view.stays)
-        drained = (self.eviction, self.migration, self.upkeep, succession)
+        self.job_logs = JobLogQueries(reactor, services, info, status, gcs)
+        drained = (self.eviction, self.migration, self.upkeep, succession, self.job_logs)
         self.drain = NodeDrain(reactor, services, status, control, clients, demand, drained)
 
         self.liveness = Liveness(reactor, info, status, clients, processes, exits, owners)
@@ -383,7 +383,7 @@ class Raylet:
                 "stack": processes.on_stack,
                 "timeline": processes.on_timeline,
                 "stop": partial(on_stop, control.stop),
-                **JobLogQueries(reactor, services, self.info.session_dir).handlers(),
+                **self.job_logs.handlers(),
             }
         )
 
@@ -600,6 +600,9 @@ class Raylet:
         """Resynchronizes after each GCS connection, since messages may have been lost."""
         self.groups.on_gcs_connected()
         self.jobs.on_gcs_connected()
+
+    def on_heads(self) -> None:
+        self.state_replica.announce_candidates()
 
     def on_fenced(self, reason: str, incarnation: int) -> None:
         """Ends all work here, since other nodes have taken it over."""

@@ -150,7 +150,7 @@ class Shutdown:
         if self._hosting is not None and not self._exit.code:
             await self._hosting.resign(services)
         of_driver = self._spec.of_driver
-        if not is_sole_head(self._spec) and self._membership.registered and (of_driver or not self._exit.code):
+        if not is_sole_head(self._hosting) and self._membership.registered and (of_driver or not self._exit.code):
             # The cluster would otherwise detect the exit later.
             cause = DeathCauseRecord(self._info.node_id.hex(), system.getpid(), what="node", reason=self._exit.reason)
             results: list[Result] = []

@@ -11,6 +11,7 @@ effects.
 | a primary copy whose owner survives | moves to a node that has a copy, else to the one that was given least |
 | owners of objects that others hold | transfer ownership once they are idle |
 | a copy of a durable actor's state | is replaced by one on another node (`raylet/holding/`) |
+| a copy of a submitted job's output | is sent to a head (`raylet/admin/job_log_handover.py`) |
 | a connected driver | is waited for until `tasks_ms`, if at all |
 
 Rules
@@ -69,13 +70,14 @@ class NodeContents(NamedTuple):
     """Copies of durable actors' state that other nodes have not replaced yet."""
     records: int = 0
     """Owners on other nodes whose records are held here."""
+    job_logs: int = 0
 
     def left(self) -> dict[str, int]:
         """Counts by kind, for display."""
         counts = {
             "tasks": len(self.tasks), "actors": len(self.actors), "placement groups": len(self.bundles),
             "objects": len(self.objects), "owners": len(self.owners), "actor states": self.states,
-            "records of owners": self.records, PROGRAMS: self.drivers,
+            "records of owners": self.records, "logs of jobs": self.job_logs, PROGRAMS: self.drivers,
         }  # fmt: skip
         return {what: count for what, count in counts.items() if count}
 

@@ -41,6 +41,11 @@ def default_root() -> str:
     return f"/tmp/ftray-{os.getuid()}"
 
 
+def default_gcs_dir(root: str, host: str, port: int | str) -> str:
+    """The directory of a replicated head that was given none."""
+    return os.path.join(root, f"gcs-{host}-{port}")
+
+
 def state_of(session_dir: str) -> State:
     """Whether the session's node is alive, and whether it is local. `clean_session` removes the token before the lock,
     so a folder with a token and no lock is not known to be dead."""

@@ -63,9 +63,11 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """All heads of a replicated cluster, as `tcp:host:port`, including this one; with `join`, the existing heads. Empty
     for a head that takes them from its `gcs_dir`."""
     head_endpoint: str | None = None
-    """Which of the heads this one is; None for the only head of its cluster."""
+    """Which of the heads this one is; None for one that starts as the only head of its cluster."""
     join: bool = False
     """This is a new head for a running cluster: it waits to be added (`ftray heads add`)."""
+    cluster_id: str = ""
+    """With `join`: the id of that cluster, in hex, if it is known."""
     gcs_dir: str | None = None
     """The GCS journal's directory. By default it is in the session, and ends with the node."""
     include_dashboard: bool = False

@@ -36,6 +36,7 @@ HELLO = Struct("<4sHBB16s32s")
 CHALLENGE = Struct("<BHB32s32s")
 PROOF_BYTES = 32
 NONCE_BYTES = 32
+CLUSTER_SALT_BYTES = 10
 PYTHON_MINOR = sys.version_info.minor
 
 ACCEPTED, WRONG_TOKEN, WRONG_VERSION, WRONG_CLUSTER, NO_PROCESS = 0, 1, 2, 3, 4
@@ -80,6 +81,16 @@ def refusal_of(status: int) -> bytes:
 def cluster_id_of(token: bytes) -> bytes:
     """Derives the cluster id from the token, so that several heads agree on it before they connect."""
     return hmac.digest(token, b"ftray cluster id", hashlib.sha256)[: len(ANY_CLUSTER)]
+
+
+def salted_cluster_id(token: bytes, salt: bytes) -> bytes:
+    """The id of a cluster whose state ends with its only head. It differs for each start with the same token, and still
+    shows whose it is, in case the cluster is given more heads. `salt` has `CLUSTER_SALT_BYTES` random bytes."""
+    return (salt + hmac.digest(token, b"ftray cluster salt" + salt, hashlib.sha256))[: len(ANY_CLUSTER)]
+
+
+def is_salted_cluster_id(token: bytes, cluster_id: bytes) -> bool:
+    return cluster_id == salted_cluster_id(token, cluster_id[:CLUSTER_SALT_BYTES])
 
 
 def python_mismatch(this: str, other: str, minor: int) -> str:

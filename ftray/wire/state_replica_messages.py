@@ -33,6 +33,8 @@ class ReplicaCandidates(Message, tag=232):
     addresses: tuple[str, ...]
     stable: tuple[str, ...] = ()
     """If this node is not stable: nodes of which one should have the state."""
+    heads: tuple[str, ...] = ()
+    """If the heads are replicated: their addresses. A worker hears of a change only when it next uses the GCS."""
 
 
 class ReadState(Message, tag=233):

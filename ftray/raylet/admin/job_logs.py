@@ -1,7 +1,8 @@
 """Stores copies of submitted jobs' output, which their supervisors send, and serves them.
 
 Role: shell. A log is a series of segment files, named by their first byte's offset. A write names its offset, so
-repeating it is harmless, and a copy may have gaps. Files are accessed in a thread, one query at a time.
+repeating it is harmless, and a copy may have gaps, which a draining node's handover fills. Files are accessed in a
+thread, one query at a time.
 
 Rule: a log keeps its last `log_files_max` segments of `log_file_bytes_max` bytes. Beyond `LOGS_MAX` logs or
 `TOTAL_BYTES_MAX`, those written least recently are deleted.
@@ -13,20 +14,27 @@ import base64
 import contextlib
 import os
 import re
-from collections.abc import Callable
+from bisect import insort
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import trio
 
+from ftray.gcs.client import GcsClient
+from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
+from ftray.scheduling.draining import Effect, NodeContents
 from ftray.wire.reactor import Reactor
 
 LOGS_MAX = 2_000
 TOTAL_BYTES_MAX = 1 << 30
 READ_BYTES_MAX = 512 << 10
 _NAME = re.compile(r"[0-9a-f]{32}-[0-9]{1,10}")
+
+Ranges = list[tuple[int, int]]
 
 
 @dataclass(slots=True)
@@ -44,23 +52,36 @@ class JobLogFiles:
         """Least recently written first."""
         self._total_bytes = 0
 
+    def __len__(self) -> int:
+        """The number of logs. It may be read at any time."""
+        return len(self._logs)
+
+    def ranges(self) -> dict[str, Ranges]:
+        """What each log has."""
+        return {name: [(each.start, each.end) for each in segments] for name, segments in self._logs.items()}
+
+    def gaps(self, name: str, start: int, end: int) -> Ranges:
+        """The parts of that range which the log lacks."""
+        found = []
+        for segment in self._logs.get(name, ()):
+            found.append((start, min(end, segment.start)))
+            start = max(start, segment.end)
+        return [(first, last) for first, last in (*found, (start, end)) if first < last]
+
     def write(self, name: str, offset: int, data: bytes, segment_bytes: int, segments_max: int) -> None:
         segments = self._logs[name] = self._logs.pop(name, [])
-        last = segments[-1] if segments else None
-        if last is not None and offset < last.end:
-            data, offset = data[last.end - offset :], last.end
-        if not data:
-            return
-        if last is None or offset > last.end or last.end - last.start >= segment_bytes:
-            last = _Segment(offset, offset)
-            os.makedirs(self._folder, mode=0o700, exist_ok=True)
-        with open(os.open(self._path(name, last), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "wb") as file:
-            file.seek(offset - last.start)
-            file.write(data)
-        if last.start == last.end:
-            segments.append(last)
-        last.end += len(data)
-        self._total_bytes += len(data)
+        for start, end in self.gaps(name, offset, offset + len(data)):
+            segment = next((x for x in segments if x.end == start and x.end - x.start < segment_bytes), None)
+            if segment is None:
+                segment = _Segment(start, start)
+                os.makedirs(self._folder, mode=0o700, exist_ok=True)
+            with open(os.open(self._path(name, segment), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "wb") as file:
+                file.seek(start - segment.start)
+                file.write(data[start - offset : end - offset])
+            if segment.start == segment.end:
+                insort(segments, segment, key=lambda each: each.start)
+            segment.end = end
+            self._total_bytes += end - start
         while len(segments) > max(segments_max, 1):
             self._remove(name, segments.pop(0))
         while len(self._logs) > self._logs_max or (self._total_bytes > self._total_bytes_max and len(self._logs) > 1):
@@ -94,15 +115,56 @@ class JobLogFiles:
 
 
 class JobLogQueries:
-    """The handlers raise ValueError for bad arguments."""
+    """The handlers raise ValueError for bad arguments. It is `Drainable`."""
 
-    def __init__(self, reactor: Reactor, services: Services, session_dir: str) -> None:
-        self._reactor, self._services = reactor, services
-        self._files = JobLogFiles(os.path.join(session_dir, "logs", "jobs"))
+    def __init__(
+        self, reactor: Reactor, services: Services, info: NodeInfo, status: NodeStatus, gcs: GcsClient
+    ) -> None:
+        self._reactor, self._services, self._info, self._status, self._gcs = reactor, services, info, status, gcs
+        self._files = JobLogFiles(os.path.join(info.session_dir, "logs", "jobs"))
         self._busy = trio.StrictFIFOLock()
+        self._unsent: int | None = None
+        """During a drain: how many logs are yet to be handed over."""
 
     def handlers(self) -> dict[str, Callable[[Query], None]]:
-        return {"job_log_write": self._on_write, "job_log_read": self._on_read, "job_log_delete": self._on_delete}
+        return {
+            "job_log_write": self._on_write, "job_log_read": self._on_read, "job_log_delete": self._on_delete,
+            "job_log_offer": self._on_offer,
+        }  # fmt: skip
+
+    def remaining(self, here: NodeContents, ending_jobs: Set[bytes]) -> NodeContents:
+        return here._replace(job_logs=len(self._files) if self._unsent is None else self._unsent)
+
+    def evict(self, effects: Sequence[Effect], here: NodeContents, progress: object) -> None:
+        if self._unsent is None and here.job_logs:
+            self._unsent = here.job_logs
+            heads = self._gcs.heads or self._gcs.endpoints
+            self._services.start(self._hand_over, [x for x in heads if x != self._info.address and "unix:" not in x])
+
+    async def _hand_over(self, heads: list[str]) -> None:
+        from ftray.raylet.admin.job_log_handover import Handover  # Few nodes need it.
+
+        async def use_files(work: Callable[[], Any]) -> Any:
+            async with self._busy:
+                return await self._services.in_thread_when_possible(work)
+
+        try:
+            handover = Handover(self._reactor, self._services, self._files, use_files)
+            await handover.run(heads, partial(setattr, self, "_unsent"))
+        finally:
+            self._unsent = 0
+
+    def _on_offer(self, query: Query) -> None:
+        """Replies with those of the offered ranges that this node lacks."""
+        if self._status.draining:
+            raise ValueError("it is draining too")
+        logs = query.argument("logs", dict[str, Ranges])
+
+        def lacking() -> dict[str, Ranges]:
+            found = {name: [gap for each in had for gap in self._files.gaps(name, *each)] for name, had in logs.items()}
+            return {name: gaps for name, gaps in found.items() if gaps}
+
+        self._run(query, lacking)
 
     def _on_write(self, query: Query) -> None:
         (name, offset), text, config = _position(query), query.argument("data", str), self._reactor.config

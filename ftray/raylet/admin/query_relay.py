@@ -1,10 +1,12 @@
-"""Passes a CLI query on to another node, for a client that reaches only this one.
+"""Sends a query to another node: this node's own, or that of a CLI client that reaches only this one.
 
-Role: shell, under the reactor's lock. It dials only live members of the cluster, and does not decode the reply.
+Role: shell, under the reactor's lock. For clients it dials only live members of the cluster, and does not decode the
+reply.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 import msgspec
@@ -18,7 +20,7 @@ from ftray.wire.reactor import Link, Reactor
 TIMEOUT_MAX_S = 600.0
 
 
-class _Request(msgspec.Struct):
+class Request(msgspec.Struct):
     endpoint: str
     what: str
     arguments: dict[str, object]
@@ -26,11 +28,11 @@ class _Request(msgspec.Struct):
     connect_timeout_s: float
 
 
-class _Relayed:
-    """Handles the link to the other node."""
+class NodeQuery:
+    """Handles the link to the other node. `done` gets the error, its code and the payload. Raises OSError."""
 
-    def __init__(self, reactor: Reactor, query: Query, request: _Request) -> None:
-        self._query: Query | None = query
+    def __init__(self, reactor: Reactor, request: Request, done: Callable[[str, str, bytes], None]) -> None:
+        self._done: Callable[[str, str, bytes], None] | None = done
         self._link = reactor.connect(request.endpoint, ROLE_TOOL, self, self._on_open)
         self._link.send(ToolQuery(1, request.what, request.arguments))
         self._timers = [
@@ -54,12 +56,12 @@ class _Relayed:
         self._end(reason)
 
     def _end(self, error: str, code: str = "", payload: bytes = b"") -> None:
-        query, self._query = self._query, None
-        if query is not None:
-            query.link.send(ToolReply(query.request, error, code), payload)
+        done, self._done = self._done, None
+        if done is not None:
+            done(error, code, payload)
             for timer in self._timers:
                 timer.cancel()
-            self._link.close("the relayed query has ended")
+            self._link.close("the query has ended")
 
 
 def _bounded(timeout_s: float) -> float:
@@ -69,7 +71,7 @@ def _bounded(timeout_s: float) -> float:
 def on_relay(reactor: Reactor, own_address: str, peers: PeerNodes, query: Query) -> None:
     """Raises ValueError for bad arguments."""
     try:
-        request = msgspec.convert(query.arguments, _Request)
+        request = msgspec.convert(query.arguments, Request)
     except msgspec.ValidationError as error:
         raise ValueError(f"invalid query to relay: {error}") from None
     if request.what == "relay":
@@ -77,6 +79,6 @@ def on_relay(reactor: Reactor, own_address: str, peers: PeerNodes, query: Query)
     if request.endpoint != own_address and all(peer.address != request.endpoint for peer in peers.alive.values()):
         raise ValueError(f"no live node of this cluster listens at {request.endpoint!r:.100}")
     try:
-        _Relayed(reactor, query, request)
+        NodeQuery(reactor, request, lambda error, code, x: query.link.send(ToolReply(query.request, error, code), x))
     except OSError as error:
         query.fail(f"cannot connect: {error}")

@@ -35,12 +35,17 @@ STORE_WAIT_MS = 10_000.0
 
 class AutoscalerHost(FailsAlone, GcsObserver):
     def __init__(self, server: GcsServer, services: Services, info: NodeInfo, history: HistoryWriter) -> None:
-        self._server, self._services, self._info, self._history = server, services, info, history
+        self._services, self._info, self._history = services, info, history
         self.create_provider: CreateProvider | None = None
         """The simulator sets its own."""
         self._leader: Leader | None = None
         self._service: AutoscalerService | None = None
         self._failure = ""
+        self.attach(server)
+
+    def attach(self, server: GcsServer) -> None:
+        """Follows this server. Any earlier one is closed."""
+        self._server = server
         server.observe(self)
         server.replica.on_change(self._on_changes)
 

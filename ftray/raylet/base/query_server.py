@@ -22,7 +22,7 @@ from ftray.wire.threads import NoThreadError
 
 T = TypeVar("T")
 
-CHANGING = frozenset(("drain", "drain_watch", "drain_deadline", "record_history", "stop", "usage"))
+CHANGING = frozenset(("drain", "drain_watch", "drain_deadline", "record_history", "replicate", "stop", "usage"))
 """The queries that change the node's tables."""
 
 

@@ -112,6 +112,13 @@ class StateReplica:
             for actor_id, copy in self.copies.items()
         ]
 
+    def gain_directory(self, directory: HeadDirectory) -> None:
+        """For a head that had none. Its writers connect anew, and then have their copies written there."""
+        self._open(directory)
+        for link in list(self._links):
+            link.close("this head has a directory now")
+            self.on_closed(link, "")
+
     def _open(self, directory: HeadDirectory) -> None:
         from ftray.raylet.holding.state_files import StateFiles  # Few nodes need it, and each import delays `init`.
 

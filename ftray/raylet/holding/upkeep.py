@@ -41,7 +41,9 @@ REPAIR_PAUSE_MS = 10_000.0
 """Between repairs that have not helped, unless the nodes change."""
 
 
-def replica_candidates(node_id: bytes, peers: PeerNodes, stays: Callable[[bytes], bool]) -> ReplicaCandidates:
+def replica_candidates(
+    node_id: bytes, peers: PeerNodes, stays: Callable[[bytes], bool], gcs: GcsClient
+) -> ReplicaCandidates:
     """The best nodes for a second copy of a state that this node has. Suspect ones come last."""
     domains, suspects = peers.domains, peers.suspicion.suspects
     staying = [x for x in peers.alive if stays(x)]
@@ -51,7 +53,8 @@ def replica_candidates(node_id: bytes, peers: PeerNodes, stays: Callable[[bytes]
         able = (x for x in staying if x in domains.stable and x not in suspects)
         stable = list(dict.fromkeys((ranked[0], *domains.rank(able, (node_id,), node_id, CANDIDATES_MAX))))
     ranked += [x for x in staying if x in suspects][: CANDIDATES_MAX - len(ranked)]
-    return ReplicaCandidates(*(tuple(peers.alive[x].address for x in each) for each in (ranked, stable)))
+    others, wanted = (tuple(peers.alive[x].address for x in each) for each in (ranked, stable))
+    return ReplicaCandidates(others, wanted, gcs.heads)
 
 
 class _Kept(msgspec.Struct, eq=False):

@@ -15,11 +15,10 @@ from heads_world import HeadsWorld
 from wire_hosts import install_clock
 
 from ftray.gcs.files import OsFiles
-from ftray.gcs.journal import Journal
+from ftray.gcs.journal import HEADS_JOURNAL_NAME, Journal
 from ftray.gcs.journal_format import FRAME_HEAD_BYTES, HEADER_BYTES
 from ftray.gcs.raft.errors import MembershipMismatchError
 from ftray.gcs.raft.replica import RaftReplica
-from ftray.gcs.raft_host import HEADS_JOURNAL_NAME
 from ftray.gcs.replica import JOURNAL_NAME, SingleReplica
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.errors import GcsError, JournalCorruptError, JournalOpenError

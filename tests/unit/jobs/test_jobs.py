@@ -86,7 +86,7 @@ def test_a_copy_returns_the_right_bytes_despite_repeats_and_gaps(writes: list[tu
         files, stored = JobLogFiles(folder), set[int]()
         for offset, size in writes:
             files.write("log", offset, OUTPUT[offset : offset + size], 20, 100)
-            stored.update(range(max(offset, max(stored, default=-1) + 1), offset + size))
+            stored.update(range(offset, offset + size))
         offset, data, size = files.read("log", wanted)
         assert (data, size) == (OUTPUT[offset : offset + len(data)], max(stored, default=-1) + 1)
         assert (offset if data else None) == min((each for each in stored if each >= wanted), default=None)

@@ -1,0 +1,69 @@
+"""Sends a draining node's copies of jobs' output to a head, where readers look last (`admin/job_logs.py`).
+
+Role: shell, a task of the node. The head says which parts it lacks, and only those are sent. What a running job writes
+meanwhile goes to its other copies.
+"""
+
+from __future__ import annotations
+
+import base64
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from ftray.raylet.admin.job_logs import JobLogFiles, Ranges
+from ftray.raylet.admin.query_relay import NodeQuery, Request
+from ftray.raylet.base.services import Services
+from ftray.wire.reactor import Reactor
+
+log = logging.getLogger("ftray.raylet")
+
+CONNECT_TIMEOUT_S, TIMEOUT_S = 2.0, 5.0
+
+
+class Handover:
+    """`use_files(work)` runs blocking work on `files`, in turn with the node's queries."""
+
+    def __init__(
+        self, reactor: Reactor, services: Services, files: JobLogFiles,
+        use_files: Callable[[Callable[[], Any]], Awaitable[Any]],
+    ) -> None:  # fmt: skip
+        self._reactor, self._services, self._files, self._use_files = reactor, services, files, use_files
+
+    async def run(self, heads: Sequence[str], on_progress: Callable[[int], None]) -> None:
+        """Tries the heads in turn. `on_progress` gets the number of logs that are left."""
+        for head in heads:
+            try:
+                offer = await self._use_files(self._files.ranges)
+                wanted = msgspec.json.decode(await self._ask(head, "job_log_offer", logs=offer), type=dict[str, Ranges])
+                for number, (name, ranges) in enumerate(wanted.items()):
+                    on_progress(len(wanted) - number)
+                    for start, end in ranges:
+                        await self._send(head, name, start, end)
+                return
+            except (OSError, msgspec.DecodeError) as error:
+                log.warning("the output of jobs was not handed over to the head at %s: %s", head, error)
+
+    async def _send(self, head: str, name: str, start: int, end: int) -> None:
+        while start < end:
+            offset, data, _ = await self._use_files(partial(self._files.read, name, start))
+            if not data or offset >= end:  # It has been deleted meanwhile.
+                return
+            text = base64.b64encode(data[: end - offset]).decode()
+            await self._ask(head, "job_log_write", name=name, offset=offset, data=text)
+            start = offset + len(data)
+
+    async def _ask(self, head: str, what: str, **arguments: object) -> bytes:
+        """Raises OSError."""
+        replies: list[tuple[str, str, bytes]] = []
+        with self._services.locked():
+            request = Request(head, what, arguments, TIMEOUT_S, CONNECT_TIMEOUT_S)
+            NodeQuery(self._reactor, request, lambda *reply: replies.append(reply))
+        await self._services.wait_until(lambda: replies)
+        error, _, payload = replies[0]
+        if error:
+            raise ConnectionError(error)
+        return payload
