@@ -13,6 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
+from ftray.history.cluster_events import ClusterEvents
+from ftray.history.losses import Losses
 from ftray.ownership.durable_log import DurableLog
 from ftray.ownership.lineage import Lineage
 from ftray.ownership.lineage_references import LineageReferences
@@ -256,6 +258,22 @@ def keeper_takes_a_lower_rank():
         if index == 0:
             saved.rank = saved._staged_rank = ()
         return original(saved, rank, index, *args)
+
+
+# --- the history -----------------------------------------------------------------------------------------------------
+
+
+@defect("an incident does not end", 100, "crash", calls=10)
+def recoveries_are_not_recorded():
+    @wrap(Losses, "settle")
+    def settle(original, losses, thing_id, *args):
+        losses.open.pop(thing_id, None)
+        return ""
+
+
+@defect("lacks the end of node", 100, "crash", calls=10)
+def deaths_of_nodes_are_not_recorded():
+    skip(ClusterEvents, "_on_node")
 
 
 # --- measuring --------------------------------------------------------------------------------------------------------

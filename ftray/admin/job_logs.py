@@ -2,7 +2,7 @@
 
 Role: shell, stateless. A cursor names an attempt and a byte offset in its output. These are the same in every copy, so
 a reader can continue at another head, and from another node's copy, without gaps or duplicates. The sources are, in
-order: the driver's node, the nodes with copies, and the tail in the GCS.
+order: the driver's node, the nodes with copies, the heads (where a drain puts output), and the tail in the GCS.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import codecs
 import re
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -84,19 +85,32 @@ class JobLogs:
         arguments = {"name": job.log_name(attempt.incarnation), "offset": offset}
         pieces: list[_Piece] = []
         asked = False
-        for node_ids in ((attempt.node_id,), attempt.log_copies):
+
+        def is_complete() -> bool:
+            """Whether no other source can have anything earlier."""
+            return any(offset < 0 or x.offset == offset if x.data else not ended for x in pieces)
+
+        for node_ids in self._sources(attempt):
             queries = [(node.endpoint, "job_log_read", arguments) for node in self._table.live(node_ids)]
-            asked = asked or bool(queries)
             replies = [reply.json() for reply in self._connection.query(queries, NODE_TIMEOUT_S) if not reply.error]
+            if node_ids and node_ids[0] not in (attempt.node_id, *attempt.log_copies):
+                replies = [each for each in replies if each["data"]]  # A head does not know where the output ends.
+            else:
+                asked = asked or bool(queries)
             pieces += [_Piece(each["offset"], base64.b64decode(each["data"]), each["size_bytes"]) for each in replies]
-            if any(piece.data or not ended for piece in pieces):
+            if is_complete():
                 break
         if follow and asked and not pieces:
             return None
-        if ended and not any(piece.data for piece in pieces):
+        if ended and not is_complete():
             pieces += self._tail(job, attempt, offset)
         found = [piece for piece in pieces if piece.data]
         return min(found, key=lambda piece: (piece.offset, -len(piece.data)), default=_Piece(offset, b"", 0))
+
+    def _sources(self, attempt: Attempt) -> Iterator[Sequence[bytes]]:
+        yield (attempt.node_id,)
+        yield attempt.log_copies
+        yield [head for head in self._table.heads() if head not in (attempt.node_id, *attempt.log_copies)]
 
     def _tail(self, job: Job, attempt: Attempt, offset: int) -> list[_Piece]:
         value = self._connection.kv_get(TAILS, job.submission.supervisor)

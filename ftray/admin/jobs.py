@@ -15,12 +15,13 @@ import msgspec
 from ftray.admin import job_records as records
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.history import job_outcomes, with_costs
+from ftray.admin.job_outcomes import driver_row
 from ftray.admin.job_records import RECORDS, TAILS, Job, Outcome, Submission, key_of
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KillActor
 from ftray.gcs.state.submissions import NAMESPACE
-from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, JobState, NodeRecord, NodeState, Table
-from ftray.ids import host_of
+from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, NodeRecord, NodeState, Table
+from ftray.ids import HEAD_RESOURCE
 from ftray.wire.text import is_text, visible
 
 FINISHED_MAX = 1_000
@@ -50,8 +51,12 @@ class JobTable:
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    def submissions(self) -> list[dict[str, Any]]:
-        """Ray's `JobDetails` of each submission, oldest first."""
+    def submissions(self, without_leader: bool = False) -> list[dict[str, Any]]:
+        """Ray's `JobDetails` of each submission, oldest first. `without_leader`: as any head last knew them."""
+        if without_leader:
+            actors = self._connection.read_all(Table.ACTORS, cached=True)
+            jobs = records.jobs_in(self._connection.kv_scan(RECORDS, cached=True))[0]
+            return [_as_last_known(job, actors.get(job.submission.supervisor)) for job in jobs]
         return [records.details_of(*self._settled(job)) for job in self._scan()]
 
     def details(self) -> list[dict[str, Any]]:
@@ -101,7 +106,7 @@ class JobTable:
         if not jobs:
             return []
         nodes, outcomes = self._connection.read_all(Table.NODES), job_outcomes(self._connection)
-        return [_driver_details(job, nodes.get(job.node_id), outcomes.get(job.job_id.hex(), {})) for job in jobs]
+        return [driver_row(job, nodes.get(job.node_id), outcomes.get(job.job_id.hex(), {})) for job in jobs]
 
     def _settled(self, job: Job) -> tuple[Job, ActorRecord | None]:
         """Records an outcome that the supervisor cannot record. Also returns an unfinished job's supervisor."""
@@ -165,6 +170,7 @@ class JobTable:
     def _delete(self, jobs: Sequence[Job]) -> None:
         connection = self._connection
         logs: dict[bytes, list[str]] = {}
+        heads = self.heads() if jobs else []
         for job in jobs:
             if self._again(job) is None:
                 continue
@@ -174,11 +180,16 @@ class JobTable:
             connection.kv_delete(TAILS, job.submission.supervisor)
             connection.kv_delete(RECORDS, records.prefix_of(job.submission.submission_id), prefix=True)
             for attempt in job.attempts:
-                for node_id in (attempt.node_id, *attempt.log_copies):
+                for node_id in dict.fromkeys((attempt.node_id, *attempt.log_copies, *heads)):
                     logs.setdefault(node_id, []).append(job.log_name(attempt.incarnation))
         # A node that misses this deletes the files when it reaches its own limit.
         queries = [(node.endpoint, "job_log_delete", {"names": logs[node.node_id]}) for node in self.live([*logs])]
         connection.query(queries, DELETE_LOGS_TIMEOUT_S)
+
+    def heads(self) -> list[bytes]:
+        """The nodes to which draining nodes hand over their copies of jobs' output."""
+        nodes: dict[bytes, NodeRecord] = self._connection.read_all(Table.NODES, cached=True)
+        return [key for key, node in nodes.items() if node.state is NodeState.ALIVE and HEAD_RESOURCE in node.resources]
 
     def live(self, node_ids: Sequence[bytes]) -> list[NodeRecord]:
         """Those of the nodes that are alive."""
@@ -186,33 +197,14 @@ class JobTable:
         return [node for node in nodes if node is not None and node.state is NodeState.ALIVE]
 
 
+def _as_last_known(job: Job, supervisor: ActorRecord | None) -> dict[str, Any]:
+    if job.outcome is None and (supervisor is None or supervisor.state is ActorState.DEAD):
+        job.outcome = records.outcome_without(job, supervisor, now_ms())
+    return records.details_of(job, supervisor)
+
+
 def _job_key(job_id: str) -> bytes:
     try:
         return bytes.fromhex(job_id) if len(job_id) == 8 else b""
     except ValueError:
         return b""
-
-
-def _driver_details(job: JobRecord, node: NodeRecord | None, outcome: dict[str, Any]) -> dict[str, Any]:
-    """`outcome` is from the history, which may lack it."""
-    ended = records.FAILED if job.cause is not None or outcome.get("failed") else records.SUCCEEDED
-    start_s, end_s = outcome.get("start_s"), outcome.get("end_s")
-    absent = ("submission_id", "error_type", "driver_agent_http_address")
-    return {
-        **dict.fromkeys(absent),
-        "type": "DRIVER",
-        "job_id": job.job_id.hex(),
-        "driver_info": records.driver_info(job.job_id, host_of(node.endpoint) if node else "", job.driver_pid),
-        "status": records.RUNNING if job.state is JobState.RUNNING else ended,
-        "entrypoint": job.entrypoint,
-        "message": outcome.get("reason") or (job.cause and job.cause.reason),
-        "start_time": int(start_s * 1000) if start_s else None,
-        "end_time": int(end_s * 1000) if end_s else None,
-        "metadata": {},
-        "runtime_env": {},
-        "driver_node_id": job.node_id.hex(),
-        "driver_exit_code": job.cause and job.cause.exit_code,
-        "restarts": 0,
-        "max_restarts": 0,
-        "job_ids": [job.job_id.hex()],
-    }

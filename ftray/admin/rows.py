@@ -1,4 +1,4 @@
-"""Builds the rows of each kind but tasks, with Ray's field names beside ftray's own.
+"""Builds the rows of each kind but tasks and jobs, with Ray's field names beside ftray's own.
 
 Role: pure. `state` has Ray's value. Where the GCS distinguishes more states, `gcs_state` has its value.
 """
@@ -17,13 +17,10 @@ from ftray.gcs.state.tables import (
     ActorRecord,
     ActorState,
     GroupRecord,
-    JobRecord,
-    JobState,
     NodeRecord,
     WorkerFailureRecord,
 )
 from ftray.ids import host_of
-from ftray.runtime_env import redacted
 from ftray.wire.task_reports import site_of
 
 Row = dict[str, Any]
@@ -31,7 +28,6 @@ Row = dict[str, Any]
 _ACTOR_STATES = {"PENDING": "PENDING_CREATION", "PLACING": "PENDING_CREATION"}
 _GROUP_STATES = {"PREPARING": "PENDING", "COMMITTING": "PREPARED"}
 _TASK_STATES = {"pending": "PENDING_NODE_ASSIGNMENT", "error": "FAILED"}
-_JOB_STATES = {"PENDING": "PENDING", "RUNNING": "RUNNING"}
 
 
 def actor(record: ActorRecord, nodes: NodeTable) -> Row:
@@ -104,46 +100,6 @@ def placement_group(record: GroupRecord) -> Row:
         "creator_job_id": row["job_id"],
         "is_detached": record.detached,
     }
-
-
-def jobs(
-    records: Iterable[JobRecord], nodes: Mapping[bytes, NodeRecord], outcomes: Mapping[str, Row],
-    submissions: Sequence[Row],
-) -> list[Row]:  # fmt: skip
-    """A row per driver, and per submission that has none. A submission shares the row of its latest driver."""
-    submitted = {job_id: each["submission_id"] for each in submissions for job_id in each["job_ids"]}
-    rows: dict[str, Row] = {}
-    for record in records:
-        row = gcs.job_row(record)
-        job_id = row["job_id"]
-        outcome = outcomes.get(job_id, {})
-        error, start_s, end_s = outcome.get("error"), outcome.get("start_s"), outcome.get("end_s")
-        failed = outcome.get("failed") or record.cause is not None
-        row["reason"] = row["reason"] or (outcome.get("reason", "") if failed else "")
-        host = host_of(nodes[record.node_id].endpoint) if record.node_id in nodes else ""
-        rows[job_id] = row | {
-            "type": "DRIVER",
-            "submission_id": submitted.get(job_id),
-            "status": "RUNNING" if record.state is JobState.RUNNING else "FAILED" if failed else "SUCCEEDED",
-            "message": row["reason"] or None,
-            "error_type": error["type"] if error else None,
-            "error": error,
-            "start_time": start_s and int(start_s * 1e3),
-            "end_time": end_s and int(end_s * 1e3),
-            "driver_info": {"id": job_id, "node_ip_address": host, "pid": str(record.driver_pid)},
-            "driver_node_id": row["node_id"],
-            "driver_exit_code": record.cause.exit_code if record.cause is not None else None,
-            "metadata": {},
-            "runtime_env": {},
-        }
-    for each in submissions:
-        state = _JOB_STATES.get(each["status"], "FINISHED")
-        reason = each["message"] or "" if each["status"] == "FAILED" else ""
-        blank = {"state": state, "namespace": "", "pid": 0, "worker_id": "", "reason": reason, "error": None}
-        key = each["job_id"] if each["job_id"] in rows else f"submission {each['submission_id']}"
-        rows[key] = rows.get(key, blank | {"node_id": each["driver_node_id"] or ""}) | each
-        rows[key]["runtime_env"] = redacted(each["runtime_env"] or {})
-    return list(rows.values())
 
 
 def workers(statuses: Iterable[tuple[NodeRecord, Row]], failures: Iterable[WorkerFailureRecord]) -> list[Row]:

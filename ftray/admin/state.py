@@ -20,6 +20,7 @@ from ftray.admin import memory_report, rows, task_rows
 from ftray.admin.autoscaling import read_status
 from ftray.admin.connection import TIMEOUT_S, ClusterConnection
 from ftray.admin.history import failed_tasks, job_outcomes, read_history, with_costs
+from ftray.admin.job_outcomes import job_rows
 from ftray.admin.jobs import JobTable
 from ftray.admin.kinds import kind_of
 from ftray.admin.nodes import ClusterView, Nodes
@@ -171,8 +172,8 @@ class ClusterState:
     def _jobs(self) -> tuple[ClusterView, Rows]:
         view = self._nodes.view(Table.JOBS)
         records = view.records(Table.JOBS)
-        submitted = [] if view.note else JobTable(self._connection).submissions()  # they need a leader
-        found = rows.jobs(records, view.tables[Table.NODES], job_outcomes(self._connection), submitted)
+        submitted = JobTable(self._connection).submissions(without_leader=bool(view.note))
+        found = job_rows(records, view.tables[Table.NODES], job_outcomes(self._connection), submitted)
         found = with_costs(self._connection, found)
         return view, sorted(found, key=lambda row: (row["state"] == "FINISHED", -(row["start_time"] or 0)))
 

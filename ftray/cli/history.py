@@ -79,15 +79,6 @@ def _show_rest(count: int, noun: str) -> None:
         click.echo(f"Older {noun} not shown: {count}. Raise --limit to see them.")
 
 
-def _with_status(job: dict[str, Any], listed: dict[str, Any] | None) -> dict[str, Any]:
-    """The status is that of `ftray list jobs`. Only for a job that it has forgotten do the events decide."""
-    if listed is None:
-        return job | {"status": "FAILED" if job["failed"] else "SUCCEEDED" if job["end_s"] else "RUNNING"}
-    failed = listed["status"] == "FAILED"
-    reason = job["reason"] or (listed["message"] or "").partition(" Its last output:")[0]
-    return job | {"status": listed["status"], "failed": failed, "reason": reason if failed else ""}
-
-
 @click.command("history")
 @click.option("--events", "as_events", is_flag=True, help="List the single events instead.")
 @click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True,
@@ -111,6 +102,7 @@ def command(connect: Connect, as_events: bool, limit: int) -> dict[str, Any]:
       3  no cluster was found
     """
     from ftray.admin.history import incidents, read_history, with_costs
+    from ftray.admin.job_outcomes import with_status
     from ftray.admin.state import ClusterState
     from ftray.history.incidents import outcomes_of_jobs
     from ftray.wire.filters import LIMIT_MAX
@@ -121,6 +113,6 @@ def command(connect: Connect, as_events: bool, limit: int) -> dict[str, Any]:
             return {"events": events[-limit:], "total": len(events)}
         jobs = [{"job_id": job_id, **each} for job_id, each in reversed(outcomes_of_jobs(events).items())]
         listed = {row["job_id"]: row for row in ClusterState(connection).list("jobs", (), LIMIT_MAX)["rows"]}
-        shown = [_with_status(job, listed.get(job["job_id"])) for job in with_costs(connection, jobs[:limit])]
+        shown = [with_status(job, listed.get(job["job_id"])) for job in with_costs(connection, jobs[:limit])]
     found = incidents(events)
     return {"incidents": found[:limit], "total": len(found), "jobs": shown, "total_jobs": len(jobs)}

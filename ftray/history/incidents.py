@@ -37,7 +37,7 @@ from ftray.wire.placement import SCALE_DOWN
 Row = dict[str, Any]
 
 _UNDECIDED = frozenset(("node_suspect", "node_draining", "leader_changed"))
-_PROCESS_ENDS = frozenset(("worker_crashed", "worker_out_of_memory", "task_timed_out", "actor_died", "driver_died"))
+PROCESS_ENDS = frozenset(("worker_crashed", "worker_out_of_memory", "task_timed_out", "actor_died", "driver_died"))
 _AFTERMATH = frozenset(("node_fenced", "node_rejoined"))
 _DRAINS = frozenset(("node_draining", "node_drained"))
 _MOVES = _DRAINS | {"actors_interrupted", "actors_restarted", "actors_released"}
@@ -116,8 +116,8 @@ def incidents(events: Iterable[Row]) -> list[Row]:
     ends: dict[str, float] = {}
     for event in sorted(events, key=lambda each: each["time_s"]):
         kind = event["kind"]
-        if kind in ENDS_OF_NODES or kind in _PROCESS_ENDS or kind in ("job_finished", "job_failed"):
-            ended = "node_id" if kind in ENDS_OF_NODES else "worker_id" if kind in _PROCESS_ENDS else "job_id"
+        if kind in ENDS_OF_NODES or kind in PROCESS_ENDS or kind in ("job_finished", "job_failed"):
+            ended = "node_id" if kind in ENDS_OF_NODES else "worker_id" if kind in PROCESS_ENDS else "job_id"
             ends[event[ended]] = event["time_s"]
         if event["fault"]:
             _assign(faults.setdefault(event["fault"], []), event)

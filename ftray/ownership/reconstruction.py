@@ -353,6 +353,15 @@ class Reconstruction:
             self._mark_lost(object_id, why)
             self._recover(object_id)
 
+    def on_read(self, object_ids: Iterable[bytes]) -> bool:
+        """The owner has read these objects. Those of a dead node came from a local copy, which could be evicted: a
+        search makes it the primary. Returns whether there are any."""
+        lost = [(x, missing) for x in object_ids if (missing := self.stranded.get(x)) is not None]
+        lost = [(x, missing) for x, missing in lost if missing.location.node_id not in self.suspects]
+        for object_id, missing in lost:
+            self.on_unreadable(object_id, missing.location.node_id, missing.why)
+        return bool(lost)
+
     def on_result_lost(self, object_id: bytes, why: str) -> None:
         """Nothing is making this pending object, because its task was running for a crashed owner."""
         if (error := self._reconstruct(object_id, b"", why)) is not None:

@@ -108,6 +108,20 @@ def test_a_dead_node_is_one_incident_with_its_tasks_objects_and_actor(cluster, t
     assert len(settled(cluster)) == 1
 
 
+@simulated()
+def test_an_object_that_its_owner_reads_from_a_local_copy_is_recovered(cluster):
+    doomed = cluster.add_node(0, PLACES)
+    ref = large.remote()
+    ftray.get(ref)
+    cluster.kill_node(doomed)
+    assert [each["state"] for each in settled(cluster)] == ["recovering"]
+    assert len(ftray.get(ref)) == LARGE
+    (incident,) = settled(cluster)
+    assert (incident["state"], outcomes(incident)) == ("recovered", {"objects_found": 1})
+    (row,) = cluster.world.cluster.home.node.raylet.store.table.rows()
+    assert row.primary, "the copy could be evicted"
+
+
 def kill_leader(cluster):
     leader = cluster.world.cluster.leader()
     cluster.world.inject(Fault("kill_head", duration_ms=3_000.0))

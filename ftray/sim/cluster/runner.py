@@ -4,7 +4,7 @@ Role: shell. Each run happens in a forked process (`isolation.py`).
 
 A run fails with one of these kinds:
 - *safety*: a wrong value, an error that the faults do not justify, too many runs, or a reachable object was freed
-- *liveness*: the driver hangs, or something is never released
+- *liveness*: the driver hangs, something is never released, or the history never comes to tell what has happened
 - *crash*: the runtime logged an internal error, or a process ended on its own
 """
 
@@ -29,7 +29,7 @@ from ftray.chaos.programs import Probe, Run, Shape, Violation, judge, judge_prog
 from ftray.chaos.programs.records import ProgressEvent
 from ftray.chaos.programs.steps import Call
 from ftray.config import Config
-from ftray.sim.cluster import attempts, invariants
+from ftray.sim.cluster import attempts, history_check, invariants
 from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated
 from ftray.sim.cluster.nodes import TOKEN, Host, SimCluster
@@ -88,6 +88,7 @@ class World:
         self.report = Report()
         self.sim = sim = Simulation(seed)
         self.where: Callable[[], str] = str
+        self.checks_history = False
         self._checkpoint_dir = CHECKPOINT_DIR if shape.checkpoints else ""
         self._began_s = time.process_time()
         self._progress_ms = 0.0
@@ -152,6 +153,8 @@ class World:
             may_leave.set()
         if self.report.ok:
             self._await_release()
+        if self.report.ok and self.checks_history:
+            self._await_true_history()
         if has_ended() and self.report.kind != CRASH:
             after_driver()
         for message in self.injector.false_deaths():
@@ -192,6 +195,10 @@ class World:
             return next(invariants.leaks(self.cluster), None) is None
 
         self._run_until(is_clean, lambda: "never released: " + "\n".join(invariants.leaks(self.cluster)))
+
+    def _await_true_history(self) -> None:
+        untruths = partial(history_check.untruths, self.cluster, self.injector.driver_lost)
+        self._run_until(lambda: next(untruths(), None) is None, lambda: "\n".join(untruths()))
 
     def _run_until(self, done: Callable[[], bool], stuck: Callable[[], str], signature: str = "") -> None:
         sim, injector = self.sim, self.injector
@@ -342,7 +349,7 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
 
     probe = Probe(on_pause)
     probe.on_run, probe.on_progress = on_run, on_progress
-    world.where = probe.where
+    world.where, world.checks_history = probe.where, True
     if world.run(partial(run_program, program, probe), judge_first).ok and program.shape.checkpoints:
         world.sim.note("a new driver resumes the program")
         world.sim.run(world.sim.now_ms + SETTLE_MS)

@@ -100,6 +100,8 @@ class StoreClient:
         self.idle_pins = IdlePins()
         self.upcoming: Callable[[], Iterable[bytes]] = tuple
         """In a worker: the arguments of queued tasks that are in this node's store."""
+        self.on_read: Callable[[list[bytes]], None] | None = None
+        """Set while owned objects are lost. It gets the objects of each successful read, not under the lock."""
         self._loan: LentSpace | None = None
         self._loan_in_use = False
         self._streak = 0
@@ -381,6 +383,8 @@ class StoreClient:
                 with runtime.lock:
                     self._raylet.send(m.ReleaseObjects(tuple(files)))
                     runtime.reactor.flush_dirty()
+        if (on_read := self.on_read) is not None:
+            on_read(object_ids)
         return [
             self.open_view(object_id, pin) if pin is not None else copies[object_id]
             for object_id, pin in zip(object_ids, pins, strict=True)

@@ -6,7 +6,6 @@ Role: wiring. Calls back to a component that is built later go through the callb
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING
 
 from ftray.ownership.dispatch import Lease, TaskDispatcher
@@ -50,7 +49,7 @@ from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import TaskSubmitter
 from ftray.worker.submission.timeouts import TaskTimeouts
 from ftray.worker.submission.unfinished_tasks import UnfinishedTasks
-from ftray.worker.submission.wait_reasons import describe
+from ftray.worker.submission.wait_reasons import WaitReasons
 from ftray.worker.submission.worker_failures import WorkerFailures
 
 if TYPE_CHECKING:
@@ -141,7 +140,7 @@ class Submission:
         resubmitter.connect(streams, tasks, submitter, failures, actors)
         objects.recovery, objects.reconstruction = recovery, logic
         costs.lacks_machines = lambda: bool(actors.unfitted or groups.unfitted) or leases.lacks_machines()
-        objects.describe = partial(describe, runtime, submitter, actors)
+        objects.describe = WaitReasons(runtime, submitter, actors).of_object
         register = raylet.router.register
         register(messages.LeaseGranted, submitter.on_lease_granted)
         register(messages.LeaseReclaim, oom.on_reclaim)

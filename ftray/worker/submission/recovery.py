@@ -118,8 +118,19 @@ class Recovery:
     def on_node_dead(self, node_id: bytes, why: str) -> int:
         count = self._logic.on_node_dead(node_id, why, self._runtime.reactor.now_ms())
         self._lost.on_node_dead(node_id)
+        if count:
+            self._store.on_read = self._on_read
         self._run_effects()
         return count
+
+    def _on_read(self, object_ids: list[bytes]) -> None:
+        """Not under the lock."""
+        with self._runtime.lock:
+            if not self._logic.stranded:
+                self._store.on_read = None
+            elif not self._runtime.closed and self._logic.on_read(object_ids):
+                self._run_effects()
+                self._runtime.flush()
 
     def on_suspects(self, suspects: frozenset[bytes]) -> bool:
         stranded = self._logic.on_suspects(suspects)

@@ -13,9 +13,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from ftray import system
-from ftray.ids import short_object
-from ftray.ownership.objects import PENDING
-from ftray.ownership.task_states import PAUSED, QUEUED, RACING, SENT, WAITING
+from ftray.ownership.task_states import PAUSED, RACING, SENT, WAITING
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.task_reports import (
     ACTOR_TASK,
@@ -40,6 +38,7 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.task_log import TaskLog, lease_site, waiting_site
 from ftray.worker.submission.task_submitter import TaskSubmitter
+from ftray.worker.submission.wait_reasons import WaitReasons
 
 SERIAL_SENT_MAX, CONCURRENT_SENT_MAX = 8, 1_000
 """How many of the oldest unanswered tasks of one worker may be running."""
@@ -79,7 +78,7 @@ class UnfinishedTasks:
     def __init__(self, runtime: Runtime, submitter: TaskSubmitter, actors: ActorSubmitter, log: TaskLog) -> None:
         self._runtime = runtime
         self._submitter = submitter
-        self._actors = actors
+        self._reasons = WaitReasons(runtime, submitter, actors)
         self._log = log
 
     def groups(self) -> Iterator[Group]:
@@ -87,9 +86,9 @@ class UnfinishedTasks:
         submitter = self._submitter
         for lease in submitter.dispatcher.leases.values():
             if tasks := list(lease.inflight.values()):
-                site, worker = lease_site(lease, tasks[0]), submitter.describe_worker(lease)
-                yield Group(tasks[:1], RUNNING, site, f"running on {worker}", True)
-                yield from _sent(tasks[1:], SERIAL_SENT_MAX, site, f"queued at {worker}")
+                site = lease_site(lease, tasks[0])
+                yield Group(tasks[:1], RUNNING, site, self._reasons.on_lease(lease, is_first=True), True)
+                yield from _sent(tasks[1:], SERIAL_SENT_MAX, site, self._reasons.on_lease(lease, is_first=False))
         kinds: dict[object, list[TaskRecord]] = {}
         for kind, run in groupby(submitter.table.by_id.values(), _kind):
             kinds.setdefault(kind, []).extend(run)
@@ -100,26 +99,15 @@ class UnfinishedTasks:
         """For tasks of one kind. Those on leases have been listed."""
         first, calls = tasks[0], tasks[0].actor
         state, site = first.state, waiting_site(first)
+        reason_of = self._reasons.of_task
         if state is WAITING:
-            yield Group(tasks, PENDING_ARGS_AVAIL, site, self._missing_arguments)
-        elif state is QUEUED and calls is None:
-            yield Group(tasks, PENDING_NODE_ASSIGNMENT, site, self._submitter.describe_queue(first.cls))
-        elif state is QUEUED:
-            reason = f"waits for the actor ({self._actors.describe_state(calls)})"
-            yield Group(tasks, PENDING_NODE_ASSIGNMENT, site, reason)
+            yield Group(tasks, PENDING_ARGS_AVAIL, site, reason_of)
         elif state is SENT and calls is not None:
             sent_max = CONCURRENT_SENT_MAX if calls.out_of_order or calls.lanes else SERIAL_SENT_MAX
-            yield from _sent(list(calls.inflight.values()), sent_max, site, "running or queued in the actor")
+            yield from _sent(list(calls.inflight.values()), sent_max, site, reason_of(first))
         elif state not in (SENT, RACING):
             sent_before = state is PAUSED and calls is not None
-            yield Group(tasks, SUBMITTED_TO_WORKER if sent_before else PENDING_NODE_ASSIGNMENT, site, first.reason)
-
-    def _missing_arguments(self, task: TaskRecord) -> str:
-        entries = self._runtime.entries
-        missing = [x for _, x in task.deps if (entry := entries.get(x)) is not None and entry.state is PENDING]
-        more = f" and {len(missing) - 3} more" if len(missing) > 3 else ""
-        plural = "" if len(missing) == 1 else "s"
-        return f"waits for {len(missing)} argument{plural}: {', '.join(map(short_object, missing[:3]))}{more}"
+            yield Group(tasks, SUBMITTED_TO_WORKER if sent_before else PENDING_NODE_ASSIGNMENT, site, reason_of(first))
 
     def answer(self, query: TaskQuery, started_ms: dict[str, int]) -> ProcessTasks:
         """Reports the ended tasks first, so that the raylet has all others when it gets this answer."""

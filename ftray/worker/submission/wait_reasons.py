@@ -1,46 +1,57 @@
-"""Describes what a pending object waits for: for `GetTimeoutError`, the slow `get` warning, and the CLI.
+"""Says why a task has not ended: for its row in the state API, `GetTimeoutError`, the slow `get` warning, and the CLI.
 
 Role: shell, under the runtime's lock.
 """
 
 from __future__ import annotations
 
+from ftray.ids import short_object
+from ftray.ownership.dispatch import Lease
+from ftray.ownership.objects import PENDING
 from ftray.ownership.task_states import QUEUED, RACING, SENT, WAITING
 from ftray.ownership.tasks import TaskRecord
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
-
-def describe(runtime: Runtime, submitter: TaskSubmitter, actors: ActorSubmitter, object_id: bytes) -> str:
-    """Why the object is not ready, as far as this process knows."""
-    if (task := submitter.table.by_id.get(object_id[:16])) is not None:
-        return _describe_task(task, submitter) if task.actor is None else _describe_call(task, actors)
-    entry = runtime.entries.get(object_id)
-    if entry is not None and entry.owner is not None:
-        return f"an object of process {entry.owner.hex()[:12]}"
-    return "unknown"
+ARGUMENTS_SHOWN = 3
 
 
-def _describe_task(task: TaskRecord, submitter: TaskSubmitter) -> str:
-    name = task.function.name
-    if task.state in (SENT, RACING) and (lease := submitter.dispatcher.lease_of(task)) is not None:
-        first = next(iter(lease.inflight)) == task.task_id
-        return f"{name}, {'running on' if first else 'queued at'} {submitter.describe_worker(lease)}"
-    if task.state is QUEUED:
-        return f"{name}, {submitter.describe_queue(task.cls)}"
-    return _describe_wait(task)
+class WaitReasons:
+    def __init__(self, runtime: Runtime, submitter: TaskSubmitter, actors: ActorSubmitter) -> None:
+        self._runtime, self._submitter, self._actors = runtime, submitter, actors
 
+    def of_object(self, object_id: bytes) -> str:
+        """Why the object is not ready, as far as this process knows."""
+        if (task := self._submitter.table.by_id.get(object_id[:16])) is not None:
+            is_call = task.actor is not None and task.state in (SENT, QUEUED)
+            name, reason = f"{task.actor.name}.{task.method}" if is_call else task.function.name, self.of_task(task)
+            return f"{name}, {reason}" if reason.startswith(("running", "queued")) else f"{name}, which {reason}"
+        entry = self._runtime.entries.get(object_id)
+        if entry is not None and entry.owner is not None:
+            return f"an object of process {entry.owner.hex()[:12]}"
+        return "unknown"
 
-def _describe_call(task: TaskRecord, actors: ActorSubmitter) -> str:
-    name = f"{task.actor.name}.{task.method}"
-    if task.state is SENT:
-        return f"{name}, running or queued in the actor"
-    if task.state is QUEUED:
-        return f"{name}, which waits for the actor ({actors.describe_state(task.actor)})"
-    return _describe_wait(task)
+    def of_task(self, task: TaskRecord) -> str:
+        state, calls = task.state, task.actor
+        if state is WAITING:
+            return self._missing_arguments(task)
+        if state is QUEUED and calls is None:
+            return self._submitter.describe_queue(task.cls)
+        if state is QUEUED:
+            return f"waits for the actor ({self._actors.describe_state(calls)})"
+        if state is SENT and calls is not None:
+            return "running or queued in the actor"
+        if state in (SENT, RACING) and (lease := self._submitter.dispatcher.lease_of(task)) is not None:
+            return self.on_lease(lease, is_first=next(iter(lease.inflight)) == task.task_id)
+        return task.reason
 
+    def on_lease(self, lease: Lease, is_first: bool) -> str:
+        return f"{'running on' if is_first else 'queued at'} {self._submitter.describe_worker(lease)}"
 
-def _describe_wait(task: TaskRecord) -> str:
-    what = f"waits for {task.deps_left} arguments" if task.state is WAITING else task.reason
-    return f"{task.function.name}, which {what}"
+    def _missing_arguments(self, task: TaskRecord) -> str:
+        entries = self._runtime.entries
+        missing = [x for _, x in task.deps if (entry := entries.get(x)) is not None and entry.state is PENDING]
+        names = ", ".join(map(short_object, missing[:ARGUMENTS_SHOWN]))
+        more = f" and {len(missing) - ARGUMENTS_SHOWN} more" if len(missing) > ARGUMENTS_SHOWN else ""
+        return f"waits for {len(missing)} argument{'' if len(missing) == 1 else 's'}: {names}{more}"
