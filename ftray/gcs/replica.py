@@ -133,13 +133,16 @@ class SingleReplica:
         compact_bytes: int = COMPACT_BYTES,
         now_ms: Callable[[], float] | None = None,
         files: Files = OS_FILES,
+        before_entries: Callable[[SingleReplica], None] = lambda replica: None,
     ) -> None:
         """Opens the replica in `directory` and recovers every acknowledged write.
 
         `fsync=False` is for sessions whose state need not outlive the machine. `leader_hint` returns `endpoint`. With
-        the clock `now_ms`, slow syncs run in the background; without it, `flush` waits for them. Raises the errors of
-        `Journal.open` and `Journal.replay` if the directory is another cluster's, in use, from a newer version, or
-        damaged.
+        the clock `now_ms`, slow syncs run in the background; without it, `flush` waits for them. `before_entries` is
+        called when the state is that of the journal's snapshot: who subscribes then gets the later changes again.
+
+        Raises the errors of `Journal.open` and `Journal.replay` if the directory is another cluster's, in use, from a
+        newer version, or damaged.
         """
         self.endpoint = endpoint
         self.value_bytes_max = value_bytes_max
@@ -159,7 +162,7 @@ class SingleReplica:
             Path(directory) / JOURNAL_NAME, cluster_id, fsync=fsync, files=files, now_ms=now_ms
         )
         try:
-            snapshot_bytes = self._replay(self._journal)
+            snapshot_bytes = self._replay(self._journal, before_entries)
         except BaseException:
             self._journal.close()
             raise
@@ -387,15 +390,18 @@ class SingleReplica:
             )
         return self._journal
 
-    def _replay(self, journal: Journal) -> int:
+    def _replay(self, journal: Journal, before_entries: Callable[[SingleReplica], None]) -> int:
         """Builds the state from the journal. Returns the size of the snapshot in it."""
-        snapshot_bytes = 0
+        snapshot_bytes, has_entries = 0, False
         for record in journal.replay():
             try:
                 if record.kind == SNAPSHOT:
                     self.state = GcsState.restore(record.payload, journal.cluster_id)
                     self._index, snapshot_bytes = record.index, len(record.payload)
                 elif record.kind == ENTRY:
+                    if not has_entries:
+                        has_entries = True
+                        before_entries(self)
                     self._apply_entry(record)
             except (errors.SnapshotVersionError, errors.CommandVersionError, errors.UnknownCommandError) as error:
                 raise errors.JournalVersionError(
@@ -404,7 +410,9 @@ class SingleReplica:
             except (errors.SnapshotError, errors.CommandError, msgspec.DecodeError) as error:
                 # The checksum matched, so the record was written wrongly. Later records depend on it.
                 raise errors.JournalCorruptError(str(journal.path), 0, f"entry {record.index}: {error}") from error
-        self.state.take_changes()
+        if not has_entries:
+            before_entries(self)
+        self._publish()
         return snapshot_bytes
 
     def _apply_entry(self, record: Record) -> None:

@@ -131,17 +131,21 @@ class GcsHost:
                 "and --port, and --heads if there is a list), or with another directory"
             )
         reactor = self._reactor
-        replica = SingleReplica(
-            directory, reactor.cluster_id, fsync=self.fsync, endpoint=endpoint,
-            value_bytes_max=reactor.config.value_bytes_max, now_ms=reactor.now_ms, files=self._files,
+
+        def serve(replica: SingleReplica) -> None:
+            """Before the replay, so that the history gets the events that the last process had no time to store."""
+            server = GcsServer(reactor, replica, reactor.config)
+
+            def close() -> None:
+                server.close()
+                replica.close()
+
+            self._serve(server, close)
+
+        SingleReplica(
+            directory, reactor.cluster_id, fsync=self.fsync, endpoint=endpoint, now_ms=reactor.now_ms,
+            value_bytes_max=reactor.config.value_bytes_max, files=self._files, before_entries=serve,
         )  # fmt: skip
-        server = GcsServer(reactor, replica, reactor.config)
-
-        def close() -> None:
-            server.close()
-            replica.close()
-
-        self._serve(server, close)
 
     def _host_with_others(self, directory: str) -> RaftHost:
         from ftray.gcs.raft_host import RaftHost

@@ -122,6 +122,22 @@ def test_an_object_that_its_owner_reads_from_a_local_copy_is_recovered(cluster):
     assert row.primary, "the copy could be evicted"
 
 
+@simulated(driver_on_head=False)
+def test_an_only_head_that_dies_right_after_a_node_records_that_death_when_it_is_back(cluster):
+    head, doomed = cluster.world.cluster.heads[0], cluster.add_node()
+    first = cluster.add_node()
+    cluster.kill_node(first)
+    settled(cluster)
+    cluster.kill_node(doomed)
+    nodes = head.node.hosting.replica.state.store.nodes
+    while nodes[doomed.node.info.node_id].state.name != "DEAD":
+        time.sleep(0.001)
+    kill_leader(cluster)
+    time.sleep(5)
+    deaths = [x["node_id"] for each in settled(cluster) for x in each["events"] if x["kind"] == "node_dead"]
+    assert (deaths.count(id_of(first)), deaths.count(id_of(doomed))) == (1, 1)
+
+
 def kill_leader(cluster):
     leader = cluster.world.cluster.leader()
     cluster.world.inject(Fault("kill_head", duration_ms=3_000.0))
