@@ -24,7 +24,7 @@ from ftray.raylet.admin.metrics import NodeMetrics
 from ftray.raylet.admin.object_copies import on_object_copies
 from ftray.raylet.admin.process_queries import ProcessQueries
 from ftray.raylet.admin.queries import StateQueries, on_stop
-from ftray.raylet.admin.query_relay import on_relay
+from ftray.raylet.admin.query_relay import QueryRelay
 from ftray.raylet.admin.reclaim import Reclaimer
 from ftray.raylet.admin.store_sizes import StoreSizes
 from ftray.raylet.admin.task_queries import TaskQueries
@@ -268,6 +268,7 @@ class Raylet:
         local.register(m.ReturnLeases, self.demand.on_return)
         local.register(m.WorkerBlocked, lambda client, message: leases.set_blocked(client, message))
         local.register(m.WorkerUnblocked, lambda client, message: leases.set_blocked(client, message))
+        local.register(m.ReportUsage, self.process_queries.on_usage_report)
         local.register(m.WorkerOwnsState, leases.on_worker_owns)
         local.register(m.WorkerOwnerOnly, leases.on_worker_keeps)
         local.register(m.WorkerIdle, leases.on_worker_free)
@@ -348,7 +349,8 @@ class Raylet:
         )  # fmt: skip
         reclaimer = Reclaimer(reactor, clients, self.processes, leases, actors, queries)
         state = StateQueries(gcs, clients, self.loads, leases, actors, demand, queries, reclaimer, local, self.far)
-        processes = ProcessQueries(
+        relay = self.query_relay = QueryRelay(reactor, self.info, self.peers)
+        processes = self.process_queries = ProcessQueries(
             reactor, services, node_id, clients, store, actors, supervisor, self.memory, queries, self.timeline
         )
         logs = LogQueries(services, self.logs.directory)
@@ -379,8 +381,10 @@ class Raylet:
                 "peers": state.on_peers,
                 "actor_states": lambda query: query.reply({"actor_states": self.state_replica.rows()}),
                 "start_times": lambda query: query.reply(local.start_times()),
-                "relay": lambda query: on_relay(reactor, self.info.address, self.peers, query),
+                "relay": relay.on_query,
                 "stack": processes.on_stack,
+                "profile": processes.on_profile,
+                "process_usage": processes.on_usage,
                 "timeline": processes.on_timeline,
                 "stop": partial(on_stop, control.stop),
                 **JobLogQueries(reactor, services, self.info.session_dir).handlers(),
@@ -458,6 +462,9 @@ class Raylet:
         leases.on_lease_lost.subscribe(self.memory.heap.end)
         leases.on_lease_lost.subscribe(demand.on_lease_lost)
         self.dispatcher.on_dispatched.subscribe(demand.on_dispatched, self.loads.on_load_changed)
+        self.memory.on_measured.subscribe(self.process_queries.on_measured)
+        self.query_server.on_disconnected.subscribe(self.process_queries.on_disconnected)
+        self.query_server.on_disconnected.subscribe(self.query_relay.on_disconnected)
         self.memory.on_acknowledged.subscribe(self.eviction.interrupt_marked)
         succession.on_ready.subscribe(self.liveness.on_successor_ready, self.eviction.on_successor_ready)
         succession.on_abandoned.subscribe(self.liveness.on_death)
@@ -555,6 +562,7 @@ class Raylet:
         worker_id, activity = client.worker_id, self.supervisor.activity(client)
         self.timeline.on_client_gone(client, activity)
         self.worker_queries.on_client_gone(client)
+        self.process_queries.on_client_gone(client, activity)
         has_successor = self.succession.on_client_gone(client)
         start = self.succession.owners.start_of(worker_id)
         has_died = not has_successor or (start is not None and start.crashed)  # and so have the actors that it owned

@@ -32,7 +32,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
-from ftray.store.private_maps import MADV_POPULATE_WRITE, PrivateMap, map_privately
+from ftray.store.private_maps import MADV_POPULATE_WRITE, PrivateMap, map_privately, totals
 
 # These are missing in a Python that was built with an old C library, whatever the system has.
 MFD_CLOEXEC, MFD_ALLOW_SEALING, MFD_NOEXEC_SEAL = 1, 2, 8
@@ -138,6 +138,7 @@ class _ReadMap(mmap.mmap):
         except AttributeError:
             return  # the constructor failed
         self.live.pop(id(self), None)
+        totals.unmapped_bytes += 0 if self.closed else len(self)
         on_release()
 
 

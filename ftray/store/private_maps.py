@@ -27,6 +27,14 @@ log = logging.getLogger("ftray.store")
 _maps: dict[int, weakref.ref[PrivateMap]] = {}
 
 
+class _Totals:
+    unmapped_bytes = 0
+    """The size of all ended maps of stored objects, which the process's peak of resident memory may include."""
+
+
+totals = _Totals()
+
+
 @cache
 def _libc() -> Any:
     import ctypes
@@ -69,6 +77,7 @@ class PrivateMap:
     def __del__(self, is_finalizing: Any = sys.is_finalizing) -> None:
         if not is_finalizing():
             del _maps[self._base]
+            totals.unmapped_bytes += self._size
             _libc().munmap(self._base, self._size)
 
 

@@ -185,6 +185,30 @@ class ReportTimeline(Message, tag=162):
     """From an exiting worker. Payload: a JSON list of its task events."""
 
 
+class TaskUsage(msgspec.Struct, array_like=True, gc=False):
+    """What a worker has charged to a function at one reading. Times are those of the machine's monotonic clock."""
+
+    name: str
+    task_id: bytes
+    """Empty if the reading covers more than one task."""
+    cpu_s: float
+    growth_bytes: int = 0
+    start_s: float = 0.0
+    end_s: float = 0.0
+    base_bytes: int = 0
+    """The worker's size before the task; 0 if it had subprocesses then."""
+
+
+class ReportUsage(Message, tag=190):
+    """A worker's readings since its last report, and its totals at the latest one."""
+
+    tasks: list[TaskUsage]
+    at_s: float
+    cpu_s: float
+    private_bytes: int
+    has_children: bool
+
+
 class ClientReply(Message, tag=36):
     """The answer to `ClientQuery` or `FlushMetrics`. For a raylet's query the payload is JSON."""
 
@@ -377,6 +401,7 @@ ANY_MESSAGE = (
     | GcsCommand | GcsRead | GcsWatch | GcsResult | GcsChanges | GcsHeartbeat | StartActor | StopActor | JobEnded
     | NodeFenced | GcsHeads | GcsFollower | GcsPing | GcsLoads | RaftPacket | ToolQuery | ToolReply | GroupMessage
     | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage
+    | ReportUsage
     | RecordHistory | ReportMetrics | ReportTasks | ReportTimeline | FlushMetrics | StateReplicaMessage | OwnerMessage
     | LivenessMessage | NodeMessage | TraceEvents | CollectGarbage
 )  # fmt: skip

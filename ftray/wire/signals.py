@@ -13,6 +13,8 @@ STACK_SIGNAL = signal.SIGRTMIN + 9
 """From the raylet: the worker appends its stacks to a memory file."""
 STACK_FILE = "ftray-stack"
 """The name of that file, and its first bytes."""
+PTRACE_SCOPE = "/proc/sys/kernel/yama/ptrace_scope"
+"""With 1 in this file, only an ancestor may read a process's stack from outside, unless it names another."""
 RETRY_SIGNAL = signal.SIGRTMIN + 10
 """Runs the signal handlers that were deferred."""
 EXIT_SIGNAL = signal.SIGRTMIN + 11

@@ -62,8 +62,9 @@ def introspector(core: Core) -> Introspector:
     from ftray.worker.diagnostics.introspection import Introspector  # few processes are queried
 
     return Introspector(
-        core.runtime, core.objects, core.submitter, core.actors, core.unfinished_tasks, core.canceller, core.execution
-    )
+        core.runtime, core.objects, core.submitter, core.actors, core.unfinished_tasks, core.canceller, core.execution,
+        core.raylet,
+    )  # fmt: skip
 
 
 def add_submission(core: Core, **types: Any) -> None:

@@ -38,6 +38,7 @@ from ftray.worker.execution.state import ActorMode, WorkerState
 from ftray.worker.execution.task_events import TaskEvents
 from ftray.worker.execution.task_interrupts import TaskInterrupts
 from ftray.worker.execution.task_runner import TaskRunner
+from ftray.worker.execution.usage_meter import UsageMeter
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.keeping import Keepers, KeptReferences
 from ftray.worker.rpc.function_table import FunctionTable
@@ -142,9 +143,10 @@ class Execution:
             runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable
         )
         self._idleness = Idleness(state, events, submitter.table.by_id)
+        self._meter = UsageMeter(runtime, state, functions, raylet)
         self.executor = Executor(
             runtime, state, receiver, runner, results, replies, owned, setup, migration, shutdown, deferred,
-            startup.create_actor, self._idleness.is_lossless,
+            startup.create_actor, self._idleness.is_lossless, self._meter,
         )  # fmt: skip
 
         interrupts.install()
@@ -161,6 +163,9 @@ class Execution:
         from_peers.register(messages.RecallTasks, lambda link, message: cpu.on_recall(message))
         from_peers.register(messages.StreamRead, lambda link, message: generators.on_stream_read(message))
         from_peers.register(messages.CancelTask, lambda link, message: cancels.on_cancel(message, link.peer.worker_id))
+
+    def usage(self) -> dict[str, Any]:
+        return self._meter.answer()
 
     def running_name(self) -> str | None:
         running = self.state.running

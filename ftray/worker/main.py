@@ -26,7 +26,7 @@ from ftray.worker.actor_host.host import exit_uncleanly
 from ftray.worker.assembly import assemble, begin
 from ftray.worker.core import Core, set_core
 from ftray.worker.diagnostics import debugging
-from ftray.worker.diagnostics.stacks import install_stack_signal
+from ftray.worker.diagnostics.stacks import allow_profiling, install_stack_signal
 from ftray.worker.execution.printing import OutputCapture, TaskStream, wrap_streams
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution_wiring import Execution
@@ -124,6 +124,8 @@ def worker_main(start: WorkerStart) -> None:
     registered = core.raylet.registered.message
     if registered is None:
         system.exit_now(1)
+    if system.owns_interpreter:
+        allow_profiling(core.raylet.link)
     runtime.endpoint = registered.endpoint
     core.gcs.set_endpoints(list(registered.gcs_endpoints))
     if start.is_successor:  # It runs no user code, but owns objects that must survive a drain.

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-MODULES_MAX = {"driver": 234, "node": 295, "fork server": 181, "worker": 0}
+MODULES_MAX = {"driver": 234, "node": 295, "fork server": 182, "worker": 0}
 """Of ftray's own, beyond those that the process has inherited. Raise a limit only for what each program needs."""
 TRIO = {"attr", "attrs", "idna", "outcome", "sniffio", "sortedcontainers", "trio"}
 LIBRARIES = {

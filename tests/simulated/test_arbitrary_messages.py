@@ -30,7 +30,7 @@ from ftray.api import joining
 from ftray.chaos.programs import Shape
 from ftray.config import Config
 from ftray.gcs.state import commands
-from ftray.raylet.admin import process_queries
+from ftray.raylet.admin import profiles
 from ftray.sim.cluster.isolation import RunAbortedError, isolated
 from ftray.sim.cluster.nodes import PORT, TOKEN
 from ftray.sim.cluster.runner import World
@@ -342,7 +342,7 @@ def internal_errors(seed):
             found.append(message)
 
     # Arbitrary names and pids must not reach the real machine, nor arbitrary sizes its memory.
-    NAMES._look_up, process_queries.dump_stack = no_such_host, no_stack
+    NAMES._look_up, profiles.dump_stack = no_such_host, no_stack
     with open("/proc/self/statm") as file:
         limit = int(file.read().split()[0]) * resource.getpagesize() + (1 << 30)
     resource.setrlimit(resource.RLIMIT_AS, (limit, limit))

@@ -1,31 +1,39 @@
-"""CLI queries that involve this node's processes: memory, pending, cancel, stack, timeline.
+"""CLI queries that involve this node's processes: memory, pending, cancel, stack, timeline, usage, profile.
 
 Role: shell, under the reactor's lock. Each query gathers the replies of drivers and workers and adds the
-raylet's own data. The CLI joins and interprets them.
+raylet's own data. The CLI joins and interprets them. Few nodes are asked for usage, stacks or profiles, so those
+parts are imported on first use.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from typing import Any
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
 
-import trio
-
-from ftray.raylet.admin.stacks import dump_stack
+from ftray import system
 from ftray.raylet.admin.timeline import Timeline
-from ftray.raylet.admin.worker_queries import BUSY, Reply, WorkerQueries
+from ftray.raylet.admin.usage_ledger import UsageLedger
+from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
+from ftray.raylet.leasing.memory_usage import cpu_seconds, process_bytes
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.objects.store_service import StoreService
-from ftray.wire.reactor import Reactor
+from ftray.wire.messages import ReportUsage
+from ftray.wire.reactor import Link, Reactor
+
+if TYPE_CHECKING:
+    from ftray.raylet.admin.profiles import Profiles
+    from ftray.raylet.admin.usage_queries import UsageQueries
 
 REPLY_MS = 2_000.0
 STACK_REPLY_MS = 1_000.0
+CPU_SAMPLE_S = 0.5
+"""The least time between two samples of a leased worker's CPU time."""
 
 
 class ProcessQueries:
@@ -38,6 +46,50 @@ class ProcessQueries:
         self._reactor, self._services, self._node_id = reactor, services, node_id
         self._clients, self._store, self._timeline = clients, store, timeline
         self._actors, self._supervisor, self._memory, self._queries = actors, supervisor, memory, queries
+        self._ledger = UsageLedger()
+
+    @cached_property
+    def _usage(self) -> UsageQueries:
+        from ftray.raylet.admin.usage_queries import UsageQueries
+
+        parts = self._services, self._clients, self._actors, self._memory, self._queries
+        return UsageQueries(*parts, self._ledger, self._supervisor.activity, self._sample)
+
+    @cached_property
+    def _profiles(self) -> Profiles:
+        from ftray.raylet.admin.profiles import Profiles
+
+        return Profiles(self._services, self._clients, self._memory, self._queries)
+
+    def on_usage_report(self, client: Client, message: ReportUsage) -> None:
+        self._ledger.on_report(client.pid, client.job_id, message)
+
+    def on_measured(self, pid: int, size_bytes: int) -> None:
+        """Raises OSError."""
+        self._sample(pid, size_bytes, CPU_SAMPLE_S)
+
+    def _sample(self, pid: int, size_bytes: int, pause_s: float = 0.0) -> None:
+        """Subprocesses count for the running task, unless the worker already had some before it."""
+        worker, now_s = self._ledger.worker(pid), system.perf_counter()
+        worker.add_size(now_s, process_bytes(pid) if worker.has_children else size_bytes)
+        if now_s >= worker.sampled_s + pause_s:
+            subprocesses = () if worker.has_children else self._memory.subprocesses(pid)
+            worker.sampled_s, worker.sampled_cpu_s = now_s, sum(map(cpu_seconds, (pid, *subprocesses)))
+
+    def on_client_gone(self, client: Client, activity: str) -> None:
+        is_actor = self._actors.in_worker(client.worker_id) is not None
+        interrupted = (f"{activity}.*" if is_actor else activity) if client.lease_id and activity else ""
+        self._ledger.on_worker_gone(client.pid, client.job_id, interrupted)
+
+    def on_disconnected(self, link: Link) -> None:
+        if "_profiles" in vars(self):
+            self._profiles.on_disconnected(link)
+
+    def on_usage(self, query: Query) -> None:
+        self._usage.on_query(query)
+
+    def on_profile(self, query: Query) -> None:
+        self._profiles.on_profile(query)
 
     def on_memory(self, query: Query) -> None:
         self._gather(query, self._selected(query), "references", self._memory_usage)
@@ -53,8 +105,13 @@ class ProcessQueries:
         self._gather(query, workers, "events", self._timeline.describe)
 
     def on_stack(self, query: Query) -> None:
+        """The arguments `ids` (of workers) and `job_ids` select the processes that match either."""
+        clients = self._selected(query)
+        ids, job_ids = query.argument("ids", list[str], []), query.argument("job_ids", list[str], [])
+        if "ids" in query.arguments:
+            clients = [x for x in clients if x.worker_id.hex() in ids or x.job_id.hex() in job_ids]
         finish = partial(self._services.start, self._dump_stacks, query)
-        self._queries.ask(self._selected(query), "stack", {}, STACK_REPLY_MS, finish)
+        self._queries.ask(clients, "stack", {}, STACK_REPLY_MS, finish)
 
     def _selected(self, query: Query) -> list[Client]:
         pid = query.arguments.get("pid")
@@ -93,18 +150,9 @@ class ProcessQueries:
         return {"store": self._store.usage(), "objects": self._store.rows(), "monitor": monitor}
 
     async def _dump_stacks(self, query: Query, replies: list[Reply]) -> None:
-        """Falls back to a signal for workers that did not reply."""
-        dumps: dict[str, str] = {}
-
-        async def dump(reply: Reply) -> None:
-            dumps[reply.worker_id.hex()] = await dump_stack(reply.pid)
-
-        async with trio.open_nursery() as nursery:
-            for reply in replies:
-                if reply.error == BUSY and not reply.driver:
-                    nursery.start_soon(dump, reply)
+        dumps = await self._profiles.dumps(replies)
         with self._services.locked(), query.reading():
             answer = self._processes(replies)
             for row in answer["processes"]:
-                row["dump"] = dumps.get(row["worker_id"], "")
+                row |= {"dump": ""} | dumps.get(bytes.fromhex(row["worker_id"]), {})
             query.reply(answer)

@@ -1,6 +1,7 @@
 """Passes a CLI query on to another node, for a client that reaches only this one.
 
 Role: shell, under the reactor's lock. It dials only live members of the cluster, and does not decode the reply.
+A relayed query ends with its client's link, so that the other node stops working on it.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from functools import partial
 
 import msgspec
 
+from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.wire.handshake import ROLE_TOOL
@@ -29,8 +31,9 @@ class _Request(msgspec.Struct):
 class _Relayed:
     """Handles the link to the other node."""
 
-    def __init__(self, reactor: Reactor, query: Query, request: _Request) -> None:
+    def __init__(self, reactor: Reactor, query: Query, request: _Request, pending: dict[_Relayed, Link]) -> None:
         self._query: Query | None = query
+        self._pending = pending
         self._link = reactor.connect(request.endpoint, ROLE_TOOL, self, self._on_open)
         self._link.send(ToolQuery(1, request.what, request.arguments))
         self._timers = [
@@ -39,6 +42,7 @@ class _Relayed:
                 _bounded(request.connect_timeout_s) * 1000, partial(self._on_timeout, request.connect_timeout_s)
             ),
         ]
+        pending[self] = query.link
 
     def _on_open(self, link: Link) -> None:
         self._timers[1].cancel()
@@ -56,6 +60,7 @@ class _Relayed:
     def _end(self, error: str, code: str = "", payload: bytes = b"") -> None:
         query, self._query = self._query, None
         if query is not None:
+            del self._pending[self]
             query.link.send(ToolReply(query.request, error, code), payload)
             for timer in self._timers:
                 timer.cancel()
@@ -66,17 +71,27 @@ def _bounded(timeout_s: float) -> float:
     return timeout_s if 0 <= timeout_s <= TIMEOUT_MAX_S else TIMEOUT_MAX_S
 
 
-def on_relay(reactor: Reactor, own_address: str, peers: PeerNodes, query: Query) -> None:
-    """Raises ValueError for bad arguments."""
-    try:
-        request = msgspec.convert(query.arguments, _Request)
-    except msgspec.ValidationError as error:
-        raise ValueError(f"invalid query to relay: {error}") from None
-    if request.what == "relay":
-        raise ValueError("a query is relayed only once")
-    if request.endpoint != own_address and all(peer.address != request.endpoint for peer in peers.alive.values()):
-        raise ValueError(f"no live node of this cluster listens at {request.endpoint!r:.100}")
-    try:
-        _Relayed(reactor, query, request)
-    except OSError as error:
-        query.fail(f"cannot connect: {error}")
+class QueryRelay:
+    def __init__(self, reactor: Reactor, info: NodeInfo, peers: PeerNodes) -> None:
+        self._reactor, self._info, self._peers = reactor, info, peers
+        self._pending: dict[_Relayed, Link] = {}
+
+    def on_query(self, query: Query) -> None:
+        """Raises ValueError for bad arguments."""
+        try:
+            request = msgspec.convert(query.arguments, _Request)
+        except msgspec.ValidationError as error:
+            raise ValueError(f"invalid query to relay: {error}") from None
+        if request.what == "relay":
+            raise ValueError("a query is relayed only once")
+        endpoint = request.endpoint
+        if endpoint != self._info.address and all(peer.address != endpoint for peer in self._peers.alive.values()):
+            raise ValueError(f"no live node of this cluster listens at {endpoint!r:.100}")
+        try:
+            _Relayed(self._reactor, query, request, self._pending)
+        except OSError as error:
+            query.fail(f"cannot connect: {error}")
+
+    def on_disconnected(self, link: Link) -> None:
+        for relayed in [each for each, its_link in self._pending.items() if its_link is link]:
+            relayed.on_closed(link, "its client has gone")

@@ -1,9 +1,8 @@
 """Gets the stacks of a worker whose interpreter is blocked in C code, by a signal.
 
-Role: shell, in a service task. The worker's signal handler writes its threads' stacks to a memory file, without
+Role: shell, in a service task; the fallback where py-spy fails (`profiles.py`).
+The worker's signal handler writes its threads' stacks to a memory file, without
 the interpreter (`worker/diagnostics/stacks.py`). The node finds that file among the worker's descriptors.
-
-Rejected: `ptrace` (needs privileges, stops the process); queries alone (the hung process is the interesting one).
 """
 
 from __future__ import annotations

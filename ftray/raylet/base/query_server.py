@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any, NamedTuple, TypeVar
 
@@ -61,6 +61,17 @@ class Query(NamedTuple):
     def later(self, step: Callable[..., object]) -> Callable[..., Any]:
         """Makes a callback of a further step, which is `reading`."""
         return lambda *arguments: self.reading()(step)(*arguments)
+
+    async def reply_from_task(self, services: Services, work: Awaitable[Any]) -> None:
+        """Replies with the result of `work`, which is `reading` but runs without the lock."""
+        try:
+            answer = await work
+        except Exception:
+            with services.locked(), self.reading():
+                raise
+        else:
+            with services.locked(), self.reading():
+                self.reply_encoded(msgspec.json.encode(answer))
 
     async def reply_from_thread(
         self, services: Services, turn: AbstractAsyncContextManager[Any], work: Callable[[], Any], context: str = ""

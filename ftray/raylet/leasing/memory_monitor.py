@@ -58,7 +58,10 @@ class MemoryMonitor:
         self.on_acknowledged: Event[[bytes]] = Event()
         """The lease owner of this worker expects its end."""
         self._gauge = MemoryGauge(0)
-        self.heap = HeapWatch(clients, leases, self._gauge.trees.size_of)
+        self.on_measured: Event[[int, int]] = Event()
+        """The pid of a leased worker, and its size with its subprocesses. Subscribers may raise OSError."""
+        self.subprocesses = self._gauge.trees.subprocesses
+        self.heap = HeapWatch(clients, leases, self._measure)
         self._extra_poll = Debounced(reactor, self._poll_again)
         self._guard_poll = Debounced(reactor, self._poll_again)
         self._preloaded: set[int] = set()
@@ -102,6 +105,26 @@ class MemoryMonitor:
         share = self._reactor.config.memory_threshold_percent / 100
         return min((int(each.limit_bytes * share) - each.used_bytes for each in self._gauge.readings), default=None)
 
+    def find_subprocesses(self) -> None:
+        """Updates `subprocesses` now. Raises OSError."""
+        self._gauge.trees.refresh(self._list_processes())
+
+    def size_of(self, pid: int) -> int:
+        """The private memory of a worker and its subprocesses, by which a victim is chosen. Raises OSError."""
+        trees = self._gauge.trees
+        return trees.share_of(pid) if pid in self._preloaded else trees.size_of(pid)
+
+    def _measure(self, pid: int) -> int:
+        size = self._gauge.trees.size_of(pid)
+        self.on_measured.emit(pid, size)
+        return size
+
+    def _list_processes(self) -> dict[int, None]:
+        """The pids of the workers and library servers. It also notes which of them share libraries."""
+        servers, processes = self._leases.preloading.pids.values(), [x for x in self._processes.by_id.values() if x.pid]
+        self._preloaded = {*servers, *(process.pid for process in processes if process.server_id)}
+        return dict.fromkeys((*(process.pid for process in processes), *servers))
+
     def _poll_soon(self) -> None:
         self._extra_poll.schedule(self._reactor.config.memory_monitor_period_ms / 4)
 
@@ -113,9 +136,7 @@ class MemoryMonitor:
 
     def _check(self) -> float:
         self._gauge.limit_bytes = self._reactor.config.memory_limit_bytes
-        preloading, processes = self._leases.preloading, [x for x in self._processes.by_id.values() if x.pid]
-        self._preloaded = {*preloading.pids.values(), *(process.pid for process in processes if process.server_id)}
-        pids = dict.fromkeys((*(process.pid for process in processes), *preloading.pids.values()))
+        preloading, pids = self._leases.preloading, self._list_processes()
         usage = self.last = self._gauge.read(pids, self._preloaded)
         threshold = self._reactor.config.memory_threshold_percent
         if self._leases.by_id or is_short(usage, threshold):
@@ -135,7 +156,7 @@ class MemoryMonitor:
         return 1.0 if is_short(usage, threshold - FAR_PERCENT) else 4.0
 
     def _candidates(self) -> list[Candidate]:
-        found, trees = [], self._gauge.trees
+        found = []
         for worker in self._leases.pool.workers.values():
             client = self._clients.by_id.get(worker.worker_id)
             if client is None:
@@ -147,8 +168,7 @@ class MemoryMonitor:
             found.append(
                 Candidate(
                     worker.worker_id, client.pid, "" if idle else self._supervisor.activity(client), client.since_ms,
-                    retriable, idle, (trees.share_of if client.pid in self._preloaded else trees.size_of)(client.pid),
-                    worker.owns or worker.state is State.KEEPING,
+                    retriable, idle, self.size_of(client.pid), worker.owns or worker.state is State.KEEPING,
                 )
             )  # fmt: skip
         return found

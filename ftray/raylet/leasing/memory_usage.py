@@ -26,6 +26,7 @@ from ftray.scheduling.memory import MIB, Usage
 from ftray.session.machine import memory_groups, memory_readings
 
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 SHARED_BYTES_MIN = 16 * MIB
 """Smaller subprocesses are not checked for shared pages."""
 SHARED_KEPT_S = 0.5
@@ -37,6 +38,12 @@ def process_bytes(pid: int) -> int:
     """A process's private resident memory, without the object store; 0 if it is gone. Raises OSError."""
     fields = (system.read_kernel_file(f"/proc/{pid}/statm") or "").split()
     return max(0, int(fields[1]) - int(fields[2])) * PAGE_BYTES if fields else 0
+
+
+def cpu_seconds(pid: int, waited_for: bool = True) -> float:
+    """A process's CPU time, with that of the children that it has `waited_for`; 0 if it is gone. Raises OSError."""
+    fields = (system.read_kernel_file(f"/proc/{pid}/stat") or "").rpartition(")")[2].split()
+    return sum(map(int, fields[11 : 15 if waited_for else 13])) / TICKS_PER_S
 
 
 def _shared_bytes(pid: int) -> int:
@@ -103,6 +110,9 @@ class ProcessTrees:
     def _is_in_vfork(pid: int, stat: _Stat) -> bool:
         """Until it executes its program, such a child shows all its parent's memory as its own."""
         return system.read_kernel_file(f"/proc/{pid}/statm") == system.read_kernel_file(f"/proc/{stat.parent}/statm")
+
+    def subprocesses(self, worker: int) -> tuple[int, ...]:
+        return tuple(self._members.get(worker, ()))
 
     def size_of(self, worker: int) -> int:
         """The private memory of a worker and its known subprocesses. Pages that they share count once."""

@@ -24,6 +24,7 @@ from ftray.wire.task_reports import TaskQuery
 from ftray.wire.text import shown
 from ftray.worker.diagnostics import stacks
 from ftray.worker.objects.access import ObjectAccess
+from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.cancellation import TaskCanceller
@@ -37,6 +38,7 @@ _STATES = {PENDING: "pending", INLINE: "inline", IN_STORE: "store", FAILED: "err
 class TaskActivity(Protocol):
     """The tasks that a worker runs."""
 
+    def usage(self) -> dict[str, Any]: ...
     def running_name(self) -> str | None: ...
     def started_ms(self) -> dict[str, int]: ...
     def recent_events(self, limit: int) -> list[dict[str, Any]]: ...
@@ -46,7 +48,7 @@ class TaskActivity(Protocol):
 class Introspector:
     def __init__(
         self, runtime: Runtime, objects: ObjectAccess, submitter: TaskSubmitter, actors: ActorSubmitter,
-        unfinished: UnfinishedTasks, canceller: TaskCanceller, activity: TaskActivity | None,
+        unfinished: UnfinishedTasks, canceller: TaskCanceller, activity: TaskActivity | None, raylet: RayletClient,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._objects = objects
@@ -55,6 +57,7 @@ class Introspector:
         self._unfinished = unfinished
         self._canceller = canceller
         self._activity = activity
+        self._raylet = raylet
 
     def answer(self, query: str, arguments: dict[str, Any]) -> dict[str, Any]:
         """Answers a query. Raises ValueError for an unknown one."""
@@ -67,6 +70,8 @@ class Introspector:
             "stack": lambda limit: {"threads": stacks.snapshot(limit)},
             "events": lambda limit: {"events": [] if activity is None else activity.recent_events(limit)},
             "idle": lambda limit: {} if activity is None else activity.idleness(),
+            "usage": lambda limit: {} if activity is None else activity.usage(),
+            "allow_profiling": self._allow_profiling,
             "running": lambda limit: {},  # every answer names the running task
             "settle": self._release_idle_leases,
         }
@@ -80,6 +85,10 @@ class Introspector:
         if activity is not None and (running := activity.running_name()) is not None:
             result["running"] = running
         return result
+
+    def _allow_profiling(self, limit: int) -> dict[str, Any]:
+        stacks.allow_profiling(self._raylet.link)
+        return {}
 
     def _tasks(self, query: TaskQuery) -> dict[str, Any]:
         started_ms = {} if self._activity is None else self._activity.started_ms()

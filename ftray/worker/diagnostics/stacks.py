@@ -3,15 +3,18 @@
 Role: shell. The stack of an event loop's thread says little, so asyncio and trio tasks get their own rows. They are
 found through the locals of the loop's frames: neither library exposes them to another thread.
 
-A process whose GIL is held by C code cannot run this. For such a worker the raylet uses the signal that
+A process whose GIL is held by C code cannot run this. The raylet reads it with py-spy, or else uses the signal that
 `install_stack_signal` sets up, whose handler needs no GIL.
 """
 
 from __future__ import annotations
 
+import contextlib
 import faulthandler
 import gc
 import os
+import socket
+import struct
 import sys
 import threading
 import traceback
@@ -19,9 +22,13 @@ from collections.abc import Iterable, Iterator
 from types import AsyncGeneratorType, FrameType
 from typing import Any
 
+from ftray import system
 from ftray.store.arena import memory_file
-from ftray.wire.signals import STACK_FILE, STACK_SIGNAL
+from ftray.wire.reactor import Link
+from ftray.wire.signals import PTRACE_SCOPE, STACK_FILE, STACK_SIGNAL
 from ftray.wire.text import shown
+
+PR_SET_PTRACER = 0x59616D61
 
 
 def install_stack_signal() -> None:
@@ -29,6 +36,16 @@ def install_stack_signal() -> None:
     fd = memory_file(STACK_FILE)
     os.write(fd, STACK_FILE.encode())
     faulthandler.register(STACK_SIGNAL, file=fd, all_threads=True, chain=False)
+
+
+def allow_profiling(raylet: Link | None) -> None:
+    """Lets the raylet's descendants read this process's memory, if Yama allows that only to its ancestors."""
+    with contextlib.suppress(OSError):
+        if raylet is not None and (system.read_kernel_file(PTRACE_SCOPE) or "").strip() == "1":
+            import ctypes  # A driver has no other need for it.
+
+            pid, _, _ = struct.unpack("3i", raylet.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            ctypes.CDLL(None).prctl(PR_SET_PTRACER, ctypes.c_ulong(pid), 0, 0, 0)
 
 
 def snapshot(limit: int) -> list[dict[str, Any]]:

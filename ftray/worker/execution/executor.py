@@ -23,6 +23,7 @@ from ftray.worker.execution.results import ResultWriter
 from ftray.worker.execution.shutdown import Shutdown
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution.task_runner import TaskRunner
+from ftray.worker.execution.usage_meter import UsageMeter
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import block
 
@@ -39,6 +40,7 @@ class Executor:
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, runner: TaskRunner, results: ResultWriter,
         replies: ReplySender, owned: OwnedState, setup: JobSetup, migration: Migration, shutdown: Shutdown,
         deferred: DeferredCalls, create_actor: Callable[[CreateActor, bytes], None], is_lossless: Callable[[], bool],
+        meter: UsageMeter,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._state = state
@@ -53,6 +55,7 @@ class Executor:
         self._deferred = deferred
         self._create_actor = create_actor
         self._is_lossless = is_lossless
+        self._meter = meter
         if runtime.observer is not None:
             runtime.observer.on_worker_built(state)
 
@@ -60,7 +63,8 @@ class Executor:
         """Returns when the worker must exit."""
         state, receiver, assigned = self._state, self._receiver, self._setup.assigned
         reactor, flush_output = receiver.reactor, receiver.flush_output  # `receiver.flush`, inlined below
-        last_flush = 0.0
+        meter, last_flush, free_s = self._meter, 0.0, 0.0
+        meter.begin()
         while not state.exit_reason:
             item = receiver.next()
             actor = state.actor
@@ -74,16 +78,18 @@ class Executor:
                 if receiver.disconnected:
                     receiver.report_disconnected()
                 reactor.poll(-1)
-                last_flush = 0.0
+                last_flush, free_s = 0.0, system.perf_counter()
                 continue
             link, message, payload = item
             if link is None:
                 self._on_control(message, payload)
+                free_s = system.perf_counter()
                 continue
             if actor is None or actor.serial:
                 if reactor.dirty and not receiver.flush_scheduled:
                     receiver.schedule_flush()
                 receiver.active = True
+                meter.latest = message
             if actor is None:
                 if assigned.message is None:
                     block(self._runtime.reactor, assigned.waiter, None)
@@ -93,6 +99,9 @@ class Executor:
             else:
                 actor.dispatch(link, message, payload)
             now = system.perf_counter()
+            if now >= meter.due_s:
+                meter.on_task_ended(message, free_s)
+            free_s = now
             if last_flush == 0.0:
                 last_flush = now
             if not receiver.pending or now - last_flush > FLUSH_AFTER_S or len(link.out) > FLUSH_BYTES:
@@ -108,10 +117,13 @@ class Executor:
         if isinstance(message, CreateActor):
             block(self._runtime.reactor, self._setup.assigned.waiter, None)
             self._shutdown.install()
+            started_s = system.perf_counter()
             self._create_actor(message, payload)
+            self._meter.on_actor_created(started_s)
         elif isinstance(message, WorkerAssigned):
             self._shutdown.install()
             self._setup.apply_environment(message)
+            self._meter.begin()
         elif isinstance(message, ExitWorker):
             if message.reason == IDLE_EXIT and self._is_needed():
                 return

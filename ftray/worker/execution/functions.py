@@ -79,6 +79,8 @@ class FunctionCache:
             return message.name
         if not isinstance(message, PushTask):
             return message.method
-        function_id = message.function_id
+        return self.function_name(message.function_id)
+
+    def function_name(self, function_id: bytes) -> str:
         name = getattr(self.loaded.get(function_id), "__qualname__", None) or self._names.get(function_id)
         return name or function_id.hex()[:12]

@@ -38,7 +38,7 @@ NOT_SIMULATED = {
     "clients outside the cluster": ("session/signals.py",),
     "session directories": ("session/dir_lock.py", "session/scratch.py", "session/folders.py"),
     "copies for runs under test": ("session/checkpoint_copies.py",),
-    "measuring the machine": ("session/machine.py", "raylet/leasing/memory_usage.py"),
+    "measuring": ("session/machine.py", "raylet/leasing/memory_usage.py", "worker/execution/usage_meter.py"),
     "runtime environments": (
         "api/packaging.py", "raylet/runtime_envs/environments.py", "raylet/runtime_envs/packages.py",
         "raylet/runtime_envs/installations.py", "raylet/runtime_envs/installer.py", "raylet/runtime_envs/layering.py",
@@ -53,7 +53,7 @@ NOT_SIMULATED = {
     ),
     "debugging tools": (
         "api/trace_files.py", "session/log_folder.py", "raylet/admin/stacks.py", "worker/diagnostics/debugging.py",
-        "worker/diagnostics/stacks.py",
+        "worker/diagnostics/stacks.py", "raylet/admin/profiles.py", "raylet/admin/spy.py",
     ),
 }  # fmt: skip
 """Whole modules, by what they do. The simulator does not run these parts."""

@@ -1,0 +1,181 @@
+"""Answers the query `process_usage`: the CPU and memory of this node's processes, tasks and functions.
+
+Role: shell, in a service task that yields after each process. `/proc` is read only for a query. A CPU rate needs two
+readings: the previous query's serves if it is recent, and otherwise the query waits for a second one.
+
+Rule: a worker's figures include its subprocesses. A driver's do not, since its node may be one of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Annotated, Any, Literal, NamedTuple
+
+import msgspec
+import trio
+
+from ftray import system
+from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
+from ftray.raylet.admin.usage_ledger import UsageLedger, Used
+from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.query_server import Query
+from ftray.raylet.base.services import Services
+from ftray.raylet.leasing.actors import Actors
+from ftray.raylet.leasing.memory_monitor import MemoryMonitor
+from ftray.raylet.leasing.memory_usage import cpu_seconds, process_bytes
+from ftray.wire.filters import LIMIT_MAX
+
+REPLY_MS = 300.0
+WINDOW_MIN_S, WINDOW_MAX_S = 0.25, 12.0
+"""The span of a CPU rate. The kernel counts in ticks of 10 ms, and the dashboard polls at least every 10 s."""
+
+
+class _Request(msgspec.Struct):
+    job_ids: list[str] = []
+    kind: str = ""
+    ids: list[str] | None = None
+    """Only the processes with these worker ids."""
+    task_ids: list[str] = []
+    """The ended tasks to look up."""
+    reporters: list[str] = []
+    """The workers that have run those."""
+    limit: Annotated[int, msgspec.Meta(ge=0, le=LIMIT_MAX)] = 0
+    sort: Literal["cpu_percent", "private_memory_bytes"] = "private_memory_bytes"
+    functions: bool = False
+
+
+class _Rate(NamedTuple):
+    at_s: float
+    cpu_s: float
+    percent: float | None
+
+
+class UsageQueries:
+    """`activity` names a worker's function as far as the node knows it. `sample(pid, size)` updates the ledger."""
+
+    def __init__(
+        self, services: Services, clients: Clients, actors: Actors, memory: MemoryMonitor, queries: WorkerQueries,
+        ledger: UsageLedger, activity: Callable[[Client], str], sample: Callable[[int, int], None],
+    ) -> None:  # fmt: skip
+        self._services, self._clients, self._actors, self._memory = services, clients, actors, memory
+        self._queries, self._ledger, self._activity, self._sample = queries, ledger, activity, sample
+        self._rates: dict[Client, _Rate] = {}
+
+    def on_query(self, query: Query) -> None:
+        """Raises ValueError for bad arguments."""
+        try:
+            request = msgspec.convert(query.arguments, _Request)
+        except msgspec.ValidationError as error:
+            raise ValueError(f"invalid query for usage: {error}") from None
+        jobs, ids = frozenset(map(bytes.fromhex, request.job_ids)), frozenset(map(bytes.fromhex, request.ids or ()))
+        clients = [
+            client
+            for client in self._clients.by_id.values()
+            if (not jobs or client.job_id in jobs)
+            and request.kind in ("", self._kind(client))
+            and (request.ids is None or client.worker_id in ids)
+            and getattr(self._clients.jobs.get(client.job_id), "namespace", "") != SUBMISSIONS
+        ]
+        reporters = filter(None, map(self._clients.by_id.get, map(bytes.fromhex, request.reporters)))
+        workers = [client for client in dict.fromkeys((*clients, *reporters)) if client.job_id and not client.driver]
+        answer = partial(self._services.start, self._answer, query, request, jobs, clients)
+        self._queries.ask(workers, "usage", {}, REPLY_MS, answer)
+
+    def _actor_id(self, client: Client) -> bytes:
+        actor = self._actors.in_worker(client.worker_id)
+        return b"" if actor is None else actor.actor_id
+
+    def _kind(self, client: Client) -> str:
+        return "driver" if client.driver else "actor" if self._actor_id(client) else "worker"
+
+    async def _answer(
+        self, query: Query, request: _Request, jobs: frozenset[bytes], clients: list[Client], replies: list[Reply]
+    ) -> None:
+        async def measure() -> dict[str, Any]:
+            try:
+                return await self._measure(request, jobs, clients, {each.worker_id: each for each in replies})
+            except OSError as error:
+                raise ValueError(f"the node cannot read its processes' usage: {error}") from None
+
+        await query.reply_from_task(self._services, measure())
+
+    async def _measure(
+        self, request: _Request, jobs: frozenset[bytes], clients: list[Client], replies: dict[bytes, Reply]
+    ) -> dict[str, Any]:
+        self._memory.find_subprocesses()
+        if request.limit:
+            await self._prepare_rates(clients)
+        rows, running = [], []
+        for client in clients:
+            await trio.lowlevel.checkpoint()
+            function, task_id = self._running(client, replies.get(client.worker_id))
+            if client.gone or not (request.limit or function):
+                continue
+            size = process_bytes(client.pid) if client.driver else self._memory.size_of(client.pid)
+            used = None
+            if function:
+                self._sample(client.pid, size)
+                used = self._ledger.worker(client.pid).unreported()
+                running.append((function, used))
+            if request.limit:
+                rows.append(self._row(client, size, function, task_id, used))
+        rows.sort(key=lambda row: -(row[request.sort] or 0))
+        functions = self._ledger.functions(jobs) if request.functions else {}
+        for function, used in running if request.functions else ():
+            functions[function] = used.plus(functions.get(function, Used()))
+        tasks = {each: self._ledger.tasks.get(bytes.fromhex(each)) for each in request.task_ids}
+        return {
+            "processes": rows[: request.limit],
+            "total": len(rows),
+            "functions": functions,
+            "tasks": {task_id: used for task_id, used in tasks.items() if used is not None},
+        }
+
+    def _running(self, client: Client, reply: Reply | None) -> tuple[str, str]:
+        """The function and id of the task that runs alone in a worker. A silent one probably holds the GIL in it."""
+        if reply is None:
+            return "", ""
+        if (said := reply.answer) is not None:
+            return str(said.get("function", "")), str(said.get("task_id", ""))
+        name = self._activity(client) if client.lease_id else ""
+        return f"{name}.*" if self._actor_id(client) else name, ""
+
+    def _cpu_s(self, client: Client) -> float:
+        if client.driver:
+            return cpu_seconds(client.pid, waited_for=False)
+        return sum(map(cpu_seconds, (client.pid, *self._memory.subprocesses(client.pid))))
+
+    async def _prepare_rates(self, clients: list[Client]) -> None:
+        oldest_s = system.perf_counter() - WINDOW_MAX_S
+        self._rates = {client: rate for client, rate in self._rates.items() if rate.at_s > oldest_s and not client.gone}
+        ready_s = 0.0
+        for client in clients:
+            await trio.lowlevel.checkpoint()
+            if (rate := self._rates.get(client)) is None:
+                rate = self._rates[client] = _Rate(system.perf_counter(), self._cpu_s(client), None)
+            if rate.percent is None:
+                ready_s = max(ready_s, rate.at_s + WINDOW_MIN_S)
+        await trio.sleep(max(0.0, ready_s - system.perf_counter()))
+
+    def _row(self, client: Client, size_bytes: int, function: str, task_id: str, used: Used | None) -> dict[str, Any]:
+        now_s, cpu_s, rate = system.perf_counter(), self._cpu_s(client), self._rates.get(client)
+        if rate is not None and (rate.percent is None or now_s - rate.at_s >= WINDOW_MIN_S):
+            percent = 100 * max(0.0, cpu_s - rate.cpu_s) / max(WINDOW_MIN_S, now_s - rate.at_s)
+            rate = self._rates[client] = _Rate(now_s, cpu_s, round(percent, 1))
+        actor_id = self._actor_id(client)
+        return {
+            "worker_id": client.worker_id.hex(),
+            "pid": client.pid,
+            "kind": self._kind(client),
+            "job_id": client.job_id.hex(),
+            "actor_id": actor_id.hex(),
+            "task_id": task_id,
+            "name": client.entrypoint if client.driver else self._activity(client) if actor_id else function,
+            "cpu_percent": None if rate is None else rate.percent,
+            "cpu_time_s": round(cpu_s, 2),
+            "private_memory_bytes": size_bytes,
+            "subprocesses": 0 if client.driver else len(self._memory.subprocesses(client.pid)),
+            "task": None if used is None else used._asdict(),
+        }
