@@ -8,6 +8,7 @@ import click
 
 from ftray.cli.options import Connect, on_cluster
 from ftray.cli.tables import Rows, console, show_caveats, size
+from ftray.cli.usage import FUNCTION_COLUMNS, function_cells
 
 
 def _show(answer: dict[str, Any]) -> None:
@@ -19,10 +20,14 @@ def _show(answer: dict[str, Any]) -> None:
             rows.add(site, f"{each['total_objects']:,}", size(int(each["total_size_mb"] * 2**20)), *counts)
     else:
         states = sorted({state for each in summary.values() for state in each["state_counts"]}, reverse=True)
-        rows = Rows("name", "total", *map(str.lower, states))
+        has_usage = "actor_usage" in answer
+        rows = Rows("name", "total", *map(str.lower, states), *(FUNCTION_COLUMNS if has_usage else ()))
         for name, each in summary.items():
             by_state = each["state_counts"]
-            rows.add(name, f"{sum(by_state.values()):,}", *(f"{by_state.get(state, 0):,}" for state in states))
+            numbers = (sum(by_state.values()), *(by_state.get(state, 0) for state in states))
+            rows.add(name, *(f"{number:,}" for number in numbers), *(function_cells(each) if has_usage else ()))
+        for name, used in answer.get("actor_usage", {}).items():
+            rows.add(f"{name}.*", *[""] * (len(states) + 1), *function_cells(used))
     console().print(rows if summary else "nothing to count")
     show_caveats(answer)
 
@@ -34,7 +39,8 @@ def _show(answer: dict[str, Any]) -> None:
 def command(connect: Connect, kind: str, job: str | None) -> dict[str, Any]:
     """Count tasks by function and state, actors by class and state, or objects by call site.
 
-    Task counts include the tasks that are too old for `ftray list tasks`.
+    Task counts include the tasks that are too old for `ftray list tasks`. Each function also has its CPU time, and the
+    most memory that one of its tasks added to its worker.
 
     \b
     Examples:
@@ -49,6 +55,8 @@ def command(connect: Connect, kind: str, job: str | None) -> dict[str, Any]:
       3  no cluster was found
     """
     from ftray.admin.state import ClusterState
+    from ftray.admin.usage import ClusterUsage
 
     with connect() as connection:
-        return ClusterState(connection).summarize(kind, job)
+        answer = ClusterState(connection).summarize(kind, job)
+        return ClusterUsage(connection).add_to_summary(answer, job) if kind == "tasks" else answer

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ftray.cli.stack import _dump_of_user, of_user
+from ftray.admin.user_frames import of_user, shown_threads
 from ftray.cli.stack import _show as show
 
 LIB = "/usr/lib/python3.11"
@@ -52,13 +52,17 @@ def test_of_what_it_waits_in_the_call_is_shown_that_it_has_made() -> None:
 
 
 def test_the_same_is_left_of_a_dump() -> None:
-    assert _dump_of_user(DUMP) == [
-        "Thread 0x1 (most recent call first):", '  File "/lib/app/run.py", line 1 in run',
-        "Current thread 0x2 (most recent call first):", '  File "/home/me/job.py", line 3 in stuck',
-    ]  # fmt: skip
+    def shown(dump: str) -> list[tuple[str, list[str]]]:
+        process = {"kind": "worker", "running": "", "answer": None, "dump": dump}
+        return [(each["thread"], each["frames"]) for each in shown_threads(process, everything=False)]
+
+    assert shown(DUMP) == [
+        ("Thread 0x1", ['File "/lib/app/run.py", line 1 in run']),
+        ("Current thread 0x2", ['File "/home/me/job.py", line 3 in stuck']),
+    ]
     silent = "(no answer to the signal either: it is stopped)"
-    assert _dump_of_user(silent) == [silent]
-    assert _dump_of_user("") == []
+    assert shown(silent) == [(silent, [])]
+    assert shown("") == []
 
 
 def test_what_a_silent_worker_runs_is_not_claimed(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,156 @@
+"""The CPU and memory of a cluster's processes, tasks and functions, as JSON-ready data.
+
+Role: shell. Each node measures its own (`raylet/admin/usage_queries.py`), and sends only its top processes.
+docs/profiling.md says what each figure means.
+"""
+
+from __future__ import annotations
+
+import heapq
+import re
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from ftray.admin.connection import TIMEOUT_S, ClusterConnection
+from ftray.admin.nodes import ClusterView, Nodes
+from ftray.admin.rows import Row
+from ftray.admin.state import ClusterState
+from ftray.gcs.state.tables import NodeRecord
+from ftray.wire.filters import LIMIT_MAX, check_limit
+from ftray.wire.task_reports import ACTOR_CREATION_TASK, FAILED, FINISHED, RUNNING
+
+SORTS = {"memory": "private_memory_bytes", "cpu": "cpu_percent"}
+KINDS = ("driver", "worker", "actor")
+PROCESS_KEYS = ("cpu_percent", "cpu_time_s", "private_memory_bytes")
+FUNCTION_KEYS = ("cpu_time_s", "peak_memory_growth_bytes")
+_JOB_ID = re.compile("[0-9a-fA-F]{8}")
+TOO_OLD = "it runs the previous release of ftray, which cannot do this: upgrade it"
+
+
+def explain_old_nodes(view: ClusterView) -> None:
+    for row in view.unanswered:
+        if row["error"].startswith("unknown query"):
+            row["error"] = TOO_OLD
+
+
+class ClusterUsage:
+    """Thread-safe. Methods raise ValueError for bad arguments, and FtrayError if no head answers."""
+
+    def __init__(self, connection: ClusterConnection, timeout_s: float = TIMEOUT_S) -> None:
+        self._nodes, self._state = Nodes(connection, timeout_s), ClusterState(connection, timeout_s)
+
+    def top(
+        self, limit: int, sort: str = "memory", job_ids: Sequence[str] = (), kind: str = "", functions: bool = True
+    ) -> Row:
+        """The first `limit` `processes` and `functions` by memory or CPU, and how many there are of each."""
+        if sort not in SORTS:
+            raise ValueError(f"cannot sort by {sort!r:.100}: use one of {', '.join(SORTS)}")
+        if kind not in ("", *KINDS):
+            raise ValueError(f"there is no kind of process {kind!r:.100}: use one of {', '.join(KINDS)}")
+        view = self._nodes.view()
+        arguments = {"limit": check_limit(limit), "sort": SORTS[sort], "kind": kind, "functions": functions}
+        answers = self._ask(view, arguments | {"job_ids": _checked_ids(job_ids)})
+        by_function = [{"name": name, **used} for name, used in _functions(answers).items()]
+        function_key = FUNCTION_KEYS[sort == "memory"]
+        return {
+            "processes": heapq.nlargest(limit, _processes(answers), key=lambda row: row[SORTS[sort]] or 0),
+            "processes_total": sum(answer["total"] for _, answer in answers),
+            "functions": heapq.nlargest(limit, by_function, key=lambda row: row[function_key]),
+            "functions_total": len(by_function),
+            **view.caveats(),
+        }
+
+    def add_to_summary(self, answer: Row, job_id: str | None = None) -> Row:
+        """Gives each function in a summary of tasks its `FUNCTION_KEYS`, which are None if it was never measured.
+
+        `actor_usage` has the classes whose usage belongs to no single method."""
+        found: dict[str, Row] = {}
+        if answer["summary"]:
+            if job_id and not _JOB_ID.fullmatch(job_id):  # a submission id
+                job_id = (self._state.get("jobs", job_id)["row"] or {}).get("job_id") or job_id
+            view = self._view_without(answer["unanswered"])
+            found = _functions(self._ask(view, {"functions": True, "job_ids": _checked_ids([job_id or ""])}))
+        for name, entry in answer["summary"].items():
+            entry |= found.get(name) or dict.fromkeys(FUNCTION_KEYS)
+        return answer | {"actor_usage": {name[:-2]: used for name, used in found.items() if name.endswith(".*")}}
+
+    def add_to_rows(self, kind: str, answer: Row) -> Row:
+        """Adds usage to the `rows` of tasks, actors or workers. A figure is None if it is not known."""
+        if kind not in ("tasks", "actors", "workers"):
+            return answer
+        asked: dict[str, Row] = {}
+        for row in answer["rows"]:
+            row |= dict.fromkeys((*PROCESS_KEYS, *FUNCTION_KEYS) if kind == "tasks" else PROCESS_KEYS)
+            if row["node_id"] and row["worker_id"] and row["state"] != "DEAD":
+                arguments = asked.setdefault(row["node_id"], {"ids": [], "task_ids": [], "limit": LIMIT_MAX})
+                if kind != "tasks" or row["state"] == RUNNING:
+                    arguments["ids"].append(row["worker_id"])
+                elif row["state"] in (FINISHED, FAILED):  # Its worker may not have reported it yet.
+                    arguments["task_ids"].append(row["task_id"])
+                    arguments.setdefault("reporters", {})[row["worker_id"]] = None
+        if not asked:
+            return answer
+        view = self._view_without(answer["unanswered"])
+        view.nodes[:] = [node for node in view.nodes if node.node_id.hex() in asked]
+        for arguments in asked.values():
+            arguments["reporters"] = list(arguments.get("reporters", ()))
+        answers = self._ask(view, lambda node: asked[node.node_id.hex()])
+        processes = {row["worker_id"]: row for row in _processes(answers)}
+        ended = {(node.node_id.hex(), key): used for node, each in answers for key, used in each["tasks"].items()}
+        for row in answer["rows"]:
+            process = processes.get(row["worker_id"])
+            if kind != "tasks":
+                row |= {key: process[key] for key in PROCESS_KEYS} if process else {}
+            elif row["state"] == RUNNING and process:
+                row |= {key: process[key] for key in PROCESS_KEYS} | _of_running_task(row, process)
+            elif row["state"] in (FINISHED, FAILED) and (used := ended.get((row["node_id"], row["task_id"]))):
+                row |= _function_row(*used)
+        return answer
+
+    def _view_without(self, unanswered: Collection[Row]) -> ClusterView:
+        """Nodes that have just failed to answer are not waited for again."""
+        view, silent = self._nodes.view(), {row["node_id"] for row in unanswered}
+        view.nodes[:] = [node for node in view.nodes if node.node_id.hex() not in silent]
+        return view
+
+    def _ask(self, view: ClusterView, arguments: Any) -> list[tuple[NodeRecord, Row]]:
+        answers = self._nodes.ask(view, "process_usage", arguments)
+        explain_old_nodes(view)
+        return answers
+
+
+def _checked_ids(job_ids: Sequence[str]) -> list[str]:
+    for job_id in job_ids:
+        if job_id and not _JOB_ID.fullmatch(job_id):
+            raise ValueError(f"{job_id!r:.100} is not a job id: see `ftray list jobs`")
+    return [job_id.lower() for job_id in job_ids if job_id]
+
+
+def _of_running_task(task: Row, process: Row) -> Row:
+    """A silent worker names no task. Concurrent calls have no figures of their own."""
+    is_alone = process["task_id"] == task["task_id"] or not (process["task_id"] or process["actor_id"])
+    is_alone = is_alone or task["type"] == ACTOR_CREATION_TASK
+    return _function_row(*process["task"].values()) if is_alone and process["task"] else dict.fromkeys(FUNCTION_KEYS)
+
+
+def _processes(answers: Sequence[tuple[NodeRecord, Row]]) -> list[Row]:
+    rows = []
+    for node, answer in answers:
+        node_id = node.node_id.hex()
+        for row in answer["processes"]:
+            row["node_id"], row["hostname"] = node_id, node.hostname
+        rows += answer["processes"]
+    return rows
+
+
+def _function_row(cpu_s: float, growth_bytes: int) -> Row:
+    return dict(zip(FUNCTION_KEYS, (round(cpu_s, 3), growth_bytes)))
+
+
+def _functions(answers: Sequence[tuple[NodeRecord, Row]]) -> dict[str, Row]:
+    totals: dict[str, tuple[float, int]] = {}
+    for _, answer in answers:
+        for name, (cpu_s, growth_bytes) in answer["functions"].items():
+            known = totals.get(name, (0.0, 0))
+            totals[name] = known[0] + cpu_s, max(known[1], growth_bytes)
+    return {name: _function_row(*used) for name, used in totals.items()}
