@@ -49,9 +49,11 @@ def command(connect: Connect, kind: str, identifier: str) -> dict[str, Any]:
       3  no cluster was found
     """
     from ftray.admin.actions import find
+    from ftray.admin.usage import ClusterUsage
 
     with connect() as connection:
-        return find(connection, kind.removesuffix("s") + "s", identifier)
+        kind = kind.removesuffix("s") + "s"
+        return ClusterUsage(connection).add_to_rows(kind, find(connection, kind, identifier))
 
 
 def _text(key: str, value: Any) -> str:

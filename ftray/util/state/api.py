@@ -2,7 +2,8 @@
 
 Role: shell around `admin/state.py` and `admin/logs.py`. Each call opens a connection of its own, so calls work from any
 thread and leave nothing open. Without `address`, a call goes to the cluster of this process's session, or else to that
-of `FTRAY_ADDRESS` or the newest local node. Rows always have all fields, so `detail` changes nothing.
+of `FTRAY_ADDRESS` or the newest local node. Rows always have all fields. `detail` and the `get_` functions also
+measure CPU and memory, which can take a quarter of a second.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Any, TypeVar
 from ftray.admin.connection import ClusterAddress, ClusterConnection, locate
 from ftray.admin.nodes import describe_unanswered
 from ftray.admin.state import LIMIT, ClusterState
+from ftray.admin.usage import ClusterUsage
 from ftray.api.admin_access import session_connection
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError
 from ftray.ids import TASK_ID_BYTES
@@ -105,10 +107,12 @@ def _checked(answer: dict[str, Any], raise_on_missing_output: bool) -> dict[str,
 
 def _rows(
     convert: Callable[[dict[str, Any]], T], kind: str, address: str | None, filters: Filters | None, limit: int,
-    timeout_s: float, strict: bool,
+    timeout_s: float, strict: bool, detail: bool = False,
 ) -> list[T]:  # fmt: skip
     with connect(address, timeout_s) as connection:
         answer = ClusterState(connection, timeout_s).list(kind, filters, limit)
+        if detail:
+            ClusterUsage(connection, timeout_s).add_to_rows(kind, answer)
     return list(map(convert, _checked(answer, strict)["rows"]))
 
 
@@ -117,12 +121,15 @@ def _get(schema: type[S], kind: str, identifier: Any, address: str | None, timeo
     with connect(address, timeout_s) as connection:
         is_id = hasattr(identifier, "hex") and not isinstance(identifier, float)
         answer = ClusterState(connection, timeout_s).get(kind, identifier.hex() if is_id else identifier)
+        ClusterUsage(connection, timeout_s).add_to_rows(kind, answer)
     return list(map(schema.of, answer["rows"] or _checked(answer, True)["rows"]))
 
 
 def _summarize(kind: str, address: str | None, timeout_s: float, strict: bool) -> dict[str, Any]:
     with connect(address, timeout_s) as connection:
         answer = ClusterState(connection, timeout_s).summarize(kind)
+        if kind == "tasks":
+            answer = ClusterUsage(connection, timeout_s).add_to_summary(answer)
     return {"cluster": _checked(answer, strict)}
 
 
@@ -131,7 +138,7 @@ def list_actors(
     detail: bool = False, raise_on_missing_output: bool = True,
 ) -> list[ActorState]:  # fmt: skip
     """The actors, live ones first. Raises RayStateApiException."""
-    return _rows(ActorState.of, "actors", address, filters, limit, timeout, raise_on_missing_output)
+    return _rows(ActorState.of, "actors", address, filters, limit, timeout, raise_on_missing_output, detail)
 
 
 def list_jobs(
@@ -179,7 +186,7 @@ def list_tasks(
     detail: bool = False, raise_on_missing_output: bool = True,
 ) -> list[TaskState]:  # fmt: skip
     """The tasks, each once: unfinished ones first, then the most recently ended. Raises RayStateApiException."""
-    return _rows(TaskState.of, "tasks", address, filters, limit, timeout, raise_on_missing_output)
+    return _rows(TaskState.of, "tasks", address, filters, limit, timeout, raise_on_missing_output, detail)
 
 
 def list_workers(
@@ -187,7 +194,7 @@ def list_workers(
     detail: bool = False, raise_on_missing_output: bool = True,
 ) -> list[WorkerState]:  # fmt: skip
     """The drivers and workers, live ones first. Raises RayStateApiException."""
-    return _rows(WorkerState.of, "workers", address, filters, limit, timeout, raise_on_missing_output)
+    return _rows(WorkerState.of, "workers", address, filters, limit, timeout, raise_on_missing_output, detail)
 
 
 def list_cluster_events(

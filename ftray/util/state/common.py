@@ -75,6 +75,9 @@ class ActorState(StateSchema):
     end_time_ms: int | None
     load_error: str | None = None
     """Why a durable actor cannot start from its saved state."""
+    cpu_percent: float | None = None
+    cpu_time_s: float | None = None
+    private_memory_bytes: int | None = None
 
 
 @dataclass
@@ -168,6 +171,9 @@ class WorkerState(StateSchema):
     job_id: str
     actor_id: str | None
     running: str
+    cpu_percent: float | None = None
+    cpu_time_s: float | None = None
+    private_memory_bytes: int | None = None
 
 
 @dataclass
@@ -203,6 +209,10 @@ class TaskState(StateSchema):
     owner_node_id: str
     owner_pid: int
     owner_type: str
+    cpu_percent: float | None = None
+    cpu_time_s: float | None = None
+    private_memory_bytes: int | None = None
+    peak_memory_growth_bytes: int | None = None
 
     language = "PYTHON"
 

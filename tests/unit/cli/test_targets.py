@@ -27,7 +27,7 @@ DESTRUCTIVE = {
 HARMLESS = {
     "status", "dashboard", "list", "get", "summary", "history", "memory", "stack", "debug", "timeline", "logs",
     "job submit", "job status", "job logs", "job list", "heads list", "heads add", "heads transfer", "heads backup",
-    "export-actor",
+    "export-actor", "usage", "profile",
 }  # fmt: skip
 
 
