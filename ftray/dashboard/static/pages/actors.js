@@ -1,11 +1,13 @@
-import { list, one, post } from "../api.js";
+import { list, one, post, source } from "../api.js";
 import { h } from "../dom.js";
-import { number, resources } from "../format.js";
+import { bytes, number, resources } from "../format.js";
 import { action, badge, card, choice, facts, heading, idLink, missing, notice, scope, stateLabel } from "../parts.js";
+import { profiler } from "../profiler.js";
 import { href, navigate, store } from "../store.js";
 import { clamped, column, idColumn, table } from "../table.js";
 import { workerLogs } from "./logs.js";
 import { taskTable } from "./tasks.js";
+import { cpuShare, usageCard, usageOf } from "./usage.js";
 
 const STATES = ["ALIVE", "PENDING_CREATION", "RESTARTING", "PARKED", "DEAD"];
 const reason = (actor) => actor.reason && (actor.state === "ALIVE" ? `Last restart: ${actor.reason}` : actor.reason);
@@ -14,22 +16,31 @@ export default {
   title: "Actors",
   sources() {
     const { state, job_id, node_id } = store.params;
-    return { actors: list("actors", { state, job_id, node_id }) };
+    return { actors: list("actors", { state, job_id, node_id }), usage: source("api/usage", { kind: "actor", job_id, limit: 1000 }) };
   },
-  view({ actors }) {
+  view({ actors, usage }) {
     const states = [["", "All"], ...STATES.map((state) => [state, stateLabel(state)])];
     return [
       heading("Actors", "Stateful workers, with their restarts and the causes of their deaths.", scope("job_id", "node_id")),
-      actorTable(actors, choice("State", store.params.state ?? "", states, (state) => navigate({ state }))),
+      actorTable(actors, choice("State", store.params.state ?? "", states, (state) => navigate({ state })), usage),
     ];
   },
   detail: {
-    sources: () => ({ actor: one("actors", store.id), calls: list("tasks", { actor_id: store.id }) }),
-    view: ({ actor, calls }) => missing(actor, "actor", store.id) ?? [details(actor.row), taskTable(calls)],
+    sources: () => ({ actor: one("actors", store.id), calls: list("tasks", { actor_id: store.id }), usage: usageOf("actor", store.id) }),
+    view: ({ actor, calls, usage }) => missing(actor, "actor", store.id) ?? [
+      details(actor.row),
+      usageCard(usage),
+      profiler("actor", actor.row.actor_id, actor.row.state !== "DEAD" && Boolean(actor.row.worker_id)),
+      taskTable(calls),
+    ],
   },
 };
 
-export function actorTable(data, controls) {
+/** With `usage`, the table has the CPU and memory of the largest actors. */
+export function actorTable(data, controls, usage) {
+  const processes = new Map(usage?.processes.map((row) => [row.actor_id, row]));
+  const used = (key) => (row) => processes.get(row.actor_id)?.[key];
+  const usageColumns = [column("CPU", used("cpu_percent"), cpuShare, "number minor"), column("Memory", used("private_memory_bytes"), bytes, "number minor")];
   return table({
     title: "Actors",
     data,
@@ -37,11 +48,12 @@ export function actorTable(data, controls) {
     key: (row) => row.actor_id,
     none: ["No actors", "Actors appear here when a program calls `.remote()` on a class, unless a selection excludes them."],
     columns: [
-      column("Class", "class_name", (name, row) => h("a", { href: href("actors", row.actor_id) }, clamped(name)), "name"),
+      column("Class", "class_name", (name, row) => [h("a", { href: href("actors", row.actor_id) }, clamped(name)), h("span.quiet.small.on-phone", clamped(row.name))], "name"),
       column("Name", "name", clamped, "text minor"),
       idColumn("Id", "actors", "actor_id"),
       column("State", "state", (state) => badge(state)),
       column("Restarts", "num_restarts", number, "number"),
+      ...(usage ? usageColumns : []),
       idColumn("Node", "nodes", "node_id"),
       idColumn("Job", "jobs", "job_id"),
       column("Reason", reason, clamped, "text minor"),

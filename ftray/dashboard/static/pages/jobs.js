@@ -3,10 +3,12 @@ import { h } from "../dom.js";
 import { follower, logView } from "../follow.js";
 import { clock, duration, elapsed, pairs, words } from "../format.js";
 import { action, badge, block, card, facts, heading, idLink, missing } from "../parts.js";
+import { profiler } from "../profiler.js";
 import { href, store } from "../store.js";
 import { clamped, column, table } from "../table.js";
 import { relatedFaults } from "./faults.js";
 import { progressTable } from "./tasks.js";
+import { topUsage, usageTables } from "./usage.js";
 
 const idOf = (job) => job.submission_id || job.job_id;
 const isActive = (job) => ["PENDING", "RUNNING"].includes(job.status);
@@ -58,12 +60,13 @@ function detailSources() {
   return {
     job,
     tasks: withJob((row) => (row.job_id ? summary("tasks", row.job_id) : () => ({ summary: {} }))),
+    usage: withJob((row) => (row.job_id ? topUsage(row.job_ids ?? row.job_id) : null)),
     faults: withJob((row) => (row.job_id ? source("api/incidents", { job_id: row.job_ids ?? row.job_id, limit: 5 }) : null)),
     output: Object.assign(withJob((row) => (row.submission_id ? output : null)), { periodMs: output.periodMs }),
   };
 }
 
-function details(job, { tasks, faults, output }) {
+function details(job, { tasks, usage, faults, output }) {
   const environment = { ...job.runtime_env };
   if (environment.env_vars) environment.env_vars = Object.keys(environment.env_vars); // The values may be secrets.
   const stop = action("Stop the job", "Its driver, tasks and actors will be ended. This cannot be undone.", () => post(path(job, "stop")));
@@ -89,8 +92,10 @@ function details(job, { tasks, faults, output }) {
       "Runtime environment": Object.keys(environment).length > 0 && h("code", JSON.stringify(environment)),
       "See also": job.job_id && ["tasks", "actors"].map((page) => h("a.spaced", { href: href(page, "", { job_id: job.job_id }) }, words(page))),
     })),
+    profiler("job", idOf(job), job.status === "RUNNING"),
     job.submission_id && logView("Output", output, `ftray job logs ${job.submission_id}`),
     progressTable(tasks, job.job_id),
+    usage && usageTables(usage, job.job_id, 5).slice(isActive(job) ? 0 : 1),
     relatedFaults(faults),
   ];
 }
