@@ -12,10 +12,11 @@ import nodes from "./pages/nodes.js";
 import objects from "./pages/objects.js";
 import overview from "./pages/overview.js";
 import tasks from "./pages/tasks.js";
+import usage from "./pages/usage.js";
 import { empty, gaps, heading, icon, notice, prose } from "./parts.js";
 import { href, poll, readRoute, refresh, store } from "./store.js";
 
-const PAGES = new Map(Object.entries({ overview, faults, nodes, autoscaler, jobs, tasks, actors, objects, groups, logs }));
+const PAGES = new Map(Object.entries({ overview, faults, nodes, autoscaler, jobs, tasks, actors, usage, objects, groups, logs }));
 const NOT_FOUND = {
   title: "Not found",
   sources: () => ({}),

@@ -11,6 +11,7 @@ const ICONS = {
   jobs: "M3 4h18v16H3zM7 9l3 3-3 3M13 15h4",
   tasks: "M3 6l2 2 3-4M3 16l2 2 3-4M12 6h9M12 16h9",
   actors: "M6 6h12v12H6zM10 10h4v4h-4zM9 2v4M15 2v4M9 18v4M15 18v4M2 9h4M2 15h4M18 9h4M18 15h4",
+  usage: "M4 19a10 10 0 1 1 16 0M12 14l4-5",
   objects: "M12 2l9 5v10l-9 5-9-5V7zM3 7l9 5 9-5M12 12v10",
   groups: "M3 8V3h5M16 3h5v5M21 16v5h-5M8 21H3v-5M7 7h4v4H7zM13 13h4v4h-4z",
   logs: "M4 5h16M4 10h10M4 15h16M4 20h7",

@@ -2,9 +2,11 @@ import { list, one, post, summary } from "../api.js";
 import { h } from "../dom.js";
 import { clock, duration, elapsed, number, resources, words } from "../format.js";
 import { action, badge, block, card, choice, facts, heading, idLink, missing, notice, progress, scope, stateLabel, tally } from "../parts.js";
+import { profiler } from "../profiler.js";
 import { href, navigate, store } from "../store.js";
 import { clamped, column, idColumn, table } from "../table.js";
 import { workerLogs } from "./logs.js";
+import { usageCard, usageOf } from "./usage.js";
 
 const STATES = ["RUNNING", "PENDING_ARGS_AVAIL", "PENDING_NODE_ASSIGNMENT", "SUBMITTED_TO_WORKER", "FINISHED", "FAILED"];
 const NO_TASKS = ["No tasks", "Tasks appear here when a program calls `.remote()`."];
@@ -28,8 +30,8 @@ export default {
     ];
   },
   detail: {
-    sources: () => ({ task: one("tasks", store.id) }),
-    view: ({ task }) => missing(task, "task", store.id) ?? details(task.row),
+    sources: () => ({ task: one("tasks", store.id), usage: usageOf("task", store.id) }),
+    view: ({ task, usage }) => missing(task, "task", store.id) ?? [details(task.row), usageCard(usage), profiler("task", task.row.task_id, task.row.state === "RUNNING")],
   },
 };
 
