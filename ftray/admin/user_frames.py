@@ -33,6 +33,8 @@ def user_part(files: Sequence[str], worker: bool) -> slice:
     blocks, keeps only the call that it made.
     """
     origins, end = list(map(_origin, files)), len(files)
+    if "user" not in origins:
+        return slice(0)
     if worker:
         for at in reversed(range(end - (end > 0 and files[-1] == _START))):
             if origins[at] == "ours":

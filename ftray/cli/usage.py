@@ -80,7 +80,7 @@ def command(connect: Connect, sort: str, job: str | None, limit: int) -> dict[st
     from ftray.admin.usage import ClusterUsage
 
     with connect() as connection:
-        job_ids = []
+        job_ids: list[str] = []
         if job is not None:
             row = find(connection, "jobs", job)["row"]
             if not row["job_id"]:

@@ -96,7 +96,7 @@ def test_usage_stacks_and_a_flame_graph_are_shown_and_legible(browser, scene, lo
         problems += inspect(page, f"{look}-actors-usage")
 
         visit(page, scene.routes[kind])
-        expect(page.locator("main")).to_contain_text("Private memory")
+        expect(page.locator("main")).to_contain_text("CPU time")
         page.get_by_role("button", name="Show stacks").click()
         expect(page.get_by_role("region", name="Profile")).to_contain_text(" train")
         problems += inspect(page, f"{look}-{kind}-stacks")

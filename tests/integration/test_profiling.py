@@ -18,8 +18,9 @@ import httpx
 import numpy as np
 import psutil
 import pytest
+import refusals
 from click.testing import CliRunner
-from integration.harness import is_running, wait_for_file, wait_for_none, wait_until
+from integration.harness import is_running, run_driver, wait_for_file, wait_for_none, wait_until
 
 import ftray
 from ftray.admin.connection import ClusterConnection, locate
@@ -157,9 +158,9 @@ def test_short_tasks_are_sampled_by_their_share(cluster):
         burn(0.003)
 
     pair = [ftray.remote(resources={"there": 1})(function) for function in (light, heavy)]
-    ftray.get([each.remote() for _ in range(200) for each in pair])
+    ftray.get([each.remote() for each in pair for _ in range(200)])
     light_s, heavy_s = (used_by(function)["cpu_time_s"] or 0 for function in (light, heavy))
-    assert light_s + heavy_s >= 0.6 and heavy_s > light_s
+    assert heavy_s >= 0.5 and light_s < heavy_s / 2
 
 
 def test_actors_show_what_they_hold_and_burn(cluster, cli):
@@ -329,3 +330,28 @@ def test_a_refusal_to_read_a_process_is_explained(py_spy):
         weaker = ["setpriv", "--bounding-set=-sys_ptrace", "--inh-caps=-sys_ptrace"] if os.getuid() == 0 else []
         (result,) = json.loads(subprocess.run([*weaker, *command], stdin=target.stdout, capture_output=True).stdout)
     assert "ptrace_scope is 1" in result["error"] and "SYS_PTRACE" in result["error"]
+
+
+def test_where_py_spy_is_refused_a_signal_takes_the_stack(py_spy):
+    if why_not := refusals.why_not():
+        pytest.skip(why_not)
+    code = """
+    import re, subprocess
+    from integration.harness import wait_until
+
+    def stuck():
+        re.match(r"(a|aa)+$", "a" * 80 + "b")
+
+    def cli(*words):
+        command = [sys.executable, "-m", "ftray.cli", *words, "--address", session.session_dir]
+        return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True).stdout
+
+    with ftray.init(num_cpus=1) as session:
+        ref = ftray.remote(stuck).remote()
+        text = wait_until(lambda: "in stuck" in (text := cli("stack")) and text, 30)
+        assert "dumped by signal" in text and "SYS_PTRACE" in text, text
+        assert "SYS_PTRACE" in cli("profile", ref.hex()[:32])
+        ftray.cancel(ref, force=True)
+    """
+    with run_driver(code, 50, {}, refusals.command("EPERM:process_vm_readv")) as driver:
+        driver.check_clean()

@@ -61,7 +61,7 @@ function lines({ lines: rows, samples }) {
     step: 10,
     columns: [
       column("Function", "function", clamped, "name"),
-      column("Line", place, (text) => text && h("code", { title: text }, text.split("/").slice(-2).join("/")), "text"),
+      column("Line", place, (text) => text && h("code", { title: text }, clamped(text.split("/").at(-1))), "text"),
       column("Share", "samples", (value) => share(value, samples), "number"),
     ],
   });

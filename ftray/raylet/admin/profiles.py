@@ -108,12 +108,14 @@ async def run_spy(targets: list[dict[str, Any]], timeout_s: float, **options: An
 
 
 def _as_dump(threads: list[Any]) -> str:
-    """In the format of the signal's dump."""
-    return "\n".join(
-        f"Thread {visible(name)} (most recent call first):\n"
-        + "".join(f'  File "{visible(file)}", line {line} in {visible(function)}\n' for function, file, line in frames)
-        for name, frames in threads
-    )
+    """In the format of the signal's dump, whose names of functions are not qualified."""
+    lines = []
+    for name, frames in threads:
+        lines.append(f"Thread {visible(name)} (most recent call first):")
+        for function, file, line in frames:
+            lines.append(f'  File "{visible(file)}", line {line} in {visible(function.rpartition(".")[2])}')
+        lines.append("")
+    return "\n".join(lines)
 
 
 async def _record(request: _Request, clients: list[Client]) -> dict[str, Any]:

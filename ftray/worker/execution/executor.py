@@ -23,7 +23,7 @@ from ftray.worker.execution.results import ResultWriter
 from ftray.worker.execution.shutdown import Shutdown
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution.task_runner import TaskRunner
-from ftray.worker.execution.usage_meter import UsageMeter
+from ftray.worker.execution.usage_meter import SLOW_S, UsageMeter
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import block
 
@@ -99,8 +99,8 @@ class Executor:
             else:
                 actor.dispatch(link, message, payload)
             now = system.perf_counter()
-            if now >= meter.due_s:
-                meter.on_task_ended(message, free_s)
+            if now >= meter.due_s or now - free_s > SLOW_S:
+                meter.on_task_ended(message, free_s, now)
             free_s = now
             if last_flush == 0.0:
                 last_flush = now

@@ -1,6 +1,6 @@
 """Measures the CPU time and memory growth of a worker's tasks, and reports them to its raylet.
 
-Role: shell, in workers. The main loop compares the clock with `due_s` after each task, and only then takes a reading.
+Role: shell, in workers. The main loop compares the clock with `due_s` after each task, and seldom takes a reading.
 What was used since the previous reading is charged to the task that has just ended. So each task longer than
 `INTERVAL_S` is measured, and shorter ones are sampled in proportion to their run time.
 
@@ -29,7 +29,9 @@ from ftray.worker.execution.state import Push, WorkerState
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 
-INTERVAL_S = 0.02
+INTERVAL_S = 0.05
+SLOW_S, EXTRA_EVERY_S, EXTRAS_MAX = 0.005, 0.25, 20
+"""A task this slow may have used much memory. It gets an extra reading, from a budget that refills at this rate."""
 REPORT_EVERY_S = 1.0
 REPORT_AT_ONCE_S, REPORT_AT_ONCE_BYTES = 0.25, 16 << 20
 """A task that has run this long or grown this much is reported at once, since its worker may be killed."""
@@ -94,6 +96,8 @@ class UsageMeter:
         self._last: _Reading | None = None
         self._unsent: list[TaskUsage] = []
         self._sent_s = 0.0
+        self._extras_spent_s = -inf
+        """The budget has one extra reading for each `EXTRA_EVERY_S` since then."""
         self._whole_base_bytes: int | None = None
         """The size of a concurrent actor after its constructor."""
 
@@ -105,8 +109,13 @@ class UsageMeter:
             self._last = _read()
             self._sent_s, self.due_s = self._last.at_s, self._last.at_s + INTERVAL_S
 
-    def on_task_ended(self, message: Push, started_s: float) -> None:
-        """In the main thread, if a reading is due."""
+    def on_task_ended(self, message: Push, started_s: float, now_s: float) -> None:
+        """In the main thread, if a reading is due or the task has taken `SLOW_S`."""
+        if now_s < self.due_s:
+            spent_s = max(self._extras_spent_s, now_s - EXTRAS_MAX * EXTRA_EVERY_S) + EXTRA_EVERY_S
+            if spent_s > now_s or self.due_s == inf:
+                return
+            self._extras_spent_s = spent_s
         with self._runtime.lock:
             self._charge(self._name_of(message), message.task_id, started_s)
 
@@ -150,7 +159,8 @@ class UsageMeter:
         assert before is not None
         is_actor, took_s = self._state.creation is not None, now.at_s - started_s
         cpu_s = now.own_cpu_s - before.own_cpu_s
-        others_s = cpu_s - (now.thread_cpu_s - before.thread_cpu_s)
+        thread_s = now.thread_cpu_s - before.thread_cpu_s
+        others_s, is_alone = cpu_s - thread_s, took_s >= INTERVAL_S or took_s >= max(SLOW_S, thread_s - SLOW_S)
         if others_s > INTERVAL_S and (between_s := others_s - took_s * (os.cpu_count() or 1)) > 0:
             cpu_s -= between_s  # Other threads cannot have used this much during the task.
             if is_actor:
@@ -158,7 +168,7 @@ class UsageMeter:
         growth = max(0, _peak_bytes(before, now) - before.private_bytes) if before.private_bytes else 0
         self._unsent.append(
             TaskUsage(
-                name, task_id if took_s >= INTERVAL_S else b"", cpu_s + now.children_cpu_s - before.children_cpu_s,
+                name, task_id if is_alone else b"", cpu_s + now.children_cpu_s - before.children_cpu_s,
                 growth, started_s, now.at_s, 0 if before.has_children else before.private_bytes,
             )
         )  # fmt: skip

@@ -53,7 +53,7 @@ NOT_SIMULATED = {
     ),
     "debugging tools": (
         "api/trace_files.py", "session/log_folder.py", "raylet/admin/stacks.py", "worker/diagnostics/debugging.py",
-        "worker/diagnostics/stacks.py", "raylet/admin/profiles.py", "raylet/admin/spy.py",
+        "worker/diagnostics/stacks.py", "raylet/admin/spy.py",
     ),
 }  # fmt: skip
 """Whole modules, by what they do. The simulator does not run these parts."""

@@ -43,10 +43,10 @@ export function usageOf(kind, id) {
 export function usageCard(data) {
   const row = data?.row;
   if (row?.cpu_time_s == null && row?.private_memory_bytes == null) return null;
-  const whose = row.task_id ? " of its worker" : "";
+  const [cpu, memory] = row.task_id ? ["Worker’s CPU", "Worker’s memory"] : ["CPU", "Private memory"];
   return card("Usage", facts({
-    [`CPU${whose}`]: cpuShare(row.cpu_percent),
-    [`Private memory${whose}`]: bytes(row.private_memory_bytes),
+    [cpu]: cpuShare(row.cpu_percent),
+    [memory]: bytes(row.private_memory_bytes),
     "CPU time": duration(row.cpu_time_s),
     "Peak memory growth": growth(row.peak_memory_growth_bytes),
   }));
@@ -78,7 +78,7 @@ export function usageTables(data, job_id, step = 10) {
       title: "Functions",
       data: data && { rows: data.functions, total: data.functions_total },
       key: (row) => row.name,
-      none: ["No functions", "A function appears here once its tasks have run for about 20 ms."],
+      none: ["No functions", "A function appears here once its tasks have run for about 50 ms."],
       step,
       columns: [
         column("Function", "name", (name) => (isFunction(name) ? h("a", { href: href("tasks", "", { name, job_id }) }, clamped(name)) : clamped(name)), "name"),
