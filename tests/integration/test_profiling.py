@@ -332,7 +332,7 @@ def test_a_refusal_to_read_a_process_is_explained(py_spy):
     assert "ptrace_scope is 1" in result["error"] and "SYS_PTRACE" in result["error"]
 
 
-def test_where_py_spy_is_refused_a_signal_takes_the_stack(py_spy):
+def test_where_py_spy_fails_a_signal_takes_the_stack(py_spy):
     if why_not := refusals.why_not():
         pytest.skip(why_not)
     code = """
@@ -349,9 +349,9 @@ def test_where_py_spy_is_refused_a_signal_takes_the_stack(py_spy):
     with ftray.init(num_cpus=1) as session:
         ref = ftray.remote(stuck).remote()
         text = wait_until(lambda: "in stuck" in (text := cli("stack")) and text, 30)
-        assert "dumped by signal" in text and "SYS_PTRACE" in text, text
-        assert "SYS_PTRACE" in cli("profile", ref.hex()[:32])
+        assert "dumped by signal" in text and "  py-spy " in text, text
+        assert "could be read: py-spy" in cli("profile", ref.hex()[:32], "--duration", "1")
         ftray.cancel(ref, force=True)
     """
-    with run_driver(code, 50, {}, refusals.command("EPERM:process_vm_readv")) as driver:
+    with run_driver(code, 50, {}, refusals.command("EIO:process_vm_readv")) as driver:
         driver.check_clean()
