@@ -1,7 +1,7 @@
 """Sends a query to another node: this node's own, or that of a CLI client that reaches only this one.
 
 Role: shell, under the reactor's lock. For clients it dials only live members of the cluster, and does not decode the
-reply.
+reply. A relayed query ends with its client's link, so that the other node stops working on it.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from functools import partial
 
 import msgspec
 
+from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.wire.handshake import ROLE_TOOL
@@ -41,6 +42,7 @@ class NodeQuery:
                 _bounded(request.connect_timeout_s) * 1000, partial(self._on_timeout, request.connect_timeout_s)
             ),
         ]
+        pending[self] = query.link
 
     def _on_open(self, link: Link) -> None:
         self._timers[1].cancel()
@@ -68,17 +70,34 @@ def _bounded(timeout_s: float) -> float:
     return timeout_s if 0 <= timeout_s <= TIMEOUT_MAX_S else TIMEOUT_MAX_S
 
 
-def on_relay(reactor: Reactor, own_address: str, peers: PeerNodes, query: Query) -> None:
-    """Raises ValueError for bad arguments."""
-    try:
-        request = msgspec.convert(query.arguments, Request)
-    except msgspec.ValidationError as error:
-        raise ValueError(f"invalid query to relay: {error}") from None
-    if request.what == "relay":
-        raise ValueError("a query is relayed only once")
-    if request.endpoint != own_address and all(peer.address != request.endpoint for peer in peers.alive.values()):
-        raise ValueError(f"no live node of this cluster listens at {request.endpoint!r:.100}")
-    try:
-        NodeQuery(reactor, request, lambda error, code, x: query.link.send(ToolReply(query.request, error, code), x))
-    except OSError as error:
-        query.fail(f"cannot connect: {error}")
+class QueryRelay:
+    def __init__(self, reactor: Reactor, info: NodeInfo, peers: PeerNodes) -> None:
+        self._reactor, self._info, self._peers = reactor, info, peers
+        self._pending: dict[NodeQuery, Link] = {}
+
+    def on_query(self, query: Query) -> None:
+        """Raises ValueError for bad arguments."""
+        try:
+            request = msgspec.convert(query.arguments, Request)
+        except msgspec.ValidationError as error:
+            raise ValueError(f"invalid query to relay: {error}") from None
+        if request.what == "relay":
+            raise ValueError("a query is relayed only once")
+        endpoint = request.endpoint
+        if endpoint != self._info.address and all(peer.address != endpoint for peer in self._peers.alive.values()):
+            raise ValueError(f"no live node of this cluster listens at {endpoint!r:.100}")
+
+        def done(error: str, code: str, payload: bytes) -> None:
+            del self._pending[relayed]
+            query.link.send(ToolReply(query.request, error, code), payload)
+
+        try:
+            relayed = NodeQuery(self._reactor, request, done)
+        except OSError as error:
+            query.fail(f"cannot connect: {error}")
+        else:
+            self._pending[relayed] = query.link
+
+    def on_disconnected(self, link: Link) -> None:
+        for relayed in [each for each, its_link in self._pending.items() if its_link is link]:
+            relayed.on_closed(link, "its client has gone")
