@@ -573,6 +573,7 @@ class Raylet:
         self.handover.gone(worker_id)
         self.demand.on_client_gone(worker_id)
         self.relay.on_client_gone(client, has_successor)
+        self.history.on_owner_gone(worker_id)
         if client.driver or self.status.draining:
             self.costs.write(client.job_id)
         if client.driver:

@@ -30,6 +30,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | the field `preload` of an environment | | its node fails the setup, and names the field |
 | `PeerStates.lifetime_s`, `TakeObjects.may_refuse` | | its node's owners protect nothing; it takes any copy |
 | `ProgressTurn` | its refusal | `save_progress` raises under its driver or owner |
+| the queries `process_usage` and `profile` | their refusal | its node gives no usage and no profiles |
+| the queries `replicate` and `job_log_offer` | their refusal | as an only head it takes no other head; it takes no output from a drain |
 | evidence of checkpoints | its absence | its results are stored and used unverified (`checkpoints/verdicts.py`) |
 | our pickling functions | | durable state uses only those of the standard library (`serialization/durable/`) |
 

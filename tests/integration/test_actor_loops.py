@@ -220,3 +220,29 @@ def test_plain_method_of_async_actor_returns_awaitable_values(library):
     assert ftray.get(desk.coroutine.remote()) == "awaited"
     if library == "asyncio":
         assert ftray.get(desk.future.remote()) == "awaited"
+
+
+def test_other_threads_never_see_the_loop_of_a_live_actor_as_stopped(session):
+    @ftray.remote
+    class Watched:
+        def __init__(self):
+            import sys
+            import threading
+
+            sys.setswitchinterval(1e-6)
+            self.seen, self.stop, loop = set(), threading.Event(), asyncio.get_running_loop()
+            begun = threading.Event()
+
+            def watch():
+                while not self.stop.is_set():
+                    self.seen.add(loop.is_running())
+                    begun.set()
+
+            threading.Thread(target=watch).start()
+            begun.wait()
+
+        async def result(self):
+            self.stop.set()
+            return self.seen
+
+    assert ftray.get(Watched.remote().result.remote()) == {True}

@@ -138,6 +138,23 @@ def test_an_only_head_that_dies_right_after_a_node_records_that_death_when_it_is
     assert (deaths.count(id_of(first)), deaths.count(id_of(doomed))) == (1, 1)
 
 
+@simulated()
+def test_the_losses_of_an_owner_that_the_program_kills_are_no_longer_needed(cluster):
+    @ftray.remote(num_cpus=1)
+    class Owner:
+        def make(self):
+            self.ref = large.remote()
+            ftray.wait([self.ref], fetch_local=False)
+
+    owner, doomed = Owner.remote(), cluster.add_node(0, PLACES)
+    ftray.get(owner.make.remote())
+    cluster.kill_node(doomed)
+    assert [each["state"] for each in settled(cluster)] == ["recovering"]
+    ftray.kill(owner)
+    (incident,) = settled(cluster)
+    assert (incident["state"], outcomes(incident)) == ("recovered", {"objects_released": 1})
+
+
 def kill_leader(cluster):
     leader = cluster.world.cluster.leader()
     cluster.world.inject(Fault("kill_head", duration_ms=3_000.0))

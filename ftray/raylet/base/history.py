@@ -2,18 +2,21 @@
 
 Role: shell, under the reactor's lock. Writes are rate-limited for the whole node, and wait for the previous one. So
 while the GCS is away, events collect in a bounded buffer.
+
+Rule: an owner that is killed, for example by `ftray.kill`, cannot report how its losses end. Its node does that.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import Counter
 
 from ftray import system
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Result
 from ftray.history.buffer import Buffer, WriteRate
-from ftray.history.events import Event, node_fault
+from ftray.history.events import COUNTED, LOST, RELEASED, Event, node_fault
 from ftray.history.storage import NAMESPACE, decode_batch, encode_batch, key_of
 from ftray.ids import short
 from ftray.raylet.base.query_server import Query
@@ -23,6 +26,7 @@ log = logging.getLogger("ftray.raylet")
 
 DELAY_MS = 50.0
 BURST, PERIOD_MS = 10, 2_000.0
+_RELEASES = {each.subject: kind for kind, each in COUNTED.items() if each.effect == RELEASED}
 
 
 class HistoryWriter:
@@ -32,6 +36,8 @@ class HistoryWriter:
         self._rate = WriteRate(BURST, PERIOD_MS)
         self._scheduled = False
         self._sequence = self._in_flight = 0
+        self._open: dict[bytes, Counter[tuple[str, str, bytes]]] = {}
+        """By owner: its losses without an outcome, by subject, fault and job."""
 
     def record(self, event: Event) -> None:
         self._buffer.add(event)
@@ -43,8 +49,23 @@ class HistoryWriter:
         for event in batch.events:
             if event.kind == "job_failed" and event.error is not None:
                 log.error("%s\n%s", event.message, event.error.traceback.rstrip())
+            elif (counted := COUNTED.get(event.kind)) is not None:
+                change = event.count if counted.effect == LOST else -event.count
+                losses = self._open.setdefault(event.worker_id, Counter())
+                key = counted.subject, event.fault, event.job_id
+                losses[key] += change
+                if not losses[key]:
+                    del losses[key]
+                if not losses:
+                    del self._open[event.worker_id]
         self._buffer.add_batch(batch)
         self._schedule()
+
+    def on_owner_gone(self, worker_id: bytes) -> None:
+        for (subject, fault, job_id), count in self._open.pop(worker_id, Counter()).items():
+            if count > 0:
+                ids = self._gcs.node_id, worker_id, job_id
+                self.record(Event(system.wall_time(), _RELEASES[subject], "", fault, *ids, count=count))
 
     def on_query(self, query: Query) -> None:
         """The same from a driver that has left its session."""

@@ -9,6 +9,7 @@ batched with the replies of that loop iteration. A background flush writes repli
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -125,7 +126,17 @@ class AsyncioMode(LoopMode):
         host.set_flush_interval(FLUSH_INTERVAL_MS)
         self._loop = self.main.loop
         asyncio.set_event_loop(self._loop)
+        self._hide_pauses()
         self.instance = self._loop.run_until_complete(construct(cls, args, kwargs))
+
+    def _hide_pauses(self) -> None:
+        """The loop pauses after the constructor and for control messages, but runs all that it is given. Other threads
+        ask whether it runs before they hand it work, as Ray Serve's do, and would take a pause for its end."""
+        loop, state, own_thread = self._loop, self.host.state, system.get_ident()
+        is_running = loop.is_running
+        runs = lambda: is_running() or not (system.get_ident() == own_thread or state.exit_reason)  # noqa: E731
+        with contextlib.suppress(AttributeError):  # A loop of another class may have no attributes of its own.
+            loop.is_running = runs  # type: ignore[method-assign]
 
     def serve(self) -> None:
         """Runs the loop until a control message or exit."""
