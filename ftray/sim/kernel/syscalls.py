@@ -128,6 +128,8 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
         "waitpid": _waitpid,
         "register_at_fork": _ignore,
         "adopt_orphans": _ignore,
+        "mark_process": _ignore,
+        "marked_processes": lambda marks: {},
         "trim_heap": _ignore,
         "set_parent_death_signal": lambda signum: setattr(_process(), "parent_death_signal", signum),
         "set_process_name": lambda name: setattr(_process(), "name", name),
