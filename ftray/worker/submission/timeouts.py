@@ -78,8 +78,9 @@ class TaskTimeouts:
         lease.kill_pending = TimedOut(f"{task.function.name} ran for more than {task.function.timeout_s:g} s")
         self._dispatcher.end_worker(lease)
         self._dispatcher.close(lease)
-        self._raylet.send(KillWorker(lease.worker_id, str(lease.kill_pending)))
-        self._runtime.reactor.call_later(KILL_WAIT_MS, partial(self._close_channel, lease))
+        grace_ms = self._runtime.config.task_timeout_grace_ms
+        self._raylet.send(KillWorker(lease.worker_id, str(lease.kill_pending), False, grace_ms))
+        self._runtime.reactor.call_later(grace_ms + KILL_WAIT_MS, partial(self._close_channel, lease))
 
     def _close_channel(self, lease: Lease) -> None:
         if lease.lease_id in self._dispatcher.leases:
