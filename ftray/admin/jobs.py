@@ -138,12 +138,12 @@ class JobTable:
         value = msgspec.msgpack.encode(outcome)
         self._connection.kv_put(RECORDS, key_of(submission, records.OUTCOME), value, overwrite=False)
 
-    def stop(self, job_id: str) -> bool:
+    def stop(self, job_id: str, grace_s: float | None = None) -> bool:
         """Requests a stop without waiting for it. False if the job has already finished."""
         job = self.get(job_id)
         if job.outcome is not None:
             return False
-        self._connection.kv_put(RECORDS, key_of(job.submission, records.STOP), b"")
+        self._connection.kv_put(RECORDS, key_of(job.submission, records.STOP), b"" if grace_s is None else b"%f" % grace_s)
         job.stop_requested = True
         self._settled(job)
         return True

@@ -20,6 +20,16 @@ RECORDS = "job-submissions-v1"
 """The key-value namespace of the submissions' records."""
 STOP = b"x"
 """In the key of a stop request, between the submission id with its NUL and the supervisor's actor id."""
+STOPPED_REASON = "it was stopped by request"
+"""In the cause of a stopped job whose driver was not submitted."""
+GRACE_S_MAX = 86_400
+
+
+def check_grace(grace_s: object) -> float:
+    """The time between a stopped job's SIGTERM and SIGKILL. Raises ValueError."""
+    if isinstance(grace_s, bool) or not isinstance(grace_s, int | float) or not 0 <= grace_s <= GRACE_S_MAX:
+        raise ValueError(f"the grace time must be from 0 to {GRACE_S_MAX:,} seconds, not {grace_s!r:.40}")
+    return float(grace_s)
 
 
 def is_restartable(store: Store, job: JobRecord) -> bool:
