@@ -154,6 +154,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """How long a stopping node may take to transfer state that drivers on other nodes need."""
     spill_free_percent: float = 0.0
     """The share of a node's disk that spilling leaves free. Other nodes do not adopt it."""
+    job_stop_grace_ms: int = 3_000
+    """The time between SIGTERM and SIGKILL for the processes of a stopped job, unless the request names another."""
+    task_timeout_grace_ms: int = 0
+    """The same for a task that exceeds its `timeout_s`; 0 sends SIGKILL at once."""
 
     @property
     def node_timeout_max_ms(self) -> int:

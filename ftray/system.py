@@ -28,7 +28,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import cache
 from typing import Any, NoReturn, TypeVar
 
@@ -250,6 +250,35 @@ def set_process_name(name: str) -> None:
     _prctl()(_PR_SET_NAME, name.encode(), 0, 0, 0)
 
 
+_RLIMIT_LOCKS = 10
+"""Linux no longer enforces this limit, so its value is free to be a mark."""
+
+
+def mark_process(mark: int) -> None:
+    """Sets a number that all descendants inherit, whatever their session, parent or environment. Does nothing where the
+    system forbids it."""
+    try:
+        resource.setrlimit(_RLIMIT_LOCKS, (mark, resource.getrlimit(_RLIMIT_LOCKS)[1]))
+    except (OSError, ValueError):
+        return
+
+
+def marked_processes(marks: Collection[int]) -> dict[int, int]:
+    """The mark of each process of this user that has one of these, by pid."""
+    found = {}
+    try:
+        pids = [int(name) for name in os.listdir("/proc") if name.isdecimal()]
+    except OSError:
+        return {}
+    for pid in pids:
+        try:
+            if (mark := resource.prlimit(pid, _RLIMIT_LOCKS)[0]) in marks:
+                found[pid] = mark
+        except (OSError, AttributeError):  # It has exited, or is another user's; or this Python lacks the call.
+            continue
+    return found
+
+
 def process_name(pid: int) -> str:
     """The name of a process; empty if it is gone."""
     try:
@@ -312,8 +341,8 @@ def thread_local(state: Any) -> None:
 
 def replaceable() -> set[str]:
     """The names that `bind` must be given."""
-    own = ("process_local", "thread_local", "replaceable", "bind", "override", "annotations", "cache")
-    skipped = (*own, "T", "PROCESS_LOCALS", "THREAD_LOCALS", "Any", "Callable", "Mapping", "NoReturn", "TypeVar")
+    own = ("process_local", "thread_local", "replaceable", "bind", "override", "annotations", "cache", "TypeVar")
+    skipped = (*own, "T", "PROCESS_LOCALS", "THREAD_LOCALS", "Any", "Callable", "Collection", "Mapping", "NoReturn")
     public = (name for name, value in globals().items() if name[0] != "_" and type(value) is not type(os))
     return {name for name in public if name not in skipped}
 

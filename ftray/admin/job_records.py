@@ -7,7 +7,7 @@ Role: pure. A job's keys start with its submission id and NUL, so one read retur
 | `s` | `Submission` | the first head or supervisor that gets there |
 | `a` supervisor, incarnation | `Attempt` | that incarnation of the supervisor |
 | `d` supervisor, job id | `Driver` | the driver, in `ftray.init()` |
-| `x` supervisor | empty: a stop request | any head |
+| `x` supervisor | a stop request: its grace time in seconds as text, or empty | any head |
 | `o` supervisor | `Outcome` | the supervisor, or any reader that finds it dead; the first write wins |
 
 Rule: the GCS has no compare-and-swap, so a key has one writer or is written once. Keys name the supervisor, which is

@@ -14,6 +14,7 @@ from urllib.parse import quote
 import msgspec
 
 from ftray.config import Config
+from ftray.gcs.state.submissions import check_grace
 from ftray.ids import content_hash
 from ftray.jobs.details import JobDetails, JobStatus
 from ftray.jobs.servers import find_servers
@@ -144,9 +145,14 @@ class JobSubmissionClient:
         """The submitted jobs, oldest first, and then the drivers that were not submitted."""
         return msgspec.convert(self._transport.json("GET", "/api/jobs/"), list[JobDetails])
 
-    def stop_job(self, job_id: str) -> bool:
-        """Requests a stop: SIGTERM, and SIGKILL 3 s later. Does not wait. False if the job has already finished."""
-        return bool(self._transport.json("POST", _path(job_id) + "/stop")["stopped"])
+    def stop_job(self, job_id: str, *, grace_s: float | None = None) -> bool:
+        """Requests a stop: SIGTERM, and SIGKILL `grace_s` seconds later. Does not wait. False if the job has already
+        finished.
+
+        The default is the cluster's `job_stop_grace_ms`, 3 s. Raises ValueError for a time outside 0 to 86,400.
+        """
+        body = None if grace_s is None else {"grace_s": check_grace(grace_s)}
+        return bool(self._transport.json("POST", _path(job_id) + "/stop", json=body)["stopped"])
 
     def delete_job(self, job_id: str) -> bool:
         """Deletes a finished job and its logs."""

@@ -17,8 +17,6 @@ from collections.abc import Mapping
 from ftray.runtime_env import THREAD_VARIABLES
 
 GUARD = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")
-STOP_GRACE_S = 3.0
-"""The time between SIGTERM and SIGKILL."""
 PIPE_BYTES = 1 << 20
 GPU_VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
@@ -59,7 +57,7 @@ class Entrypoint:
             fcntl.fcntl(self._output, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         try:
             self._guard = subprocess.Popen(
-                [sys.executable, "-I", "-S", GUARD, str(reports_w), str(STOP_GRACE_S), command],
+                [sys.executable, "-I", "-S", GUARD, str(reports_w), command],
                 stdin=subprocess.PIPE, stdout=output_w, stderr=output_w, pass_fds=(reports_w,), env=variables,
                 start_new_session=True, bufsize=0,
             )  # fmt: skip
@@ -99,7 +97,8 @@ class Entrypoint:
                 os.killpg(numbers[0], signal.SIGKILL)
         self.exit_code = numbers[1] if len(numbers) == 2 else guard_code or 1
 
-    def stop(self) -> None:
+    def stop(self, grace_s: float) -> None:
+        """Sends SIGTERM, and SIGKILL after the grace time. A further call can shorten that."""
         assert self._guard.stdin is not None
         with contextlib.suppress(BrokenPipeError):
-            self._guard.stdin.write(b"x")
+            self._guard.stdin.write(b"%f\n" % grace_s)

@@ -1,9 +1,9 @@
 """The parent of an entrypoint. It ensures that no process of the job outlives the entrypoint or the supervisor.
 
 Role: shell; a script that imports only the standard library, so that it starts in milliseconds. Its arguments are the
-descriptor for its reports, the grace period in seconds, and the command. It reports two lines: the entrypoint's pid,
-and at the end its exit code. A byte on stdin requests a stop: SIGTERM, and SIGKILL after the grace period. End-of-file
-means that the supervisor has died: SIGKILL at once.
+descriptor for its reports, and the command. It reports two lines: the entrypoint's pid, and at the end its exit code.
+A line on stdin requests a stop: SIGTERM, and SIGKILL after that many seconds. A further one can only shorten the time.
+End-of-file means that the supervisor has died: SIGKILL at once.
 
 Rejected: signalling only a process group (`timeout`, `setsid` and job-control shells leave it); a parent-death signal
 (it reaches one process); `posix_spawn` (it has no `setsid` in a Python that was built with an old C library, such as
@@ -61,7 +61,7 @@ def report(fd: int, number: int) -> None:
         return  # The supervisor has died, which stdin also shows.
 
 
-def main(reports: int, grace_s: float, command: str) -> None:
+def main(reports: int, command: str) -> None:
     prctl = ctypes.CDLL(None).prctl
     prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     prctl(PR_SET_NAME, b"ftray:job", 0, 0, 0)
@@ -83,11 +83,12 @@ def main(reports: int, grace_s: float, command: str) -> None:
         if wake_r in ready:
             os.read(wake_r, 4096)
         if 0 in ready:
-            if not os.read(0, 1):
+            if not (lines := os.read(0, 4096).split()):
                 break
+            requested = time.monotonic() + min(map(float, lines))
             if deadline is None:
-                deadline = time.monotonic() + grace_s
                 signal_descendants(signal.SIGTERM)
+            deadline = min(requested, deadline or requested)
     deadline = time.monotonic() + KILL_TIMEOUT_S
     while reap(codes, pid) and time.monotonic() < deadline:
         signal_descendants(signal.SIGKILL)
@@ -96,4 +97,4 @@ def main(reports: int, grace_s: float, command: str) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), float(sys.argv[2]), sys.argv[3])
+    main(int(sys.argv[1]), sys.argv[2])

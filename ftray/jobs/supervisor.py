@@ -13,6 +13,7 @@ Rules:
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import threading
@@ -30,7 +31,8 @@ from ftray.admin.job_records import RECORDS, TAILS, Attempt, Job, LogTail, Outco
 from ftray.admin.jobs import JobTable, now_ms
 from ftray.api.submitted import JOB_VARIABLE, JobLink
 from ftray.exceptions import GcsUnavailableError
-from ftray.gcs.state.tables import ActorRecord, ActorState, Change, NodeRecord, Table, kv_key
+from ftray.gcs.state.submissions import GRACE_S_MAX, check_grace
+from ftray.gcs.state.tables import ActorRecord, ActorState, Change, KvRecord, NodeRecord, Table, kv_key
 from ftray.ids import host_of
 from ftray.jobs.entrypoint import Entrypoint, node_variables, variables_for
 from ftray.jobs.output import COPIES, OutputWriter, choose_copies
@@ -49,6 +51,7 @@ COPY_RETRY_S = 30.0
 """How often missing copies of the output are looked for, and how long a node that failed is not chosen."""
 COPIES_LISTED_MAX = 16
 MESSAGE_LINES, MESSAGE_CHARS_MAX = 10, 2_000
+AS_RAY_HINT = " It imports ray: submit it with --as-ray (as_ray=True), which makes `import ray` give ftray."
 
 
 class JobSupervisor:
@@ -75,7 +78,8 @@ def outcome_of(exit_code: int, stopped: bool, tail: bytes) -> Outcome:
     if exit_code < 0:
         how = f"was killed by signal {-exit_code} ({signal.strsignal(-exit_code)})"
     lines = "\n".join(tail.decode("utf-8", "replace").splitlines()[-MESSAGE_LINES:])[-MESSAGE_CHARS_MAX:]
-    message = f"The entrypoint {how}." + (f" Its last output:\n{lines}" if lines else "")
+    hint = AS_RAY_HINT if lines.endswith("No module named 'ray'") else ""
+    message = f"The entrypoint {how}.{hint}" + (f" Its last output:\n{lines}" if lines else "")
     return Outcome(records.FAILED, message, now_ms(), "JOB_ENTRYPOINT_COMMAND_ERROR", exit_code)
 
 
@@ -95,6 +99,7 @@ class _Supervision:
         self._changed = threading.Event()
         self._actor: ActorRecord | None = None
         self._stop_requested = False
+        self._grace_s = 0.0
         self._lost_copies: dict[bytes, float] = {}
         """Nodes that failed to store output -> when, by `time.monotonic`."""
 
@@ -137,7 +142,11 @@ class _Supervision:
         """From the worker's loop."""
         if isinstance(change.record, ActorRecord):
             self._actor = change.record
-        elif change.record is not None:
+        elif isinstance(change.record, KvRecord):
+            try:
+                self._grace_s = check_grace(float(change.record.value))
+            except ValueError:  # A head of the previous release names none.
+                self._grace_s = min(self._runtime.config.job_stop_grace_ms / 1000, GRACE_S_MAX)
             self._stop_requested = True
         self._changed.set()
 
@@ -172,11 +181,11 @@ class _Supervision:
                 self._changed.set()
 
         threading.Thread(target=forward_output, name="ftray-job-output", daemon=True).start()
-        stopped = False
+        stopped, grace_s = False, math.inf
         while not ended.is_set():
-            if self._stop_requested and not stopped and entrypoint.exit_code is None:
-                stopped = True
-                entrypoint.stop()
+            if self._stop_requested and self._grace_s < grace_s and entrypoint.exit_code is None:
+                stopped, grace_s = True, self._grace_s
+                entrypoint.stop(grace_s)
             self._wait(COPY_RETRY_S if len(copies) < COPIES else None)
             if len(copies) < COPIES and not (self._stop_requested or ended.is_set()):
                 try:

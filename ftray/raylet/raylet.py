@@ -364,6 +364,7 @@ class Raylet:
                 "log_read": logs.on_read,
                 "record_history": self.history.on_query,
                 "job_cost": self.costs.on_query,
+                "stop_job": self.jobs.on_stop_query,
                 "drain": self.drain.on_drain_query,
                 "drain_watch": self.drain.on_watch_query,
                 "drain_deadline": self.drain.on_deadline_query,
@@ -446,6 +447,7 @@ class Raylet:
         self.processes.on_server_report.subscribe(self.preloading.on_report)
         self.preloading.on_spares_changed.subscribe(leases.dispatch_soon)
         self.jobs.on_job_ended.subscribe(self.preloading.on_job_ended)
+        self.jobs.on_job_ended.subscribe(self.processes.on_job_ended)
         self.jobs.on_remote_job.subscribe(self.preloading.on_remote_job)
         self.supervisor.on_reaped.subscribe(partial(succession.handle, succession.owners.on_reaped))
         self.supervisor.on_start_failures.subscribe(self.logs.set_warning, lambda text: self.quarantine.begin(text[0]))

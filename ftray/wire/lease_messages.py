@@ -130,6 +130,8 @@ class KillWorker(Message, tag=34):
     reason: str
     crashed: bool = False
     """The worker has closed its channel, so it has probably died already."""
+    grace_ms: int = 0
+    """If set, SIGTERM comes first, by this long. A node of the previous release ignores it."""
 
 
 class LeaseGranted(Message, tag=41):

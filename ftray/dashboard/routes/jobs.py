@@ -25,8 +25,9 @@ from ftray import VERSION
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.dashboards import find_dashboards
 from ftray.admin.job_logs import JobLogChunk, JobLogs
+from ftray.admin.job_stop import stop_job
 from ftray.admin.jobs import JobTable, not_found
-from ftray.dashboard.replies import body_limit, error_reply, int_param, json_reply, user_errors
+from ftray.dashboard.replies import body_limit, error_reply, int_param, json_body, json_reply, user_errors
 from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.jobs.requests import parse_request
 from ftray.jobs.submitter import JobSubmitter
@@ -115,7 +116,8 @@ class JobRoutes:
         return json_reply(details)
 
     async def stop(self, request: Request) -> Response:
-        return json_reply({"stopped": await _call(self._table.stop, request.path_params["id"])})
+        grace_s = (await json_body(request)).get("grace_s")
+        return json_reply({"stopped": await _call(stop_job, self._connection, request.path_params["id"], grace_s)})
 
     async def delete(self, request: Request) -> Response:
         await _call(self._table.delete, request.path_params["id"])

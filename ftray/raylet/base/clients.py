@@ -34,6 +34,8 @@ class Job(msgspec.Struct, eq=False):
     sys_path: tuple[str, ...] = ()
     cwd: str = ""
     ended: bool = False
+    grace_ms: float | None = None
+    """Set once it is being stopped: the time that its workers get between SIGTERM and SIGKILL."""
 
 
 UNREPORTED_MAX = 2_048

@@ -7,11 +7,15 @@ job's end. After a reconnect this node asks, because missed announcements are no
 from __future__ import annotations
 
 import contextlib
+import signal
+import socket
+import struct
 from collections.abc import Callable
 from functools import partial
 
 import msgspec
 
+from ftray import system
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state import submissions
 from ftray.gcs.state.commands import AddJob, DeathCauseRecord, FinishJob, JobKvPut, WorkerDied
@@ -21,6 +25,7 @@ from ftray.raylet.base.clients import Client, Clients, Job
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.logs import LogHub
 from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.peers import PeerNodes, ProxyLink
 from ftray.wire.messages import RegisterClient
@@ -51,6 +56,8 @@ class Jobs:
         """A job of another node has its first work here. Emitted before its settings are read."""
         self._reading: dict[bytes, list[Callable[[], None]]] = {}
         """Jobs being read from the GCS -> waiting callbacks."""
+        self._stopped: set[bytes] = set()
+        """The jobs whose drivers this node has signalled."""
         self.driver_nodes: dict[bytes, bytes] = {}
         """Running jobs that have had work here -> the other node that receives their output."""
 
@@ -109,11 +116,44 @@ class Jobs:
         """Finishes the driver's job. The cause counts only if it did not announce its exit."""
         if driver.job_id in self._clients.jobs:
             cause = cause if driver.exit_reason is None else None
+            if driver.job_id in self._stopped:
+                self._stopped.remove(driver.job_id)
+                ids = self._info.node_id.hex(), driver.pid, driver.worker_id.hex()
+                cause = DeathCauseRecord(*ids, what="driver", reason=submissions.STOPPED_REASON)
             # A refusal means that the GCS knows it already.
             self._gcs.command(FinishJob(driver.job_id, cause), lambda result: None)
             if cause is not None:
                 self._gcs.command(WorkerDied(driver.worker_id, self._info.node_id, cause), lambda result: None)
             self.end(driver.job_id)
+
+    def on_stop_query(self, query: Query) -> None:
+        """Gives the workers of these jobs their grace time. With `drivers`, also stops those that are connected here.
+        Raises ValueError."""
+        job_ids = [bytes.fromhex(each) for each in query.argument("job_ids", list[str])]
+        grace_ms = submissions.check_grace(query.argument("grace_s", float)) * 1000
+        drivers = []
+        for job in filter(None, map(self._clients.jobs.get, job_ids)):
+            job.grace_ms = grace_ms
+            if query.argument("drivers", bool, False) and (driver := self._clients.by_id.get(job.driver_id)):
+                drivers.append(driver)
+        for driver in drivers:
+            if not self._signal(driver, 0 if driver.job_id in self._stopped else signal.SIGTERM):
+                raise ValueError(f"this node may not signal the driver, process {driver.pid}: stop it on its machine")
+            self._stopped.add(driver.job_id)
+            self._reactor.call_later(grace_ms, partial(self._signal, driver, signal.SIGKILL))
+        query.reply({"drivers": len(drivers)})
+
+    def _signal(self, driver: Client, signum: int) -> bool:
+        """The kernel names the process. The pid that a driver states may be that of another namespace."""
+        if driver.gone or driver.link.hung_up:
+            return True
+        try:
+            pid = struct.unpack("3i", driver.link.sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+            if pid > 0:
+                system.kill(pid, signum)
+        except OSError as error:
+            return isinstance(error, ProcessLookupError)
+        return bool(pid > 0)
 
     # --- jobs of other nodes -----------------------------------------------------------------------------------------
 

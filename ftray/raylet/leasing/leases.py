@@ -316,7 +316,8 @@ class Leases:
             log.warning("client %s requests to kill a worker that it has not leased", short(client.worker_id))
             return
         cause = KillCause.CRASHED if message.crashed else KillCause.ROUTINE
-        self._processes.kill(message.worker_id, message.reason or "its owner requested the kill", cause)
+        reason = message.reason or "its owner requested the kill"
+        self._processes.kill(message.worker_id, reason, cause, max(0, message.grace_ms))
 
     def assign(self, worker: Worker, client: Client, lease_id: int, use: Use, gpus: tuple[int, ...]) -> bool:
         """Binds the worker to a lease, and to its job on first use. True if the caller must now wait for it to apply an

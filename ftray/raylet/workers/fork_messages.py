@@ -37,6 +37,8 @@ class Kill(msgspec.Struct, array_like=True, tag=2):
 
 class End(msgspec.Struct, array_like=True, tag=6):
     worker_id: bytes
+    grace_ms: float | None = None
+    """If set, the processes that it has started get SIGTERM too, and all have this long to exit."""
 
 
 class Terminating(msgspec.Struct, array_like=True, tag=7):
@@ -59,6 +61,8 @@ class Reaped(msgspec.Struct, array_like=True, tag=5):
     worker_id: bytes
     pid: int
     status: int
+    left_processes: bool = False
+    """It has exited by itself, and processes that it had started outside its group still run."""
 
 
 class Load(msgspec.Struct, array_like=True, tag=8):

@@ -8,20 +8,26 @@ Rules:
 - Of the node's descriptors it holds only its end of the socketpair, the arena and the log.
 - Kills go through here, because only the parent can be sure that a pid has not been reused. Each worker leads a process
   group, which is killed however the worker ends.
+- Descendants that have left the group are found by an inherited mark (`system.mark_process`), and killed with their
+  worker. Those of a worker that exits by itself, such as an idle one, may still serve its job: the node kills them when
+  that ends.
 - For a graceful exit a worker gets SIGTERM, and runs the user's `atexit` functions (`worker/execution/shutdown.py`). It
-  is killed unless it begins within `BEGIN_MS` and finishes within `END_MS`.
+  is killed unless it begins within `BEGIN_MS` and finishes within `END_MS`. A request with a grace time replaces both
+  limits, and extends to the worker's descendants. The worker's end is then reported when they have ended too.
 - It exits with the node, on end-of-file or its parent-death signal (SIGTERM), after ending all workers. It ignores
   SIGTERM while the node lives. If it is killed, the workers' parent-death signal ends them.
 
 Rejected: `multiprocessing.forkserver` (a second protocol, without our descriptors or process groups); forking from the
 node (workers would inherit threads, sockets and a running loop); signalfd (not in the standard library; the wakeup
-descriptor does the same).
+descriptor does the same); workers as subreapers (their users' code would inherit zombies); a mark in the environment
+(a child may get another, and a forked one does not show changes).
 """
 
 from __future__ import annotations
 
 import gc
 import importlib
+import math
 import os
 import select
 import signal
@@ -29,7 +35,7 @@ import sys
 import traceback
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 from ftray import system
 from ftray.raylet.workers.fork_messages import (
@@ -37,6 +43,7 @@ from ftray.raylet.workers.fork_messages import (
     Fork,
     Forked,
     ForkFailed,
+    Kill,
     Load,
     Reaped,
     Report,
@@ -46,7 +53,7 @@ from ftray.raylet.workers.fork_messages import (
     encode,
     receive,
 )
-from ftray.raylet.workers.worker_program import WorkerProgram, die_with_parent
+from ftray.raylet.workers.worker_program import WorkerProgram, die_with_parent, mark_of, signal_marked
 from ftray.store.arena import memory_file
 from ftray.wire.termination import attach_termination_flags, termination_flags
 from ftray.wire.threads import explained
@@ -64,6 +71,14 @@ ENDING = "ftray:ending"
 """The process name of a worker that has begun to exit."""
 
 
+class _Ending(NamedTuple):
+    """Deadlines by `time.monotonic`."""
+
+    begin_s: float
+    end_s: float
+    has_grace: bool = False
+
+
 class ForkServer:
     """The fork server's loop. `entry` is `module:function`, called with the decoded start in each forked worker."""
 
@@ -75,8 +90,12 @@ class ForkServer:
         self._workers: dict[int, bytes] = {}
         self._pids: dict[bytes, int] = {}
         self._queue: deque[tuple[Fork, tuple[int, ...]]] = deque()
-        self._ending: dict[int, float] = {}
-        """Workers that were asked to end -> when, by `time.monotonic`."""
+        self._ending: dict[int, _Ending] = {}
+        """Workers that were asked to end."""
+        self._outlived: dict[int, tuple[Reaped, float]] = {}
+        """By mark: reaped workers whose descendants still have grace time, and its end."""
+        self._left: set[int] = set()
+        """The marks of workers that have exited by themselves, and left processes."""
         self._stopping = False
         self._pid = system.getpid()
         self._node_pid = system.getppid()
@@ -97,12 +116,12 @@ class ForkServer:
         poll.register(wake_r, select.POLLIN)
         later: tuple[str, ...] = LATER if system.owns_interpreter else ()
         while not self._stopping:
-            has_deadline = self._ending or (self._servers is not None and self._servers.is_busy())
+            has_deadline = self._ending or self._outlived or (self._servers is not None and self._servers.is_busy())
             ready = poll.poll(0 if self._queue else POLL_MS if has_deadline else LATER_MS if later else None)
             if self._servers is not None:
                 self._servers.read()
                 self._servers.check(system.monotonic())
-            if self._ending:
+            if self._ending or self._outlived:
                 self._kill_overdue()
             elif not ready and not self._queue and not has_deadline and later:
                 for name in later:
@@ -151,7 +170,7 @@ class ForkServer:
             elif isinstance(request, Terminating):
                 self._termination.set_node_terminating()
             else:
-                self._stop(request.worker_id, isinstance(request, End))
+                self._stop(request)
 
     def _library_servers(self) -> LibraryServers:
         if self._servers is None:
@@ -160,13 +179,14 @@ class ForkServer:
             self._servers = LibraryServers(self._program, self._poll, self._report, self._adopt, self._queue.append)
         return self._servers
 
-    def _stop(self, worker_id: bytes, graceful: bool) -> None:
+    def _stop(self, request: End | Kill) -> None:
+        worker_id = request.worker_id
         if self._servers is not None and worker_id not in self._pids:
             self._servers.withdraw(worker_id)
         pid = self._pids.get(worker_id)
         if pid is not None:
-            if graceful:
-                self._request_exit(pid)
+            if isinstance(request, End):
+                self._request_exit(pid, request.grace_ms)
             else:
                 _kill_group(pid)
             return
@@ -184,7 +204,7 @@ class ForkServer:
         # SIGTERM would be lost in the child while it still has our handler.
         system.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM,))
         try:
-            pid = system.fork(partial(self._program.run, request.start, fds, request.python, attach))
+            pid = system.fork(partial(self._program.run, request, fds, request.python, attach))
         except OSError as error:  # out of processes or memory
             system.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM,))
             self._report(ForkFailed(request.worker_id, f"cannot fork: {explained(error)}"))
@@ -205,32 +225,59 @@ class ForkServer:
 
     # --- worker exits ------------------------------------------------------------------------------------------------
 
-    def _request_exit(self, pid: int) -> None:
-        if pid not in self._ending:
-            self._ending[pid] = system.monotonic()
-            self._termination.set_exit_requested(pid, True)
-            system.kill(pid, signal.SIGTERM)
+    def _request_exit(self, pid: int, grace_ms: float | None = None) -> None:
+        if pid in self._ending:
+            return
+        now_s = system.monotonic()
+        begin_ms, end_ms = (BEGIN_MS, END_MS) if grace_ms is None else (grace_ms, grace_ms)
+        self._ending[pid] = _Ending(now_s + begin_ms / 1000, now_s + end_ms / 1000, grace_ms is not None)
+        self._termination.set_exit_requested(pid, True)
+        system.kill(pid, signal.SIGTERM)
+        if grace_ms is not None:
+            signal_marked({mark_of(self._workers[pid], pid)}, signal.SIGTERM, but=pid)
 
-    def _kill_overdue(self) -> None:
-        now = system.monotonic()
-        for pid, asked in self._ending.items():
-            passed_ms = (now - asked) * 1000.0
-            if passed_ms > END_MS or (passed_ms > BEGIN_MS and system.process_name(pid) != ENDING):
+    def _kill_overdue(self, everything: bool = False) -> None:
+        now_s = math.inf if everything else system.monotonic()
+        for pid, (begin_s, end_s, _) in self._ending.items():
+            if now_s > end_s or (now_s > begin_s and system.process_name(pid) != ENDING):
                 _kill_group(pid)
+        running = set(system.marked_processes(self._outlived).values()) if self._outlived else ()
+        for mark, (reaped, end_s) in list(self._outlived.items()):
+            if now_s > end_s or mark not in running:
+                signal_marked({mark}, signal.SIGKILL)
+                del self._outlived[mark]
+                self._report(reaped)
 
     def _reap(self) -> None:
         while pid := system.exited_child():
             if self._servers is not None and pid not in self._workers:
                 self._servers.on_exit(pid)  # It may be a worker whose report is unread.
-            worker_id = self._workers.pop(pid, None)
-            if self._ending.pop(pid, None) is not None:
-                self._termination.set_exit_requested(pid, False)
-            if worker_id is not None:
-                _kill_group(pid)  # until it is reaped, its pid still names this group
-            _, status = system.waitpid(pid, 0)
-            if worker_id is not None:  # otherwise an adopted grandchild or a library server
-                del self._pids[worker_id]
-                self._report(Reaped(worker_id, pid, os.waitstatus_to_exitcode(status)))
+            if (worker_id := self._workers.pop(pid, None)) is not None:
+                self._reap_worker(worker_id, pid)
+            else:  # an adopted grandchild or a library server
+                system.waitpid(pid, 0)
+
+    def _reap_worker(self, worker_id: bytes, pid: int) -> None:
+        del self._pids[worker_id]
+        if (ending := self._ending.pop(pid, None)) is not None:
+            self._termination.set_exit_requested(pid, False)
+        mark = mark_of(worker_id, pid)
+        found = system.marked_processes({mark, *self._left})
+        self._left.intersection_update(found.values())
+        is_outlived = any(each != pid and its == mark for each, its in found.items())
+        has_grace = is_outlived and ending is not None and ending.has_grace
+        if not has_grace:
+            _kill_group(pid)  # until it is reaped, its pid still names this group
+        reaped = Reaped(worker_id, pid, os.waitstatus_to_exitcode(system.waitpid(pid, 0)[1]))
+        if has_grace and ending is not None:
+            self._outlived[mark] = reaped, ending.end_s
+            return
+        if is_outlived and ending is None and reaped.status == 0:
+            self._left.add(mark)
+            reaped.left_processes = True
+        elif is_outlived:
+            signal_marked({mark}, signal.SIGKILL)
+        self._report(reaped)
 
     def _report(self, report: Report) -> None:
         try:
@@ -241,13 +288,15 @@ class ForkServer:
     def _end(self, wake: system.poll, wake_r: int) -> NoReturn:
         for pid in self._workers:
             self._request_exit(pid)
+        latest_s = system.monotonic() + END_MS / 1000  # The node does not wait for a longer grace time.
         while True:
             self._reap()
-            if not self._workers:
+            if not self._workers and not self._outlived:
+                signal_marked(self._left, signal.SIGKILL)
                 system.exit_now(0)
             if wake.poll(POLL_MS):
                 system.read(wake_r, 4096)
-            self._kill_overdue()
+            self._kill_overdue(everything=system.monotonic() > latest_s)
 
 
 def _kill_group(pid: int) -> None:

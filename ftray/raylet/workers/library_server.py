@@ -97,7 +97,7 @@ def _fork_twice(program: WorkerProgram, request: Fork, fds: tuple[int, ...], att
         try:
             parent_pid = os.getpid()
             if not os.fork():
-                program.run(request.start, fds, "", partial(attach, parent_pid))
+                program.run(request, fds, "", partial(attach, parent_pid))
         finally:
             os._exit(0)
     for fd in fds:

@@ -4,26 +4,29 @@ Role: shell around `pool.py`. Tracks each process, with its pipes and exit statu
 reaped. It does not know what a worker runs.
 
 Rules: a worker left over from a finished job exits gracefully, so the user's `atexit` functions run. Others are killed
-at once. `on_exit` is emitted once per process, when it is reaped or the fork server is lost, after all its output is
-read. `on_fork_failed` is emitted once per failed fork.
+at once, unless they are given a grace time. What a worker that exited by itself has left running is killed when its job
+ends. `on_exit` is emitted once per process, when it is reaped or the fork server is lost, after all its output is read.
+`on_fork_failed` is emitted once per failed fork.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import signal
 from collections.abc import Callable
 
 import msgspec
 
 from ftray import system
-from ftray.raylet.base.clients import Client, Clients, KillCause
+from ftray.raylet.base.clients import Client, Clients, Job, KillCause
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.logs import LogHub, WorkerLogs
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
 from ftray.raylet.workers.fork_client import ForkClient, ForkServerProcess, ForkServerSpec
 from ftray.raylet.workers.fork_messages import End, Fork, Forked, ForkFailed, Kill, Loaded, Report, ServerGone
+from ftray.raylet.workers.worker_program import mark_of, signal_marked
 from ftray.wire.messages import PrepareExit
 from ftray.wire.reactor import Reactor
 
@@ -71,6 +74,8 @@ class Processes:
         self._reactor, self._info = reactor, info
         self._clients, self._logs, self.actor_owner = clients, logs, actor_owner
         self.by_id: dict[bytes, Process] = {}
+        self._left: dict[bytes, set[int]] = {}
+        """By running job: the marks of its exited workers that have left processes."""
         self.on_exit: Event[[Process]] = Event()
         self.on_fork_failed: Event[[bytes, str]] = Event()
         self.on_restarted: Event[[]] = Event()
@@ -110,8 +115,8 @@ class Processes:
         self.forker.send(Fork(worker_id, msgspec.msgpack.encode(start), python, server_id), (out_w, err_w))
         return True
 
-    def kill(self, worker_id: bytes, reason: str, cause: KillCause = KillCause.ROUTINE) -> bool:
-        """Ends the worker and its child processes. False if it is already gone."""
+    def kill(self, worker_id: bytes, reason: str, cause: KillCause = KillCause.ROUTINE, grace_ms: float = 0) -> bool:
+        """Ends the worker and its descendants, with `grace_ms` after a SIGTERM. False if it is already gone."""
         process = self.by_id.get(worker_id)
         if process is None or process.status is not None:
             return False
@@ -124,14 +129,22 @@ class Processes:
             if gracefully and client is not None:
                 client.link.send(PrepareExit())
                 client.link.flush()  # must arrive before the signal
-            self.forker.send(End(worker_id) if gracefully else Kill(worker_id))
+            if gracefully and (job := self._job_of(process)) is not None:
+                self.forker.send(End(worker_id, job.grace_ms))
+            else:
+                self.forker.send(End(worker_id, grace_ms) if grace_ms else Kill(worker_id))
         return True
 
     def is_left_over(self, worker_id: bytes) -> bool:
         """Whether the worker's job is over, and it is no detached actor."""
-        process = self.by_id.get(worker_id)
-        job = self._clients.jobs.get(process.logs.job_id) if process and process.logs is not None else None
+        job = self._job_of(self.by_id.get(worker_id))
         return job is not None and job.ended and self.actor_owner(worker_id) != b""
+
+    def _job_of(self, process: Process | None) -> Job | None:
+        return self._clients.jobs.get(process.logs.job_id) if process and process.logs is not None else None
+
+    def on_job_ended(self, job_id: bytes) -> None:
+        signal_marked(self._left.pop(job_id, ()), signal.SIGKILL)
 
     def send_last_output(self, driver: Client) -> None:
         """Sends an exiting driver its workers' output so far, then an empty message."""
@@ -143,6 +156,8 @@ class Processes:
         """Ends the fork server and all workers, and reads their last output. Call it without the lock."""
         self.forker.close()
         with self._reactor.lock:
+            for job_id in list(self._left):  # A replaced fork server does not know them.
+                self.on_job_ended(job_id)
             for process in self.by_id.values():
                 if process.logs is not None:
                     self._logs.finish(process.logs)
@@ -166,7 +181,16 @@ class Processes:
             self._forget_unforked(process)
             self.on_fork_failed.emit(process.worker_id, report.error)
         else:
+            if report.left_processes:
+                self._keep_until_job_ends(process)
             self._reaped(process, report.status)
+
+    def _keep_until_job_ends(self, process: Process) -> None:
+        job, mark = self._job_of(process), mark_of(process.worker_id, process.pid)
+        if job is None or job.ended:
+            signal_marked({mark}, signal.SIGKILL)
+        else:
+            self._left.setdefault(job.job_id, set()).add(mark)
 
     def _reaped(self, process: Process, status: int) -> None:
         process.status = status
@@ -181,6 +205,7 @@ class Processes:
         system.close(process.err_r)
 
     def _on_lost(self, how: str) -> None:
+        signal_marked({mark_of(each.worker_id, each.pid) for each in self.by_id.values()}, signal.SIGKILL)
         for process in list(self.by_id.values()):
             if process.pid:
                 process.kill_reason = process.kill_reason or f"its fork server {how}"

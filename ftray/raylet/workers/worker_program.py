@@ -6,6 +6,7 @@ argument, and `prepare_libraries`, which is called before a library server impor
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import importlib
 import os
@@ -13,14 +14,18 @@ import signal
 import sys
 import traceback
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import NoReturn
 
 import msgspec
 
 from ftray import system
 from ftray.raylet.workers import other_python
+from ftray.raylet.workers.fork_messages import Fork
 from ftray.wire.termination import termination_flags
+
+MARK_MODULUS = (1 << 61) - 1
+KILL_ROUNDS_MAX = 100
 
 
 def die_with_parent(parent_pid: int, signum: int) -> None:
@@ -28,6 +33,23 @@ def die_with_parent(parent_pid: int, signum: int) -> None:
     system.set_parent_death_signal(signum)
     if system.getppid() != parent_pid:
         system.exit_now(0)
+
+
+def mark_of(worker_id: bytes, pid: int) -> int:
+    """The mark of a worker and all its descendants. A pid alone is reused, and so is an id, by a successor."""
+    return (int.from_bytes(worker_id) << 32 | pid) % MARK_MODULUS
+
+
+def signal_marked(marks: Collection[int], signum: int, but: int = 0) -> None:
+    """Signals each process with one of these marks once. SIGKILL also reaches those that they start meanwhile."""
+    done = {but}
+    for _ in range(KILL_ROUNDS_MAX if signum == signal.SIGKILL else 1):
+        if not marks or not (found := sorted(system.marked_processes(marks).keys() - done)):
+            return
+        done.update(found)
+        for pid in found:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                system.kill(pid, signum)
 
 
 class WorkerProgram:
@@ -61,12 +83,13 @@ class WorkerProgram:
             if sys.version_info < (3, 12):  # Evicting a name writes its reference count; later they are immortal.
                 sys._clear_type_cache()  # noqa: SLF001
 
-    def run(self, start: bytes, fds: tuple[int, ...], python: str, attach: Callable[[], None]) -> NoReturn:
+    def run(self, request: Fork, fds: tuple[int, ...], python: str, attach: Callable[[], None]) -> NoReturn:
         """Turns a new process into a worker. `fds` are its stdout and stderr. `attach` ties it to the fork server."""
-        code = 70
+        code, start = 70, request.start
         try:
             reset_signals()
             system.setpgid(0, 0)
+            system.mark_process(mark_of(request.worker_id, system.getpid()))
             attach()
             system.set_process_name("ftray:worker")
             null = system.open_fd(os.devnull, os.O_RDONLY)
