@@ -39,6 +39,7 @@ def node_row(node: NodeRecord, suspect: bool, avoided: str) -> dict[str, Any]:
         "reason": node.cause.reason if node.cause is not None else node.draining or note,
         "suspect": suspect,
         "avoided": bool(avoided),
+        "drained": bool(node.draining) and node.state is NodeState.DEAD,
     }
 
 
