@@ -18,7 +18,7 @@ from ftray.admin.history import job_outcomes, with_costs
 from ftray.admin.job_records import RECORDS, TAILS, Job, Outcome, Submission, key_of
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KillActor
-from ftray.gcs.state.submissions import NAMESPACE
+from ftray.gcs.state.submissions import NAMESPACE, was_stopped
 from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, JobState, NodeRecord, NodeState, Table
 from ftray.ids import host_of
 from ftray.wire.text import is_text, visible
@@ -143,7 +143,9 @@ class JobTable:
         job = self.get(job_id)
         if job.outcome is not None:
             return False
-        self._connection.kv_put(RECORDS, key_of(job.submission, records.STOP), b"" if grace_s is None else b"%f" % grace_s)
+        self._connection.kv_put(
+            RECORDS, key_of(job.submission, records.STOP), b"" if grace_s is None else b"%f" % grace_s
+        )
         job.stop_requested = True
         self._settled(job)
         return True
@@ -196,6 +198,7 @@ def _job_key(job_id: str) -> bytes:
 def _driver_details(job: JobRecord, node: NodeRecord | None, outcome: dict[str, Any]) -> dict[str, Any]:
     """`outcome` is from the history, which may lack it."""
     ended = records.FAILED if job.cause is not None or outcome.get("failed") else records.SUCCEEDED
+    ended = records.STOPPED if was_stopped(job) else ended
     start_s, end_s = outcome.get("start_s"), outcome.get("end_s")
     absent = ("submission_id", "error_type", "driver_agent_http_address")
     return {

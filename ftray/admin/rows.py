@@ -13,6 +13,7 @@ from typing import Any
 from ftray.gcs.state import rows as gcs
 from ftray.gcs.state.lifecycle import waits_for_node
 from ftray.gcs.state.lost_resources import NodeTable
+from ftray.gcs.state.submissions import was_stopped
 from ftray.gcs.state.tables import (
     ActorRecord,
     ActorState,
@@ -120,11 +121,12 @@ def jobs(
         error, start_s, end_s = outcome.get("error"), outcome.get("start_s"), outcome.get("end_s")
         failed = outcome.get("failed") or record.cause is not None
         row["reason"] = row["reason"] or (outcome.get("reason", "") if failed else "")
+        ended = "STOPPED" if was_stopped(record) else "FAILED" if failed else "SUCCEEDED"
         host = host_of(nodes[record.node_id].endpoint) if record.node_id in nodes else ""
         rows[job_id] = row | {
             "type": "DRIVER",
             "submission_id": submitted.get(job_id),
-            "status": "RUNNING" if record.state is JobState.RUNNING else "FAILED" if failed else "SUCCEEDED",
+            "status": "RUNNING" if record.state is JobState.RUNNING else ended,
             "message": row["reason"] or None,
             "error_type": error["type"] if error else None,
             "error": error,

@@ -11,7 +11,7 @@ from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.lifecycle import ON_NODE
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
-from ftray.gcs.state.submissions import RECORDS, STOP, SUPERVISED
+from ftray.gcs.state.submissions import RECORDS, STOP, SUPERVISED, was_stopped
 from ftray.gcs.state.tables import (
     ActorRecord,
     ActorState,
@@ -150,7 +150,7 @@ class ClusterEvents:
         elif job.job_id in self._jobs:
             self._jobs.remove(job.job_id)
             supervisor = self._supervisors.get(job.job_id)
-            if cause is None or supervisor in self._stopped:
+            if cause is None or supervisor in self._stopped or was_stopped(job):
                 add("job_finished", f"{name} ended" if cause is None else f"{name} was stopped")
                 return
             on_node = cause.what == "node"

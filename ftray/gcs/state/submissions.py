@@ -25,6 +25,11 @@ STOPPED_REASON = "it was stopped by request"
 GRACE_S_MAX = 86_400
 
 
+def was_stopped(job: JobRecord) -> bool:
+    """Whether its driver was not submitted, and was stopped by request."""
+    return job.cause is not None and job.cause.reason == STOPPED_REASON
+
+
 def check_grace(grace_s: object) -> float:
     """The time between a stopped job's SIGTERM and SIGKILL. Raises ValueError."""
     if isinstance(grace_s, bool) or not isinstance(grace_s, int | float) or not 0 <= grace_s <= GRACE_S_MAX:
