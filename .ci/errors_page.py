@@ -78,6 +78,25 @@ an actor that was to produce an argument from the death of the actor that was ca
 Invalid arguments and options raise built-in errors. Where Ray raises another type, such as `ValueError` for an unknown
 option, the error is an instance of both.
 
+## Tracebacks
+An uncaught error of a task starts with what failed. The program's frames follow, then those of each task down
+to the one that raised:
+
+```console
+$ python report.py
+parse (called by load) failed with ValueError: invalid literal for int() with base 10: 'seven'
+Traceback (most recent call last):
+  File "report.py", line 14, in <module>
+    ftray.get(load.remote())
+ftray.exceptions.TaskError(ValueError): load failed (pid 4402, node 0e0c84d2dff3), remote traceback:
+...
+```
+
+ftray's own frames are hidden, also in [notebooks](notebooks.md). `FTRAY_FULL_TRACEBACKS=1` in the program's
+environment shows them, there and in its workers. `ftray.init()` sets `sys.excepthook` for this, unless the
+program has its own. The exception is unchanged, so `traceback.print_exc()` and debuggers show all frames of
+the calling process.
+
 ## Reference
 """
 

@@ -236,6 +236,12 @@ class ActorClass(Makes[T, P]):
             durable=bool(options.get("durable")),
         )
 
+    def _ftray_redefine(self, cls: type) -> None:
+        """Makes the next actor one of this class, as it is then."""
+        vars(self).update(__wrapped__=cls, __init__=functools.partial(_initialise, cls))
+        self._ftray_definition.cls = cls
+        self._ftray_definition.changed()
+
     def _ftray_exported(self, core: Core) -> FunctionInfo:
         definition = self._ftray_definition
         info: FunctionInfo | None = definition.exported.get(core.runtime.worker_id)

@@ -20,6 +20,7 @@ from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableErr
 from ftray.ids import driver_prefix
 from ftray.runtime_env import HOOKS_VARIABLE, PRELOAD_VARIABLE, THREAD_VARIABLES, decode
 from ftray.serialization.codec import set_default_ref_loader
+from ftray.serialization.errors import FULL_VARIABLE
 from ftray.store.arena import Arena
 from ftray.store.private_maps import detach_all
 from ftray.wire.background import PlainLoop
@@ -153,7 +154,7 @@ def join(
             runtime_env = submitted.attach(core, runtime_env)
         if not own_node:
             runtime_env = _with_library_settings(runtime_env)
-        runtime_env = _with_variables(runtime_env, (HOOKS_VARIABLE,))
+        runtime_env = _with_variables(runtime_env, (HOOKS_VARIABLE, FULL_VARIABLE))
         if runtime_env:
             from ftray.api.packaging import environment_of
 

@@ -36,6 +36,7 @@ PRELOADED = (
 )  # fmt: skip
 """What a program needs for its first result, and imports while it waits for its node."""
 _registered_at_fork = False
+_former_hook = sys.__excepthook__
 
 _session: Session | None = None
 _node: NodeProcess | None = None
@@ -78,6 +79,9 @@ class Session:
     @property
     def dashboard_url(self) -> str:
         """The `host:port` of a dashboard of the cluster, without a scheme as in Ray; empty if there is none."""
+        return self._full_dashboard_url().rpartition("://")[2]
+
+    def _full_dashboard_url(self) -> str:
         url: str = self._info.get("dashboard_url", "")
         if not url and self._info.get("token") and not self._ftray_core.runtime.closed:
             from ftray.admin.connection import ClusterAddress, ClusterConnection
@@ -86,7 +90,7 @@ class Session:
             cluster = ClusterAddress(tuple(self._info["gcs_endpoints"]), bytes.fromhex(self._info["token"]), self._info)
             with ClusterConnection(cluster) as connection:
                 url = next((each.url for each in find_dashboards(connection, cached=True) if each.reachable), "")
-        return url.rpartition("://")[2]
+        return url
 
     def __getitem__(self, name: str) -> Any:
         return self.address_info[name]
@@ -104,6 +108,22 @@ class Session:
     def __repr__(self) -> str:
         where = f"node {self.node_id[:12]}, logs in {self.session_dir}/logs" if self.session_dir else "in this process"
         return f"<ftray session{' that has ended' if self._ftray_core.runtime.closed else ''}, {where}>"
+
+    def _repr_html_(self) -> str:
+        """For notebooks. The link has no login ticket, which would be saved with the notebook."""
+        from html import escape
+
+        from ftray.exceptions import FtrayError
+
+        try:
+            url = "" if self._ftray_core.runtime.closed else self._full_dashboard_url()
+        except FtrayError:
+            url = ""
+        text = f"<p>{escape(repr(self)[1:-1])}</p>"
+        if url.startswith(("http://", "https://")):
+            link = f'<a href="{escape(url)}" target="_blank" rel="noopener">{escape(url)}</a>'
+            text += f"<p>Dashboard: {link} (<code>!ftray dashboard</code> prints a login link)</p>"
+        return text
 
 
 def init(
@@ -140,6 +160,7 @@ def init(
       starts a private node that runs no work and ends with this program. That needs the cluster's token in FTRAY_TOKEN,
       and connections in both directions; FTRAY_NODE_HOST, FTRAY_NODE_PORT and FTRAY_NODE_ADVERTISE set its address.
       A cluster with TLS also needs FTRAY_TLS_DIR.
+    - A dashboard's URL stands for the addresses of its heads.
     - "auto" joins the newest node from `ftray start` on this machine, or else another program's newest session.
     - "local" starts a new node, regardless of the environment.
 
@@ -245,9 +266,34 @@ def init(
                 session._ftray_core.shows_progress = bool(progress)
         finally:
             _starting = False
+        _prepare_for_user()
         for callback in tuple(after_init):
             callback()
         return session
+
+
+def _prepare_for_user() -> None:
+    """Adapts how errors are shown, unless the program has a hook of its own. That lasts beyond the session, which may
+    have ended when its error is shown."""
+    global _former_hook
+    # Ubuntu sets a hook for its crash reports in every interpreter.
+    if sys.excepthook is sys.__excepthook__ or getattr(sys.excepthook, "__module__", "") == "apport_python_hook":
+        _former_hook, sys.excepthook = sys.excepthook, _show_uncaught
+    get_shell = getattr(sys.modules.get("IPython"), "get_ipython", None)
+    if get_shell is not None and (shell := get_shell()) is not None:
+        load("ftray.api.notebooks").attach(shell)
+
+
+def _show_uncaught(kind: type[BaseException], error: BaseException, tb: TracebackType | None) -> None:
+    try:
+        from ftray.api.tracebacks import format_uncaught, is_shortened
+
+        if is_shortened(error):
+            sys.stderr.write(format_uncaught(error))
+            return
+    except Exception:  # It may be out of descriptors or memory, and the error must still be shown.
+        pass
+    _former_hook(kind, error, tb)
 
 
 def auto_init() -> Core:
@@ -315,6 +361,8 @@ def _begin(
         if "FTRAY_JOB" in os.environ and address not in (None, "local"):
             load("ftray.api.settings_warnings").warn_of_node_in_job(new_node)
             new_node = {}
+    if address is not None and "://" in address:
+        address = _without_url(address)
     own_cluster = address in (None, "local")
     if own_cluster:
         _node = NodeProcess(own_session=False)
@@ -411,6 +459,18 @@ def _ready(node: NodeProcess, joins: str | None) -> dict[str, Any]:
         if joins is not None:
             raise join_error(joins, error) from None
         raise FtrayError(f"the node process could not start: {error}") from None
+
+
+def _without_url(address: str) -> str:
+    """The address of the cluster, if this one is the URL of its dashboard."""
+    from ftray.session.addresses import address_of, is_url
+
+    if not is_url(address):
+        return address
+    from ftray.admin.connection import locate
+
+    cluster = locate(address)
+    return address_of(cluster.session or {"gcs_endpoints": cluster.heads})
 
 
 def _find(address: str) -> dict[str, Any] | None:

@@ -129,6 +129,12 @@ class RemoteFunction(Runs[F]):
         """Makes the next call read the job's environment again."""
         self._core = None
 
+    def _ftray_redefine(self, function: Any) -> None:
+        """Makes the next call export this function, as it is then."""
+        self._function = self.__wrapped__ = function
+        self._shared.clear()
+        self._core = None
+
     def _ftray_bind(self, core: Core) -> None:
         """First call in a session: serialises and exports the function. Raises SerializationError, ValueError."""
         exported = self._shared.get(core.runtime.worker_id)
@@ -253,6 +259,8 @@ class RemoteFunction(Runs[F]):
     def __getattr__(self, name: str) -> Any:
         if name in _LAZY_ATTRIBUTES:
             raise AttributeError(name)
+        if name == "__closure__" and "_function" not in vars(self):
+            return None  # IPython's autoreload empties this object, and asks for this before it fills it again.
         return getattr(self._function, name)
 
     def __reduce__(self) -> tuple[Any, ...]:

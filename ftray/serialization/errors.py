@@ -11,7 +11,7 @@ Rules:
 - The chain (`__cause__`, else `__context__`) is kept up to `CHAIN_MAX` links; pickle alone would drop it. It stops at a
   `TaskError`, whose traceback text has the rest.
 - Tracebacks omit ftray's frames, unless there are no others (the fault is then ftray's). They also omit the frames of
-  the event loop that calls user code.
+  the event loop that calls user code. With `FULL_VARIABLE` they omit nothing.
 - If the worker lacks a frame's file, such as a script on another machine, the reader adds the source line.
 - References inside exceptions are pickled out of band, so their objects stay until their owner exits.
 
@@ -38,6 +38,7 @@ CHAIN_MAX = 16
 PICKLED_BYTES_MAX = 16 << 20
 """A larger exception is replaced by a placeholder, because errors are sent inline."""
 TRACEBACK_CHARS_MAX = 100_000
+FULL_VARIABLE = "FTRAY_FULL_TRACEBACKS"
 
 _TASK, _OTHER = "task", "other"
 _ARGUMENT_FAILED = "It did not run, because one of its arguments failed:\n{}: {}\n"
@@ -115,6 +116,18 @@ def remote_traceback(exc: BaseException) -> str:
     return _guarded(lambda: _format(exc)) or f"{_type_name(exc)}: {_text_of(exc)}\n"
 
 
+def wants_full_tracebacks() -> bool:
+    return os.environ.get(FULL_VARIABLE, "").strip().lower() not in ("", "0", "false", "no", "off")
+
+
+def capture(exc: BaseException) -> TracebackException:
+    """The traceback of an exception and its chain, without the frames that users need not see."""
+    captured = TracebackException(type(exc), exc, exc.__traceback__, compact=True)
+    if any(not _is_own(frame) for frame in captured.stack) and not wants_full_tracebacks():
+        _drop_own_frames(captured, exc, set())
+    return captured
+
+
 def describe_error(error: object) -> tuple[str, str, str]:
     """The type name, message and traceback of an exception, or of a payload, whose exception stays pickled. A task's
     error is named after the exception that the task raised. Never raises."""
@@ -163,10 +176,7 @@ def _pickled(exc: BaseException) -> tuple[bytes | None, str]:
 
 
 def _format(exc: BaseException) -> str:
-    captured = TracebackException(type(exc), exc, exc.__traceback__, compact=True)
-    if any(not _is_own(frame) for frame in captured.stack):
-        _drop_own_frames(captured, exc, set())
-    text = "".join(captured.format())
+    text = "".join(capture(exc).format())
     if len(text) > TRACEBACK_CHARS_MAX:
         half = TRACEBACK_CHARS_MAX // 2
         text = f"{text[:half]}\n[{len(text) - 2 * half} characters left out]\n{text[-half:]}"

@@ -1,0 +1,119 @@
+"""Errors, interrupts and edited modules in a real IPython shell."""
+
+from __future__ import annotations
+
+import os
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+from integration.harness import run_driver
+
+pytestmark = pytest.mark.skipif(find_spec("IPython") is None, reason="IPython is not installed")
+
+SHELL = """
+import contextlib, io, os, signal, sys, threading, time
+from pathlib import Path
+from IPython.core.interactiveshell import InteractiveShell
+from integration.harness import once_blocked, wait_until
+
+shell = InteractiveShell.instance(colors="nocolor")
+shown = io.StringIO()
+
+def cell(code):
+    "Returns the cell's value, and what it has shown."
+    shown.seek(0), shown.truncate()
+    with contextlib.redirect_stdout(shown), contextlib.redirect_stderr(shown):
+        result = shell.run_cell(code, store_history=True)
+    return result.result, shown.getvalue()
+
+def interrupt():
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+"""
+
+
+def in_notebook(code: str, folder: Path) -> None:
+    environ = {"IPYTHONDIR": str(folder), "PYTHONPATH": os.pathsep.join([str(folder), *sys.path])}
+    run_driver(f"{SHELL}\nfolder = Path({str(folder)!r})\n{code}", 50.0, environ).close()
+
+
+def test_an_error_is_short_and_names_its_cells(tmp_path):
+    code = """
+cell("import ftray; ftray.init(num_cpus=1)")
+cell("@ftray.remote\\ndef parse(text):\\n    return int(text)")
+lines = cell("ftray.get(parse.remote('x'))")[1].splitlines()
+assert lines[0].startswith("parse failed with ValueError: invalid literal"), lines
+assert [line.strip() for line in lines if ", line " in line] == [
+    "Cell In[3], line 1, in <module>", "Cell In[2], line 3, in parse"
+], lines
+assert len(lines) <= 11 and "    return int(text)" in lines, lines
+os.environ["FTRAY_FULL_TRACEBACKS"] = "1"
+assert "access.py" in cell("ftray.get(parse.remote('x'))")[1]
+"""
+    in_notebook(code, tmp_path)
+
+
+def test_an_interrupt_cancels_nothing_and_the_next_wait_is_explained(tmp_path):
+    code = """
+cell("import ftray, time; ftray.init(num_cpus=1); slow = ftray.remote(lambda: time.sleep(600))")
+once_blocked(interrupt)
+text = cell("ref = slow.remote(); ftray.get(ref)")[1]
+assert "The interrupt has left 1 unfinished task (<lambda>)" in text and "ftray.cancel_all()" in text, text
+
+def follow_the_hint():
+    wait_until(lambda: "This cell waits while earlier work goes on" in shown.getvalue(), 20)
+    assert not ftray.wait([shell.user_ns["ref"]], timeout=0)[0]
+    ftray.cancel(shell.user_ns["ref"])
+
+threading.Thread(target=follow_the_hint).start()
+assert cell("ftray.get(ftray.remote(lambda: 5).remote(), timeout=25)")[0] == 5
+assert "ftray:" not in cell("ftray.get(ftray.remote(lambda: 6).remote())")[1]
+"""
+    in_notebook(code, tmp_path)
+
+
+@pytest.mark.parametrize("mode", ["2", "2 --full"])
+def test_workers_use_an_edited_module(tmp_path, mode):
+    code = f"""
+def write(version):
+    (folder / "mine.py").write_text(
+        "import ftray\\n"
+        f"def plain(): return {{version}}\\n"
+        f"@ftray.remote\\ndef task(): return {{version}}\\n"
+        f"@ftray.remote\\nclass Actor:\\n    def get(self): return {{version}}\\n"
+    )
+    os.utime(folder / "mine.py", (time.time() + 10 * version,) * 2)
+
+write(1)
+cell("import ftray; ftray.init(num_cpus=1)")
+cell("%load_ext autoreload\\n%autoreload {mode}")
+cell("import mine; from mine import task, Actor; call = ftray.remote(lambda: mine.plain()); old = Actor.remote()")
+ask = "ftray.get([call.remote(), mine.task.remote(), task.remote(), Actor.remote().get.remote(), old.get.remote()])"
+assert cell(ask)[0] == [1] * 5
+for version in (2, 3):
+    write(version)
+    values, text = cell(ask)
+    assert values == [version] * 4 + [1] and "mine changed" in text, (values, text)
+assert "changed" not in cell(ask)[1]
+"""
+    in_notebook(code, tmp_path)
+
+
+def test_uploaded_files_and_the_link_to_the_dashboard(tmp_path):
+    code = """
+(folder / "app").mkdir()
+(folder / "app" / "uploaded.py").write_text("")
+os.chdir(folder / "app")
+sys.path.insert(0, os.getcwd())
+options = "num_cpus=1, include_dashboard=True, dashboard_port=0, runtime_env={'working_dir': '.'}"
+session, _ = cell(f"import ftray, uploaded; ftray.init({options})")
+session.session_dir = "/<b>"
+html = shell.display_formatter.formatters["text/html"]
+html.enabled = True
+assert f'<a href="http://{session.dashboard_url}"' in html(session) and "<b>" not in html(session), html(session)
+(folder / "app" / "uploaded.py").write_text("x = 1")
+assert "workers keep the files that runtime_env has uploaded" in cell("ftray.shutdown()")[1]
+assert "<a " not in html(session)
+"""
+    in_notebook(code, tmp_path)
