@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from ftray.jobs.client import JobSubmissionClient
+from ftray.jobs.client import JobRequestError, JobSubmissionClient
 from ftray.jobs.details import DriverInfo, JobDetails, JobErrorType, JobInfo, JobStatus, JobType
-from ftray.jobs.transport import JobRequestError
 
 __all__ = [
     "DriverInfo", "JobDetails", "JobErrorType", "JobInfo", "JobRequestError", "JobStatus", "JobSubmissionClient",

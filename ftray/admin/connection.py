@@ -28,7 +28,7 @@ from ftray.exceptions import (
 from ftray.gcs.client import GcsClient, leaderless_note
 from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut
 from ftray.gcs.state.tables import Code, Result, Table, kv_key
-from ftray.session.addresses import AUTO, sessions_at
+from ftray.session.addresses import AUTO, is_url, sessions_at
 from ftray.session.folders import default_root, find_sessions
 from ftray.session.spec import endpoints_of
 from ftray.wire.handshake import ANY_CLUSTER
@@ -39,6 +39,8 @@ TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 2.0
 LEADER_WAIT_S = 1.0
 POLL_MAX_S = 0.05
+NO_LEADER_NOTICE_S = 2.0
+MAJORITY_REMEDY = "A majority of the heads must run: `ftray heads list` shows those to start again"
 READER_WAIT_S = 0.002
 """How often a thread checks for its reply while another thread drives the reactor."""
 
@@ -59,11 +61,16 @@ class ClusterAddress:
 def locate(address: str | None = None, session_root: str | None = None) -> ClusterAddress:
     """Resolves an address, by default `FTRAY_ADDRESS` or else the newest session on this machine.
 
-    A local node of the cluster supplies the token. Without one, `FTRAY_TOKEN` does. Raises ValueError for a malformed
-    address or token, and ClusterNotFoundError.
+    A local node of the cluster supplies the token. Without one, `FTRAY_TOKEN` does. A dashboard's URL stands for its
+    cluster. Raises ValueError for a malformed address or token, ClusterNotFoundError, and AuthenticationError if a
+    dashboard refuses the token.
     """
     address = (address or os.environ.get("FTRAY_ADDRESS", "")).strip().removeprefix("ftray://")
     root = session_root or os.environ.get("FTRAY_SESSION_ROOT") or default_root()
+    if is_url(address):
+        from ftray.admin.dashboard_client import cluster_behind  # Slow to import.
+
+        return cluster_behind(address, root)
     newest = address in ("", "local")  # In FTRAY_ADDRESS, "local" means a new node for each program.
     if sessions := find_sessions(root) if newest else sessions_at(address, root):
         return ClusterAddress(tuple(sessions[0]["gcs_endpoints"]), bytes.fromhex(sessions[0]["token"]), sessions[0])
@@ -87,6 +94,9 @@ def locate(address: str | None = None, session_root: str | None = None) -> Clust
 class ClusterConnection:
     """GCS requests raise GcsUnavailableError after `timeout_s`, AuthenticationError or ProtocolVersionError if every
     head refuses this client, and FtrayError if the GCS refuses a read."""
+
+    on_no_leader: Callable[[str], None] | None = None
+    """Called once, with the cause and remedy, when a request has waited a while for a leader."""
 
     def __init__(self, address: ClusterAddress, timeout_s: float = TIMEOUT_S) -> None:
         self.address = address
@@ -202,6 +212,11 @@ class ClusterConnection:
                 return ""
         return "; ".join(f"{endpoint.removeprefix('tcp:')}: {why}" for endpoint, why in failures.items())
 
+    def is_silent(self) -> bool:
+        """Whether no head has answered or refused this client so far."""
+        with self._reactor.lock:
+            return not self._gcs.served_by and self._refusal() is None
+
     def suggest_heads(self, endpoints: Sequence[str]) -> None:
         """For a connection that was idle while the heads were replaced. Ignored while it has a leader."""
         with self._reactor.lock:
@@ -227,10 +242,28 @@ class ClusterConnection:
         return outcomes[0]
 
     def _wait_for_gcs(self, outcomes: list[Any], timeout_s: float | None = None) -> None:
-        self.wait(lambda: bool(outcomes) or self._refusal() is not None, timeout_s or self.timeout_s)
+        def done() -> bool:
+            return bool(outcomes) or self._refusal() is not None
+
+        left_s = timeout_s or self.timeout_s
+        if self.on_no_leader is not None and left_s > NO_LEADER_NOTICE_S:
+            self.wait(done, NO_LEADER_NOTICE_S)
+            left_s -= NO_LEADER_NOTICE_S
+            if not outcomes and (why := self.why_no_leader()):
+                notify, self.on_no_leader = self.on_no_leader, None
+                notify(f"waiting up to {left_s:g} s more for a leader: {why}")
+        self.wait(done, left_s)
+        if not outcomes:
+            why = self.why_no_leader()
+            with self._reactor.lock:
+                raise self._refusal() or GcsUnavailableError(why or str(self._gcs.unavailable()))
+
+    def why_no_leader(self) -> str:
+        """The cause and remedy if a head answers, but none that leads; else empty."""
         with self._reactor.lock:
-            if not outcomes:
-                raise self._refusal() or GcsUnavailableError(str(self._gcs.unavailable()))
+            if self._gcs.connected or not self._gcs.served_by:
+                return ""
+            return f"{self._gcs.unavailable()}. {MAJORITY_REMEDY}"
 
     def _refusal(self) -> Exception | None:
         errors = [self._gcs.errors.get(endpoint) for endpoint in self._gcs.endpoints]

@@ -1,9 +1,10 @@
-"""The kinds of things that can be listed: the key that identifies a row, and the keys that filters may use."""
+"""The kinds of things that can be listed: the key that identifies a row, and what filters may use."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
+from ftray.exceptions import did_you_mean
 from ftray.wire.task_reports import TASK_KEYS
 
 
@@ -50,3 +51,46 @@ def kind_of(name: str) -> Kind:
     if name not in KINDS:
         raise ValueError(f"unknown kind {name!r:.100}: use one of {', '.join(KINDS)}")
     return KINDS[name]
+
+
+ID_KINDS = {
+    "task_id": "tasks", "parent_task_id": "tasks", "actor_id": "actors", "actor": "actors", "node_id": "nodes",
+    "owner_node_id": "nodes", "worker_id": "workers", "owner": "workers", "creator": "workers", "object_id": "objects",
+    "placement_group_id": "placement_groups", "group_id": "placement_groups",
+}  # fmt: skip
+"""The keys whose values are ids that tables shorten -> the kind that they identify."""
+
+_FLAGS = (
+    "is_detached", "detached", "is_head_node", "suspect", "avoided", "is_alive", "blocked", "owned", "primary",
+    "success",
+)  # fmt: skip
+_VALUES = {
+    ("tasks", "state"): "PENDING SUBMITTED RUNNING FINISHED FAILED PENDING_ARGS_AVAIL PENDING_NODE_ASSIGNMENT "
+    "SUBMITTED_TO_WORKER",
+    ("tasks", "type"): "NORMAL_TASK ACTOR_TASK ACTOR_CREATION_TASK",
+    ("actors", "state"): "PENDING PLACING ALIVE RESTARTING PARKED DEAD PENDING_CREATION",
+    ("jobs", "state"): "PENDING RUNNING FINISHED",
+    ("jobs", "status"): "PENDING RUNNING SUCCEEDED FAILED STOPPED",
+    ("jobs", "type"): "SUBMISSION DRIVER",
+    ("nodes", "state"): "ALIVE DRAINING DEAD",
+    ("placement_groups", "state"): "PENDING PREPARING PREPARED COMMITTING CREATED RESCHEDULING REMOVED",
+    ("placement_groups", "strategy"): "PACK SPREAD STRICT_PACK STRICT_SPREAD",
+    ("workers", "state"): "STARTING IDLE BUSY LEAVING KEEPING DEAD",
+    ("workers", "worker_type"): "WORKER DRIVER",
+    ("objects", "type"): "WORKER DRIVER",
+    ("objects", "task_status"): "PENDING_NODE_ASSIGNMENT FINISHED FAILED",
+    ("cluster_events", "severity"): "INFO WARNING ERROR",
+}
+
+
+def impossible_value(kind: str, key: str, value: str) -> str:
+    """A hint if the key has a fixed set of values, and this is none of them; else empty."""
+    key, value = key.lower(), value.upper()
+    values = ["TRUE", "FALSE"] if key in _FLAGS else _VALUES.get((kind, key), "").split()
+    if not values or value in values:
+        return ""
+    if other := next((x for (of, x), its in _VALUES.items() if of == kind and value in its.split()), ""):
+        near = f"; did you mean {other}={value}?"
+    else:
+        near = did_you_mean(value, values, ".")
+    return f"no row can have {key}={value:.100}{near} The values of {key} are {', '.join(values)}"

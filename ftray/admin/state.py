@@ -9,6 +9,7 @@ bottleneck).
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -21,7 +22,7 @@ from ftray.admin.autoscaling import read_status
 from ftray.admin.connection import TIMEOUT_S, ClusterConnection
 from ftray.admin.history import failed_tasks, job_outcomes, read_history, with_costs
 from ftray.admin.jobs import JobTable
-from ftray.admin.kinds import kind_of
+from ftray.admin.kinds import ID_KINDS, kind_of
 from ftray.admin.nodes import ClusterView, Nodes
 from ftray.admin.rows import Row
 from ftray.exceptions import FtrayError
@@ -42,6 +43,8 @@ _TASK_STATES: dict[tuple[str, ...], tuple[str, ...]] = {
     ("submitted",): (SUBMITTED_TO_WORKER.lower(),),
 }
 """The coarser states of `ftray list tasks`, which filters accept too."""
+_SHORT_ID = re.compile(r"[0-9a-f]{6,31}|[0-9a-f]+\.\.[0-9a-f]+")
+_JOB_ID = re.compile("[0-9a-fA-F]{8}")
 _decode_tasks = msgspec.json.Decoder(task_rows.NodeTasks).decode
 
 Answers = list[tuple[NodeRecord, Any]]
@@ -64,10 +67,19 @@ class ClusterState:
     def list(self, kind: str, filters: Iterable[Any] | None = (), limit: int = LIMIT) -> Row:
         """The first `limit` `rows` that match all `(key, "=" or "!=", value)` filters, and the `total` that match.
 
-        `silent` names the drivers and workers that did not answer.
+        An id in a filter may be shortened as in tables. `silent` names the drivers and workers that did not answer.
         """
         kind = kind.replace("-", "_")
-        return self._list(kind, parse_filters(filters, kind_of(kind).keys), check_limit(limit), "")
+        parsed, limit = parse_filters(filters, kind_of(kind).keys), check_limit(limit)
+        return self._list(kind, [self._with_full_id(each) for each in parsed], limit, "")
+
+    def _with_full_id(self, condition: Filter) -> Filter:
+        """Owners compare whole values, so a shortened id is looked up first."""
+        kind, (value,) = ID_KINDS.get(condition.key, ""), condition.values
+        if not kind or not _SHORT_ID.fullmatch(value):
+            return condition
+        row = self.get(kind, value)["row"]
+        return condition if row is None else Filter(condition.key, (row[kind_of(kind).id_key],), condition.negated)
 
     def get(self, kind: str, identifier: str) -> Row:
         """The `row` with this id, name or unique id prefix, or None. An object has `rows`, one per reference."""
@@ -93,6 +105,8 @@ class ClusterState:
         """Counts in the shape of Ray's summaries. Those of tasks include the tasks whose rows are gone."""
         if kind not in SUMMARIES:
             raise ValueError(f"cannot summarize {kind!r:.100}: use one of {', '.join(SUMMARIES)}")
+        if isinstance(job_id, str) and job_id and not _JOB_ID.fullmatch(job_id):  # a submission id
+            job_id = (self.get("jobs", job_id)["row"] or {}).get("job_id") or job_id
         filters = parse_filters([("job_id", "=", job_id)] if job_id else (), ("job_id",))
         if kind == "tasks":
             job_id = filters[0].values[0] if filters else ""

@@ -85,6 +85,18 @@ class _Commands(click.Group):
             ctx.fail(f"No such command {args[0]!r}{did_you_mean(args[0], COMMANDS, '.')}")
         return super().resolve_command(ctx, args)
 
+    def invoke(self, ctx: click.Context) -> Any:
+        has_separator = "--" in ctx.args
+        try:
+            return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            parameters = error.ctx.command.params if error.ctx is not None else ()
+            takes_program = any(x.type is click.UNPROCESSED or "-- ARGS" in (x.metavar or "") for x in parameters)
+            if has_separator or not takes_program:
+                raise
+            hint = "If it is an option of your program, put `--` before the program or its arguments."
+            raise click.UsageError(f"{error.format_message()}\n{hint}", error.ctx) from None
+
     def main(self, args: Sequence[str] | None = None, *rest: Any, **extra: Any) -> Any:
         """Like click's `main`, but with `--json` a usage error is a JSON object too."""
         words = sys.argv[1:] if args is None else list(args)

@@ -20,9 +20,9 @@ from click.core import ParameterSource
 
 from ftray.admin.connection import ClusterAddress, ClusterConnection, locate
 from ftray.cli.confirmation import confirm
-from ftray.cli.output import NOT_FOUND, USAGE, Failure, no_cluster
+from ftray.cli.output import NOT_FOUND, USAGE, Failure, no_cluster, warn
 from ftray.exceptions import ClusterNotFoundError, FtrayError
-from ftray.session.addresses import AUTO, address_of, names_heads, sessions_at, started_by_cli
+from ftray.session.addresses import AUTO, address_of, is_url, names_heads, sessions_at, started_by_cli
 from ftray.session.dir_lock import State
 from ftray.session.folders import default_root, find_sessions
 from ftray.session.spec import endpoints_of
@@ -36,7 +36,7 @@ def names_cluster(address: str | None) -> bool:
 
 
 def heads_in(address: str | None) -> list[str]:
-    """The endpoints that a valid address lists; none for a session's folder or `auto`."""
+    """The endpoints that a valid address lists; none for a session's folder, a URL or `auto`."""
     if not (address and names_cluster(address) and names_heads(address)):
         return []
     return endpoints_of(address.strip().removeprefix("ftray://"))
@@ -48,6 +48,8 @@ def find_cluster(root: str | None, address: str | None) -> ClusterAddress:
     try:
         return locate(address, where)
     except ClusterNotFoundError as error:
+        if is_url(address or ""):
+            raise Failure(str(error), exit_code=NOT_FOUND) from None
         if not names_cluster(address):
             raise no_cluster(where, others=bool(find_sessions(where, State.ELSEWHERE))) from None
         if address and not names_heads(address):
@@ -81,6 +83,10 @@ def connect_to(cluster: ClusterAddress) -> Iterator[ClusterConnection]:
             if cluster.session is None and (why := connection.why_unreachable(IDENTIFY_TIMEOUT_S)):
                 remedy = "check the address and its port (6380 by default), and that the heads are running"
                 raise Failure(f"no head was found ({why})", remedy, NOT_FOUND)
+            if cluster.session is None and connection.is_silent():
+                at = cluster.heads[0].removeprefix("tcp:")
+                warn(f"no head has answered at {at} yet. If that is a dashboard, give its URL: http://{at}")
+            connection.on_no_leader = warn
             yield connection
     except ValueError as error:
         raise Failure(str(error), exit_code=USAGE) from None
@@ -89,6 +95,10 @@ def connect_to(cluster: ClusterAddress) -> Iterator[ClusterConnection]:
 def local_sessions(root: str | None, address: str | None) -> list[dict[str, Any]]:
     """This machine's live sessions of the cluster, or all without an address; newest first. Raises Failure."""
     where = root or default_root()
+    if address and is_url(address):
+        if (session := find_cluster(root, address).session) is None:
+            raise _no_local_node(where, address)
+        address = address_of(session)
     try:
         sessions = sessions_at(address, where) if address and address != "local" else find_sessions(where)
     except ValueError as error:

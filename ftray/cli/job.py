@@ -1,10 +1,13 @@
 """`ftray job`: submit programs to a cluster, and follow, stop and delete them.
 
-Role: shell, on `JobSubmissionClient`. A job's output goes to stdout; with `--json` it is a field of the one object.
+Role: shell, on `JobSubmissionClient` and `job_access.py`. A job's output goes to stdout; with `--json` it is a field of
+the one object.
 """
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import functools
 import os
 import shlex
@@ -16,11 +19,22 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ftray.cli import EXIT_CODES
-from ftray.cli.confirmation import INTERRUPTED, confirm, yes_option
-from ftray.cli.options import Amount, ByteSize, JsonObject, address_option_with, prints_answer, session_root_option
+from ftray.cli.confirmation import INTERRUPTED, yes_option
+from ftray.cli.job_access import confirmed, impatient, open_jobs
+from ftray.cli.listing import show_rows
+from ftray.cli.options import (
+    Amount,
+    ByteSize,
+    Finite,
+    JsonObject,
+    address_option_with,
+    prints_answer,
+    session_root_option,
+)
 from ftray.cli.output import FAILED, NOT_FOUND, USAGE, Failure, tell, warn
-from ftray.cli.tables import Rows, console, date_time
+from ftray.cli.tables import date_time
 from ftray.exceptions import ClusterNotFoundError
+from ftray.gcs.state.submissions import GRACE_S_MAX
 from ftray.wire.text import plain, visible
 
 if TYPE_CHECKING:
@@ -82,20 +96,6 @@ def _job_command(name: str, show: Callable[[Answer], None]) -> Callable[[Any], c
     return make
 
 
-def _confirmed(client: JobSubmissionClient, action: str) -> JobSubmissionClient:
-    """Names the client's cluster, and asks on a terminal. Raises Failure."""
-    from ftray.cli.find import confirm_on, find_cluster, origin_of
-    from ftray.jobs.servers import names_dashboards
-
-    options = click.get_current_context().params
-    root, address = options["session_root"], options["address"]
-    if names_dashboards(address or ""):
-        confirm(f"{action} on the cluster with the dashboard at {client.get_address()}{origin_of(address)}.")
-    else:
-        confirm_on(find_cluster(root, address), root, address, action)
-    return client
-
-
 # --- output -----------------------------------------------------------------------------------------------------------
 
 
@@ -123,23 +123,7 @@ def _show_submitted(job: Answer) -> None:
 
 
 def _show_list(answer: Answer) -> None:
-    if not answer["jobs"]:
-        click.echo("No jobs.")
-        return
-    table = Rows("submission id", "job id", "status", "started", "took", "entrypoint")
-    for job in answer["jobs"]:
-        start_ms, end_ms = job["start_time"], job["end_time"]
-        started = date_time(start_ms / 1000) if start_ms else ""
-        took = f"{(end_ms - start_ms) / 1000:,.1f} s" if start_ms and end_ms else ""
-        table.add(
-            job["submission_id"] or "-",
-            job["job_id"] or "-",
-            job["status"],
-            started,
-            took,
-            visible(job["entrypoint"], 80),
-        )
-    console().print(table)
+    show_rows("jobs", answer)
 
 
 def _output(texts: Iterable[str]) -> str:
@@ -289,7 +273,8 @@ def submit(
 @click.argument("job_id")
 def status(connect: Callable[[], JobSubmissionClient], job_id: str) -> Answer:
     """Show a job's status."""
-    return connect().get_job_info(job_id).model_dump()
+    with open_jobs(connect) as jobs:
+        return jobs.get_job_info(job_id).model_dump()
 
 
 @_job_command("logs", lambda answer: None)
@@ -297,33 +282,80 @@ def status(connect: Callable[[], JobSubmissionClient], job_id: str) -> Answer:
 @click.argument("job_id")
 def logs(connect: Callable[[], JobSubmissionClient], job_id: str, follow: bool) -> Answer:
     """Show a job's output."""
-    client = connect()
+    client = connect() if follow else impatient(connect())
     return {"logs": _follow(client, job_id) if follow else _output([client.get_job_logs(job_id)])}
 
 
 @_job_command("stop", _show_status)
+@click.option("--grace", "grace_s", type=Finite(0, GRACE_S_MAX), metavar="SECONDS",
+              help="The time between SIGTERM and SIGKILL.  [default: the setting job_stop_grace_ms, 3 s]")  # fmt: skip
 @click.option("--no-wait", is_flag=True, help="Return without waiting for the job's processes to exit.")
 @yes_option
 @click.argument("job_id")
-def stop(connect: Callable[[], JobSubmissionClient], job_id: str, no_wait: bool) -> Answer:
-    """Stop a job: SIGTERM to all its processes, and SIGKILL 3 s later."""
-    client = _confirmed(connect(), f"Stop the job {job_id!r}")
-    stopped = client.stop_job(job_id)
-    deadline = time.monotonic() + STOP_WAIT_S
-    while not (job := client.get_job_info(job_id)).status.is_terminal() and not no_wait:
-        if time.monotonic() > deadline:
-            raise Failure(
-                f"job {visible(job_id)} has not stopped within {STOP_WAIT_S:g} s; its node may be unreachable",
-                "the request stays in effect: check with `ftray job status` and `ftray status`",
-            )
-        time.sleep(POLL_S)
+def stop(connect: Callable[[], JobSubmissionClient], job_id: str, grace_s: float | None, no_wait: bool) -> Answer:
+    """Stop a job: SIGTERM to its processes, and SIGKILL after the grace time.
+
+    JOB_ID may also be that of a driver that was not submitted. Repeat the command with a shorter --grace to hurry it.
+    """
+    from ftray.job_submission import JobStatus
+    from ftray.session.folders import read_session
+
+    with open_jobs(connect, f"Stop the job {job_id!r}") as jobs:
+        job = jobs.get_job_info(job_id)
+        session = _session_started_by(job)
+        stopped = jobs.stop_job(job_id, grace_s=grace_s)
+
+        def latest() -> JobDetails:
+            if session is None or not stopped:
+                return jobs.get_job_info(job_id)
+            # Its cluster ends with it, and then cannot be asked.
+            return job if read_session(session["session_dir"]) else dataclasses.replace(job, status=JobStatus.STOPPED)
+
+        wait_s = STOP_WAIT_S + (grace_s or 0)
+        deadline = time.monotonic() + wait_s
+        while not (job := latest()).status.is_terminal() and not no_wait:
+            if time.monotonic() > deadline:
+                raise Failure(
+                    f"job {visible(job_id)} has not stopped within {wait_s:g} s; its node may be unreachable",
+                    "the request stays in effect: check with `ftray job status` and `ftray status`",
+                )
+            time.sleep(POLL_S)
     return {**job.model_dump(), "stopped": stopped}
+
+
+def _session_started_by(job: JobDetails) -> dict[str, Any] | None:
+    """The local cluster that the job's driver has started with `ftray.init()`, if any."""
+    import psutil
+
+    from ftray.cli.find import local_sessions
+    from ftray.session.addresses import started_by_cli
+
+    options = click.get_current_context().params
+    if job.type != "DRIVER" or job.driver_info is None:
+        return None
+    pid = job.driver_info.pid
+    with contextlib.suppress(Failure, psutil.Error):
+        for session in local_sessions(options["session_root"], options["address"]):
+            if session["node_id"] == job.driver_node_id and session.get("head"):
+                return (
+                    session
+                    if not started_by_cli(session) and str(psutil.Process(session["pid"]).ppid()) == pid
+                    else None
+                )
+    return None
 
 
 @_job_command("list", _show_list)
 def list_jobs(connect: Callable[[], JobSubmissionClient]) -> Answer:
-    """List the submitted jobs and the other drivers."""
-    return {"jobs": [job.model_dump() for job in connect().list_jobs()]}
+    """List the submitted jobs and the other drivers, as `ftray list jobs` does."""
+    import msgspec
+
+    from ftray.job_submission import JobDetails
+
+    with open_jobs(connect) as jobs:
+        answer = jobs.rows()
+    details = (msgspec.convert({"job_ids": [row["job_id"]]} | row, JobDetails) for row in answer["rows"])
+    return {**answer, "jobs": [job.model_dump() for job in details]}
 
 
 @_job_command("delete", lambda answer: click.echo(f"Job '{_name(answer)}' deleted successfully"))
@@ -331,5 +363,5 @@ def list_jobs(connect: Callable[[], JobSubmissionClient]) -> Answer:
 @click.argument("job_id")
 def delete(connect: Callable[[], JobSubmissionClient], job_id: str) -> Answer:
     """Delete a finished job and its logs."""
-    client = _confirmed(connect(), f"Delete the job {job_id!r} and its logs")
-    return {"deleted": client.delete_job(job_id), "submission_id": job_id}
+    client = confirmed(connect(), f"Delete the job {job_id!r} and its logs")
+    return {"deleted": impatient(client).delete_job(job_id), "submission_id": job_id}

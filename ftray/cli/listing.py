@@ -9,12 +9,14 @@ from __future__ import annotations
 import json
 import re
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from ftray.cli.options import Connect, on_cluster
-from ftray.cli.tables import Rows, amount, console, show_caveats, size
+from ftray.cli.output import warn
+from ftray.cli.tables import Rows, amount, console, date_time, show_caveats, size
 from ftray.wire.filters import LIMIT_MAX
 from ftray.wire.text import visible
 
@@ -44,6 +46,11 @@ def _show(answer: dict[str, Any]) -> None:
     kind = click.get_current_context().params["kind"]
     if kind == "pending":
         return _show_pending(answer)
+    show_rows(kind, answer)
+
+
+def show_rows(kind: str, answer: dict[str, Any]) -> None:
+    """Prints an answer of `ClusterState.list` as a table."""
     out = console()
     if answer.get("note"):
         out.print(f"{kind} {answer['note']}", style="yellow")
@@ -53,7 +60,7 @@ def _show(answer: dict[str, Any]) -> None:
         return
     columns = _COLUMNS[kind]
     rows = Rows(*[_HEADINGS.get(column, column) for column in columns])
-    for row in map(_shown_task, answer["rows"]) if kind == "tasks" else answer["rows"]:
+    for row in map(_SHOWN.get(kind, dict), answer["rows"]):
         rows.add(*[_cell(column, row.get(column, "")) for column in columns])
     out.print(rows)
     if answer["total"] > len(answer["rows"]):
@@ -106,10 +113,13 @@ def command(
       2  usage error
       3  no cluster was found
     """
+    from ftray.admin.kinds import impossible_value
     from ftray.admin.state import ClusterState
 
     if kind == "pending" and filters:
         raise click.UsageError("pending takes no filters: use `ftray list tasks --filter state=PENDING --filter ...`")
+    source = SOURCES.get(kind, kind).replace("-", "_")
+    warn(*filter(None, (visible(impossible_value(source, key, value)) for key, _, value in filters)))
     keys = {key.lower() for key, _, _ in filters}
     if kind in _LIVE and not ended and not keys & {"state", "is_alive", "exit_type"}:
         filters.append(_LIVE[kind])
@@ -121,7 +131,7 @@ def command(
     with connect() as connection:
         if kind == "pending":
             return ClusterState(connection).pending(min(limit, LIMIT_MAX))
-        answer = ClusterState(connection).list(SOURCES.get(kind, kind), filters, min(limit, LIMIT_MAX))
+        answer = ClusterState(connection).list(source, filters, min(limit, LIMIT_MAX))
         if kind == "actors":
             _add_stages(connection, answer["rows"])
     for row in answer["rows"]:
@@ -185,7 +195,7 @@ _COLUMNS: dict[str, tuple[str, ...]] = {
     "actors": (
         "actor_id", "class_name", "name", "namespace", "state", "pid", "restarts", "job_id", "node_id", "reason",
     ),
-    "jobs": ("job_id", "submission_id", "status", "start_time", "pid", "namespace", "entrypoint", "reason"),
+    "jobs": ("job_id", "submission_id", "status", "start_time", "took", "pid", "namespace", "entrypoint", "reason"),
     "workers": ("worker_id", "node_id", "pid", "state", "job_id", "blocked", "running"),
     "placement-groups": ("group_id", "name", "state", "strategy", "bundles", "nodes", "job_id", "reason"),
     "nodes": ("node_id", "state", "hostname", "pid", "endpoint", "resources", "reason"),
@@ -196,7 +206,7 @@ _COLUMNS: dict[str, tuple[str, ...]] = {
     "runtime-envs": ("node_id", "state", "ref_cnt", "runtime_env", "error"),
     "cluster-events": ("time", "severity", "message"),
 }  # fmt: skip
-DETAIL_CHARS_MAX = 200
+DETAIL_CHARS_MAX, ENTRYPOINT_CHARS_MAX = 200, 80
 _DRAWN = re.compile("[0-9a-f]{32}")
 _HEADINGS = {"duration_us": "took", "start_time_ms": "started", "start_time": "started", "time": "time (UTC)"}
 
@@ -207,7 +217,9 @@ def _cell(column: str, value: Any) -> str:
 
     if value is None:
         return ""
-    if column.startswith("start_time"):
+    if column == "start_time":
+        return date_time(value / 1000)
+    if column == "start_time_ms":
         return time.strftime("%H:%M:%S", time.localtime(value / 1000))
     if column == "runtime_env":
         return json.dumps(value)
@@ -240,3 +252,26 @@ def _shown_task(row: dict[str, Any]) -> dict[str, Any]:
     if row["func_or_class_name"].endswith(f".{row['name']}"):
         shown["name"] = row["func_or_class_name"]
     return shown if row["start_time_ms"] else shown | {"duration_us": None}
+
+
+def _shown_job(row: dict[str, Any]) -> dict[str, Any]:
+    start_ms, end_ms = row["start_time"], row["end_time"]
+    return row | {
+        "took": f"{(end_ms - start_ms) / 1000:,.1f} s" if start_ms and end_ms else "",
+        "pid": row["pid"] or None,
+        "entrypoint": visible(row["entrypoint"], ENTRYPOINT_CHARS_MAX),
+        "reason": visible(row["reason"].partition(" Its last output:")[0], DETAIL_CHARS_MAX),
+    }
+
+
+def _shown_node(row: dict[str, Any]) -> dict[str, Any]:
+    return row | {"state": "DRAINED"} if row.get("drained") else row
+
+
+def _shown_worker(row: dict[str, Any]) -> dict[str, Any]:
+    return row | {"state": "IDLE"} if row.get("idle") else row
+
+
+_SHOWN: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
+    "tasks": _shown_task, "jobs": _shown_job, "nodes": _shown_node, "workers": _shown_worker,
+}  # fmt: skip

@@ -180,7 +180,10 @@ def address_option_with(text: str, *variables: str) -> Callable[[F], F]:
 
 def address_option(function: F) -> F:
     """`--address`, passed as `address` (None for the newest session). `find.py` resolves it."""
-    text = "HOST:PORT of a head, the folder of a session, or auto.  [default: FTRAY_ADDRESS, or the newest session]"
+    text = (
+        "HOST:PORT of a head, the URL of a dashboard, the folder of a session, or auto.  [default: FTRAY_ADDRESS, or "
+        "the newest session]"
+    )
     return address_option_with(text)(function)
 
 
@@ -216,6 +219,8 @@ def addresses(text: str) -> list[str]:
     """`HOST:PORT[,HOST:PORT..]` as endpoints. Raises ValueError for invalid text."""
     from ftray.wire.endpoints import is_name
 
+    if "://" in text:
+        raise ValueError(f"{text!r:.200} is a URL: give a head's HOST:PORT, which `ftray status --address URL` shows")
     endpoints = []
     for part in text.split(","):
         host, _, port = part.strip().removeprefix("tcp:").rpartition(":")

@@ -5,6 +5,8 @@ Role: shell. Queries all nodes and shows tables; `--json` prints the answer unch
 
 from __future__ import annotations
 
+import contextlib
+from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +16,7 @@ from ftray.cli import status_autoscaler
 from ftray.cli.options import Finite, address_option, json_option, session_root_option
 from ftray.cli.output import finish
 from ftray.cli.tables import Rows, amount, console, size
+from ftray.exceptions import FtrayError
 from ftray.wire.text import visible
 
 if TYPE_CHECKING:
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
 WORKERS_SHOWN = 40
 GROUPS_SHOWN = 10
 INTERVAL_S = 2.0
+_UNUSED = ("IDLE", "STARTING", "LEAVING")
 
 
 @click.command("status")
@@ -53,11 +57,16 @@ def command(address: str | None, watch: bool, interval: float | None, session_ro
     """
 
     def body() -> dict[str, Any]:
+        from ftray.admin.heads import read_heads
         from ftray.admin.state import ClusterState
         from ftray.cli.find import connect
 
         with connect(session_root, address) as connection:
-            return ClusterState(connection).status()
+            answer = ClusterState(connection).status()
+            if len([each for each in answer["node"]["gcs_endpoints"] if each.startswith("tcp:")]) > 1:
+                with contextlib.suppress(FtrayError):
+                    answer["heads"] = read_heads(connection)
+            return answer
 
     if watch:
         from ftray.cli.status_watch import watch as go_on
@@ -90,10 +99,13 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
     gcs = status.get("gcs")
     if gcs and gcs.get("note"):
         yield Text(f"cluster {gcs['note']}", "yellow")
-    nodes = gcs["nodes"] if gcs else []
+    heads_report = status.get("heads", {"heads": [], "problem": ""})
+    yield from _heads(heads_report)
+    nodes = [each for each in gcs["nodes"] if not each.get("drained")] if gcs else []
     answers = status["nodes"]
     if len(nodes) > 1:
-        yield _nodes(nodes, {each["node"]["node_id"]: each["resources"]["available"] for each in answers})
+        roles = {each["endpoint"]: each["role"] for each in heads_report["heads"]}
+        yield _nodes(nodes, answers, roles)
     for row in status["unanswered"]:
         yield Text(visible(describe_unanswered(row)), "yellow")
     for each in nodes:
@@ -104,13 +116,8 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
             yield Text(f"node {each['node']['node_id'][:12]}: {visible(line)}", "yellow")
     yield _resources(status["cluster"]["resources"], status["cluster"]["store"])
     if gcs:
-        counts = [
-            f"{table}: " + (", ".join(f"{count} {state.lower()}" for state, count in states.items()) or "none")
-            for table, states in gcs["counts"].items()
-        ]
-        yield "  ".join(counts)
-    if _all(answers, "workers"):
-        yield _workers(answers)
+        yield _counts(gcs)
+    yield from _workers(answers)
     for demand in _all(answers, "demands"):
         lack = demand.get("missing")
         waiting = demand["want"] - demand["held"]
@@ -138,8 +145,37 @@ def _all(answers: list[dict[str, Any]], key: str) -> list[dict[str, Any]]:
     return [row for answer in answers for row in answer.get(key, ())]
 
 
-def _nodes(nodes: list[dict[str, Any]], available: dict[str, dict[str, float]]) -> Rows:
-    rows = Rows("node", "state", "host", "process", "resources", "in use")
+def _heads(report: dict[str, Any]) -> Iterator[RenderableType]:
+    """The leader of replicated heads, and those that are missing."""
+    from rich.text import Text
+
+    heads = [each | {"at": each["endpoint"].removeprefix("tcp:")} for each in report["heads"]]
+    if len(heads) < 2:
+        return
+    missing = [each for each in heads if each["role"] == "away"]
+    leader = next((f"the leader is {each['at']}" for each in heads if each["role"] == "leader"), "there is no leader")
+    yield Text(f"{len(heads) - len(missing)} of {len(heads)} heads answer; {leader}", "red" * bool(report["problem"]))
+    for each in missing:
+        remedy = "start it again, or see `ftray heads replace`"
+        yield Text(f"head {each['at']} is missing ({visible(each['why'])}): {remedy}", "yellow")
+
+
+def _counts(gcs: dict[str, Any]) -> str:
+    """The GCS counts a drained node as dead."""
+    counts = {table: Counter(states) for table, states in gcs["counts"].items()}
+    if drained := sum(bool(each.get("drained")) for each in gcs["nodes"]):
+        counts["nodes"].update(DEAD=-drained, DRAINED=drained)
+    return "  ".join(
+        f"{table}: " + (", ".join(f"{count} {state.lower()}" for state, count in states.items() if count) or "none")
+        for table, states in counts.items()
+    )
+
+
+def _nodes(nodes: list[dict[str, Any]], answers: list[dict[str, Any]], roles: dict[str, str]) -> Rows:
+    """`roles` has those of replicated heads, by endpoint."""
+    available = {each["node"]["node_id"]: each["resources"]["available"] for each in answers}
+    heads = {each["node"]["node_id"] for each in answers if each["node"]["head"]}
+    rows = Rows("node", "state", "role", "host", "process", "resources", "in use")
     for node in sorted(nodes, key=lambda node: (node["state"], node["node_id"])):
         offers = ", ".join(f"{amount(name, each)} {name}" for name, each in sorted(node["resources"].items()))
         state = node["state"].lower()
@@ -148,7 +184,9 @@ def _nodes(nodes: list[dict[str, Any]], available: dict[str, dict[str, float]]) 
         free = available.get(node["node_id"])
         used = {name: each - free.get(name, 0) for name, each in node["resources"].items()} if free is not None else {}
         in_use = ", ".join(f"{amount(name, each)} {name}" for name, each in sorted(used.items()) if each > 0)
-        row = (node["node_id"][:12], state, node["hostname"], str(node["pid"]), offers, in_use)
+        role = roles.get(node.get("endpoint", ""), "")
+        role = "leader" if role == "leader" and state != "dead" else "head" * bool(role or node["node_id"] in heads)
+        row = (node["node_id"][:12], state, role, node["hostname"], str(node["pid"]), offers, in_use)
         rows.add(*row, style={"alive": "", "dead": "dim"}.get(state, "yellow"))
     return rows
 
@@ -165,17 +203,21 @@ def _resources(resources: dict[str, dict[str, float]], store: dict[str, Any]) ->
     return rows
 
 
-def _workers(answers: list[dict[str, Any]]) -> Rows:
-    """Busy workers first."""
+def _workers(answers: list[dict[str, Any]]) -> Iterator[RenderableType]:
+    """A row for each worker that runs a task or has an actor, busy ones first. The others are counted."""
     several = len(answers) > 1
-    rows = Rows("worker", *["node"] * several, "process", "state", "job", "runs")
     actors = {actor["actor_id"]: actor["class_name"] for actor in _all(answers, "actors")}
-    workers = sorted(_all(answers, "workers"), key=lambda worker: worker["state"] == "IDLE")
+    workers = [each for each in _all(answers, "workers") if each["state"] not in _UNUSED]
+    workers.sort(key=lambda worker: bool(worker.get("idle")))
+    rows = Rows("worker", *["node"] * several, "process", "state", "job", "runs")
     for worker in workers[:WORKERS_SHOWN]:
         runs = actors.get(worker["actor_id"], "") or worker["running"]
-        state = worker["state"].lower() + (", waits in get" if worker["blocked"] else "")
+        state = "idle" if worker.get("idle") else worker["state"].lower() + ", waits in get" * worker["blocked"]
         node = [worker["node_id"][:12]] if several else []
         rows.add(worker["worker_id"][:12], *node, str(worker["pid"]), state, worker["job_id"], runs)
-    if len(workers) > WORKERS_SHOWN:
-        rows.add(f"and {len(workers) - WORKERS_SHOWN} more")
-    return rows
+    if workers:
+        yield rows
+    unused = Counter(each["state"].lower() for each in _all(answers, "workers") if each["state"] in _UNUSED)
+    counts = [f"{len(workers) - WORKERS_SHOWN} more in use"] * (len(workers) > WORKERS_SHOWN)
+    if counts := counts + [f"{count} {state}" for state, count in sorted(unused.items())]:
+        yield f"{'other ' * bool(workers)}workers: {', '.join(counts)} (ftray list workers)"

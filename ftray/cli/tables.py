@@ -7,6 +7,7 @@ names print unchanged.
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
 from collections.abc import Mapping
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 
 FILE_COLUMNS = 160
 """The width of tables when the output is not a terminal."""
+_ID = re.compile(r"([0-9a-f]+(\.\.[0-9a-f]+)?)?")
+_SHORT_NAME = re.compile(r".{0,32}")
 
 
 def console() -> Console:
@@ -46,10 +49,16 @@ class Rows:
         from rich.table import Table as RichTable
 
         table = RichTable(box=None, pad_edge=False, header_style="bold")
-        for column in self._columns:
-            table.add_column(column)
-        for cells, style in self._rows:
-            table.add_row(*cells, style=style)
+        for index, column in enumerate(self._columns):
+            cells = [row[index] for row, _ in self._rows if index < len(row)]
+            is_id = column.endswith("_id")
+            # A narrow terminal must not cut what the next command takes.
+            whole = any(cells) and all(map((_SHORT_NAME if is_id else _ID).fullmatch, cells))
+            table.add_column(
+                column, no_wrap=whole, overflow="fold" if whole or is_id or column == "name" else "ellipsis"
+            )
+        for row, style in self._rows:
+            table.add_row(*row, style=style)
         return table
 
 

@@ -13,12 +13,13 @@ from urllib.parse import quote
 
 import msgspec
 
+from ftray.admin.dashboard_client import REPLY_TIMEOUT_S, Transport, log, refused
+from ftray.admin.dashboard_client import JobRequestError as JobRequestError
+from ftray.admin.dashboard_servers import find_servers
 from ftray.config import Config
 from ftray.gcs.state.submissions import check_grace
 from ftray.ids import content_hash
 from ftray.jobs.details import JobDetails, JobStatus
-from ftray.jobs.servers import find_servers
-from ftray.jobs.transport import REPLY_TIMEOUT_S, Transport, refused
 from ftray.runtime_env import RuntimeEnv
 
 FOLLOW_WAIT_S = 2
@@ -61,15 +62,17 @@ class JobSubmissionClient:
         self._metadata = dict(metadata or {})
         has_token = any(name.lower() == "authorization" for name in headers or ())
         servers = find_servers(address, session_root, has_token)
-        self._transport = Transport(servers, headers or {}, cookies or {}, verify)
+        self.transport = Transport(servers, headers or {}, cookies or {}, verify)
+        if self.transport.no_leader:
+            log.warning("the cluster has no leader now: %s", self.transport.no_leader)
 
     def get_address(self) -> str:
         """The URL of the dashboard in use."""
-        return self._transport.url
+        return self.transport.url
 
     def get_version(self) -> str:
         """The version of the Jobs API."""
-        return self._transport.version
+        return self.transport.version
 
     def submit_job(
         self,
@@ -122,7 +125,7 @@ class JobSubmissionClient:
             "as_ray": bool(as_ray),
             **amounts,
         }
-        reply = self._transport.json("POST", "/api/jobs/", content=json.dumps(request, default=dict))
+        reply = self.transport.json("POST", "/api/jobs/", content=json.dumps(request, default=dict))
         return str(reply["submission_id"])
 
     def _packed(self, runtime_env: Mapping[str, Any]) -> RuntimeEnv:
@@ -133,17 +136,17 @@ class JobSubmissionClient:
             return env
         from ftray.api.packaging import pack_files, read_requirements  # Slow to import.
 
-        return pack_files(_Uploader(self._transport), read_requirements(env))
+        return pack_files(_Uploader(self.transport), read_requirements(env))
 
     def get_job_info(self, job_id: str) -> JobDetails:
-        return msgspec.convert(self._transport.json("GET", _path(job_id)), JobDetails)
+        return msgspec.convert(self.transport.json("GET", _path(job_id)), JobDetails)
 
     def get_job_status(self, job_id: str) -> JobStatus:
         return self.get_job_info(job_id).status
 
     def list_jobs(self) -> list[JobDetails]:
         """The submitted jobs, oldest first, and then the drivers that were not submitted."""
-        return msgspec.convert(self._transport.json("GET", "/api/jobs/"), list[JobDetails])
+        return msgspec.convert(self.transport.json("GET", "/api/jobs/"), list[JobDetails])
 
     def stop_job(self, job_id: str, *, grace_s: float | None = None) -> bool:
         """Requests a stop: SIGTERM, and SIGKILL `grace_s` seconds later. Does not wait. False if the job has already
@@ -152,15 +155,15 @@ class JobSubmissionClient:
         The default is the cluster's `job_stop_grace_ms`, 3 s. Raises ValueError for a time outside 0 to 86,400.
         """
         body = None if grace_s is None else {"grace_s": check_grace(grace_s)}
-        return bool(self._transport.json("POST", _path(job_id) + "/stop", json=body)["stopped"])
+        return bool(self.transport.json("POST", _path(job_id) + "/stop", json=body)["stopped"])
 
     def delete_job(self, job_id: str) -> bool:
         """Deletes a finished job and its logs."""
-        return bool(self._transport.json("DELETE", _path(job_id))["deleted"])
+        return bool(self.transport.json("DELETE", _path(job_id))["deleted"])
 
     def get_job_logs(self, job_id: str) -> str:
         """The entrypoint's stdout and stderr so far, including what its tasks and actors printed."""
-        return str(self._transport.json("GET", _path(job_id) + "/logs")["logs"])
+        return str(self.transport.json("GET", _path(job_id) + "/logs")["logs"])
 
     def follow_job_logs(self, job_id: str) -> Iterator[str]:
         """Yields the output from its start until the job has finished. It continues if a head or the driver dies."""
@@ -182,7 +185,7 @@ class JobSubmissionClient:
 
     def _read_logs(self, job_id: str, cursor: str) -> tuple[str, str, bool]:
         query = {"cursor": cursor, "wait": FOLLOW_WAIT_S}
-        reply = self._transport.json("GET", _path(job_id) + "/logs/read", params=query, timeout_s=FOLLOW_TIMEOUT_S)
+        reply = self.transport.json("GET", _path(job_id) + "/logs/read", params=query, timeout_s=FOLLOW_TIMEOUT_S)
         return reply["text"], reply["cursor"], reply["done"]
 
 

@@ -38,6 +38,8 @@ def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict
     Sessions in state ELSEWHERE cannot be joined. `root` is searched unless the address names a folder.
     """
     address = address.strip().removeprefix("ftray://")
+    if is_url(address):
+        raise ValueError(f"{address!r:.200} is a dashboard's URL: give a head's HOST:PORT, which `ftray status` shows")
     folder = _folder(address)
     if folder:
         session = read_session(folder, state)
@@ -57,6 +59,11 @@ def started_by_cli(session: Mapping[str, Any]) -> bool:
     if session.get("embedded") or session.get("private"):
         return False
     return any(str(endpoint).startswith("tcp:") for endpoint in session.get("gcs_endpoints", ()))
+
+
+def is_url(address: str) -> bool:
+    """Whether the address has the scheme of a dashboard. `admin/dashboard_client.py` finds its cluster."""
+    return address.strip().lower().startswith(("http://", "https://"))
 
 
 def names_heads(address: str) -> bool:

@@ -63,7 +63,7 @@ class JobRoutes:
         self._tidy_after_s = 0.0
 
     async def version(self, request: Request) -> Response:
-        """`dashboards` lets ftray's client fail over to heads that its user did not name."""
+        """`dashboards` lets ftray's client fail over to heads that its user did not name, and find the cluster."""
         reply: dict[str, Any] = {
             "version": API_VERSION, "ray_version": RAY_VERSION, "ray_commit": "", "session_name": "ftray",
             "ftray_version": VERSION,
@@ -71,6 +71,9 @@ class JobRoutes:
         if "dashboards" in request.query_params:
             found = await _call(find_dashboards, self._connection, True)
             reply["dashboards"] = [each.url for each in found if each.reachable]
+            heads = self._connection.heads()[1] or self._connection.address.heads
+            reply["heads"] = [each for each in heads if each.startswith("tcp:")]
+            reply["no_leader"] = self._connection.why_no_leader()
         return json_reply(reply)
 
     # --- packages -----------------------------------------------------------------------------------------------------

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from ftray import system
@@ -17,6 +17,7 @@ from ftray.raylet.leasing.placement_groups import PlacementGroups
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.store_service import StoreService
+from ftray.raylet.workers.pool import State
 from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.bundles import BundleToken
 from ftray.wire.store_messages import THROTTLED_REASON
@@ -33,7 +34,7 @@ class LocalStatus:
         self._store, self._pulls, self._leases, self._actors = store, pulls, leases, actors
         self._groups, self._demand, self._supervisor = groups, demand, supervisor
 
-    def snapshot(self, running: dict[bytes, str]) -> dict[str, Any]:
+    def snapshot(self, running: dict[bytes, str], idle_actors: Collection[bytes] = ()) -> dict[str, Any]:
         """This node's own status, with the tasks that its workers reported in `running`."""
         info, scheduler = self._info, self._leases.scheduler
         throttled = sorted({name for client in self._clients.by_id.values() for name in client.throttled})
@@ -59,7 +60,7 @@ class LocalStatus:
                 }
                 for row in self._groups.bundles.rows()
             ],
-            "workers": self._worker_rows(running),
+            "workers": self._worker_rows(running, idle_actors),
             "drivers": [
                 {
                     "worker_id": client.worker_id.hex(),
@@ -109,7 +110,7 @@ class LocalStatus:
                 times[actor.actor_id] = system.wall_time() - system.monotonic() + client.since_ms / 1000
         return {key.hex(): round(time_s * 1000) for key, time_s in times.items()}
 
-    def _worker_rows(self, running: dict[bytes, str]) -> list[dict[str, Any]]:
+    def _worker_rows(self, running: dict[bytes, str], idle_actors: Collection[bytes]) -> list[dict[str, Any]]:
         rows = []
         for worker in self._leases.pool.workers.values():
             process = self._processes.by_id.get(worker.worker_id)
@@ -125,6 +126,7 @@ class LocalStatus:
                     "state": worker.state.name,
                     "job_id": worker.job_id.hex(),
                     "blocked": worker.blocked,
+                    "idle": worker.state is State.IDLE or worker.worker_id in idle_actors,
                     "lease_id": client.lease_id if client is not None else 0,
                     "running": runs,
                     "actor_id": actor.actor_id.hex() if actor is not None else "",

@@ -22,7 +22,7 @@ from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.far_nodes import FarNodes
 from ftray.raylet.cluster.load_reports import LoadReports
-from ftray.raylet.leasing.actors import Actors
+from ftray.raylet.leasing.actors import Actors, Stage
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.leases import Leases
 
@@ -68,11 +68,12 @@ class StateQueries:
 
     def _status(self, query: Query) -> None:
         running: list[dict[bytes, str]] = []
+        idle_actors: set[bytes] = set()
         read: list[dict[str, Any] | None] = []
 
         def reply_if_complete() -> None:
             if running and read:
-                query.reply({**self._local.snapshot(running[0]), "gcs": read[0]})
+                query.reply({**self._local.snapshot(running[0], idle_actors), "gcs": read[0]})
 
         @query.later
         def on_tables(suspects: Collection[bytes], tables: Tables, source: dict[str, Any]) -> None:
@@ -82,11 +83,16 @@ class StateQueries:
 
         @query.later
         def on_replies(replies: list[Reply]) -> None:
-            running.append({x.worker_id: x.answer.get("running", "") for x in replies if x.answer is not None})
+            answers = {x.worker_id: x.answer for x in replies if x.answer is not None}
+            actors = {x: actor for x in answers if (actor := self._actors.in_worker(x)) is not None}
+            idle_actors.update(
+                x for x, actor in actors.items() if answers[x].get("idle") and actor.stage is Stage.ALIVE
+            )
+            running.append({x: answer.get("running", "") for x, answer in answers.items() if x not in actors})
             reply_if_complete()
 
         # Only a worker knows its running task; the node knows just its lease.
-        leased = [x for x in self._clients.by_id.values() if x.lease_id and self._actors.in_worker(x.worker_id) is None]
+        leased = [x for x in self._clients.by_id.values() if x.lease_id]
         self._queries.ask(leased, "running", {}, REPLY_MS, on_replies)
         if query.arguments.get("gcs", True):
             self._far.survey(lambda suspects: read_tables(self._gcs, _TABLES, partial(on_tables, suspects)))

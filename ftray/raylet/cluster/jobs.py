@@ -140,8 +140,11 @@ class Jobs:
             if not self._signal(driver, 0 if driver.job_id in self._stopped else signal.SIGTERM):
                 raise ValueError(f"this node may not signal the driver, process {driver.pid}: stop it on its machine")
             self._stopped.add(driver.job_id)
-            self._reactor.call_later(grace_ms, partial(self._signal, driver, signal.SIGKILL))
+            self._reactor.call_later(grace_ms, partial(self._kill, driver))
         query.reply({"drivers": len(drivers)})
+
+    def _kill(self, driver: Client) -> None:
+        self._signal(driver, signal.SIGKILL)
 
     def _signal(self, driver: Client, signum: int) -> bool:
         """The kernel names the process. The pid that a driver states may be that of another namespace."""

@@ -129,10 +129,14 @@ class Processes:
             if gracefully and client is not None:
                 client.link.send(PrepareExit())
                 client.link.flush()  # must arrive before the signal
-            if gracefully and (job := self._job_of(process)) is not None:
+            job = self._job_of(process)
+            # Not only once it has ended: the news of its driver's death may come first.
+            if job and job.grace_ms is not None and cause is KillCause.ROUTINE and self.actor_owner(worker_id) != b"":
                 self.forker.send(End(worker_id, job.grace_ms))
+            elif grace_ms:
+                self.forker.send(End(worker_id, grace_ms))
             else:
-                self.forker.send(End(worker_id, grace_ms) if grace_ms else Kill(worker_id))
+                self.forker.send(End(worker_id) if gracefully else Kill(worker_id))
         return True
 
     def is_left_over(self, worker_id: bytes) -> bool:

@@ -20,7 +20,6 @@ from ftray.admin.state import LIMIT, ClusterState
 from ftray.api.admin_access import session_connection
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError
 from ftray.ids import TASK_ID_BYTES
-from ftray.session.folders import default_root, find_sessions
 from ftray.session.spec import endpoints_of
 from ftray.util.state.common import (
     ActorState,
@@ -52,7 +51,7 @@ def connect(address: str | None, timeout_s: float) -> Iterator[ClusterConnection
         if not isinstance(timeout_s, int | float) or not 0 < timeout_s < math.inf:
             raise ValueError(f"timeout must be a positive number of seconds, not {timeout_s!r:.100}")
         if not isinstance(address, str | None):
-            raise ValueError(f"address must be a head's HOST:PORT or None, not {address!r:.100}")
+            raise ValueError(f"address must be a head's HOST:PORT, a dashboard's URL or None, not {address!r:.100}")
         with _open(address, timeout_s) as connection:
             yield connection
     except RayStateApiException:
@@ -69,8 +68,6 @@ def _open(address: str | None, timeout_s: float) -> ClusterConnection:
     core = core_or_none()
     if core is not None and (not address or address == "auto"):
         return session_connection(core, timeout_s)
-    if address and address.startswith(("http://", "https://")):
-        address = _session_serving(address)
     try:
         return ClusterConnection(locate(address), timeout_s)
     except ClusterNotFoundError:
@@ -80,15 +77,6 @@ def _open(address: str | None, timeout_s: float) -> ClusterConnection:
         return ClusterConnection(
             ClusterAddress(heads, core.runtime.token, None, core.runtime.reactor.tls_dir), timeout_s
         )
-
-
-def _session_serving(url: str) -> str:
-    """The folder of the local session with this dashboard, since Ray's state API takes such a URL too."""
-    wanted = url.rstrip("/").replace("//localhost:", "//127.0.0.1:").partition("://")[2]
-    for session in find_sessions(default_root()):
-        if wanted and session.get("dashboard_url", "").partition("://")[2] == wanted:
-            return str(session["session_dir"])
-    raise ValueError(f"no dashboard at {url!r:.100} runs on this machine: give a head's HOST:PORT as the address")
 
 
 def _checked(answer: dict[str, Any], raise_on_missing_output: bool) -> dict[str, Any]:

@@ -67,7 +67,7 @@ class Introspector:
             "stack": lambda limit: {"threads": stacks.snapshot(limit)},
             "events": lambda limit: {"events": [] if activity is None else activity.recent_events(limit)},
             "idle": lambda limit: {} if activity is None else activity.idleness(),
-            "running": lambda limit: {},  # every answer names the running task
+            "running": lambda limit: {"idle": activity is not None and not activity.started_ms()},
             "settle": self._release_idle_leases,
         }
         if query not in queries:
@@ -77,7 +77,7 @@ class Introspector:
             raise ValueError(f"limit must be a non-negative integer, not {limit!r}")
         self._runtime.process_releases()
         result = queries[query](limit)
-        if activity is not None and (running := activity.running_name()) is not None:
+        if activity is not None and (running := activity.running_name()) is not None:  # in every answer
             result["running"] = running
         return result
 

@@ -111,3 +111,9 @@ def test_a_new_head_asks_first_whether_anybody_answers(monkeypatch: pytest.Monke
     monkeypatch.setattr(launch, "spawn", lambda spec: (_ for _ in ()).throw(Failure("started")))
     assert json.loads(run(join).output)["error"] == "started"  # it knows its cluster, and waits for it
     assert len(asked) == 1
+
+
+@pytest.mark.parametrize("words", ["job submit python x.py", "sim run x.py", "status"])
+def test_a_forgotten_separator_gets_a_hint(words):
+    done = CliRunner().invoke(main, [*words.split(), "--epochs", "3"])
+    assert (done.exit_code, "put `--` before" in done.stderr) == (2, words != "status")

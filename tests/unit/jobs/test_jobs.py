@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ftray.admin import job_records as r
+from ftray.admin.dashboard_servers import Server, find_servers, further_servers
 from ftray.cli.job import read_environment, shell_command
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.jobs import uploads
 from ftray.jobs.entrypoint import variables_for
 from ftray.jobs.output import choose_copies
 from ftray.jobs.requests import environment_of, parse_request
-from ftray.jobs.servers import Server, find_servers, further_servers
 from ftray.jobs.supervisor import was_killed
 from ftray.raylet.admin.job_logs import JobLogFiles
 

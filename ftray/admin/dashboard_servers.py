@@ -1,4 +1,4 @@
-"""Resolves a job client's address to the URLs of dashboards, and to the token for each.
+"""Resolves a client's address to the URLs of dashboards, and to the token for each.
 
 Role: shell. Rule: a token that was read from a local session goes only to the dashboards that this session's cluster
 has published. Other servers get `FTRAY_TOKEN`, which the user has set for that purpose, or no token. A cluster that
@@ -52,6 +52,11 @@ def find_servers(address: str | None, session_root: str | None = None, has_token
 def names_dashboards(address: str) -> bool:
     """Whether the address lists the URLs of dashboards, and not heads or a session."""
     return any(_is_http(part.strip()) for part in address.split(","))
+
+
+def session_serving(url: str, sessions: Iterable[Mapping[str, Any]]) -> Mapping[str, Any] | None:
+    """The session whose own dashboard has this URL."""
+    return next((x for x in sessions if x.get("dashboard_url") and _place(x["dashboard_url"]) == _place(url)), None)
 
 
 def _secured(url: str, tls_dir: str) -> str:

@@ -1,4 +1,4 @@
-"""Sends a job client's HTTP requests to whichever head responds.
+"""Sends HTTP requests to whichever head's dashboard responds, and finds the cluster behind a dashboard's URL.
 
 Role: shell. Every request of the Jobs API may be repeated, so one that got no reply goes to the next head.
 """
@@ -14,8 +14,10 @@ from typing import Any
 
 import httpx
 
+from ftray.admin.connection import MAJORITY_REMEDY, ClusterAddress, ClusterConnection
+from ftray.admin.dashboard_servers import Server, find_servers, further_servers, is_on_loopback, session_serving
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError, FtrayError, TlsError
-from ftray.jobs.servers import Server, further_servers, is_on_loopback
+from ftray.session.folders import find_sessions
 from ftray.wire.text import visible
 
 log = logging.getLogger("ftray.jobs")
@@ -23,6 +25,7 @@ log = logging.getLogger("ftray.jobs")
 CONNECT_TIMEOUT_S = 3.0
 REPLY_TIMEOUT_S = 15.0
 """Longer than a head waits for the GCS."""
+GREETING_TIMEOUT_S = 5.0
 PATIENCE_S = 60.0
 """How long requests are repeated once a head has responded: dashboards restart, and heads elect a leader."""
 RETRY_S = 0.2
@@ -57,12 +60,25 @@ class Transport:
             limits=httpx.Limits(max_keepalive_connections=0),  # Users of Ray's client never close it.
         )  # fmt: skip
         self._patience_s = 0.0
-        version = self.json("GET", "/api/version", params={"dashboards": "1"})
+        version = self.json("GET", "/api/version", params={"dashboards": "1"}, timeout_s=GREETING_TIMEOUT_S)
         if not isinstance(version, dict) or "version" not in version:
             raise ClusterNotFoundError(f"the server at {self.url} is not a dashboard: check the address")
         self.version = str(version["version"])
         self._servers = self._servers + further_servers(servers, self._servers[0], version.get("dashboards", ()))
         self._patience_s = PATIENCE_S
+        self.heads: list[str] = version.get("heads", [])
+        """Their TCP endpoints. A dashboard of the previous release names none."""
+        self.no_leader: str = version.get("no_leader", "")
+        """Why the heads had no leader at first contact; empty if they had one."""
+
+    @property
+    def server(self) -> Server:
+        """The one that responded last."""
+        return self._servers[0]
+
+    def stop_waiting(self) -> None:
+        """From now on each request is tried once at each server."""
+        self._patience_s = 0.0
 
     @property
     def url(self) -> str:
@@ -115,8 +131,7 @@ class Transport:
             deadline = deadline or time.monotonic() + self._patience_s
             if time.monotonic() >= deadline and unavailable in failures:
                 raise ClusterNotFoundError(
-                    f"a dashboard responds, but its heads do not: {unavailable}. A majority of them must run; see "
-                    "`ftray heads list`"
+                    f"a dashboard responds, but its heads do not: {unavailable}. {MAJORITY_REMEDY}"
                 )
             if time.monotonic() >= deadline:
                 raise ClusterNotFoundError(
@@ -130,6 +145,32 @@ class Transport:
             f"the dashboard at {server.url} {what} (status 401): set FTRAY_TOKEN to the content of the file `token` in "
             "a head's session folder"
         )
+
+
+def cluster_behind(address: str, root: str) -> ClusterAddress:
+    """How to reach the heads of the dashboards at these URLs. Raises as `find_servers` and `Transport` do."""
+    servers, sessions = find_servers(address, root), find_sessions(root)
+    heads: list[str] = []
+    if (session := next(filter(None, (session_serving(each.url, sessions) for each in servers)), None)) is None:
+        transport = Transport(servers, {}, {}, True)
+        server, heads = transport.server, transport.heads
+        # By token, not by address: behind a tunnel, the heads' ports may be those of another cluster here.
+        session = next((each for each in sessions if each["token"] == server.token and not each.get("private")), None)
+    if session is not None:
+        return ClusterAddress(tuple(session["gcs_endpoints"]), bytes.fromhex(session["token"]), session)
+    if not heads:
+        raise ClusterNotFoundError(
+            f"the dashboard at {server.url} names no head that other machines can reach: give a head's HOST:PORT, or "
+            "run this on the dashboard's machine"
+        )
+    cluster = ClusterAddress(tuple(heads), bytes.fromhex(server.token), None, server.tls_dir)
+    with ClusterConnection(cluster) as connection:
+        if why := connection.why_unreachable(CONNECT_TIMEOUT_S):
+            raise ClusterNotFoundError(
+                f"the dashboard at {server.url} responds, but its heads cannot be reached from here ({why}). Only "
+                "`ftray job` needs the dashboard alone: open or forward a head's port too, and give its HOST:PORT"
+            )
+    return cluster
 
 
 def _reason(response: httpx.Response) -> str:

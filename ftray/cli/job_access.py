@@ -1,0 +1,97 @@
+"""Gives `ftray job list`, `status` and `stop` the jobs of a cluster: from its heads, or from a dashboard's URL.
+
+Role: shell. These commands need no dashboard, so they also reach a program's own session. A dashboard runs the same
+functions of `admin/` for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ftray.cli.confirmation import confirm
+from ftray.cli.output import Failure
+from ftray.wire.filters import LIMIT_MAX
+
+if TYPE_CHECKING:
+    from ftray.admin.connection import ClusterConnection
+    from ftray.job_submission import JobDetails, JobSubmissionClient
+
+HTTP_NOT_FOUND = 404
+
+
+class _AtDashboard:
+    def __init__(self, client: JobSubmissionClient) -> None:
+        self._client = client
+        self.get_job_info, self.stop_job = client.get_job_info, client.stop_job
+
+    def rows(self) -> dict[str, Any]:
+        """The answer of `ClusterState.list`."""
+        reply = self._client.transport.json("GET", "/api/v0/jobs", params={"limit": LIMIT_MAX})["data"]["result"]
+        return {"rows": reply["result"]} | {
+            x: reply[x] for x in ("total", "silent", "unanswered", "note") if x in reply
+        }
+
+
+class _AtHeads:
+    def __init__(self, connection: ClusterConnection) -> None:
+        self._connection = connection
+
+    def rows(self) -> dict[str, Any]:
+        from ftray.admin.state import ClusterState
+
+        return ClusterState(self._connection).list("jobs", (), LIMIT_MAX)
+
+    def get_job_info(self, job_id: str) -> JobDetails:
+        import msgspec
+
+        from ftray.admin.jobs import JobTable, not_found
+        from ftray.jobs.details import JobDetails
+
+        if (details := JobTable(self._connection).find(job_id)) is None:
+            raise Failure(str(not_found(job_id)), "see `ftray job list`", status_code=HTTP_NOT_FOUND)
+        return msgspec.convert(details, JobDetails)
+
+    def stop_job(self, job_id: str, *, grace_s: float | None = None) -> bool:
+        from ftray.admin.job_stop import stop_job
+
+        return stop_job(self._connection, job_id, grace_s)
+
+
+@contextmanager
+def open_jobs(connect: Callable[[], JobSubmissionClient], destroys: str = "") -> Iterator[_AtDashboard | _AtHeads]:
+    """The jobs at the running command's address. `destroys` is as in `find.connect`. Raises Failure."""
+    from ftray.admin.dashboard_servers import names_dashboards
+    from ftray.cli import find
+
+    options = click.get_current_context().params
+    if names_dashboards(options["address"] or ""):
+        client = impatient(connect())
+        yield _AtDashboard(confirmed(client, destroys) if destroys else client)
+    else:
+        with find.connect(options["session_root"], options["address"], destroys) as connection:
+            yield _AtHeads(connection)
+
+
+def impatient(client: JobSubmissionClient) -> JobSubmissionClient:
+    """A short command does not wait a minute for heads that had no leader when it began."""
+    if client.transport.no_leader:
+        client.transport.stop_waiting()
+    return client
+
+
+def confirmed(client: JobSubmissionClient, action: str) -> JobSubmissionClient:
+    """Names the client's cluster, and asks on a terminal. Raises Failure."""
+    from ftray.admin.dashboard_servers import names_dashboards
+    from ftray.cli.find import confirm_on, find_cluster, origin_of
+
+    options = click.get_current_context().params
+    root, address = options["session_root"], options["address"]
+    if names_dashboards(address or ""):
+        confirm(f"{action} on the cluster with the dashboard at {client.get_address()}{origin_of(address)}.")
+    else:
+        confirm_on(find_cluster(root, address), root, address, action)
+    return client
