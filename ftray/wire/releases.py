@@ -30,6 +30,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | the field `preload` of an environment | | its node fails the setup, and names the field |
 | `PeerStates.lifetime_s`, `TakeObjects.may_refuse` | | its node's owners protect nothing; it takes any copy |
 | `ProgressTurn` | its refusal | `save_progress` raises under its driver or owner |
+| `KillWorker.grace_ms`, the query `stop_job` | its refusal | its node gives no grace times, and stops no driver |
 | evidence of checkpoints | its absence | its results are stored and used unverified (`checkpoints/verdicts.py`) |
 | our pickling functions | | durable state uses only those of the standard library (`serialization/durable/`) |
 
