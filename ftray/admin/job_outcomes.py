@@ -3,7 +3,7 @@
 Role: pure. The sources, in the order in which they count:
 
 1. A submission's record has its entrypoint's outcome. It stands for the submission's latest driver too.
-2. The GCS's record of a driver says whether it runs, and whether it was killed.
+2. The GCS's record of a driver says whether it runs, and whether it was killed or stopped.
 3. The history has its times and its uncaught exception, and outlasts the other two.
 """
 
@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from ftray.admin.job_records import FAILED, PENDING, RUNNING, SUCCEEDED, driver_info
+from ftray.admin.job_records import FAILED, PENDING, RUNNING, STOPPED, SUCCEEDED, driver_info
 from ftray.gcs.state import rows as gcs
+from ftray.gcs.state.submissions import was_stopped
 from ftray.gcs.state.tables import JobRecord, JobState, NodeRecord
 from ftray.ids import host_of
 from ftray.runtime_env import redacted
@@ -25,6 +26,8 @@ def status_of(record: JobRecord | None, recorded: Row) -> str:
     """Of a driver. `recorded` is its part of the history, which may be empty; the GCS forgets the `record` first."""
     if record is not None and record.state is JobState.RUNNING:
         return RUNNING
+    if record is not None and was_stopped(record):
+        return STOPPED
     if recorded.get("failed") or (record is not None and record.cause is not None):
         return FAILED
     return SUCCEEDED if record is not None or recorded.get("end_s") else RUNNING

@@ -25,8 +25,9 @@ from ftray import VERSION
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.dashboards import find_dashboards
 from ftray.admin.job_logs import JobLogChunk, JobLogs
+from ftray.admin.job_stop import stop_job
 from ftray.admin.jobs import JobTable, not_found
-from ftray.dashboard.replies import body_limit, error_reply, int_param, json_reply, user_errors
+from ftray.dashboard.replies import body_limit, error_reply, int_param, json_body, json_reply, user_errors
 from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.jobs.requests import parse_request
 from ftray.jobs.submitter import JobSubmitter
@@ -62,7 +63,7 @@ class JobRoutes:
         self._tidy_after_s = 0.0
 
     async def version(self, request: Request) -> Response:
-        """`dashboards` lets ftray's client fail over to heads that its user did not name."""
+        """`dashboards` lets ftray's client fail over to heads that its user did not name, and find the cluster."""
         reply: dict[str, Any] = {
             "version": API_VERSION, "ray_version": RAY_VERSION, "ray_commit": "", "session_name": "ftray",
             "ftray_version": VERSION,
@@ -70,6 +71,9 @@ class JobRoutes:
         if "dashboards" in request.query_params:
             found = await _call(find_dashboards, self._connection, True)
             reply["dashboards"] = [each.url for each in found if each.reachable]
+            heads = self._connection.heads()[1] or self._connection.address.heads
+            reply["heads"] = [each for each in heads if each.startswith("tcp:")]
+            reply["no_leader"] = self._connection.why_no_leader()
         return json_reply(reply)
 
     # --- packages -----------------------------------------------------------------------------------------------------
@@ -115,7 +119,8 @@ class JobRoutes:
         return json_reply(details)
 
     async def stop(self, request: Request) -> Response:
-        return json_reply({"stopped": await _call(self._table.stop, request.path_params["id"])})
+        grace_s = (await json_body(request)).get("grace_s")
+        return json_reply({"stopped": await _call(stop_job, self._connection, request.path_params["id"], grace_s)})
 
     async def delete(self, request: Request) -> Response:
         await _call(self._table.delete, request.path_params["id"])

@@ -72,7 +72,7 @@ class Introspector:
             "idle": lambda limit: {} if activity is None else activity.idleness(),
             "usage": lambda limit: {} if activity is None else activity.usage(),
             "allow_profiling": self._allow_profiling,
-            "running": lambda limit: {},  # every answer names the running task
+            "running": lambda limit: {"idle": activity is not None and not activity.started_ms()},
             "settle": self._release_idle_leases,
         }
         if query not in queries:
@@ -82,7 +82,7 @@ class Introspector:
             raise ValueError(f"limit must be a non-negative integer, not {limit!r}")
         self._runtime.process_releases()
         result = queries[query](limit)
-        if activity is not None and (running := activity.running_name()) is not None:
+        if activity is not None and (running := activity.running_name()) is not None:  # in every answer
             result["running"] = running
         return result
 
