@@ -35,7 +35,7 @@ from ftray.demo.counting import Counts, chunks, differences
 from ftray.demo.driver import Driver, Order
 from ftray.demo.killer import DRIVER, Killer, victims
 from ftray.demo.nodes import NodeKiller
-from ftray.demo.report import Display, Outcome, killed_line, recovery_line, tables
+from ftray.demo.report import NEXT_STEP, TERMS, Display, Outcome, killed_line, recovery_line, tables
 from ftray.session.machine import usable_cpus
 
 TASKS_PER_KILL = 8
@@ -108,6 +108,7 @@ def show_verdict(console: Console, outcome: Outcome) -> None:
     """Prints whether the results match, and any differences."""
     if not outcome.differences:
         console.print("[bold green]The results are the same[/], word for word.")
+        console.print(NEXT_STEP, highlight=False, soft_wrap=True)
         return
     console.print("[bold red]The results differ:[/]")
     for line in outcome.differences:
@@ -133,6 +134,7 @@ def run(display: Display, kills: int | None, seed: int, cpus: int, file_count: i
         f"The same in {len(files):,} files ({size_bytes / 1e6:.1f} MB), on {NODES} nodes, {kills_text(len(plan))} "
         f"(seed {seed})."
     )
+    display.echo(TERMS)
     started = time.perf_counter()
     with Cluster(heads=HEADS, nodes=NODES, num_cpus=-(-cpus // NODES), object_store_bytes=STORE_BYTES) as cluster:
         cluster.connect()

@@ -19,6 +19,18 @@ from ftray.demo.killer import DRIVER, GATHERER, LEADER, NODE, WORKER, Kill
 
 PLAIN_STEP = 0.1
 """Without a terminal, a progress line is printed after each such fraction of the work."""
+TERMS = """
+  task      one call of a function: count reads files, split and merge add up
+            the counts. count/0/6 is the call for round 0 and chunk 6
+  worker    a process that runs tasks
+  node      a group of workers, which stands for a machine
+  gatherer  an actor (an object in its own process) that collects the counts
+  leader    the one in charge among three heads, which keep the cluster's state
+  driver    the program itself; its checkpoints are task results saved on disk
+"""
+NEXT_STEP = """
+Next, run a program of your own on two machines, and kill one of them: docs/tutorial.md
+To kill processes under a program that you already have: ftray chaos run PROGRAM.py"""
 
 
 class Display:

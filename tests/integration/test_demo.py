@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from integration.harness import MARK, ROOT, marked, wait_for_none, wait_until
 
 from ftray.demo import command, job
 from ftray.demo.counting import Counts, differences
-from ftray.demo.killer import WORKER, victims
+from ftray.demo.killer import DRIVER, WORKER, victims
 
 pytestmark = pytest.mark.heavy
 
@@ -97,6 +98,9 @@ def test_undisturbed_nothing_is_repeated_and_plain_text_is_shown(demo: Any) -> N
     assert "tasks: " in text and "\x1b" not in text
     assert "The results are the same" in text
     assert "SIGKILL " not in text
+    assert all(f"\n  {victim} " in text for victim in (*victims(5), DRIVER)), "each name is explained"
+    (page,) = re.findall(r"docs/\S+", text.partition("The results are the same")[2])
+    assert (ROOT / page).exists()
 
 
 @pytest.mark.slow
