@@ -100,11 +100,11 @@ class Program:
                 return line.removeprefix(prefix).strip()
         raise AssertionError(f"the program ended without {prefix!r}: {self.output[-5000:]}")
 
-    def go_on(self) -> None:
+    def go_on(self, line: str = "") -> None:
         """Sends a line. If the program has failed, the next `read` shows why."""
         assert self.process.stdin is not None
         with contextlib.suppress(BrokenPipeError):
-            os.write(self.process.stdin.fileno(), b"\n")
+            os.write(self.process.stdin.fileno(), f"{line}\n".encode())
 
     def end(self) -> None:
         """Waits for a successful exit."""
@@ -165,8 +165,12 @@ class Container:
 
     def program(self, code: str) -> Program:
         """Starts a Python program there, which ends with the container at the latest."""
+        return self.program_of(sys.executable, "-c", code)
+
+    def program_of(self, *command: str) -> Program:
+        """The same for any command."""
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        self._programs.append(Program(self.start(sys.executable, "-c", code, **pipes)))
+        self._programs.append(Program(self.start(*command, **pipes)))
         return self._programs[-1]
 
     def ftray(self, *arguments: str) -> dict[str, Any]:

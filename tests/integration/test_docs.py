@@ -21,7 +21,8 @@ from ftray.cli import COMMANDS, main
 from ftray.config import Config
 
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md")])
-PYTHON_PAGES = [page for page in PAGES if "```python" in page.read_text(encoding="utf-8")]
+PYTHON_PAGES = [page for page in PAGES if "```python" in page.read_text("utf-8") and page.name != "tutorial.md"]
+"""The blocks of the tutorial are files for a cluster, which test_walkthroughs.py runs."""
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 

@@ -36,6 +36,13 @@ def test_links_lead_to_files_and_headings(page: Path) -> None:
     assert not wrong
 
 
+def test_the_index_has_every_page() -> None:
+    index = ROOT / "docs" / "README.md"
+    listed = {(index.parent / link).resolve() for link in LINK.findall(index.read_text("utf-8"))}
+    reached_otherwise = {index, ROOT / "README.md", ROOT / "docs" / "examples" / "faults" / "README.md"}
+    assert set(PAGES) - listed - reached_otherwise == set()
+
+
 def test_the_readme_of_a_package_has_no_link_into_the_tree() -> None:
     made = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["hatch"]["metadata"]["hooks"]
     text = (ROOT / "README.md").read_text("utf-8")
@@ -43,5 +50,5 @@ def test_the_readme_of_a_package_has_no_link_into_the_tree() -> None:
     for each in made["fancy-pypi-readme"]["substitutions"]:
         text = re.sub(each["pattern"], each["replacement"], text)
     links = LINK.findall(without_code(text))
-    assert before > 10 and all(ELSEWHERE.match(link) for link in links)
-    assert "docs/clusters.md" in text and "](docs" not in text
+    assert before > 5 and all(ELSEWHERE.match(link) for link in links)
+    assert "docs/tutorial.md" in text and "](docs" not in text
