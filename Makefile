@@ -13,6 +13,7 @@ SIM_PROGRAMS_ARGS ?= --seeds 0..499
 BENCH_ARGS ?= --against ray --write docs/benchmarks.md
 COVERAGE_ARGS ?=
 SLOW_TESTS ?=
+SLOW_MARKS ?= slow
 CHAOS_ARGS ?=
 FUZZ_ARGS ?= --seconds 60
 LOCK_ARGS ?= --upgrade
@@ -49,7 +50,7 @@ CONDA_TESTS ?= $(addprefix tests/integration/test_,$(addsuffix .py,jobs tasks ac
     property_tests/test_serialization.py tests/simulated/test_node_loss.py
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-heavy test-slow install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries bench-preload bench-memory bench-spot lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo test test-heavy test-slow test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries bench-preload bench-memory bench-spot lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -63,7 +64,7 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 
 # Tests start thousands of processes. Without cached bytecode, each compiles the tests and whatever was edited since the
 # installation.
-test test-heavy test-slow test-external test-conda test-providers test-libraries bench-libraries bench-preload bench-memory bench-spot: export PYTHONDONTWRITEBYTECODE :=
+test test-heavy test-slow test-long test-external test-conda test-providers test-libraries bench-libraries bench-preload bench-memory bench-spot: export PYTHONDONTWRITEBYTECODE :=
 
 test: $(DEV) ## all tests but the slow and heavy ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow and not heavy')
@@ -72,7 +73,10 @@ test-heavy: $(DEV) ## modules that need large libraries, namespaces, many node s
 	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m 'heavy and not slow'
 
 test-slow: $(DEV) ## the slow ones: demos, long searches, clusters that are broken (SLOW_TESTS=path selects)
-	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m slow $(SLOW_TESTS)
+	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m '$(SLOW_MARKS) and not long' $(SLOW_TESTS)
+
+test-long: $(DEV) ## further variants of slow tests, for which CI has no time
+	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m long
 
 install-external: $(EXTERNAL) install-programs ## only install what test-external needs, but Chromium and Prometheus
 
@@ -146,7 +150,7 @@ test-all: ## all tests on each supported Python that is installed, then test-con
 	    python=$$(.ci/find-python $$version) || continue; \
 	    found="$$found $$version"; \
 	    echo "== Python $$version: $$python"; \
-	    $(MAKE) --no-print-directory -k test test-heavy test-slow VENV=.venv-$$version PYTHON="$$python" || failed="$$failed $$version"; \
+	    $(MAKE) --no-print-directory -k test test-heavy test-slow test-long VENV=.venv-$$version PYTHON="$$python" || failed="$$failed $$version"; \
 	done; \
 	[ -n "$$found" ] || { echo "no supported Python found" >&2; exit 1; }; \
 	for target in test-conda test-external test-providers test-libraries; do \

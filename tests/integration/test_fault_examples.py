@@ -24,6 +24,17 @@ SHORTER = {"sim": ("--seeds", "0..9"), "chaos": ("--duration", "8")}
 """For the fixes. A search ends at the first failure, so only these would take their whole time."""
 LONGER = {("chaos", "licence"): ("--duration", "90")}
 """Most kills hit a task that only waits for the lock, so the default of about eight faults can miss its holder."""
+BUGS_IN_CI = {"sim": CULPRITS, "chaos": ["export"]}
+FIXES_IN_CI = {"sim": ["sales", "billing"], "chaos": []}
+"""The others are `long`: the tools share their verdicts, which test_chaos_programs.py checks on real processes."""
+
+
+def cases(in_ci) -> list:
+    return [
+        pytest.param(tool, name, marks=[] if name in in_ci[tool] else pytest.mark.long)
+        for tool in TOOLS
+        for name in CULPRITS
+    ]
 
 
 def test_each_program_has_a_fix_and_a_row() -> None:
@@ -46,8 +57,7 @@ def verdict(tool: str, name: str, folder, *options: str) -> Run:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", CULPRITS)
-@pytest.mark.parametrize("tool", TOOLS)
+@pytest.mark.parametrize(("tool", "name"), cases(BUGS_IN_CI))
 def test_the_bug_is_found(tool, name, tmp_path) -> None:
     run = verdict(tool, name, tmp_path, *LONGER.get((tool, name), ()))
     assert run.exit_code == 1 and run.diagnosis.check == "results"
@@ -56,8 +66,7 @@ def test_the_bug_is_found(tool, name, tmp_path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", CULPRITS)
-@pytest.mark.parametrize("tool", TOOLS)
+@pytest.mark.parametrize(("tool", "name"), cases(FIXES_IN_CI))
 def test_the_fix_holds(tool, name, tmp_path) -> None:
     run = verdict(tool, f"{name}_fixed", tmp_path, *SHORTER[tool])
     (results,) = (check for check in run.checks if check.name == "results")

@@ -22,6 +22,13 @@ from ftray.perf.microbenchmark import main
 from ftray.perf.runner import BenchmarkError, measure, measure_growth, profiled
 
 BY_NAME = {each.name: each for each in BENCHMARKS}
+VARIANTS = ("machines-retry", "tls-tasks", "tls-transfer")
+"""These have the clusters and faults of machines-lost and tls-calls."""
+BETWEEN_MACHINES = [
+    pytest.param(each.name, marks=pytest.mark.long if each.name in VARIANTS else [])
+    for each in BENCHMARKS
+    if each.namespaces
+]
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +64,7 @@ def test_recovery_is_measured_by_real_kills() -> None:
 
 
 @pytest.mark.timeout(300)  # Those of TLS start two clusters.
-@pytest.mark.parametrize("name", [each.name for each in BENCHMARKS if each.namespaces])
+@pytest.mark.parametrize("name", BETWEEN_MACHINES)
 def test_benchmarks_between_machines_are_measured(name: str) -> None:
     if reason := machines.why_not():
         pytest.skip(reason)

@@ -123,7 +123,7 @@ def test_the_commands_work_as_written(page: str) -> None:
                 first.expect(step.prints, then_exit=True)
             elif step.line not in NOT_RUN:
                 terminals[step.machine].type(re.sub(r"<(\w+)>", lambda word: values[word[1]], step.line))
-                values |= terminals[step.machine].expect(step.prints, then_exit=not step.goes_on)
+                values.update(terminals[step.machine].expect(step.prints, then_exit=not step.goes_on))
 
 
 def test_the_commands_that_are_not_run_are_covered_elsewhere() -> None:

@@ -17,7 +17,7 @@ SEED_TIMEOUT_S = 2
 def _cases():
     for name, defect in DEFECTS.items():
         if defect.seeds_max is not None:
-            slow = [pytest.mark.slow, pytest.mark.timeout(60 + SEED_TIMEOUT_S * defect.seeds_max)]
+            slow = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(60 + SEED_TIMEOUT_S * defect.seeds_max)]
             yield pytest.param(defect, id=name, marks=[] if name in QUICK else slow)
 
 
