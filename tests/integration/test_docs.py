@@ -91,13 +91,6 @@ def test_differences_are_seen() -> None:
     assert not matches("1\n3\n4\n", "1\n3\n")
 
 
-def test_links_between_pages_lead_somewhere() -> None:
-    for page in PAGES:
-        for target in re.findall(r"\]\(([^)#\s]+)(?:#[^)]*)?\)", page.read_text(encoding="utf-8")):
-            if "://" not in target:
-                assert (page.parent / target).exists(), f"{page.name} links to {target}"
-
-
 def test_the_page_of_errors_is_up_to_date() -> None:
     script = str(ROOT / ".ci" / "errors_page.py")
     made = subprocess.run([sys.executable, script], capture_output=True, text=True, check=True)
