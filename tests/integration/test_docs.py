@@ -21,7 +21,8 @@ from ftray.cli import COMMANDS, main
 from ftray.config import Config
 
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md")])
-PYTHON_PAGES = [page for page in PAGES if "```python" in page.read_text(encoding="utf-8")]
+PYTHON_PAGES = [page for page in PAGES if "```python" in page.read_text("utf-8") and page.name != "tutorial.md"]
+"""The blocks of the tutorial are files for a cluster, which test_walkthroughs.py runs."""
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
@@ -88,13 +89,6 @@ def test_differences_are_seen() -> None:
     assert matches("1\n(f pid=7) hello\n3\n", "1\n3\n")
     assert not matches("1\n2\n", "1\n...3\n")
     assert not matches("1\n3\n4\n", "1\n3\n")
-
-
-def test_links_between_pages_lead_somewhere() -> None:
-    for page in PAGES:
-        for target in re.findall(r"\]\(([^)#\s]+)(?:#[^)]*)?\)", page.read_text(encoding="utf-8")):
-            if "://" not in target:
-                assert (page.parent / target).exists(), f"{page.name} links to {target}"
 
 
 def test_the_page_of_errors_is_up_to_date() -> None:

@@ -42,7 +42,6 @@ class NodeQuery:
                 _bounded(request.connect_timeout_s) * 1000, partial(self._on_timeout, request.connect_timeout_s)
             ),
         ]
-        pending[self] = query.link
 
     def _on_open(self, link: Link) -> None:
         self._timers[1].cancel()
