@@ -1,13 +1,15 @@
 """Lists, finds and reads the log files of a cluster's nodes.
 
 Role: shell; blocking and thread-safe. Each raylet serves its own folder (`raylet/admin/log_queries.py`). The folder of
-the connection's local node is read directly, so that its logs are available while it hangs.
+the connection's local node is read directly, so that its logs are available while it hangs. For a dead node, the
+heads' copies are read (`archive.py`).
 """
 
 from __future__ import annotations
 
 import base64
 import builtins
+import logging
 import os
 import time
 from collections.abc import Iterator
@@ -16,13 +18,16 @@ from fnmatch import fnmatchcase
 from glob import escape
 from typing import Any, NamedTuple
 
+from ftray.admin.archive import ArchiveReader
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.nodes import describe_unanswered
 from ftray.admin.state import ClusterState
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
-from ftray.session.log_folder import CHUNK_BYTES, check_request, list_files, read_chunk
+from ftray.session.log_folder import CHUNK_BYTES, check_request, chunk_of_copy, list_files, read_chunk
 from ftray.session.log_folder import LogChunk as LogChunk
+
+logger = logging.getLogger("ftray")
 
 TIMEOUT_S = 3.0
 READ_TIMEOUT_S = 10.0
@@ -33,7 +38,7 @@ START = "0-0-0"
 
 
 class LogNotFoundError(FtrayError, LookupError):
-    """There is no such log, or its node is dead."""
+    """There is no such log, or its node is dead and no head has a copy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +51,8 @@ class LogFile:
 
 class LogListing(NamedTuple):
     files: list[dict[str, Any]]
-    """With `node_id`, `hostname`, `file`, `size_bytes` and `changed`; the local node's come first."""
+    """With `node_id`, `hostname`, `file`, `size_bytes` and `changed`. The local node's come first. The copies of dead
+    nodes' files come last, and also have `copied_s`."""
     unanswered: list[dict[str, str]]
     """With `node_id`, `hostname` and `error`."""
     directories: dict[str, str]
@@ -55,6 +61,14 @@ class LogListing(NamedTuple):
 
 def worker_files(node_id: str, pid: int, suffix: str | None = None) -> list[LogFile]:
     return [LogFile(node_id, f"worker-{pid}.{each}", True) for each in ("out", "err") if suffix in (None, each)]
+
+
+def describe_copy(node_id: str, copied_s: float) -> str:
+    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(copied_s))
+    return (
+        f"node {node_id[:12]} is dead: this is the heads' copy of the end of its log, as of {when}. The last seconds "
+        "before its death may be missing"
+    )
 
 
 def read_local(directory: str, log: LogFile, **request: Any) -> LogChunk:
@@ -86,12 +100,14 @@ class ClusterLogs:
         self._local_folder = os.path.join(session.get("session_dir", ""), "logs")
         self._live: dict[str, NodeRecord] = {}
         """From the last look at the GCS, so that following a log needs no head."""
+        self._records: builtins.list[NodeRecord] = []
 
     def list(self, node: str | None = None, glob: str = "*") -> LogListing:
-        """The files whose names match the shell pattern, on the matching or all live nodes."""
+        """The files whose names match the shell pattern, on the matching or all nodes."""
         if not isinstance(glob, str) or len(glob) > GLOB_CHARS_MAX:
             raise ValueError(f"a pattern for log names must be text of at most {GLOB_CHARS_MAX} characters")
-        nodes = sorted(self._nodes(node), key=lambda each: (each.node_id.hex() != self._local_id, each.node_id))
+        matches = sorted(self._nodes(node), key=lambda each: (each.node_id.hex() != self._local_id, each.node_id))
+        nodes = [each for each in matches if each.state is NodeState.ALIVE]
         remote = [each for each in nodes if each.node_id.hex() != self._local_id]
         queries = [(each.endpoint, "logs", {"glob": glob}) for each in remote]
         replies = dict(zip((each.node_id for each in remote), self._connection.query(queries, self._timeout_s)))
@@ -105,6 +121,19 @@ class ClusterLogs:
             answer: Any = reply.json() if reply is not None else {"directory": folder, "files": list_files(folder)}
             listing.directories[where["node_id"]] = answer["directory"]
             listing.files.extend({**row, **where} for row in answer["files"] if fnmatchcase(row["file"], glob))
+        dead = {each.node_id.hex(): each for each in matches if each.state is not NodeState.ALIVE}
+        silent = [each.endpoint for each in remote if replies[each.node_id].error]
+        archive = ArchiveReader(self._connection, self._records, silent)
+        copies = archive.files([*dead], glob)
+        if node is not None and not (nodes or copies or archive.files([*dead], "*")):
+            raise _no_copy(matches[-1])
+        listing.files.extend(
+            {
+                "file": copy.name, "size_bytes": copy.size_bytes, "changed": copy.changed_s, "node_id": copy.node_id,
+                "hostname": dead[copy.node_id].hostname, "copied_s": copy.copied_s,
+            }
+            for copy in sorted(copies, key=lambda each: each.node_id)
+        )  # fmt: skip
         return listing
 
     def find(
@@ -142,11 +171,14 @@ class ClusterLogs:
         if log.node_id and log.node_id == self._local_id:
             return read_local(self._local_folder, log, **request)
         record = self._live.get(log.node_id) or self._node(log.node_id)
+        if record.state is not NodeState.ALIVE:
+            return self._read_copy(record, log, lines, offset, cursor)
         (reply,) = self._connection.query(
             [(record.endpoint, "log_read", {"file": log.name, **request})], READ_TIMEOUT_S
         )
         if reply.error:
-            self._node(log.node_id)  # which raises if it has died
+            if (record := self._node(log.node_id)).state is not NodeState.ALIVE:
+                return self._read_copy(record, log, lines, offset, cursor)
             raise FtrayError(f"node {log.node_id[:12]} did not send its log {log.name}: {reply.error}")
         answer = reply.json()
         if answer is None:
@@ -156,16 +188,31 @@ class ClusterLogs:
             log, LogChunk(data, answer["offset"], answer["cursor"], answer["more"], answer["skipped"]), cursor
         )
 
+    def _read_copy(
+        self, node: NodeRecord, log: LogFile, lines: int | None, offset: int, cursor: str | None
+    ) -> LogChunk:
+        heard_s, copy = ArchiveReader(self._connection, self._records).read(node.node_id.hex(), log.name)
+        if not heard_s:
+            raise _no_copy(node)
+        if copy is None and not log.optional:
+            raise _no_copy(node, log.name)
+        if copy is None:
+            return LogChunk(b"", 0, cursor or START, False, copied_s=heard_s)
+        return _found(log, chunk_of_copy(copy.data, copy.end, heard_s, lines, offset, cursor), cursor)
+
     def stream(
         self, log: LogFile, *, lines: int | None = None, follow: bool = False, interval_s: float = FOLLOW_S
     ) -> Iterator[bytes]:
-        """The file or its last lines, in pieces; with `follow`, then all that is appended."""
+        """The file or its last lines, in pieces; with `follow`, then all that is appended until its node dies. Logs
+        a warning if they are from a copy."""
         chunk = self.read(log, lines=lines)
         while True:
+            if chunk.copied_s:
+                logger.warning("%s", describe_copy(log.node_id, chunk.copied_s))
             if chunk.data:
                 yield chunk.data
             if not chunk.more:
-                if not follow:
+                if not follow or chunk.copied_s:
                     return
                 time.sleep(interval_s)
             chunk = self.read(log, cursor=chunk.cursor)
@@ -182,29 +229,33 @@ class ClusterLogs:
         return node_id, pid
 
     def _node(self, node: str) -> NodeRecord:
-        first, *others = self._nodes(node)
+        matches = self._nodes(node)
+        first, *others = [each for each in matches if each.state is NodeState.ALIVE] or matches
         if others:
             raise ValueError(f"{node!r} matches {1 + len(others)} nodes: give the id of one")
         return first
 
     def _nodes(self, node: str | None) -> builtins.list[NodeRecord]:
-        """The matching live nodes. Raises LogNotFoundError if `node` is given and matches none."""
+        """The matching nodes. Raises LogNotFoundError if `node` is given and matches none."""
         if node is not None and not (isinstance(node, str) and node):
             raise ValueError(f"a node is named by its id, host or address, not by {node!r:.80}")
         records: builtins.list[NodeRecord] = [*self._connection.read_all(Table.NODES, cached=True).values()]
+        self._records = records
         self._live = {each.node_id.hex(): each for each in records if each.state is NodeState.ALIVE}
         if node is None:
-            return [*self._live.values()]
+            return records
         matches = [each for each in records if node in _names(each)]
         matches = matches or [each for each in records if each.node_id.hex().startswith(node.lower())]
-        if live := [each for each in matches if each.state is NodeState.ALIVE]:
-            return live
         if matches:
-            raise LogNotFoundError(
-                f"node {matches[-1].node_id.hex()[:12]} is dead: its logs are only in its session folder on "
-                f"{matches[-1].hostname}, where `ftray logs --address FOLDER` reads them"
-            )
+            return matches
         raise LogNotFoundError(f"the cluster has no node {node!r:.80}: `ftray status` lists its nodes")
+
+
+def _no_copy(node: NodeRecord, what: str = "logs") -> LogNotFoundError:
+    return LogNotFoundError(
+        f"node {node.node_id.hex()[:12]} is dead, and no head that answers has a copy of its {what}: look in its "
+        f"session folder on {node.hostname}, with `ftray logs --address FOLDER`"
+    )
 
 
 def _not_found(what: str, unanswered: list[dict[str, str]]) -> FtrayError:

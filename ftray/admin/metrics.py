@@ -6,24 +6,28 @@ head or node that does not answer is reported, and never fails the rest.
 
 from __future__ import annotations
 
+import base64
+import math
 import time
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Iterable, Sequence
-from statistics import fmean
-from typing import Any
+from operator import itemgetter
+from typing import Any, NamedTuple
 
 import msgspec
 
+from ftray.admin.archive import ArchiveReader
 from ftray.admin.autoscaling import read_status
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.metric_families import Family, build
 from ftray.admin.task_rows import NodeTasks
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
-from ftray.wire.metrics import QUERY, SAMPLE_INTERVAL_S
+from ftray.wire.metrics import NODE_FIELDS, PACKED, QUERY, SAMPLE_INTERVAL_S, SAMPLES_KEPT, Sample
 
 TIMEOUT_S = 3.0
+SAMPLES_SUMMED_MAX, POINTS_MIN = 30_000, 30
+"""A large cluster's plots have fewer points, so that about this many samples are read."""
 _TABLES = (Table.NODES, Table.JOBS, Table.ACTORS, Table.PLACEMENT_GROUPS)
 _SINGLE_HEAD = {"role": "leader", "term": 0, "commit_index": 0, "applied_index": 0, "disk_full": False}
 
@@ -53,53 +57,80 @@ def collect(connection: ClusterConnection) -> list[Family]:
     )
 
 
-def utilization(connection: ClusterConnection, since_s: float = 0.0) -> dict[str, Any]:
-    """The samples of each live node after the Unix time `since_s`, their sum, and the nodes that did not answer. All
-    times are on the caller's clock. Raises GcsUnavailableError."""
-    nodes = _live(connection.read_all(Table.NODES, cached=True).values())
-    now_s = time.time()
-    replies = connection.query([(x.endpoint, "utilization", {"window_s": now_s - since_s}) for x in nodes], TIMEOUT_S)
-    rows: list[dict[str, Any]] = []
-    unreachable = []
-    for node, reply in zip(nodes, replies):
+class NodeSamples(NamedTuple):
+    hostname: str
+    samples: Sequence[Sequence[float]]
+    """With the fields of `Sample`, oldest first, and on the node's clock."""
+    last_s: float
+    """The time of the last one on the caller's clock."""
+
+    @classmethod
+    def of(cls, node: NodeRecord, packed: bytes, last_s: float) -> NodeSamples:
+        return cls(node.hostname, list(PACKED.iter_unpack(packed)), last_s)
+
+    def row(self, index: int) -> dict[str, Any]:
+        time_s, *rest = self.samples[index]
+        return Sample(time_s - self.samples[-1][0] + self.last_s, *rest).row()
+
+
+def utilization(connection: ClusterConnection, window_s: float = math.inf, node_id: str = "") -> dict[str, Any]:
+    """The `samples` of the last `window_s`, for the cluster or the first node whose id starts with `node_id`; the
+    `latest` of each node that has answered; and the `unanswered` ones. The heads' copies stand in for those and for the
+    dead. All times are on the caller's clock. Raises GcsUnavailableError."""
+    records = connection.read_all(Table.NODES, cached=True).values()
+    nodes = {each.node_id.hex(): each for each in records if each.node_id.hex().startswith(node_id)}
+    live = _live(nodes.values())
+    window_s = min(window_s, SAMPLES_KEPT * SAMPLE_INTERVAL_S * 1.25)  # A tick may come late for each sample.
+    points = max(POINTS_MIN, SAMPLES_SUMMED_MAX // max(len(live), 1))
+    stride, now_s = math.ceil(window_s / SAMPLE_INTERVAL_S / points) or 1, time.time()
+    arguments = {"window_s": window_s, "stride": stride}
+    series: dict[str, NodeSamples] = {}
+    unanswered = []
+    for node, reply in zip(live, connection.query([(x.endpoint, "utilization", arguments) for x in live], TIMEOUT_S)):
         if reply.error:
-            unreachable.append({"node_id": node.node_id.hex(), "error": reply.error})
-            continue
-        samples = reply.json()["samples"]
-        skew_s = samples[-1]["time_s"] - now_s
-        samples = [each | {"time_s": each["time_s"] - skew_s} for each in samples]
-        rows.append({"node_id": node.node_id.hex(), "hostname": node.hostname, "samples": samples})
-    cluster = sum_samples(rows, now_s)
-    return {"interval_s": SAMPLE_INTERVAL_S, "nodes": rows, "cluster": cluster, "unreachable": unreachable}
+            unanswered.append({"node_id": node.node_id.hex(), "error": reply.error})
+        else:
+            series[node.node_id.hex()] = NodeSamples.of(node, _packed(reply.json()), now_s)
+    latest = {key: each.row(-1) for key, each in series.items()}
+    archive = ArchiveReader(connection, records, [nodes[each["node_id"]].endpoint for each in unanswered])
+    for key, copy in archive.samples([x for x in nodes if x not in series], window_s, stride).items():
+        series[key] = NodeSamples.of(nodes[key], copy.samples, time.time() - copy.age_s)
+    if node_id:
+        samples = [each.row(index) for each in [*series.values()][:1] for index in range(len(each.samples))]
+    else:
+        samples = sum_samples([*series.values()], now_s, stride * SAMPLE_INTERVAL_S, window_s)
+    return {"samples": samples, "latest": latest, "unanswered": unanswered, "now_s": now_s}
 
 
-def sum_samples(nodes: Sequence[dict[str, Any]], now_s: float) -> list[dict[str, Any]]:
-    """Sums the nodes' samples at each interval before `now_s`. A sample stands for the time since the one before it.
+def _packed(answer: dict[str, Any]) -> bytes:
+    if "packed" in answer:
+        return base64.b64decode(answer["packed"])
+    return b"".join(PACKED.pack(*Sample.of_row(row)) for row in answer["samples"])
 
-    Nodes on one machine share its CPU and memory, which count once.
+
+def sum_samples(nodes: Sequence[NodeSamples], now_s: float, step_s: float, window_s: float) -> list[dict[str, Any]]:
+    """Sums the nodes' samples at each step before `now_s`. A sample stands for the time since the one before it, and a
+    dead node's last also for the step after it, which never includes the present.
+
+    Nodes on one machine share its CPU, memory, disk, network and GPUs, which count once.
     """
-    times = [[sample["time_s"] for sample in node["samples"]] for node in nodes]
-    sums = []
-    for step in range(max(map(len, times), default=0) + 1):
-        time_s = now_s - step * SAMPLE_INTERVAL_S
-        parts = [
-            node["samples"][min(bisect_left(at, time_s), len(at) - 1)] | {"hostname": node["hostname"]}
-            for node, at in zip(nodes, times)
-            if at[0] - SAMPLE_INTERVAL_S < time_s
-        ]
-        if not parts:
-            break
-        machines = {(part["hostname"], part["memory_total_bytes"]): part for part in parts}.values()
-        total: dict[str, Any] = {"time_s": time_s, "cpu_percent": fmean(each["cpu_percent"] for each in machines)}
-        total |= {name: sum(each[name] for each in machines) for name in ("memory_used_bytes", "memory_total_bytes")}
-        total |= {name: sum(each[name] for each in parts) for name in ("store_used_bytes", "store_total_bytes")}
-        for name in ("resources_used", "resources_total"):
-            amounts: Counter[str] = Counter()
-            for part in parts:
-                amounts.update(part[name])
-            total[name] = dict(amounts)
-        sums.append(total)
-    return sums[::-1]
+    grid = [now_s - step * step_s for step in range(int(window_s / step_s) + 2)][::-1]
+    parts: list[list[Sequence[float]]] = [[] for _ in grid]
+    machines: list[dict[tuple[str, float], Sequence[float]]] = [{} for _ in grid]
+    for hostname, samples, last_s in sorted(nodes, key=itemgetter(2)):
+        skew_s, last = samples[-1][0] - last_s, len(samples) - 1
+        times = [sample[0] - skew_s for sample in samples]
+        machine = hostname, Sample(*samples[-1]).memory_total_bytes
+        end = len(grid) if last_s >= now_s else min(bisect_left(grid, last_s + step_s), len(grid) - 1)
+        for index in range(bisect_left(grid, times[0] - step_s), end):
+            machines[index][machine] = sample = samples[min(bisect_left(times, grid[index]), last)]
+            parts[index].append(sample)
+    rows = []
+    for time_s, part, shared in zip(grid, parts, machines):
+        if part:
+            _, cpu, *sums = map(sum, [*zip(*shared.values())][:NODE_FIELDS])
+            rows.append(Sample(time_s, cpu / len(shared), *sums, *map(sum, [*zip(*part)][NODE_FIELDS:])).row())
+    return rows
 
 
 def _live(nodes: Iterable[NodeRecord]) -> list[NodeRecord]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 HEADS_TIMEOUT_S = 5.0
 LINE_BYTES_MAX = 1 << 20
 """A longer line is followed in pieces."""
+_COLOUR = re.compile(r"\x1b\[[0-9;:]*m")
 
 
 @dataclass
@@ -60,8 +62,8 @@ def command(address: str | None, session_root: str | None, as_json: bool, **opti
     """Show the logs of a cluster's nodes and workers.
 
     Without FILE, lists the log files of all nodes. raylet.log is a node's log. worker-PID.out and worker-PID.err hold a
-    worker's output. Rotated files end in .1, .2, ... If no session runs, shows the files of the newest one on this
-    machine.
+    worker's output. Rotated files end in .1, .2, ... For a dead node, shows the heads' copies of the ends of its
+    files. If no session runs, shows the files of the newest one on this machine.
 
     \b
     Examples:
@@ -105,6 +107,7 @@ class _Reader:
         self.log, self._read = log, read
         self.cursor: str | None = None
         self.error = ""
+        self.copied_s = 0.0
         self._rest = b""
 
     def lines(self, tail: int | None = None, whole_only: bool = True) -> Iterator[str]:
@@ -112,11 +115,11 @@ class _Reader:
         more = True
         while more:
             chunk = self._read(self.log, lines=tail, cursor=self.cursor)
-            self.cursor, more = chunk.cursor, chunk.more
+            self.cursor, more, self.copied_s = chunk.cursor, chunk.more, chunk.copied_s
             if chunk.skipped:
                 _warn(f"a part of {self.log.name} was deleted before it could be shown")
             *whole, self._rest = (self._rest + chunk.data).split(b"\n")
-            if len(self._rest) > LINE_BYTES_MAX or (self._rest and not more and not whole_only):
+            if len(self._rest) > LINE_BYTES_MAX or (self._rest and not more and (self.copied_s or not whole_only)):
                 whole, self._rest = [*whole, self._rest], b""
             yield from (line.removesuffix(b"\r").decode("utf-8", "replace") for line in whole)
 
@@ -223,17 +226,18 @@ def _tail(request: _Request, reader: _Reader, readers: list[_Reader]) -> list[di
     log, lines = reader.log, list(reader.lines(request.lines, whole_only=not request.follow))
     readers.append(reader)
     node = {"node_id": log.node_id} if log.node_id else {}
-    return [{"file": log.name, "lines": lines, **node}] if reader.cursor != START else []
+    copy = {"copied_s": reader.copied_s} if reader.copied_s else {}
+    return [{"file": log.name, "lines": lines, **node, **copy}] if reader.cursor != START else []
 
 
 # --- showing ----------------------------------------------------------------------------------------------------------
 
 
 def _echo(text: str, **style: Any) -> None:
-    """A terminal gets control codes as text."""
+    """A terminal gets no colours from a log, and its other control codes as text."""
     from ftray.wire.text import plain
 
-    text = plain(text) if (sys.stderr if style.get("err") else sys.stdout).isatty() else text
+    text = plain(_COLOUR.sub("", text)) if (sys.stderr if style.get("err") else sys.stdout).isatty() else text
     click.secho(text, **style) if style else click.echo(text)
 
 
@@ -242,6 +246,7 @@ def _warn(text: str) -> None:
 
 
 def _show(answer: dict[str, Any], readers: list[_Reader], follow: bool) -> None:
+    from ftray.admin.logs import describe_copy
     from ftray.admin.nodes import describe_unanswered
 
     if "note" in answer:
@@ -251,6 +256,8 @@ def _show(answer: dict[str, Any], readers: list[_Reader], follow: bool) -> None:
     if "files" in answer:
         _show_list(answer)
         return
+    for node_id, copied_s in {x.log.node_id: x.copied_s for x in readers if x.copied_s}.items():
+        _warn(describe_copy(node_id, copied_s))
     several_nodes = len({reader.log.node_id for reader in readers}) > 1
 
     def label(node_id: str, name: str) -> str:
@@ -261,17 +268,20 @@ def _show(answer: dict[str, Any], readers: list[_Reader], follow: bool) -> None:
             _echo(f"==> {label(log.get('node_id', ''), log['file'])} <==", bold=True)
         for line in log["lines"]:
             _echo(line)
-    if follow:
+    if follow and (live := [reader for reader in readers if not reader.copied_s]):
         with contextlib.suppress(KeyboardInterrupt):
-            _follow({x: f"{label(x.log.node_id, x.log.name)}: " if len(readers) > 1 else "" for x in readers})
+            _follow({x: f"{label(x.log.node_id, x.log.name)}: " if len(readers) > 1 else "" for x in live})
     elif not answer["logs"]:
         _echo("The worker has printed nothing, or its files are past the retention limit.", err=True)
 
 
 def _show_list(answer: dict[str, Any]) -> None:
     directories = answer.get("directories", {"": answer["directory"]})
-    for node_id, directory in directories.items():
-        rows = [row for row in answer["files"] if row.get("node_id", "") == node_id]
+    by_node: dict[str, list[dict[str, Any]]] = {node_id: [] for node_id in directories}
+    for row in answer["files"]:
+        by_node.setdefault(row.get("node_id", ""), []).append(row)
+    for node_id, rows in by_node.items():
+        directory = directories.get(node_id, "dead; the heads' copies of the ends of its files")
         host = f" on {rows[0]['hostname']}" if node_id and rows else ""
         _echo(f"node {node_id[:12]}{host}, {directory}:" if node_id else f"{directory}:")
         for row in rows:
@@ -293,6 +303,8 @@ def _follow(prefixes: dict[_Reader, str]) -> None:
                 for line in reader.lines():
                     _echo(prefix + line)
                 reader.error = ""
+                if reader.copied_s:
+                    raise LogNotFoundError(f"node {reader.log.node_id[:12]} is dead: its last lines may be missing")
             except LogNotFoundError as error:
                 if str(error) not in gone:
                     gone.add(str(error))

@@ -41,6 +41,8 @@ class LogChunk(NamedTuple):
     """The next read will not have to wait for new output."""
     skipped: bool = False
     """Output before `data` was deleted before it was read."""
+    copied_s: float = 0.0
+    """For the heads' copy of a dead node's log: when they last heard from the node. Nothing will be appended."""
 
 
 def list_files(directory: str) -> list[dict[str, Any]]:
@@ -88,6 +90,27 @@ def read_chunk(
             raise FileNotFoundError(f"there is no log file {name!r}")
         size = os.fstat(fd).st_size
         return _read(fd, min(offset, size) if lines is None else _tail_offset(fd, size, lines), size_bytes_max)
+
+
+def chunk_of_copy(
+    data: bytes, end: int, copied_s: float, lines: int | None, offset: int, cursor: str | None
+) -> LogChunk:
+    """As `read_chunk`, for a copy of the bytes before the offset `end`. The cursor may be from the file itself."""
+    first = end - len(data)
+    skipped = False
+    if cursor is not None:
+        _, position, checksum = (int(each, 16) for each in cursor.split("-"))
+        start = position - first
+        skipped = start < 0
+        if start >= _CHECKED_BYTES and zlib.crc32(data[start - _CHECKED_BYTES : start]) != checksum:
+            start = len(data)  # After a rotation, the file's offsets are not those of the copy.
+    elif lines is not None:
+        start = len(data) - sum(len(x) + 1 for x in data[:-1].split(b"\n")[-lines:]) if lines else len(data)
+    else:
+        start = offset - first if offset else 0
+    start = min(max(start, 0), len(data))
+    after = f"0-{end:x}-{zlib.crc32(data[-_CHECKED_BYTES:]):x}"
+    return LogChunk(data[start:], max(0, first + start), after, False, skipped, copied_s)
 
 
 def _is_log(status: os.stat_result) -> bool:

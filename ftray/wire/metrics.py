@@ -5,7 +5,8 @@ Role: pure data. The payload of `ReportMetrics` is a list of `Series`.
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple, TypeAlias
+import struct
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -13,6 +14,8 @@ QUERY = "metrics"
 """The name of the query that a raylet answers with its metrics."""
 SAMPLE_INTERVAL_S = 5.0
 """How often a raylet samples its utilization."""
+SAMPLES_KEPT = 720
+"""How many samples of its utilization a raylet keeps."""
 
 SAMPLES_MAX = 50_000
 """The samples that a process, and a node, keeps. A series has one, or for a histogram one per bucket and its sum."""
@@ -21,6 +24,55 @@ METRIC_SAMPLES_MAX = 10_000
 
 Kind: TypeAlias = Literal["counter", "gauge", "histogram"]
 Labels: TypeAlias = tuple[tuple[str, str], ...]
+
+
+class Sample(NamedTuple):
+    """A node's utilization. The fields before `NODE_FIELDS` are those of its machine. Rates are per second."""
+
+    time_s: float
+    cpu_percent: float = 0
+    memory_used_bytes: float = 0
+    memory_total_bytes: float = 0
+    disk_used_bytes: float = 0
+    disk_total_bytes: float = 0
+    disk_read_bytes_per_s: float = 0
+    disk_written_bytes_per_s: float = 0
+    network_received_bytes_per_s: float = 0
+    network_sent_bytes_per_s: float = 0
+    gpu_percent_sum: float = 0
+    gpus_measured: float = 0
+    store_used_bytes: float = 0
+    store_total_bytes: float = 0
+    cpus_used: float = 0
+    cpus_total: float = 0
+    gpus_used: float = 0
+    gpus_total: float = 0
+
+    def row(self) -> dict[str, Any]:
+        """As `/api/utilization` shows it."""
+        resources = [("CPU", self.cpus_used, self.cpus_total), ("GPU", self.gpus_used, self.gpus_total)]
+        return {
+            "time_s": self.time_s,
+            "cpu_percent": self.cpu_percent,
+            **{name: int(value) for name, value in zip(self._fields, self) if "_bytes" in name},
+            "gpu_percent": self.gpu_percent_sum / self.gpus_measured if self.gpus_measured else None,
+            "resources_total": {name: total for name, _, total in resources if total},
+            "resources_used": {name: round(used, 4) for name, used, total in resources if total},
+        }
+
+    @classmethod
+    def of_row(cls, row: dict[str, Any]) -> Sample:
+        """For a node of the previous release, which has only rows."""
+        used, total = row["resources_used"], row["resources_total"]
+        return cls(
+            **{name: row[name] for name in cls._fields if name in row}, cpus_used=used.get("CPU", 0),
+            cpus_total=total.get("CPU", 0), gpus_used=used.get("GPU", 0), gpus_total=total.get("GPU", 0),
+        )  # fmt: skip
+
+
+NODE_FIELDS = Sample._fields.index("store_used_bytes")
+PACKED = struct.Struct(f"<{len(Sample._fields)}d")
+"""A sample, as nodes and heads store and send it. Another set of fields needs other names for their queries."""
 
 
 class Descriptor(NamedTuple):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import shutil
 import signal
 import subprocess
 import sys
@@ -15,11 +16,14 @@ from click.testing import CliRunner
 from integration.harness import freeze, run_driver, wait_until
 
 import ftray
+from ftray.admin.archive import ArchiveReader
 from ftray.admin.connection import ClusterConnection, locate
 from ftray.admin.logs import ClusterLogs, LogFile, LogNotFoundError
 from ftray.api.admin_access import session_connection
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
+from ftray.gcs.state.tables import Table
+from ftray.util.state import get_actor, get_log, list_logs
 from ftray.worker.core import get_core
 
 FILE_BYTES = 2_000
@@ -176,3 +180,33 @@ print("printed")
     subprocess.run([sys.executable, "-c", code], check=True)
     files = {path.name: path.read_text() for path in tmp_path.iterdir()}
     assert files == {"raylet.log": "record 2\nprinted\n", "raylet.log.1": "record 1\n"}
+
+
+def test_a_dead_node_s_logs_are_read_from_the_head_s_copy(cluster, logs, caplog):
+    node = cluster.add_node(resources={"doomed": 4})
+    speaker = Speaker.options(resources={"doomed": 1}).remote()
+    pid = say(speaker, logs, "last words")
+    printed = ftray.remote(print).options(resources={"doomed": 1}, num_cpus=0).remote("from the task")
+    ftray.get(printed)
+    followed = get_log(node_id=node.node_id, pid=pid, follow=True)
+    assert next(followed) == "last words\n"
+    with ClusterConnection(locate(cluster.address, cluster.session_root)) as connection:
+        archive = ArchiveReader(connection, connection.read_all(Table.NODES).values())
+        wait_until(lambda: len(archive.files([node.node_id], "worker-*.out")) == 2)
+    cluster.remove_node(node, signal.SIGKILL)
+    shutil.rmtree(Path(node.session_dir, "logs"))
+    wait_until(lambda: not any(each["Alive"] for each in ftray.nodes() if each["NodeID"] == node.node_id))
+    wait_until(lambda: get_actor(speaker._actor_id).state == "DEAD")
+    assert list(followed) == [] and "is dead: this is the heads' copy" in caplog.text
+
+    assert f"worker-{pid}.out" in list_logs(node_id=node.node_id)["worker_out"]
+    for selector in ({"filename": f"worker-{pid}.out"}, {"pid": pid}, {"actor_id": speaker._actor_id}):
+        assert "".join(get_log(**selector)) == "last words\n"
+    assert "".join(get_log(task_id=printed.hex()[:32], tail=1)) == "from the task\n"
+    for arguments in (("--worker", str(pid), "--follow"), ("--actor", speaker._actor_id)):
+        result = run(*arguments)
+        assert (result.exit_code, result.stdout) == (0, "last words\n") and "may be missing" in result.stderr
+    assert json.loads(run("--worker", str(pid), "--json").stdout)["logs"][0]["copied_s"]
+    assert "dead; the heads' copies" in run("--node", node.node_id[:8]).stdout
+    with pytest.raises(LogNotFoundError, match=r"has a copy of its other\.log: look in its session folder"):
+        logs.read(LogFile(node.node_id, "other.log"))

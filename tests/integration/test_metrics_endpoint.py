@@ -72,7 +72,7 @@ def test_the_page_has_the_runtime_s_and_the_application_s_metrics():
         assert (page("early_total"), page("seconds_sum")) == (4, 6)
         assert (page("node_tasks_ended_total", state="FINISHED"), page("cluster_tasks")) == (4, 0)
         with ClusterConnection(ClusterAddress(tuple(cluster.endpoints), bytes.fromhex(cluster.token))) as connection:
-            assert utilization(connection)["cluster"][-1]["resources_total"] == {"CPU": 2}
+            assert utilization(connection)["samples"][-1]["resources_total"] == {"CPU": 2}
 
 
 @pytest.mark.slow

@@ -47,17 +47,8 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
         return json_reply({"row": row, "now_s": time.time()})
 
     def samples(request: Request) -> Response:
-        now_s, node_id = time.time(), request.query_params.get("node_id", "")
-        answer = utilization(connection, now_s - int_param(request, "window_s", SAMPLES_WINDOW_S, 1, WINDOW_MAX_S))
-        nodes = {each["node_id"]: each["samples"] for each in answer["nodes"] if each["node_id"].startswith(node_id)}
-        return json_reply(
-            {
-                "samples": next(iter(nodes.values()), []) if node_id else answer["cluster"],
-                "latest": {each: series[-1] for each, series in nodes.items()},
-                "unanswered": [each for each in answer["unreachable"] if each["node_id"].startswith(node_id)],
-                "now_s": now_s,
-            }
-        )
+        window_s = int_param(request, "window_s", SAMPLES_WINDOW_S, 1, WINDOW_MAX_S)
+        return json_reply(utilization(connection, window_s, request.query_params.get("node_id", "")))
 
     return [
         Route("/api/history", events),

@@ -20,6 +20,14 @@ READERS_MAX = 2
 GLOB_CHARS_MAX = 255
 
 
+def glob_of(query: Query) -> str:
+    """Raises ValueError."""
+    glob = query.argument("glob", str, "*")
+    if len(glob) > GLOB_CHARS_MAX:
+        raise ValueError(f"a pattern for log names must be text of at most {GLOB_CHARS_MAX} characters")
+    return glob
+
+
 class LogQueries:
     def __init__(self, services: Services, directory: str) -> None:
         self._services, self._directory = services, directory
@@ -32,9 +40,7 @@ class LogQueries:
         self._services.start(query.reply_from_thread, self._services, self._readers, partial(self._read, query))
 
     def _list(self, query: Query) -> dict[str, Any]:
-        glob = query.argument("glob", str, "*")
-        if len(glob) > GLOB_CHARS_MAX:
-            raise ValueError(f"a pattern for log names must be text of at most {GLOB_CHARS_MAX} characters")
+        glob = glob_of(query)
         files = [row for row in list_files(self._directory) if fnmatchcase(row["file"], glob)]
         return {"directory": self._directory, "files": files}
 

@@ -1,87 +1,142 @@
-"""Samples this node's CPU, memory, logical resources and object store, for the dashboard's plots.
+"""Samples the load of this node's machine, its logical resources and its object store, for the dashboard's plots.
 
 Role: shell, under the reactor's lock. It has no timer of its own: the node's periodic cleanup calls `tick`.
 """
 
 from __future__ import annotations
 
+import base64
+import re
 from collections import deque
-from typing import Any, NamedTuple
+from itertools import islice
+from typing import NamedTuple
+
+import trio
 
 from ftray import system
+from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
+from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.raylet.leasing.memory_usage import MemoryGauge
 from ftray.raylet.objects.store_service import StoreService
 from ftray.scheduling.leases import LeaseScheduler
-from ftray.wire.metrics import SAMPLE_INTERVAL_S
+from ftray.wire.metrics import PACKED, SAMPLE_INTERVAL_S, SAMPLES_KEPT, Sample
 
-SAMPLES_KEPT = 720
-RESOURCES = ("CPU", "GPU")
-CPU_WINDOW_S = 0.5
-"""The kernel's CPU times are too coarse for a shorter measurement."""
+RATE_WINDOW_S = 0.5
+"""The kernel's counters are too coarse for a shorter measurement."""
+SECTOR_BYTES = 512
+_DISK = re.compile(r"(?:[shv]d|xvd)[a-z]+|nvme\d+n\d+|mmcblk\d+")
+"""Partitions and virtual devices would count the same bytes again."""
+_VIRTUAL_INTERFACE = re.compile(r"lo$|veth|docker|br|virbr|cni|flannel|cali|lxc|vxlan|tun|tap|wg|ifb|bond|team|.*\.")
 
 
-class Sample(NamedTuple):
-    time_s: float
-    cpu_percent: float
-    memory_used_bytes: int
-    memory_total_bytes: int
-    store_used_bytes: int
-    store_total_bytes: int
-    resources_free: tuple[float, ...]
+class Counters(NamedTuple):
+    """The machine's totals since it booted."""
+
+    busy_ticks: int
+    ticks: int
+    read_bytes: int
+    written_bytes: int
+    received_bytes: int
+    sent_bytes: int
+
+    @classmethod
+    def parse(cls, stat: str, diskstats: str, net_dev: str) -> Counters:
+        """From the texts of the kernel's files, which are empty where it has none."""
+        cpu = [int(each) for each in stat.partition("\n")[0].split()[1:9]]
+        disks = [x for x in map(str.split, diskstats.splitlines()) if len(x) > 9 and _DISK.fullmatch(x[2])]
+        named = (line.strip().rpartition(":") for line in net_dev.splitlines())
+        links = [rest.split() for name, _, rest in named if name and not _VIRTUAL_INTERFACE.match(name)]
+        return cls(
+            sum(cpu) - sum(cpu[3:5]), sum(cpu),  # the fourth and fifth are idle and waiting for I/O
+            SECTOR_BYTES * sum(int(x[5]) for x in disks), SECTOR_BYTES * sum(int(x[9]) for x in disks),
+            sum(int(x[0]) for x in links), sum(int(x[8]) for x in links),
+        )  # fmt: skip
+
+
+def _counters() -> Counters:
+    """Raises OSError."""
+    return Counters.parse(*(system.read_kernel_file(f"/proc/{x}") or "" for x in ("stat", "diskstats", "net/dev")))
 
 
 class Utilization:
-    def __init__(self, scheduler: LeaseScheduler, store: StoreService, memory: MemoryMonitor) -> None:
+    def __init__(
+        self, services: Services, info: NodeInfo, scheduler: LeaseScheduler, store: StoreService, memory: MemoryMonitor
+    ) -> None:
+        self._services, self._info = services, info
         self._scheduler, self._store, self._memory = scheduler, store, memory
         self._gauge = MemoryGauge(0)
-        self._samples: deque[Sample] = deque(maxlen=SAMPLES_KEPT)
-        self._sampled_s, self._cpu_ticks = system.monotonic(), _cpu_ticks()
+        self._samples: deque[bytes] = deque(maxlen=SAMPLES_KEPT)
+        self._taken = 0
+        self._sampled_s, self._counters = system.monotonic(), _counters()
+        self._rates = [0.0] * 5
+        self._gpu_loads: list[float] = []
+        if info.gpus.ids and system.owns_interpreter:
+            services.start(self._watch_gpus)
+
+    async def _watch_gpus(self) -> None:
+        from ftray.session import gpu_load  # Few nodes need it.
+
+        await trio.sleep(SAMPLE_INTERVAL_S / 2)
+        read = await self._services.in_thread_when_possible(gpu_load.open_reader, self._info.gpus.amd)
+        while read is not None:
+            self._gpu_loads = await self._services.in_thread_when_possible(read)
+            await trio.sleep(SAMPLE_INTERVAL_S)
 
     def tick(self) -> None:
         if system.monotonic() >= self._sampled_s + SAMPLE_INTERVAL_S:
             try:
-                ticks = _cpu_ticks()
-                self._samples.append(self._sample(ticks))
+                counters = _counters()
+                self._samples.append(PACKED.pack(*self._sample(counters)))
             except OSError:  # out of descriptors
                 return
-            self._sampled_s, self._cpu_ticks = system.monotonic(), ticks
+            self._taken += 1
+            self._sampled_s, self._counters = system.monotonic(), counters
 
     def current(self) -> Sample:
         """Raises ValueError if the process has no descriptor left."""
         try:
-            return self._sample(_cpu_ticks())
+            return self._sample(_counters())
         except OSError as error:
             raise ValueError(f"the node cannot read its utilization: {error}") from None
 
+    def following(self, count: int, limit: int) -> tuple[bytes, int]:
+        """Up to `limit` packed samples after the first `count` ever taken, and the count that includes them."""
+        if count >= self._taken:
+            return b"", self._taken
+        dropped = self._taken - len(self._samples)
+        start = max(count, dropped)
+        found = list(islice(self._samples, start - dropped, start - dropped + limit))
+        return b"".join(found), start + len(found)
+
     def on_query(self, query: Query) -> None:
-        """Replies with the samples of the last `window_s`, and a new one."""
-        window_s, now = query.argument("window_s", float), self.current()
-        samples = [*(each for each in self._samples if each.time_s > now.time_s - window_s), now]
-        query.reply({"samples": [self._row(each) for each in samples]})
+        """Replies with the samples of the last `window_s`, and a new one. With `stride`, they are packed, and only each
+        such sample is sent."""
+        window_s, stride, now = query.argument("window_s", float), query.argument("stride", int, 0), self.current()
+        samples = [each for each in self._samples if PACKED.unpack(each)[0] > now.time_s - window_s]
+        samples.append(PACKED.pack(*now))
+        if stride > 0:
+            query.reply({"packed": base64.b64encode(b"".join(samples[::-stride][::-1])).decode()})
+        else:
+            query.reply({"samples": [Sample(*PACKED.unpack(each)).row() for each in samples]})
 
-    def _sample(self, ticks: tuple[int, int]) -> Sample:
-        busy, total = ticks[0] - self._cpu_ticks[0], ticks[1] - self._cpu_ticks[1]
-        percent = round(min(100.0, max(0.0, 100.0 * busy / total)), 1) if total > 0 else 0.0
-        if self._samples and system.monotonic() < self._sampled_s + CPU_WINDOW_S:
-            percent = self._samples[-1].cpu_percent
+    def _sample(self, counters: Counters) -> Sample:
+        elapsed_s = system.monotonic() - self._sampled_s
+        if elapsed_s >= RATE_WINDOW_S or not self._samples:
+            busy, ticks, *moved = (max(0, now - before) for now, before in zip(counters, self._counters))
+            percent = round(min(100.0, 100.0 * busy / ticks), 1) if ticks else 0.0
+            self._rates = [percent, *(each // max(elapsed_s, RATE_WINDOW_S) for each in moved)]
+        percent, read, written, received, sent = self._rates
         memory, store = self._memory.last or self._gauge.read(()), self._store.table.stats()
-        available = self._scheduler.available
+        try:
+            disk, free = system.disk_bytes(self._info.session_dir), system.free_disk_bytes(self._info.session_dir)
+        except OSError:  # The folder has been deleted.
+            disk = free = 0
+        total, available = self._scheduler.total, self._scheduler.available
+        cpus, gpus = total.get("CPU", 0.0), total.get("GPU", 0.0)
         return Sample(
-            system.wall_time(), percent, memory.used_bytes, memory.limit_bytes, store.used_bytes, store.capacity_bytes,
-            tuple(available.get(name, 0.0) for name in RESOURCES),
+            system.wall_time(), percent, memory.used_bytes, memory.limit_bytes, disk - free, disk, read, written,
+            received, sent, sum(self._gpu_loads), len(self._gpu_loads), store.used_bytes, store.capacity_bytes,
+            cpus - available.get("CPU", 0.0), cpus, gpus - available.get("GPU", 0.0), gpus,
         )  # fmt: skip
-
-    def _row(self, sample: Sample) -> dict[str, Any]:
-        row, total = sample._asdict(), self._scheduler.total
-        free = {name: amount for name, amount in zip(RESOURCES, row.pop("resources_free")) if total.get(name)}
-        row["resources_total"] = {name: total[name] for name in free}
-        row["resources_used"] = {name: round(total[name] - amount, 4) for name, amount in free.items()}
-        return row
-
-
-def _cpu_ticks() -> tuple[int, int]:
-    """The machine's busy and total CPU time since it booted. Raises OSError."""
-    fields = [int(each) for each in (system.read_kernel_file("/proc/stat") or "").partition("\n")[0].split()[1:9]]
-    return sum(fields) - sum(fields[3:5]), sum(fields)  # the fourth and fifth are idle and waiting for I/O

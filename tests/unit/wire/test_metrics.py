@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
 from ftray.admin.metric_families import build
-from ftray.admin.metrics import sum_samples
+from ftray.admin.metrics import NodeSamples, sum_samples
 from ftray.dashboard.routes.metrics import render
 from ftray.raylet.admin import metric_store
 from ftray.raylet.admin.metric_store import MetricStore
@@ -179,18 +179,30 @@ def test_a_full_node_makes_room_only_by_dropping_stale_series(monkeypatch):
     assert [row[0].name for row in store.describe(metric_store.STALE_MS)["application"]] == ["used", "new"]
 
 
-def test_the_cluster_s_samples_are_summed_on_one_grid():
-    def sample(time_s, used):
-        sizes = dict.fromkeys(
-            ("memory_used_bytes", "memory_total_bytes", "store_used_bytes", "store_total_bytes"), used
-        )
-        return {"time_s": time_s, "cpu_percent": used, "resources_used": {"CPU": used}, "resources_total": {}, **sizes}
+def node_samples(hostname, last_s, *samples):
+    sizes = ("cpu_percent", "memory_total_bytes", "store_total_bytes", "cpus_used", "cpus_total")
+    return NodeSamples(hostname, [wire.Sample(at, **dict.fromkeys(sizes, used)) for at, used in samples], last_s)
 
-    old = {"hostname": "a", "samples": [sample(91, 1), sample(96, 2), sample(100, 3)]}
-    new = {"hostname": "b", "samples": [sample(97, 10), sample(100, 20)]}
-    shared = sum_samples([old, old, new], 100)[-1]
+
+def test_the_cluster_s_samples_are_summed_on_one_grid():
+    old = node_samples("a", 100, (91, 1), (96, 2), (100, 3))
+    new = node_samples("b", 100, (1097, 10), (1100, 20))  # Its clock is ahead.
+    shared = sum_samples([old, old, new], 100, 5, 60)[-1]
     assert (shared["memory_total_bytes"], shared["store_total_bytes"]) == (23, 26)
-    sums = sum_samples([old, new], 100)
+    sums = sum_samples([old, new], 100, 5, 60)
     assert [(x["time_s"], x["resources_used"]["CPU"], x["cpu_percent"]) for x in sums] == [
         (90, 1, 1), (95, 12, 6), (100, 23, 11.5),
     ]  # fmt: skip
+
+
+def test_a_dead_node_counts_in_the_past_but_not_in_the_present():
+    alive = node_samples("a", 100, *((at, 1) for at in range(81, 100, 5)), (100, 1))
+    for last_s, expected in ((88, [1, 9, 9, 1, 1]), (99, [1, 1, 1, 9, 1])):
+        sums = sum_samples([alive, node_samples("b", last_s, (last_s, 8))], 100, 5, 60)
+        assert [x["resources_total"]["CPU"] for x in sums] == expected
+
+
+def test_a_row_of_the_previous_release_becomes_a_sample():
+    row = {"time_s": 5.0, "cpu_percent": 2.5, "memory_used_bytes": 7, "resources_used": {"GPU": 0.5}}
+    row["resources_total"] = {"GPU": 2}
+    assert wire.Sample.of_row(row).row().items() >= {**row, "gpu_percent": None}.items()

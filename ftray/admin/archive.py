@@ -1,0 +1,59 @@
+"""Reads the heads' copies of nodes' logs and samples (`wire/archive.py`).
+
+Role: shell. Each head has its own copies, and one that has started later lacks some. So all are asked, and the newest
+copy counts. A head that does not answer, or is of the previous release, has none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import msgspec
+
+from ftray.admin.connection import ClusterConnection
+from ftray.gcs.state.tables import NodeRecord, NodeState
+from ftray.wire.archive import FILES, READ, SAMPLES, LogCopy, SampleCopy
+
+TIMEOUT_S = 2.0
+
+
+class ArchiveReader:
+    """`nodes` is the node table, which the connection has just read. Heads in `silent` are not waited for again."""
+
+    def __init__(
+        self, connection: ClusterConnection, nodes: Collection[NodeRecord], silent: Collection[str] = ()
+    ) -> None:
+        self._connection = connection
+        serving, heads = connection.heads()
+        if not serving.startswith("tcp:"):
+            serving = (connection.address.session or {}).get("raylet_endpoint", serving)
+        live = {node.endpoint for node in nodes if node.state is NodeState.ALIVE}
+        gone = {node.endpoint for node in nodes} - live
+        self._heads = [each for each in heads if each not in gone and each not in silent] or [serving]
+
+    def files(self, node_ids: Sequence[str], glob: str) -> list[LogCopy]:
+        """The files whose names match, without their data."""
+        answers = self._ask(FILES, {"node_ids": node_ids, "glob": glob}, list[LogCopy]) if node_ids else []
+        copies = sorted((each for answer in answers for each in answer), key=_progress)
+        return sorted({(each.node_id, each.name): each for each in copies}.values(), key=lambda each: each.name)
+
+    def read(self, node_id: str, name: str) -> tuple[float, LogCopy | None]:
+        """When a head last heard from the node, which is 0 if none has a copy of it, and the file."""
+        answers = self._ask(READ, {"node_id": node_id, "file": name}, tuple[float, LogCopy | None])
+        copies = [copy for _, copy in answers if copy is not None]
+        return max((heard_s for heard_s, _ in answers), default=0.0), max(copies, key=_progress, default=None)
+
+    def samples(self, node_ids: Sequence[str], window_s: float, stride: int) -> dict[str, SampleCopy]:
+        arguments = {"node_ids": node_ids, "window_s": window_s, "stride": stride}
+        answers = self._ask(SAMPLES, arguments, list[SampleCopy]) if node_ids else []
+        copies = sorted((each for answer in answers for each in answer), key=lambda each: len(each.samples))
+        return {each.node_id: each for each in copies}
+
+    def _ask(self, what: str, arguments: dict[str, Any], kind: Any) -> list[Any]:
+        replies = self._connection.query([(head, what, arguments) for head in self._heads], TIMEOUT_S)
+        return [msgspec.msgpack.decode(reply.payload, type=kind) for reply in replies if not reply.error]
+
+
+def _progress(copy: LogCopy) -> tuple[int, int]:
+    return copy.end, copy.size_bytes

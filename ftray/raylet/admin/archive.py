@@ -1,0 +1,130 @@
+"""On a head: collects the archive (`wire/archive.py`) from all other nodes, and answers its readers.
+
+Role: shell, under the reactor's lock. It has no timer of its own: the node's periodic cleanup calls `tick`.
+
+Rules: a node that refuses the query is of the previous release, and is not asked again. The private nodes of drivers
+run no tasks, and are left out.
+"""
+
+from __future__ import annotations
+
+import logging
+from fnmatch import fnmatchcase
+from itertools import islice
+
+import msgspec
+
+from ftray import system
+from ftray.backoff import Backoff
+from ftray.exceptions import ProtocolError
+from ftray.gcs.state.tables import NodeRecord
+from ftray.raylet.admin.archive_store import ArchiveStore
+from ftray.raylet.admin.log_queries import glob_of
+from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.base.query_server import Query
+from ftray.raylet.cluster.peers import Peer
+from ftray.wire.archive import FEED, Update
+from ftray.wire.handshake import ROLE_TOOL
+from ftray.wire.internal_errors import FailsAlone
+from ftray.wire.messages import Message, ToolQuery, ToolReply
+from ftray.wire.placement import is_driver_node
+from ftray.wire.reactor import Link, Reactor
+
+log = logging.getLogger("ftray.raylet")
+
+DIALS_PER_TICK = 100
+REDIAL = Backoff(1_000.0, 30_000.0)
+SILENCE_MS = 30_000.0
+"""A node sends a sample far more often. The head sends nothing, so it would never notice a broken link otherwise."""
+FILES_LISTED_MAX = 20_000
+_decode_update = msgspec.msgpack.Decoder(Update).decode
+
+
+class _Source(msgspec.Struct, eq=False):
+    node_id: str
+    endpoint: str
+    link: Link | None = None
+    due_ms: float = 0.0
+    """When to dial, also if there is a link."""
+    dials: int = 0
+    """Since the last update."""
+
+
+class Archive(FailsAlone):
+    """The handlers of queries raise ValueError for bad arguments."""
+
+    def __init__(self, reactor: Reactor, info: NodeInfo) -> None:
+        self._reactor, self._info = reactor, info
+        self._store = ArchiveStore()
+        self._sources: dict[str, _Source] = {}
+
+    def on_joined(self, record: NodeRecord) -> None:
+        if self._info.head and not is_driver_node(record.labels):
+            self._sources[record.node_id.hex()] = _Source(record.node_id.hex(), record.endpoint)
+
+    def on_node_death(self, peer: Peer) -> None:
+        self._drop(peer.node_id.hex(), "the node is dead")
+        self._store.on_death(peer.node_id.hex())
+
+    def _drop(self, node_id: str, why: str) -> None:
+        if (source := self._sources.pop(node_id, None)) is not None and source.link is not None:
+            source.link.close(why)
+
+    def tick(self) -> None:
+        if not self._info.head:
+            for node_id in list(self._sources):
+                self._drop(node_id, "this node is no head any more")
+        now_ms = self._reactor.now_ms()
+        for source in islice([each for each in self._sources.values() if each.due_ms <= now_ms], DIALS_PER_TICK):
+            self._dial(source, now_ms)
+
+    def _dial(self, source: _Source, now_ms: float) -> None:
+        if source.link is not None:
+            source.link.close("the node has sent no samples")
+        source.link, source.due_ms, source.dials = None, now_ms + SILENCE_MS, source.dials + 1
+        try:
+            source.link = link = self._reactor.connect(source.endpoint, ROLE_TOOL, self)
+        except (OSError, ValueError):
+            return
+        link.tag = source
+        link.send(ToolQuery(1, FEED, msgspec.to_builtins(self._store.known(source.node_id))))
+
+    def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
+        source: _Source = link.tag
+        if not isinstance(message, ToolReply):
+            raise ProtocolError(f"{type(message).__name__} is no answer to a query")
+        if message.error:
+            log.info("node %.12s gives no copies of its logs and samples: %.40s", source.node_id, message.error)
+            self._drop(source.node_id, "the node gives no copies")
+            return
+        try:
+            self._store.add(source.node_id, _decode_update(payload), system.wall_time())
+        except ValueError as error:
+            raise ProtocolError(f"an invalid copy of logs and samples: {error}") from None
+        source.due_ms, source.dials = self._reactor.now_ms() + SILENCE_MS, 0
+
+    def on_closed(self, link: Link, reason: str) -> None:
+        source: _Source = link.tag
+        if source.link is link:
+            source.link, source.due_ms = None, self._reactor.now_ms() + REDIAL.pause(source.dials)
+
+    # --- readers ------------------------------------------------------------------------------------------------------
+
+    def on_files(self, query: Query) -> None:
+        """Replies with the matching files of the nodes, those heard from last first."""
+        store, glob = self._store, glob_of(query)
+        nodes = sorted(query.argument("node_ids", list[str]), key=store.heard_s, reverse=True)
+        found = (store.log(x, name, False) for x in nodes for name in store.names(x) if fnmatchcase(name, glob))
+        query.reply_encoded(msgspec.msgpack.encode(list(islice(found, FILES_LISTED_MAX))))
+
+    def on_read(self, query: Query) -> None:
+        """Replies with when the node was last heard from, and the file if it is here."""
+        node_id = query.argument("node_id", str)
+        found = self._store.log(node_id, query.argument("file", str), True)
+        query.reply_encoded(msgspec.msgpack.encode((self._store.heard_s(node_id), found)))
+
+    def on_samples(self, query: Query) -> None:
+        window_s, stride = query.argument("window_s", float), max(1, query.argument("stride", int))
+        now_s, nodes = system.wall_time(), dict.fromkeys(query.argument("node_ids", list[str]))
+        found = [each for node_id in nodes if (each := self._store.samples(node_id, window_s, stride, now_s))]
+        query.reply_encoded(msgspec.msgpack.encode(found))
