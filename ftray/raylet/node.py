@@ -226,7 +226,7 @@ class Node:
                 self._services.every(dir_lock.HEARTBEAT_PERIOD_S * 1_000, self._storage.touch)
                 await self._shutdown.wait_for_request(on_ready)
             with self._services.locked():
-                self.raylet.history.flush()
+                self.raylet.flush()
             await self._shutdown.run()
 
     def _watch_certificates(self) -> None:

@@ -11,7 +11,7 @@ import logging
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import NodeRecord
@@ -29,6 +29,7 @@ from ftray.raylet.admin.reclaim import Reclaimer
 from ftray.raylet.admin.store_sizes import StoreSizes
 from ftray.raylet.admin.task_queries import TaskQueries
 from ftray.raylet.admin.timeline import Timeline
+from ftray.raylet.admin.utilization import Utilization
 from ftray.raylet.admin.worker_queries import WorkerQueries
 from ftray.raylet.autoscaling.resting_actors import RestingActors
 from ftray.raylet.autoscaling.usage_reports import UsageReports
@@ -104,6 +105,10 @@ from ftray.wire.store_messages import (
     ReplicateObjects,
     TasksThrottled,
 )
+
+if TYPE_CHECKING:
+    from ftray.raylet.admin.archive import Archive
+    from ftray.raylet.admin.archive_feed import ArchiveFeed
 
 log = logging.getLogger("ftray.raylet")
 
@@ -193,7 +198,9 @@ class Raylet:
         queries = self.worker_queries = WorkerQueries(reactor, router)
         self.timeline = Timeline(router)
         self.task_queries = TaskQueries(router, clients, actors, queries, config.task_events_max, self.costs)
-        self.metrics = NodeMetrics(reactor, clients, store, pulls, leases, self.memory, queries, router)
+        utilization = self.utilization = Utilization(services, info, scheduler, store, self.memory)
+        self.metrics = NodeMetrics(reactor, clients, store, pulls, leases, self.memory, utilization, queries, router)
+        self._archive: tuple[ArchiveFeed, Archive] | None = None
         resting = RestingActors(info, clients, leases, actors, groups, self.memory, queries.ask)
         self.usage = UsageReports(reactor, clients, leases, actors, groups, demand, resting)
         self.query_server = self._query_server(control)
@@ -369,7 +376,11 @@ class Raylet:
                 "drain_deadline": self.drain.on_deadline_query,
                 "usage": self.usage.on_query,
                 "metrics": self.metrics.on_query,
-                "utilization": self.metrics.utilization.on_query,
+                "utilization": self.utilization.on_query,
+                "archive_feed": lambda query: self._start_archive()[0].on_query(query),
+                "archive_files": lambda query: self._start_archive()[1].on_files(query),
+                "archive_read": lambda query: self._start_archive()[1].on_read(query),
+                "archive_samples": lambda query: self._start_archive()[1].on_samples(query),
                 "memory": processes.on_memory,
                 "object_copies": partial(on_object_copies, store.table, self.pulls),
                 "pending": processes.on_pending,
@@ -386,6 +397,20 @@ class Raylet:
                 **JobLogQueries(reactor, services, self.info.session_dir).handlers(),
             }
         )
+
+    def _start_archive(self) -> tuple[ArchiveFeed, Archive]:
+        """Idempotent: a head may ask before this node knows that it has joined. A session of one node needs none."""
+        if self._archive is None:
+            from ftray.raylet.admin.archive import Archive
+            from ftray.raylet.admin.archive_feed import ArchiveFeed
+
+            feed = ArchiveFeed(self.logs.directory, self.info.head, self.peers, self.utilization)
+            archive = Archive(self.reactor, self.info)
+            self.logs.on_written.subscribe(feed.on_written)
+            self.peers.on_joined.subscribe(archive.on_joined)
+            self.peers.on_node_death.subscribe(archive.on_node_death)
+            self._archive = feed, archive
+        return self._archive
 
     def on_gcs_message(self, message: m.Message, payload: bytes | bytearray) -> None:
         if self.status.stopping:
@@ -593,6 +618,7 @@ class Raylet:
         """The GCS has accepted this node."""
         if first and self.info.address:
             self.demand.report_own()
+            self._start_archive()
             self.peers.start(self.gcs)
         self.groups.on_registered()
 
@@ -617,8 +643,16 @@ class Raylet:
         replace_idle_owners(self.reactor, self.leases.pool, self.clients)
         self.groups.tidy(self.reactor.now_ms())
         self.preloading.tidy()
-        self.metrics.utilization.tick()
+        self.utilization.tick()
         self.usage.on_tick()
+        for part in self._archive or ():
+            part.tick()
+
+    def flush(self) -> None:
+        """Sends the heads what they lack, before the node stops."""
+        self.history.flush()
+        if self._archive is not None:
+            self._archive[0].tick()
 
     def close(self) -> None:
         """Ends all workers. Call it without the lock, when the reactor no longer runs."""

@@ -31,12 +31,12 @@ REPLY_MS = 300.0
 class NodeMetrics:
     def __init__(
         self, reactor: Reactor, clients: Clients, store: StoreService, pulls: PullManager, leases: Leases,
-        memory: MemoryMonitor, queries: WorkerQueries, router: Router[Client],
+        memory: MemoryMonitor, utilization: Utilization, queries: WorkerQueries, router: Router[Client],
     ) -> None:  # fmt: skip
         self._reactor, self._clients, self._store, self._pulls = reactor, clients, store, pulls
         self._leases, self._memory, self._queries = leases, memory, queries
         self._reported = MetricStore()
-        self.utilization = Utilization(leases.scheduler, store, memory)
+        self._utilization = utilization
         router.register_with_payload(ReportMetrics, self._on_report)
 
     def _on_report(self, client: Client, message: ReportMetrics, payload: bytes) -> None:
@@ -46,7 +46,7 @@ class NodeMetrics:
         self._reported.on_process_gone(client.worker_id, self._reactor.now_ms())
 
     def on_query(self, query: Query) -> None:
-        sample = {"utilization": self.utilization.current()._asdict()}
+        sample = {"utilization": self._utilization.current()._asdict()}
         clients = [client for client in self._clients.by_id.values() if client.worker_id in self._reported.reporters]
         reply = query.later(lambda replies: query.reply(self._describe() | sample))
         self._queries.gather(clients, FlushMetrics, REPLY_MS, reply)

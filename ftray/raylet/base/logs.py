@@ -32,7 +32,7 @@ import msgspec
 
 from ftray import system
 from ftray.raylet.base.clients import ClientLink
-from ftray.raylet.base.events import Debounced
+from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.log_files import EndedLogs, RotatedFile
 from ftray.wire.messages import LogLines
 from ftray.wire.reactor import Reactor, Timer
@@ -194,6 +194,7 @@ class LogHub:
         self._outlets: dict[bytes, _Outlet] = {}
         self.warning: list[str] = []
         """A lasting problem of the node, for drivers that connect later."""
+        self.on_written: Event[[RotatedFile, bytes]] = Event()
         self._flush_later = Debounced(reactor, self._flush)
         self._report_dropped = Debounced(reactor, self._flush)
 
@@ -327,7 +328,9 @@ class LogHub:
         if not lines:
             return
         stream.opened = ""
-        stream.file.write(b"\n".join([line for _, line in lines]) + b"\n")
+        data = b"\n".join([line for _, line in lines]) + b"\n"
+        stream.file.write(data)
+        self.on_written.emit(stream.file, data)
         forwarded = logs.job_id in self._outlets
         for (name, caller), line in lines:
             if forwarded or caller or stream.number == STDERR:
