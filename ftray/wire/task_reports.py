@@ -169,6 +169,28 @@ class FinishedTasks(msgspec.Struct, array_like=True):
         )  # fmt: skip
 
 
+WORKER_LOST, RAISED_AND_RETRIED, OVERTAKEN = "LOST", "RAISED", "OVERTAKEN"
+"""The outcomes of attempts that did not count."""
+RETRIED, RECONSTRUCTED = "RETRIED", "RECONSTRUCTED"
+"""The outcomes of attempts that finished a task which had run before."""
+
+
+class AttemptRow(msgspec.Struct, array_like=True, gc=False):
+    """An ended attempt. Owners report only those of tasks that ran more than once, or lost their worker."""
+
+    task_id: str
+    name: str
+    attempt_number: int
+    outcome: str
+    reason: str
+    node_id: str
+    worker_id: str
+    worker_pid: int
+    start_time_ms: int
+    """For a lost attempt, an estimate."""
+    end_time_ms: int
+
+
 class TaskReport(msgspec.Struct, array_like=True):
     """The tasks that have ended since an owner's last report: the payload of `ReportTasks`, in MessagePack."""
 
@@ -183,6 +205,7 @@ class TaskReport(msgspec.Struct, array_like=True):
     repeated_us: int = 0
     waits: list[tuple[float, float]] = []
     """These three are the job's cost since the last report (`history/costs.py`). Waits are spans of Unix time."""
+    attempts: list[AttemptRow] = []
 
 
 class TaskQuery(msgspec.Struct):
