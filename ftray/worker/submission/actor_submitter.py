@@ -385,6 +385,7 @@ class ActorSubmitter:
         task.cancelled = task.cancelled or message.cancelled
         if message.mro and is_retriable(task, message) and task.spend_retry():
             costs.add(work, useful=False)
+            costs.on_retried(calls.site, task, task.attempt - 1, bytes(payload), message.work_us)
             if task.key and calls.durable is not None:  # else the stored error would answer the retry
                 self._receipts.add(calls, task.key, True)
             calls.requeue(task)

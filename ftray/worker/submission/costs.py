@@ -1,7 +1,7 @@
 """Counts this owner's part of its job's cost: useful time, repeated work, and the wait for machines.
 
 Role: shell around `ownership/costs.py`, under the runtime's lock. The task log adds successful attempts in batches, and
-takes the totals to the raylet.
+takes the totals to the raylet, with a row for each attempt that was repeated or did not count.
 
 A lost attempt has reported no run time, and reading the clock for each push would slow all tasks. So its start is
 estimated: for a lease by the ticks, and for an actor as the latest of the call's submission, the previous reply, and
@@ -10,14 +10,20 @@ the end of the last idle period.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection
 
+from msgspec.structs import replace
+
 from ftray import system
+from ftray.history.events import NAME_CHARS_MAX, clip
 from ftray.ownership.calls import ActorCalls
 from ftray.ownership.costs import CostLedger, Place, Work
 from ftray.ownership.dispatch import Lease, TaskDispatcher
 from ftray.ownership.tasks import TaskRecord
+from ftray.serialization.errors import describe_error
 from ftray.wire.task_messages import AttemptReport
+from ftray.wire.task_reports import OVERTAKEN, RAISED_AND_RETRIED, WORKER_LOST, AttemptRow, Site, site_of
 from ftray.worker.runtime.state import Runtime
 
 WAIT_REPORT_MS = 1_000.0
@@ -46,6 +52,8 @@ class OwnerCosts:
         self._waits: list[tuple[float, float]] = []
         self._waiting_since_s: float | None = None
         self._watching = False
+        self.attempts: deque[AttemptRow] = deque(maxlen=runtime.config.task_events_max)
+        """Those since the last report."""
 
     # --- run times ----------------------------------------------------------------------------------------------------
 
@@ -88,8 +96,33 @@ class OwnerCosts:
             self.ledger.on_saved(place, attempt, self._start_ms(place, attempt, now_ms), now_ms)
             self.report_soon()
 
-    def on_unused(self, attempt: TaskRecord, work_us: int) -> None:
+    def note(
+        self, where: Lease | Site | None, attempt: TaskRecord, outcome: str, reason: str, ran_ms: float,
+        ago_ms: float = 0.0,
+    ) -> None:  # fmt: skip
+        """Adds an attempt that ended `ago_ms` before now to `attempts`."""
+        site = site_of({}, b"", where.node_id, where.worker_id, where.pid) if isinstance(where, Lease) else where
+        if site is not None:
+            end_ms = system.wall_time() * 1e3 - ago_ms
+            row = AttemptRow(
+                attempt.task_id.hex(), clip(attempt.function.name, NAME_CHARS_MAX), attempt.attempt, outcome,
+                clip(reason), site.node_id or "", site.worker_id or "", site.pid or 0, int(end_ms - max(ran_ms, 0)),
+                int(end_ms),
+            )  # fmt: skip
+            self.attempts.append(row)
+            self.report_soon()
+
+    def on_retried(
+        self, where: Lease | Site | None, attempt: TaskRecord, number: int, error: bytes, work_us: int
+    ) -> None:
+        """Attempt `number` has raised an exception that is not its task's result."""
+        kind, message, _ = describe_error(error)
+        reason = f"{kind}: {message}" if message else kind
+        self.note(where, replace(attempt, attempt=number), RAISED_AND_RETRIED, reason, work_us / 1e3)
+
+    def on_unused(self, lease: Lease, attempt: TaskRecord, work_us: int) -> None:
         """An attempt has returned after another one."""
+        self.note(lease, attempt, OVERTAKEN, "another attempt returned first", work_us / 1e3)
         self.add(self.ended(attempt, work_us), useful=False)
 
     def ended(self, attempt: TaskRecord, work_us: int) -> Work | None:
@@ -108,7 +141,13 @@ class OwnerCosts:
         now_ms = self._runtime.reactor.now_ms()
         # A silent machine is declared dead long after it has stopped.
         end_ms = self._suspect_since_ms.get(place.node_id, now_ms)
-        return self.ledger.lost(attempt, self._start_ms(place, attempt, now_ms), end_ms)
+        start_ms = self._start_ms(place, attempt, now_ms)
+        if not isinstance(place, Lease):
+            self.note(place.site, attempt, WORKER_LOST, "", end_ms - start_ms, now_ms - end_ms)
+        elif place.kill_pending or not place.ending:  # Otherwise it has not started.
+            reason = str(place.kill_pending or ("its node was lost" if place.node_lost else ""))
+            self.note(place, attempt, WORKER_LOST, reason, end_ms - start_ms, now_ms - end_ms)
+        return self.ledger.lost(attempt, start_ms, end_ms)
 
     def add(self, work: Work | None, useful: bool) -> None:
         if work is not None:

@@ -25,6 +25,8 @@ from ftray.wire.task_reports import (
     FINISHED_FACTOR,
     NORMAL_TASK,
     RAISED,
+    RECONSTRUCTED,
+    RETRIED,
     Counts,
     FinishedTasks,
     Owner,
@@ -91,8 +93,14 @@ class TaskLog:
             self._runs.append((len(self._finished), task.function, where, task.actor))
             self._report_soon()
         self._finished += (task.task_id, task.attempt, task.parent_id, task.created_s, system.wall_time(), work_us)
-        if task.rerun or self._ledger.attempts:
-            self._ledger.correct(task, work_us)
+        if task.attempt or task.rerun or self._ledger.attempts:
+            self._on_unusual(task, where, work_us)
+
+    def _on_unusual(self, task: TaskRecord, where: Lease | Site, work_us: int) -> None:
+        self._ledger.correct(task, work_us)
+        if task.rerun or task.attempt > task.unstarted:
+            outcome, reason = (RECONSTRUCTED, "a result had been lost") if task.rerun else (RETRIED, "")
+            self.costs.note(where, task, outcome, reason, work_us / 1e3)
         if task.rerun:
             task_type = NORMAL_TASK if task.actor is None else ACTOR_TASK
             add_count(self.counts, task.function.own_name, task_type, FINISHED, -1)
@@ -155,8 +163,9 @@ class TaskLog:
         encode = msgspec.msgpack.encode
         report = TaskReport(
             finished.owner.job_id, count_rows(self.counts), len(finished.task_ids), encode(finished), failed,
-            useful_us, repeated_us, waits,
+            useful_us, repeated_us, waits, list(self.costs.attempts),
         )  # fmt: skip
+        self.costs.attempts.clear()
         if (link := self._raylet.report_link) is not None:
             link.send(ReportTasks(), encode(report))
 

@@ -554,7 +554,7 @@ class TaskSubmitter:
         """Returns the task if this attempt's result counts."""
         task = attempt if attempt.original is None else self.backups.win(attempt)
         if task is None:
-            self._tasks.costs.on_unused(attempt, message.work_us)
+            self._tasks.costs.on_unused(lease, attempt, message.work_us)
             self._tasks.discard(lease, attempt, message if isinstance(message, TaskReturns) else None)
         else:
             self._retries.nodes.on_success(task, lease.node_id)
@@ -562,11 +562,14 @@ class TaskSubmitter:
 
     def _on_raised(self, lease: Lease, attempt: TaskRecord, message: TaskFailed, payload: bytes | bytearray) -> None:
         work, final = self._tasks.costs.ended(attempt, message.work_us), False
+        number = attempt.attempt
         task = self._tasks.on_attempt_ended(lease, attempt, not is_retriable(attempt, message), message.work_us)
         if task is not None:
             task.cancelled = task.cancelled or message.cancelled
             if final := not self._retries.on_exception(lease, task, message, self._runtime.reactor.now_ms()):
                 self._tasks.fail(task, bytes(payload))
+        if not (final or message.cancelled):
+            self._tasks.costs.on_retried(lease, attempt, number, bytes(payload), message.work_us)
         self._tasks.costs.add(work, useful=final and not attempt.rerun)
 
     def on_closed(self, link: Link, reason: str) -> None:
