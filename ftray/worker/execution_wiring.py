@@ -117,7 +117,7 @@ class Execution:
         clock = AttemptClock()
         generators = GeneratorRunner(runtime, state, receiver, replies, cpu, objects, liveness, clock)
         results = ResultWriter(runtime, state, replies, generators, objects, liveness)
-        arguments = ArgumentLoader(runtime, objects, receiver.pending)
+        arguments = ArgumentLoader(runtime, objects, receiver.pending, events)
         deferred = DeferredCalls(runtime, state, receiver, objects)
         self.callers = CrashedCallers(state, receiver, deferred)
         migration = Migration(runtime, state, receiver)
@@ -172,6 +172,15 @@ class Execution:
 
     def recent_events(self, limit: int) -> list[dict[str, Any]]:
         return self.events.rows(limit)
+
+    def spans(self, since_s: float) -> list[tuple[str, float, float, str, str]]:
+        """For the task stream: the waits and fetches after a Unix time, and the unfinished runs."""
+        found, running, now_s = self.events.pauses(since_s), self.state.running, system.wall_time()
+        for task_id, start_ms in self.started_ms().items():
+            push = running if running is not None and running.task_id.hex() == task_id else None
+            kind, name = "repeated" if push and push.attempt else "running", push and self.functions.task_name(push)
+            found.append((kind, start_ms / 1e3, now_s, name or "", task_id))
+        return found
 
     def idleness(self) -> dict[str, Any]:
         return {"since_s": self._idleness.since_s(), "lossless": self._idleness.is_lossless()}

@@ -12,12 +12,14 @@ from collections import deque
 from itertools import islice
 from typing import Any
 
+from ftray import system
 from ftray.serialization.codec import deserialize, deserialize_args, loading_refs
 from ftray.serialization.errors import load_task_error
 from ftray.serialization.pointers import Slice, is_pointer, slice_in
 from ftray.wire.messages import ERROR, IN_STORE, INLINE
 from ftray.worker.execution.receiver import Item
 from ftray.worker.execution.state import Push
+from ftray.worker.execution.task_events import TaskEvents
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.state import Runtime
 
@@ -28,10 +30,11 @@ AHEAD_MAX = 32
 class ArgumentLoader:
     """`pending` is the queue of what has arrived."""
 
-    def __init__(self, runtime: Runtime, objects: ObjectAccess, pending: deque[Item]) -> None:
+    def __init__(self, runtime: Runtime, objects: ObjectAccess, pending: deque[Item], events: TaskEvents) -> None:
         self._runtime = runtime
         self._objects = objects
         self._pending = pending
+        self._events = events
         objects.upcoming = self._upcoming
 
     def _upcoming(self) -> list[bytes]:
@@ -110,12 +113,18 @@ class ArgumentLoader:
                 args[dep.position] = value
             else:
                 kwargs[dep.position] = value
-        if stored:
-            _fill(args, kwargs, stored, objects.load_stored([x for _, x in stored], arguments=True, patient=wait))
-        if slices:
-            _fill(args, kwargs, slices, objects.load_slices([x for _, x in slices], patient=wait))
-        if pointers:
-            _fill(args, kwargs, pointers, objects.load_pointers([x for _, x in pointers], None))
+        if stored or slices or pointers:
+            started_s = self._events.fetching_since_s = system.perf_counter()
+            try:
+                if stored:
+                    ids = [x for _, x in stored]
+                    _fill(args, kwargs, stored, objects.load_stored(ids, arguments=True, patient=wait))
+                if slices:
+                    _fill(args, kwargs, slices, objects.load_slices([x for _, x in slices], patient=wait))
+                if pointers:
+                    _fill(args, kwargs, pointers, objects.load_pointers([x for _, x in pointers], None))
+            finally:
+                self._events.record_fetch(message.task_id, started_s)
         if runtime.observer is not None:
             runtime.observer.on_arguments_loaded(message)
         return args, kwargs

@@ -101,6 +101,7 @@ class CpuRelease:
             self._reports.on_blocked()
             self.blocked_threads += 1
             if self.blocked_threads == 1:
+                self._events.waiting_since_s = system.perf_counter()
                 former, self._blocked_task = self._blocked_task, runtime.context().task_id
                 self._raylet.send(WorkerBlocked(awaited, former not in (b"", self._blocked_task)))
                 if self._state.actor is None:
@@ -117,6 +118,7 @@ class CpuRelease:
             self._reports.on_unblocked()
             self.blocked_threads -= 1
             if self.blocked_threads == 0:
+                self._events.waiting_since_s = 0.0
                 self._raylet.send(WorkerUnblocked(timed_out))
                 if self._state.actor is None:
                     runtime.reactor.unwatch(self._receiver.reactor.events_fileno())

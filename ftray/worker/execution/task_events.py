@@ -1,4 +1,4 @@
-"""A worker's recent task events, for `ftray timeline`.
+"""A worker's recent task events, for `ftray timeline` and the task stream.
 
 Role: a ring buffer of tuples in each worker, appended to on every reply (0.1 us) and rendered only on request. A worker
 that exits gracefully sends it to its raylet; a killed worker's is lost.
@@ -15,28 +15,50 @@ from typing import Any
 from ftray import system
 from ftray.worker.execution.state import Push
 
-TASK, WAIT = "task", "wait"
+TASK, WAIT, FETCH = "task", "wait", "fetch"
+FETCH_MIN_S = 0.001
+"""Arguments that are loaded faster were on this node."""
 
 
 class TaskEvents:
     """The last `capacity` events of this worker; 0 keeps none.
 
     A reply appends `(message, work_us, failed, ended, thread)` through `append`, with `ended` from `time.perf_counter`.
+    A wait has the task's id in place of the message, and a fetch of arguments that id in a tuple.
     Names and wall-clock times are computed on request.
     """
 
-    __slots__ = ("_name_of", "_ring", "append", "capacity")
+    __slots__ = ("_name_of", "_ring", "append", "capacity", "fetching_since_s", "waiting_since_s")
 
     def __init__(self, capacity: int, name_of: Callable[[Push], str]) -> None:
         self.capacity = capacity
         self._ring: deque[tuple[Any, ...]] = deque(maxlen=capacity)
         self.append = self._ring.append
         self._name_of = name_of
+        self.waiting_since_s = self.fetching_since_s = 0.0
+        """The `time.perf_counter` at the start of a wait or fetch that has not ended, or 0."""
 
     def record_wait(self, task_id: bytes, started_s: float) -> None:
         """Records a wait in `get` or `wait` since `started_s`, a `time.perf_counter` value."""
         now = system.perf_counter()
         self.append((task_id, int((now - started_s) * 1e6), False, now, system.get_ident()))
+
+    def record_fetch(self, task_id: bytes, started_s: float) -> None:
+        now, self.fetching_since_s = system.perf_counter(), 0.0
+        if now - started_s >= FETCH_MIN_S:
+            self.append(((task_id,), int((now - started_s) * 1e6), False, now, system.get_ident()))
+
+    def pauses(self, since_s: float) -> list[tuple[str, float, float, str, str]]:
+        """The waits and fetches after a Unix time, also unfinished ones: kind, start, end, no name, and task id."""
+        now_s = system.wall_time()
+        origin_s = now_s - system.perf_counter()
+        unfinished = ("waiting", self.waiting_since_s), ("fetching", self.fetching_since_s)
+        found = [(kind, origin_s + at, now_s, "", "") for kind, at in unfinished if at]
+        for subject, work_us, _, ended_s, _ in list(self._ring):
+            if type(subject) in (bytes, tuple) and (end_s := origin_s + ended_s) >= since_s:
+                kind, task_id = ("waiting", subject) if type(subject) is bytes else ("fetching", subject[0])
+                found.append((kind, end_s - work_us / 1e6, end_s, "", task_id.hex()))
+        return found
 
     def last_ended_s(self) -> float | None:
         """The `time.perf_counter` of the newest event; 0 before the first, and None if none are kept."""
@@ -50,6 +72,8 @@ class TaskEvents:
         for subject, work_us, failed, ended_s, thread in newest:
             if isinstance(subject, bytes):
                 kind, name, task_id, attempt = WAIT, WAIT, subject, 0
+            elif isinstance(subject, tuple):
+                kind, name, task_id, attempt = FETCH, FETCH, subject[0], 0
             else:
                 kind, task_id, attempt = TASK, subject.task_id, subject.attempt
                 name = self._name_of(subject)
