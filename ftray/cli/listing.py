@@ -168,7 +168,7 @@ def _show_pending(answer: dict[str, Any]) -> None:
     if answer["rows"]:
         rows = Rows("task", "owner", "name", "attempt", "waits")
         for row in answer["rows"]:
-            rows.add(short_object(row["task_id"]), row["owner"], row["name"], str(row["attempt"]), row["waits"])
+            rows.add(short_object(row["task_id"]), row["owner"], row["name"], str(row["attempt"] + 1), row["waits"])
         out.print(rows)
     else:
         out.print(
@@ -209,6 +209,8 @@ def _cell(column: str, value: Any) -> str:
         return ""
     if column.startswith("start_time"):
         return time.strftime("%H:%M:%S", time.localtime(value / 1000))
+    if column == "attempt":
+        return str(value + 1)  # as in the dashboard and in errors; `--json` counts from 0
     if column == "runtime_env":
         return json.dumps(value)
     if isinstance(value, bool):
