@@ -12,9 +12,11 @@ from typing import Any
 from integration.harness import wait_until
 
 import ftray
+from ftray.admin.archive import ArchiveReader
 from ftray.admin.connection import ClusterConnection, locate
 from ftray.admin.history import incidents, read_history
 from ftray.cluster_utils import Cluster
+from ftray.gcs.state.tables import Table
 from ftray.job_submission import JobSubmissionClient
 from ftray.util.placement_group import placement_group
 from ftray.util.state import list_tasks
@@ -32,7 +34,9 @@ def load_shard(index):
 
 
 def featurize(seconds, stalls_on=None):
-    time.sleep(3600 if ftray.get_runtime_context().get_node_id() == stalls_on else seconds)
+    if stalls := ftray.get_runtime_context().get_node_id() == stalls_on:
+        print("\x1b[1;32mINFO\x1b[0m stalled\n\x1b]8;;http://example.com\x07link\x1b]8;;\x07 \x1b[2K\x1b[38;5;1mdone")
+    time.sleep(3600 if stalls else seconds)
 
 
 def evaluate():
@@ -107,6 +111,9 @@ def play(cluster: Cluster) -> Scene:
     running = [work.options(resources=SPOT, num_cpus=0.5).remote(0.3, doomed.node_id) for _ in range(4)]
     wait_until(lambda: len(list_tasks(filters=[("state", "=", "RUNNING"), ("node_id", "=", doomed.node_id)])) == 4, 30)
     spare = cluster.add_node(2, resources={"spot": 1})
+    archive = ArchiveReader(scene.connection, scene.connection.read_all(Table.NODES).values())
+    wait_until(lambda: len(archive.files([doomed.node_id], "worker-*.out")) == 4, 30)
+    wait_until(lambda: archive.samples([doomed.node_id], 3600, 1), 30)
     cluster.remove_node(doomed, signal.SIGKILL)
     ftray.get([*shards, *running, scene.speaker.say.remote(f"saved {MARKUP}")])
     scene.settle(4)
@@ -120,5 +127,6 @@ def play(cluster: Cluster) -> Scene:
         "faults": scene.incidents()[0]["id"], "nodes": spare.node_id, "jobs": "train-model",
         "tasks": failed.hex()[:32], "actors": ftray.get_actor("weights")._actor_id, "objects": shards[0].hex(),
         "groups": group.id.hex(), "logs": f"worker-{ftray.get(scene.speaker.pid.remote())}.out?node_id={spare.node_id}",
+        "dead": doomed.node_id, "retried": running[0].hex()[:32],
     }  # fmt: skip
     return scene

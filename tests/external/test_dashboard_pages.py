@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from external.dashboard_scene import MARKUP, Cache, featurize, play
-from integration.harness import freeze
+from integration.harness import freeze, wait_until
 
 import ftray
 from ftray.autoscaler.spec import ClusterSpec, NodeType
@@ -40,6 +40,7 @@ PAGES = {
     "autoscaler": ("has no autoscaler", None),
     "jobs": ("nightly-report", "step 1 loss"),
     "tasks": ("Waiting for a node", "the validation set is empty"),
+    "stream": ("ParameterServer", None),
     "actors": ("ParameterServer", "2 of 2"),
     "objects": ("1.9 MiB", "Result of task"),
     "groups": ("large-model", "0.2 spot"),
@@ -197,10 +198,54 @@ def test_a_page_on_another_port_can_do_nothing(browser, scene):
 def test_markup_and_terminal_codes_stay_text(page, scene):
     actor = ftray.remote(num_cpus=0)(Cache).options(name=MARKUP).remote()
     ftray.get([actor.pid.remote(), ftray.remote(num_cpus=0)(featurize).options(name=MARKUP).remote(0)])
-    for route in ("actors", "tasks?state=FINISHED", f"logs/{scene.ids['logs']}"):
+    name, line = MARKUP.replace("\x1b", r"\x1b"), MARKUP.partition("\x1b")[0]
+    for route, text in (("actors", name), ("tasks?state=FINISHED", name), (f"logs/{scene.ids['logs']}", line)):
         visit(page, route)
-        expect(page.locator("main")).to_contain_text(MARKUP.replace("\x1b", r"\x1b"))
+        expect(page.locator("main")).to_contain_text(text)
         assert page.locator("main img, main b").count() == 0 and page.evaluate("window.hacked") is None
+
+
+@pytest.mark.parametrize("look", LOOKS)
+def test_a_lost_attempt_leads_to_the_log_and_the_charts_of_its_dead_node(browser, scene, look):
+    with opened(browser, scene.url, scene.cluster.token, look) as page:
+        visit(page, f"tasks/{scene.ids['retried']}")
+        first, second = page.get_by_role("region", name="Attempts").locator("tbody tr").all()
+        expect(first).to_contain_text(re.compile(f"^1Lost.*{scene.ids['dead'][:8]}.*its node"))
+        expect(second).to_contain_text(re.compile("^2Finished"))
+        problems = inspect(page, f"{look}-attempts")
+        first.get_by_role("link", name="Output").click()
+        expect(page.get_by_role("log")).to_contain_text("INFO stalled\nlink done")
+        expect(page.locator(".log .green.bold").first).to_have_text("INFO")
+        expect(page.locator("main")).to_contain_text("heads’ copy")
+        expect(page.get_by_role("link", name="Tasks of process")).to_be_visible()
+        problems += inspect(page, f"{look}-dead-log")
+        visit(page, f"nodes/{scene.ids['dead']}")
+        expect(page.locator(".plot", has_text="CPUs reserved").locator(".scale-y")).to_have_text("210")
+        assert not problems + inspect(page, f"{look}-dead-node")
+        visit(page, "actors")
+        assert "weights" in page.locator("main").inner_text()
+
+
+def test_a_log_links_to_its_actor_and_an_escape_may_span_two_reads(page, scene):
+    visit(page, f"logs/{scene.ids['logs']}")
+    page.get_by_role("link", name="ParameterServer").click()
+    expect(page.locator(".heading")).to_contain_text("Actor named weights")
+    paint = "async (pieces) => pieces.map((await import('/static/ansi.js')).painter()).map((each) => each.text)"
+    assert page.evaluate(paint, ["a\x1b[3", "8;5;1mb\x1b", "[2Kc\x1b(B\x1b\n"]) == ["a", "b", "c\n"]
+
+
+def test_the_stream_draws_lost_work_and_opens_its_task(page, scene):
+    visit(page, f"stream?window=3600&node_id={scene.ids['dead']}")
+    lane = page.get_by_role("img", name="Lost or failed").first
+    find_red = """(canvas) => {
+      const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, 1);
+      return Math.floor(data.findLastIndex((value, index) => index % 4 === 0 && value > 200) / 4);
+    }"""
+    position = {"x": wait_until(lambda: lane.evaluate(find_red) + 1) - 2, "y": 5}
+    lane.hover(position=position)
+    expect(page.locator(".pointed")).to_contain_text("featurize · Lost or failed")
+    lane.click(position=position)
+    expect(page.get_by_role("region", name="Attempts")).to_contain_text("Lost")
 
 
 def test_tables_filter_and_sort_and_refreshing_keeps_focus_and_scroll_position(page):
@@ -232,7 +277,9 @@ def test_a_hidden_tab_asks_for_nothing(page):
     page.clock.install()
     page.evaluate(hide, True)
     visit(page, "groups")
-    page.evaluate("() => { const real = fetch; window.asked = 0; fetch = (...all) => (asked++, real(...all)) }")
+    page.evaluate(
+        "() => { const real = fetch; window.asked = 0; fetch = (url, how) => (asked += !url.includes('dashboards') || document.hidden, real(url, how)) }"  # noqa: E501
+    )
     page.clock.run_for(60_000)
     assert page.evaluate("asked") == 0
     page.evaluate(hide, False)
@@ -287,6 +334,20 @@ def test_a_task_is_cancelled_and_a_job_is_stopped(page):
         expect(page.locator(".heading .badge")).to_have_text(state)
     with pytest.raises(ftray.exceptions.TaskCancelledError):
         ftray.get(task)
+
+
+def test_a_page_whose_head_has_died_links_to_the_other_heads(browser, scene):
+    urls = scene.cluster.dashboard_urls
+    with opened(browser, urls[2], scene.cluster.token) as page:
+        with page.expect_response("**/api/dashboards"):
+            page.reload()
+        visit(page, "nodes")
+        scene.cluster.kill_head(2)
+        links = page.locator(".notices li a[href^=http]")
+        expect(links).to_have_count(2)
+        assert {each.get_attribute("href") for each in links.all()} == {f"{url}/#/nodes" for url in urls[:2]}
+        assert not inspect(page, "light-other-heads")
+    scene.cluster.restart_head(2)
 
 
 def test_empty_pages_silent_nodes_and_a_dead_head_are_explained(browser):

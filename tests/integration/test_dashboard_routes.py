@@ -128,6 +128,9 @@ def test_status_heads_and_utilization(session, api):
         ("GET", "/api/logs/read?node_id=NODE&file=raylet.log&cursor=%00", 400, ""),
         ("GET", "/api/logs/read?node_id=NODE&file=token", 404, "no log file"),
         ("GET", "/api/logs?node_id=nowhere", 404, "no node"),
+        ("GET", "/api/logs/writer?pid=x", 400, "pid must be"),
+        ("GET", "/api/task_stream?window_s=0", 400, "window_s must be"),
+        ("GET", "/api/task_attempts/12", 400, "not the full id"),
     ],
 )
 def test_bad_requests_are_explained(session, api, method, path, status, text):

@@ -2,4 +2,4 @@
 
 from __future__ import annotations
 
-ROUTE_MODULES = ("health", "history", "jobs", "login", "logs", "metrics", "pages", "state")
+ROUTE_MODULES = ("health", "history", "jobs", "login", "logs", "metrics", "pages", "state", "tasks")

@@ -5,6 +5,9 @@ Role: shell. A log is sent as bytes, since a chunk may end inside a character. H
 
 from __future__ import annotations
 
+import re
+from typing import Any
+
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
@@ -12,22 +15,36 @@ from starlette.routing import BaseRoute, Route
 
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.logs import ClusterLogs, LogFile
+from ftray.admin.task_stream import actors_by_process
 from ftray.dashboard.replies import int_param, json_reply, user_errors
+from ftray.gcs.state.rows import is_listed
+from ftray.gcs.state.tables import Table
 
 FILES, FILES_MAX = 1_000, 100_000
 LINES_MAX = 100_000
+_WORKER_FILE = re.compile(r"worker-([0-9]{1,10})\.")
 
 
 def routes(connection: ClusterConnection) -> list[BaseRoute]:
     logs = ClusterLogs(connection)
 
+    def with_actors(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Adds `actor_id` and `class_name` to the rows whose `pid` is the latest process of an actor."""
+        actors = actors_by_process(filter(is_listed, connection.read_all(Table.ACTORS, cached=True).values()))
+        return [row | actors.get((row["node_id"], row.get("pid", 0)), {}) for row in rows]
+
+    def writer(request: Request) -> Response:
+        row = {"node_id": request.query_params.get("node_id", ""), "pid": int_param(request, "pid", 0, 1, 1 << 32)}
+        return json_reply(with_actors([row])[0])
+
     @user_errors()
     def list_files(request: Request) -> Response:
         limit = int_param(request, "limit", FILES, 0, FILES_MAX)
         listing = logs.list(request.query_params.get("node_id") or None, request.query_params.get("glob", "*"))
-        return json_reply(
-            {"files": listing.files[:limit], "total": len(listing.files), "unanswered": listing.unanswered}
-        )
+        files = [
+            x | {"pid": int(pid[1])} if (pid := _WORKER_FILE.match(x["file"])) else x for x in listing.files[:limit]
+        ]
+        return json_reply({"files": with_actors(files), "total": len(listing.files), "unanswered": listing.unanswered})
 
     @user_errors()
     def read(request: Request) -> Response:
@@ -41,6 +58,8 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
         )
         marks = {"cursor": chunk.cursor, "offset": chunk.offset, "more": int(chunk.more), "skipped": int(chunk.skipped)}
         headers = {f"x-ftray-{name}": str(value) for name, value in marks.items()}
+        if chunk.copied_s:
+            headers["x-ftray-copied"] = f"{chunk.copied_s:.3f}"
         return Response(chunk.data, headers=headers, media_type="text/plain")
 
-    return [Route("/api/logs", list_files), Route("/api/logs/read", read)]
+    return [Route("/api/logs", list_files), Route("/api/logs/read", read), Route("/api/logs/writer", writer)]

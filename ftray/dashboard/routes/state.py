@@ -15,11 +15,13 @@ from starlette.routing import BaseRoute, Route
 from ftray.admin.actions import cancel_task, kill_actor
 from ftray.admin.autoscaling import read_status
 from ftray.admin.connection import ClusterConnection
+from ftray.admin.dashboards import find_dashboards
 from ftray.admin.heads import read_heads
 from ftray.admin.kinds import KINDS
 from ftray.admin.nodes import describe_unanswered
 from ftray.admin.state import LIMIT, ClusterState
 from ftray.dashboard.replies import flag_param, int_param, json_reply, user_errors
+from ftray.gcs.state.tables import Table
 from ftray.wire.filters import LIMIT_MAX
 
 NODE_TIMEOUT_S = 3.0
@@ -60,12 +62,21 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
     def heads(request: Request) -> Response:
         return json_reply(read_heads(connection))
 
+    def dashboards(request: Request) -> Response:
+        own_id, rows = (connection.address.session or {}).get("node_id"), []
+        for each in find_dashboards(connection, cached=True):
+            node = connection.read(Table.NODES, bytes.fromhex(each.node_id), cached=True)
+            about = {"hostname": node.hostname if node else "", "is_self": each.node_id == own_id}
+            rows.append({"node_id": each.node_id, "url": each.url, "reachable": each.reachable, **about})
+        return json_reply({"dashboards": rows})
+
     def autoscaler(request: Request) -> Response:
         return json_reply({"autoscaler": read_status(connection)})
 
     return [
         Route("/api/autoscaler", autoscaler),
         Route("/api/cluster", status),
+        Route("/api/dashboards", dashboards),
         Route("/api/heads", heads),
         Route("/api/v0/tasks/{id}/cancel", cancel, methods=["POST"]),
         Route("/api/v0/actors/{id}/kill", kill, methods=["POST"]),

@@ -2,6 +2,8 @@
 
 const TIMEOUT_MS = 30_000;
 
+export const NO_ANSWER = "The dashboard does not answer. If its head is down, `ftray dashboard` lists the other heads’ dashboards.";
+
 export function query(path, parameters = {}) {
   const search = new URLSearchParams();
   for (const [name, values] of Object.entries(parameters)) {
@@ -17,7 +19,7 @@ export async function request(path, parameters = {}, method = "GET") {
     const headers = { "x-ftray-key": localStorage.getItem("ftray-key") ?? "" };
     response = await fetch(query(path, parameters), { method, headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
   } catch {
-    throw new Error("The dashboard does not answer. If its head is down, `ftray dashboard` lists the other heads’ dashboards.");
+    throw new Error(NO_ANSWER);
   }
   if (response.ok) return response;
   if (response.status === 401) location.replace(`login${location.hash}`);

@@ -1,7 +1,8 @@
 // The frame around the pages: navigation, routing, and the messages about failed requests.
 // A page has `sources()`, the data to poll, and `view(data)`. Its `detail` is the page for one id.
-import { post } from "./api.js";
+import { NO_ANSWER, post } from "./api.js";
 import { h, patch } from "./dom.js";
+import { otherDashboards, rememberOthers } from "./others.js";
 import actors from "./pages/actors.js";
 import autoscaler from "./pages/autoscaler.js";
 import faults from "./pages/faults.js";
@@ -11,11 +12,12 @@ import logs from "./pages/logs.js";
 import nodes from "./pages/nodes.js";
 import objects from "./pages/objects.js";
 import overview from "./pages/overview.js";
+import stream from "./pages/stream.js";
 import tasks from "./pages/tasks.js";
 import { empty, gaps, heading, icon, notice, prose } from "./parts.js";
 import { href, poll, readRoute, refresh, store } from "./store.js";
 
-const PAGES = new Map(Object.entries({ overview, faults, nodes, autoscaler, jobs, tasks, actors, objects, groups, logs }));
+const PAGES = new Map(Object.entries({ overview, faults, nodes, autoscaler, jobs, tasks, stream, actors, objects, groups, logs }));
 const NOT_FOUND = {
   title: "Not found",
   sources: () => ({}),
@@ -28,6 +30,7 @@ function currentPage() {
 }
 
 function draw() {
+  rememberOthers();
   const errors = [...new Set(Object.values(store.errors).filter(Boolean))];
   const stale = Object.keys(store.errors).some((name) => store.errors[name] && store.data[name]);
   const link = ([name, page]) => h("a", { href: href(name), "aria-current": name === store.page && "page" }, icon(name), page.title);
@@ -45,7 +48,7 @@ function draw() {
         tool("leave", "Log out", logOut))),
     h("main", { tabindex: "-1", "aria-busy": String(store.names.some((name) => store.data[name] === undefined)) },
       h("div.notices", { role: "status" },
-        errors.map((error) => notice("bad", prose(error), stale && " The data below is from before this error.")),
+        errors.map((error) => notice("bad", prose(error), stale && " The data below is from before this error.", error === NO_ANSWER && otherDashboards())),
         gaps(Object.values(store.data))),
       h("div.page", { key: `${store.page}/${store.id}` }, currentPage().view(store.data))),
   ]);

@@ -1,4 +1,5 @@
 // Follows a growing log.
+import { painter } from "./ansi.js";
 import { h } from "./dom.js";
 import { absent, card, empty } from "./parts.js";
 import { store } from "./store.js";
@@ -6,18 +7,20 @@ import { store } from "./store.js";
 const CHARACTERS_MAX = 1_000_000;
 const READS_MAX = 8;
 
-/** A source of `{parts, trimmed, done}`. `read(cursor)` returns `{text, cursor, more, done}`; the first cursor is "". */
+/** A source of `{parts, trimmed, done, copiedS}`. `read(cursor)` returns `{text, cursor, more, done}`; the first cursor is "". */
 export function follower(read) {
   const log = { parts: [], trimmed: false, done: false };
   let [cursor, size, serial] = ["", 0, 0];
+  const paint = painter();
   async function load() {
     for (let reads = 0, more = !log.done; more && reads < READS_MAX; reads++) {
       const chunk = await read(cursor);
       [cursor, more, log.done] = [chunk.cursor, chunk.more, chunk.done];
       log.trimmed ||= chunk.trimmed;
+      log.copiedS = chunk.copiedS;
       // Each part is an element that never changes, so that new output leaves a selection alone.
-      const text = chunk.text.replace(/\r\n?/g, "\n");
-      if (text) log.parts.push({ text, element: h("span", { key: serial++ }, text) });
+      const { text, children } = paint(chunk.text.replace(/\r\n?/g, "\n"));
+      if (text) log.parts.push({ text, element: h("span", { key: serial++ }, children) });
       size += text.length;
       while (size > CHARACTERS_MAX && log.parts.length > 1) {
         size -= log.parts.shift().text.length;
@@ -55,5 +58,5 @@ export function logView(title, log, command) {
       if (Math.abs(target.scrollTop - local.scrollTop) > 1 && atEnd === Boolean(local.detached)) set("detached", !atEnd);
     },
   }, term ? matches().join("\n") || "No line matches the filter." : log.parts.map((part) => part.element));
-  return card(title, [text, log.trimmed && h("footer.quiet", h("span", "This is the end of the log. For all of it, run ", h("code", command)))], controls);
+  return card(title, [text, log.trimmed && !log.copiedS && h("footer.quiet", h("span", "This is the end of the log. For all of it, run ", h("code", command)))], controls);
 }

@@ -1,4 +1,5 @@
 // The small components that pages are made of.
+import { withoutEscapes } from "./ansi.js";
 import { h, patch } from "./dom.js";
 import { NONE, amount, count, number, sum, words } from "./format.js";
 import { href, navigate, refresh, store } from "./store.js";
@@ -10,6 +11,7 @@ const ICONS = {
   autoscaler: "M3 21v-6h4v6zM10 21V10h4v11zM17 21V4h4v17z",
   jobs: "M3 4h18v16H3zM7 9l3 3-3 3M13 15h4",
   tasks: "M3 6l2 2 3-4M3 16l2 2 3-4M12 6h9M12 16h9",
+  stream: "M3 6h8M15 6h6M3 12h3M10 12h11M3 18h11M18 18h3",
   actors: "M6 6h12v12H6zM10 10h4v4h-4zM9 2v4M15 2v4M9 18v4M15 18v4M2 9h4M2 15h4M18 9h4M18 15h4",
   objects: "M12 2l9 5v10l-9 5-9-5V7zM3 7l9 5 9-5M12 12v10",
   groups: "M3 8V3h5M16 3h5v5M21 16v5h-5M8 21H3v-5M7 7h4v4H7zM13 13h4v4h-4z",
@@ -30,16 +32,17 @@ export function icon(name) {
 }
 
 const TONES = {
-  good: "ALIVE FINISHED SUCCEEDED CREATED LEADER RECOVERED",
+  good: "ALIVE FINISHED SUCCEEDED CREATED LEADER RECOVERED RETRIED RECONSTRUCTED",
   busy: "RUNNING FOLLOWER",
-  bad: "FAILED DEAD PARKED LOST AWAY",
-  idle: "STOPPED REMOVED",
+  bad: "FAILED DEAD PARKED LOST RAISED AWAY",
+  idle: "STOPPED REMOVED OVERTAKEN",
 };
 const LABELS = {
   PENDING_ARGS_AVAIL: "Waiting for arguments",
   PENDING_NODE_ASSIGNMENT: "Waiting for a node",
   SUBMITTED_TO_WORKER: "Queued on a worker",
   PENDING_CREATION: "Pending",
+  RETRIED: "Finished",
 };
 
 export function toneOf(state) {
@@ -105,7 +108,7 @@ export function facts(entries) {
 }
 
 export function block(text, label) {
-  return h("pre.block", { tabindex: "0", role: "group", "aria-label": label }, text);
+  return h("pre.block", { tabindex: "0", role: "group", "aria-label": label }, withoutEscapes(text ?? ""));
 }
 
 export function tile(label, value, detail, link) {
@@ -158,7 +161,7 @@ export function scope(...names) {
 export function gaps(answers) {
   const nodes = new Map(answers.flatMap((answer) => answer?.unanswered ?? []).map((node) => [node.node_id, node]));
   const notes = new Set(answers.flatMap((answer) => [answer?.note ?? [], answer?.silent ?? []].flat()).filter(Boolean));
-  const named = [...nodes.values()].map((node) => h("li", idLink("nodes", node.node_id), node.hostname && ` on ${node.hostname}`, `: ${node.error}`));
+  const named = [...nodes.values()].slice(0, 20).map((node) => h("li", idLink("nodes", node.node_id), node.hostname && ` on ${node.hostname}`, `: ${node.error}`));
   return [
     nodes.size > 0 && notice("warn", `${count(nodes.size, "node")} did not answer, so this page may be incomplete.`, h("ul", named)),
     [...notes].slice(0, 5).map((note) => notice("warn", note)),

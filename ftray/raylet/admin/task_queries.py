@@ -31,12 +31,12 @@ class TaskQueries:
     ) -> None:  # fmt: skip
         self._clients, self._actors, self._queries = clients, actors, queries
         self._costs = costs
-        self._store = TaskStore(failed_max, clients.by_id)
+        self.store = TaskStore(failed_max, clients.by_id)
         router.register_with_payload(ReportTasks, self._on_report)
 
     def _on_report(self, client: Client, message: ReportTasks, payload: bytes) -> None:
         report = decode_payload(_decode_report, message, payload)
-        self._store.on_report(client.worker_id, report)
+        self.store.on_report(client.worker_id, report)
         self._costs.on_report(client.job_id, report)
 
     def on_tasks(self, query: Query) -> None:
@@ -46,7 +46,7 @@ class TaskQueries:
 
         @query.later
         def reply(replies: list[Reply]) -> None:
-            rows, total = self._store.select(selected)
+            rows, total = self.store.select(selected)
             answered = {each.worker_id for each in replies if each.payload is not None}
             processes = [
                 {
@@ -57,11 +57,15 @@ class TaskQueries:
                 for each in replies
                 if each.worker_id in self._clients.by_id or each.payload is not None
             ]
-            counts = count_rows(self._store.counts(job_id, without=answered))
+            counts = count_rows(self.store.counts(job_id, without=answered))
             answer = {"processes": processes, "rows": rows, "total": total, "counts": counts}
             query.reply_encoded(msgspec.json.encode(answer))
 
         self._queries.ask(clients.values(), "tasks", query.arguments, REPLY_MS, reply)
+
+    def on_attempts(self, query: Query) -> None:
+        """Raises ValueError."""
+        query.reply_encoded(msgspec.json.encode(self.store.attempts(query.argument("task_id", str))))
 
     def collect(self, job_id: bytes, then: Callable[[bytes], None]) -> None:
         """Gets the last reports of the workers that have submitted tasks for a job, before `then` kills them."""

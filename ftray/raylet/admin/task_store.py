@@ -12,7 +12,9 @@ from collections.abc import Container
 import msgspec
 
 from ftray.wire.task_reports import (
+    FINISHED,
     FINISHED_FACTOR,
+    AttemptRow,
     CountRows,
     Counts,
     FinishedTasks,
@@ -38,11 +40,13 @@ class TaskStore:
         self._finished_count = 0
         self._finished_max = failed_max * FINISHED_FACTOR
         self._failed: deque[TaskRow] = deque(maxlen=failed_max)
+        self._attempts: deque[AttemptRow] = deque(maxlen=failed_max)
         self._by_owner: OrderedDict[bytes, tuple[str, CountRows]] = OrderedDict()
         self._merged: Counts = Counter()
 
     def on_report(self, owner_id: bytes, report: TaskReport) -> None:
         self._failed += report.failed
+        self._attempts += report.attempts
         if report.finished_count:
             self._finished.append((report.finished_count, report.finished))
             self._finished_count += report.finished_count
@@ -67,6 +71,26 @@ class TaskStore:
                 tasks = _decode_finished(encoded)
                 finished.add(range(count)[::-1], reversed(tasks.task_ids), reversed(tasks.kind_indices), tasks.row)
         return failed.rows + finished.rows, failed.total + finished.total
+
+    def attempts(self, task_id: str) -> list[AttemptRow]:
+        """The reported attempts of a task, and those that finished it as any other task is finished."""
+        found = [row for row in self._attempts if row.task_id == task_id]
+        reported, wanted = {row.attempt_number for row in found}, bytes.fromhex(task_id)
+        for tasks in (_decode_finished(encoded) for _, encoded in self._finished if wanted in encoded):
+            rows = (tasks.row(index) for index, each in enumerate(tasks.task_ids) if each == wanted)
+            found += [
+                AttemptRow(
+                    task_id, row.name, row.attempt_number, FINISHED, "", row.node_id or "", row.worker_id or "",
+                    row.worker_pid or 0, row.start_time_ms or 0, row.end_time_ms or 0,
+                )
+                for row in rows
+                if row.attempt_number not in reported
+            ]  # fmt: skip
+        return found
+
+    def snapshot(self) -> tuple[list[bytes], list[TaskRow], list[AttemptRow]]:
+        """For another thread: the encoded finished tasks, newest first, the failed ones, and the attempts."""
+        return [encoded for _, encoded in reversed(self._finished)], list(self._failed), list(self._attempts)
 
     def counts(self, job_id: str = "", without: Container[bytes] = ()) -> Counts:
         """The ended tasks of one job or of all, except those of the owners in `without`."""

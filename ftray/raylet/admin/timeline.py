@@ -1,28 +1,48 @@
-"""The part of `ftray timeline` that outlives this node's processes: their exits, and the task events that they left.
+"""Keeps the exits of this node's processes and the task events that they left, and answers the query `task_stream`.
 
-Role: shell, under the reactor's lock.
+Role: shell, under the reactor's lock. The stream is merged in a thread, since it may have tens of thousands of spans.
 """
 
 from __future__ import annotations
 
 import json
 from collections import deque
+from functools import partial
 from typing import Any
 
 import msgspec
+import trio
 
 from ftray import system
-from ftray.raylet.base.clients import Client
+from ftray.raylet.admin.task_store import TaskStore
+from ftray.raylet.admin.worker_queries import BUSY, Reply, WorkerQueries
+from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.query_server import Query
+from ftray.raylet.base.services import Services
 from ftray.wire.messages import ReportTimeline
 from ftray.wire.router import Router, decode_payload
+from ftray.wire.task_reports import AttemptRow, TaskRow
 
 EVENTS_MAX = 100_000
 EXITS_MAX = 10_000
+PAUSES_MAX = 10_000
+REPLY_MS = 400.0
+_PAUSES = {"wait": "waiting", "fetch": "fetching"}
+_Span = tuple[str, float, float, str, str]
+"""As a worker gives it: kind, start, end, name and task id."""
 _decode_events = msgspec.json.Decoder(list[dict[str, Any]]).decode
 
 
 class Timeline:
-    def __init__(self, router: Router[Client]) -> None:
+    def __init__(
+        self, services: Services, node_id: bytes, router: Router[Client], clients: Clients, queries: WorkerQueries,
+        tasks: TaskStore,
+    ) -> None:  # fmt: skip
+        self._services, self._node_id, self._clients = services, node_id.hex(), clients
+        self._queries, self._tasks = queries, tasks
+        self._merging = trio.StrictFIFOLock()
+        self._pauses: deque[tuple[int, _Span]] = deque(maxlen=PAUSES_MAX)
+        """The waits and fetches among the events, with their process."""
         self._events: deque[bytes] = deque(maxlen=EVENTS_MAX)
         """As JSON: dicts take far more memory."""
         self._exits: deque[dict[str, Any]] = deque(maxlen=EXITS_MAX)
@@ -31,6 +51,10 @@ class Timeline:
     def _on_report(self, client: Client, message: ReportTimeline, payload: bytes) -> None:
         for row in decode_payload(_decode_events, message, payload):
             self._events.append(msgspec.json.encode({**row, "pid": client.pid}))
+            match row:
+                case {"kind": "wait" | "fetch" as kind, "start_us": int(start), "duration_us": int(took)}:
+                    span = _PAUSES[kind], start / 1e6, (start + took) / 1e6, "", str(row.get("task_id", ""))
+                    self._pauses.append((client.pid, span))
 
     def on_client_gone(self, client: Client, activity: str) -> None:
         self._exits.append({"time_us": int(system.wall_time() * 1e6), "pid": client.pid, "what": activity})
@@ -38,3 +62,32 @@ class Timeline:
     def describe(self) -> dict[str, Any]:
         left, now_us = list(map(json.loads, self._events)), int(system.wall_time() * 1e6)
         return {"left": left, "ended": list(self._exits), "now_us": now_us, "node_pid": system.getpid()}
+
+    def on_stream(self, query: Query) -> None:
+        """Replies with a `NodeStream` of the last `window_s`. Raises ValueError."""
+        since_s = system.wall_time() - query.argument("window_s", float)
+
+        @query.later
+        def on_replies(replies: list[Reply]) -> None:
+            work = partial(self._stream, since_s, replies, list(self._pauses), *self._tasks.snapshot())
+            self._services.start(query.reply_from_thread, self._services, self._merging, work)
+
+        workers = [client for client in self._clients.by_id.values() if not client.driver and client.job_id]
+        self._queries.ask(workers, "spans", {"since_s": since_s}, REPLY_MS, on_replies)
+
+    def _stream(
+        self, since_s: float, replies: list[Reply], pauses: list[tuple[int, _Span]], finished: list[bytes],
+        failed: list[TaskRow], attempts: list[AttemptRow],
+    ) -> Any:  # fmt: skip
+        from ftray.wire.task_stream import NodeStream, Stream  # Few nodes need it.
+
+        stream = Stream(since_s)
+        stream.add_finished(finished)
+        stream.add_failed(failed)
+        stream.add_attempts(attempts)
+        for reply in replies:
+            pauses += [(reply.pid, span) for span in (reply.answer or {}).get("spans", ())]
+        for pid, (kind, start_s, end_s, name, task_id) in pauses:
+            stream.add((self._node_id, pid, kind), start_s, end_s, name, task_id)
+        silent = [f"worker {each.pid}: {each.error}" for each in replies if each.error == BUSY]
+        return msgspec.to_builtins(NodeStream(stream.merge(), silent))

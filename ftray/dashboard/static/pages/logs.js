@@ -2,7 +2,7 @@ import { request, source } from "../api.js";
 import { h } from "../dom.js";
 import { follower, logView } from "../follow.js";
 import { bytes, clock } from "../format.js";
-import { heading, idLink, scope } from "../parts.js";
+import { heading, idLink, notice, scope } from "../parts.js";
 import { href, store } from "../store.js";
 import { column, idColumn, table } from "../table.js";
 
@@ -13,19 +13,28 @@ export function workerLogs(node_id, pid) {
   return node_id && pid ? [link("out", "Output"), link("err", "Errors")] : null;
 }
 
+/** Links to the actor or to the tasks of a worker's file. */
+function writer({ node_id, pid, actor_id, class_name }) {
+  if (actor_id) return h("a", { href: href("actors", actor_id) }, class_name);
+  return pid && h("a", { href: href("tasks", "", { node_id, worker_pid: pid }) }, `Tasks of process ${pid}`);
+}
+
 export default {
   title: "Logs",
   sources: () => ({ files: source("api/logs", { node_id: store.params.node_id }) }),
   view: ({ files }) => [
-    heading("Logs", "The log files of the live nodes. The output of a submitted job is on its own page.", scope("node_id")),
+    heading("Logs", "The log files of the nodes, and the heads’ copies for dead ones. The output of a submitted job is on its own page.", scope("node_id")),
     table({
       title: "Files",
       data: files && { rows: files.files, total: files.total },
       key: (row) => `${row.node_id} ${row.file}`,
       none: ["No log files", "A worker gets a file when it first prints."],
       columns: [
-        column("File", "file", (file, row) => h("a", { href: href("logs", file, { node_id: row.node_id }) }, file)),
-        idColumn("Node", "nodes", "node_id", ""),
+        column("File", "file", (file, row) => [
+          h("a", { href: href("logs", file, { node_id: row.node_id }) }, file), row.copied_s && h("div.quiet.small", "copy from a dead node"),
+        ]),
+        column("Written by", (row) => row.class_name ?? (row.pid && `Tasks of process ${row.pid}`), (_, row) => writer(row), "text"),
+        idColumn("Node", "nodes", "node_id"),
         column("Host", "hostname", undefined, "minor"),
         column("Size", "size_bytes", bytes, "number"),
         column("Changed", "changed", (seconds) => clock(seconds * 1000), "minor"),
@@ -41,13 +50,16 @@ export default {
         const header = (name) => response.headers.get(`x-ftray-${name}`);
         const text = decoder.decode(await response.arrayBuffer(), { stream: true });
         const trimmed = header("skipped") === "1" || (!cursor && header("offset") !== "0");
-        return { text, cursor: header("cursor"), more: header("more") === "1", trimmed };
+        const copiedS = Number(header("copied"));
+        return { text, cursor: header("cursor"), more: header("more") === "1", trimmed, copiedS, done: copiedS > 0 };
       });
-      return { log };
+      const pid = file.match(/^worker-(\d+)\./)?.[1];
+      return { log, writer: pid && Object.assign(source("api/logs/writer", { node_id, pid }), { periodMs: 10_000 }) };
     },
-    view: ({ log }) => [
-      heading(store.id, ["A log of node ", idLink("nodes", store.params.node_id)]),
-      logView("Live log", log, `ftray logs ${store.id} --node ${store.params.node_id?.slice(0, 12)}`),
+    view: ({ log, writer: by }) => [
+      heading(store.id, ["A log of node ", idLink("nodes", store.params.node_id), by && [by.actor_id ? " · Actor " : " · ", writer(by)]]),
+      log?.copiedS > 0 && notice("warn", `The node is dead. This is the heads’ copy of the end of its log, as of ${clock(log.copiedS * 1000)}. The last seconds before its death may be missing.`),
+      logView(log?.copiedS ? "Copy" : "Live log", log, `ftray logs ${store.id} --node ${store.params.node_id?.slice(0, 12)}`),
     ],
   },
 };

@@ -35,9 +35,10 @@ export default {
         Process: node.row.pid,
         Resources: resources(node.row.resources_total),
         Labels: pairs(node.row.labels),
-        "See also": ["tasks", "actors", "logs"].map((page) => h("a.spaced", { href: href(page, "", { node_id: node.row.node_id }) }, words(page))),
+        "See also": ["tasks", "stream", "actors", "logs"].map((page) => h("a.spaced", { href: href(page, "", { node_id: node.row.node_id }) }, words(page))),
       })),
-      node.row.state !== "DEAD" && [utilization(samples, faults?.incidents), workerTable(workers)],
+      utilization(samples, faults?.incidents, node.row.state === "DEAD"),
+      node.row.state !== "DEAD" && workerTable(workers),
       relatedFaults(faults),
     ],
   },
@@ -79,8 +80,10 @@ function nodeTable(nodes, latest) {
       column("Load", (row) => latest[row.node_id]?.cpu_percent, (value) => value != null && percent(value), "number minor"),
       usage("Memory", (sample) => sample.memory_used_bytes, (sample) => sample.memory_total_bytes, bytes, "minor"),
       usage("Object store", (sample) => sample.store_used_bytes, (sample) => sample.store_total_bytes, bytes, "minor"),
+      Object.values(latest).some((sample) => sample.gpu_percent != null)
+        && column("GPU load", (row) => latest[row.node_id]?.gpu_percent, (value) => value != null && percent(value), "number minor"),
       column("Note", "reason", clamped, "text minor"),
-    ],
+    ].filter(Boolean),
   });
 }
 

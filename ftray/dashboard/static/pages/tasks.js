@@ -1,4 +1,5 @@
-import { list, one, post, summary } from "../api.js";
+import { withoutEscapes } from "../ansi.js";
+import { get, list, one, post, summary } from "../api.js";
 import { h } from "../dom.js";
 import { clock, duration, elapsed, number, resources, words } from "../format.js";
 import { action, badge, block, card, choice, facts, heading, idLink, missing, notice, progress, scope, stateLabel, tally } from "../parts.js";
@@ -11,27 +12,52 @@ const NO_TASKS = ["No tasks", "Tasks appear here when a program calls `.remote()
 
 const hasEnded = (task) => ["FINISHED", "FAILED"].includes(task.state);
 const runTime = (task) => (task.end_time_ms || !hasEnded(task) ? elapsed(task.start_time_ms, task.end_time_ms) : null);
-const error = (task) => task.error_message?.trim().split("\n").at(-1) || task.exception_type || task.error_type;
+const error = (task) => withoutEscapes(task.error_message ?? "").trim().split("\n").at(-1) || task.exception_type || task.error_type;
 
 export default {
   title: "Tasks",
   sources() {
-    const { state, name, job_id, node_id } = store.params;
-    return { progress: summary("tasks", job_id), tasks: list("tasks", { state, func_or_class_name: name, job_id, node_id }) };
+    const { state, name, job_id, node_id, worker_pid } = store.params;
+    return { progress: summary("tasks", job_id), tasks: list("tasks", { state, func_or_class_name: name, job_id, node_id, worker_pid }) };
   },
   view(data) {
     const states = [["", "All"], ...STATES.map((state) => [state, stateLabel(state)])];
     return [
-      heading("Tasks", "Progress by function, and the latest tasks and actor calls.", scope("name", "job_id", "node_id")),
+      heading("Tasks", "Progress by function, and the latest tasks and actor calls.", scope("name", "job_id", "node_id", "worker_pid")),
       !store.params.name && !store.params.node_id && progressTable(data.progress, store.params.job_id),
       taskTable(data.tasks, choice("State", store.params.state ?? "", states, (state) => navigate({ state }))),
     ];
   },
   detail: {
-    sources: () => ({ task: one("tasks", store.id) }),
-    view: ({ task }) => missing(task, "task", store.id) ?? details(task.row),
+    sources: () => ({ task: withAttempts(one("tasks", store.id)) }),
+    view: ({ task }) => missing(task, "task", store.id) ?? [details(task.row), attemptTable(task.attempts)],
   },
 };
+
+function withAttempts(load) {
+  return async () => {
+    const task = await load();
+    const { task_id, owner_node_id, attempt_number, state, type } = task.row ?? {};
+    if (type === "ACTOR_CREATION_TASK" || !(attempt_number > 0 || state === "FAILED")) return task;
+    return { ...task, attempts: (await get(`api/task_attempts/${task_id}`, { owner_node_id })).attempts };
+  };
+}
+
+function attemptTable(attempts) {
+  return attempts?.length > 0 && table({
+    title: "Attempts",
+    data: { rows: attempts },
+    key: (row) => `${row.attempt_number} ${row.end_time_ms}`,
+    columns: [
+      column("Attempt", (row) => row.attempt_number + 1, number),
+      column("Outcome", "outcome", (outcome) => badge(outcome)),
+      column("Started", "start_time_ms", clock, "minor"),
+      column("Duration", (row) => elapsed(row.start_time_ms, row.end_time_ms), duration, "number minor"),
+      column("Where", "node_id", (id, row) => [idLink("nodes", id), h("div.quiet.small", `process ${row.worker_pid}`), h("div.small", workerLogs(id, row.worker_pid))]),
+      column("Reason", "reason", clamped, "text"),
+    ],
+  });
+}
 
 /** Unfinished functions come first, then those with failures, then the most called. */
 export function byAttention(a, b) {

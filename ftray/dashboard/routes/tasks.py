@@ -1,0 +1,28 @@
+"""The task stream, and the attempts of a task."""
+
+from __future__ import annotations
+
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import BaseRoute, Route
+
+from ftray.admin.connection import ClusterConnection
+from ftray.admin.task_stream import read_attempts, read_stream
+from ftray.dashboard.replies import int_param, json_reply, user_errors
+
+WINDOW_S, WINDOW_MAX_S = 300, 86_400
+LANES, LANES_MAX = 50, 1_000
+
+
+def routes(connection: ClusterConnection) -> list[BaseRoute]:
+    def stream(request: Request) -> Response:
+        window_s = int_param(request, "window_s", WINDOW_S, 1, WINDOW_MAX_S)
+        limit = int_param(request, "limit", LANES, 0, LANES_MAX)
+        return json_reply(read_stream(connection, window_s, request.query_params.get("node_id", ""), limit))
+
+    @user_errors()
+    def attempts(request: Request) -> Response:
+        owner_node_id = request.query_params.get("owner_node_id", "")
+        return json_reply(read_attempts(connection, request.path_params["id"], owner_node_id))
+
+    return [Route("/api/task_stream", stream), Route("/api/task_attempts/{id}", attempts)]
