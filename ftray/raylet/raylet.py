@@ -196,8 +196,8 @@ class Raylet:
         self.handover = Handover(reactor, self._socket_of, owners.is_pending)
         router = self.client_server.router
         queries = self.worker_queries = WorkerQueries(reactor, router)
-        self.timeline = Timeline(router)
         self.task_queries = TaskQueries(router, clients, actors, queries, config.task_events_max, self.costs)
+        self.timeline = Timeline(services, node_id, router, clients, queries, self.task_queries.store)
         utilization = self.utilization = Utilization(services, info, scheduler, store, self.memory)
         self.metrics = NodeMetrics(reactor, clients, store, pulls, leases, self.memory, utilization, queries, router)
         self._archive: tuple[ArchiveFeed, Archive] | None = None
@@ -385,6 +385,8 @@ class Raylet:
                 "object_copies": partial(on_object_copies, store.table, self.pulls),
                 "pending": processes.on_pending,
                 "tasks": self.task_queries.on_tasks,
+                "task_attempts": self.task_queries.on_attempts,
+                "task_stream": self.timeline.on_stream,
                 "cancel": processes.on_cancel,
                 "runtime_envs": lambda query: query.reply({"runtime_envs": self.environments.rows()}),
                 "peers": state.on_peers,
