@@ -37,7 +37,7 @@ export function actorTable(data, controls) {
     key: (row) => row.actor_id,
     none: ["No actors", "Actors appear here when a program calls `.remote()` on a class, unless a selection excludes them."],
     columns: [
-      column("Class", "class_name", (name, row) => [h("a", { href: href("actors", row.actor_id) }, clamped(name)), h("div.phone.quiet.small", clamped(row.name))], "name"),
+      column("Class", "class_name", (name, row) => h("a", { href: href("actors", row.actor_id) }, clamped(name)), "name"),
       column("Name", "name", clamped, "text minor"),
       idColumn("Id", "actors", "actor_id"),
       column("State", "state", (state) => badge(state)),
