@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from ftray import system
-from ftray.admin.node_queries import NodeReply, query_nodes
+from ftray.admin.node_queries import KeptLinks, NodeReply, query_nodes
 from ftray.config import CLUSTER_NAMESPACE, Config, config_from, settings_of_cluster
 from ftray.exceptions import (
     AuthenticationError,
@@ -94,6 +94,8 @@ class ClusterConnection:
         tls_dir = tls_dir_of(address.session) if address.tls_dir is None else address.tls_dir
         self._reactor = Reactor(Config(), address.token, ANY_CLUSTER, name="admin", tls_dir=tls_dir)
         self._gcs = GcsClient(self._reactor, address.heads, system.urandom(16))
+        self.kept_links: KeptLinks | None = None
+        """For a client that queries all nodes again and again."""
 
     # --- the GCS ------------------------------------------------------------------------------------------------------
 
@@ -248,7 +250,7 @@ class ClusterConnection:
         Up to `QUERIES_AT_ONCE` run at a time, each with its own timeouts. A raylet that is not reached at once is also
         asked through a head, so it may get a query twice. One that is frozen or cut off costs only `connect_timeout_s`.
         """
-        return query_nodes(self._reactor, self._gcs, self.wait, queries, timeout_s, connect_timeout_s)
+        return query_nodes(self._reactor, self._gcs, self.wait, queries, timeout_s, connect_timeout_s, self.kept_links)
 
     @contextmanager
     def locked(self) -> Iterator[GcsClient]:
