@@ -1,6 +1,9 @@
 """Queries raylets from outside the cluster: directly, or through a head if a raylet cannot be reached.
 
 Role: shell. `connection.py` owns the reactor and drives it.
+
+Opening a connection costs several times as much as a query. So a client that asks many nodes again and again may keep
+one link to each (`KeptLinks`), for the queries that only read.
 """
 
 from __future__ import annotations
@@ -8,6 +11,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -22,6 +26,12 @@ from ftray.wire.reactor import Link, Reactor
 RELAY_AFTER_S = 0.25
 QUERIES_AT_ONCE = 128
 """Each takes up to four descriptors, and the usual limit of a process is 1,024."""
+SCAN_S = 0.02
+"""How often the timeouts of the running queries are checked."""
+KEPT_FOR = frozenset(("logs", "memory", "metrics", "start_times", "status", "task_stream", "tasks", "utilization"))
+"""These may be repeated, and leave nothing that ends with their link."""
+KEPT_QUERIES_MIN = 32
+KEPT_IDLE_S = 120.0
 
 
 class NodeReply:
@@ -43,35 +53,99 @@ class NodeReply:
             self.error, self.done = error, True
 
 
-class _Route:
-    """One way to a raylet, direct or through a head. It handles its link."""
+class _Channel:
+    """A link to a raylet, and the routes that await their replies on it."""
 
-    def __init__(self, reactor: Reactor, endpoint: str, query: ToolQuery) -> None:
-        self.reply = NodeReply()
-        self.answered = self.opened = False
-        self.link: Link | None = None
-        try:
-            self.link = reactor.connect(endpoint, ROLE_TOOL, self, self._on_open)
-        except (OSError, ValueError) as error:
-            self.reply.fail(f"cannot connect: {error}")
-        else:
-            self.link.send(query)
+    def __init__(self, reactor: Reactor, endpoint: str, kept: bool) -> None:
+        """Raises OSError or ValueError."""
+        self.kept, self.opened, self.used_s = kept, False, system.monotonic()
+        self._routes: dict[int, _Route] = {}
+        self._requests = 0
+        self.link = reactor.connect(endpoint, ROLE_TOOL, self, self._on_open)
 
-    def end(self, reason: str) -> None:
-        self.reply.fail(reason)
-        if self.link is not None:
-            self.link.close(reason)
+    def send(self, route: _Route, what: str, arguments: dict[str, Any]) -> None:
+        self._requests += 1
+        self._routes[self._requests] = route
+        self.link.send(ToolQuery(self._requests, what, arguments))
+
+    def close(self, reason: str) -> None:
+        self.link.close(reason)
+        self.on_closed(self.link, reason)
 
     def _on_open(self, link: Link) -> None:
         self.opened = True
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        if isinstance(message, ToolReply) and not self.reply.done:
-            self.reply.payload, self.answered = bytes(payload), True
-            self.reply.fail(message.error)
+        if isinstance(message, ToolReply) and (route := self._routes.pop(message.request, None)) is not None:
+            route.finish(message.error, bytes(payload))
 
     def on_closed(self, link: Link, reason: str) -> None:
+        while self._routes:
+            self._routes.popitem()[1].finish(reason)
+
+
+class KeptLinks:
+    """Links that concurrent and later queries share. They use at most half of the process's descriptors."""
+
+    def __init__(self) -> None:
+        self._channels: dict[str, _Channel] = {}
+        limit = system.descriptor_limit()
+        self._count_max = limit // 2 - 4 * QUERIES_AT_ONCE if limit >= 0 else math.inf
+
+    def channel(self, reactor: Reactor, endpoint: str) -> _Channel:
+        """Raises OSError or ValueError."""
+        channel = self._channels.get(endpoint)
+        if channel is None or channel.link.closed:
+            channel = _Channel(reactor, endpoint, kept=channel is not None or len(self._channels) < self._count_max)
+            if channel.kept:
+                self._channels[endpoint] = channel
+        channel.used_s = system.monotonic()
+        return channel
+
+    def close_idle(self) -> None:
+        """A firewall may have forgotten them, or their node may be gone."""
+        since_s = system.monotonic() - KEPT_IDLE_S
+        for endpoint in [key for key, each in self._channels.items() if each.used_s < since_s]:
+            self._channels.pop(endpoint).close("the link is idle")
+
+
+class _Route:
+    """One way to a raylet, direct or through a head. `on_done` is called when it has a reply or has failed."""
+
+    def __init__(
+        self, connect: Callable[[], _Channel], what: str, arguments: dict[str, Any], on_done: Callable[[], None]
+    ) -> None:
+        self.reply, self._on_done = NodeReply(), on_done
+        self.answered = False
+        self._channel: _Channel | None = None
+        try:
+            self._channel = channel = connect()
+        except (OSError, ValueError) as error:
+            self.reply.fail(f"cannot connect: {error}")
+        else:
+            channel.send(self, what, arguments)
+
+    @property
+    def opened(self) -> bool:
+        return self._channel is not None and self._channel.opened
+
+    @property
+    def lost_kept_link(self) -> bool:
+        """The link may have closed long ago, with a former node at that address, or for another query's timeout."""
+        return (
+            self._channel is not None and self._channel.kept and self.opened and self.reply.done and not self.answered
+        )
+
+    def finish(self, error: str, payload: bytes | None = None) -> None:
+        if not self.reply.done:
+            self.reply.payload, self.answered = payload or b"", payload is not None
+            self.reply.fail(error)
+            self._on_done()
+
+    def end(self, reason: str, timed_out: bool = False) -> None:
         self.reply.fail(reason)
+        if self._channel is not None and (timed_out or not self._channel.kept):
+            self._channel.close(reason)
 
 
 class _Query:
@@ -79,17 +153,22 @@ class _Query:
 
     def __init__(
         self, reactor: Reactor, endpoint: str, what: str, arguments: dict[str, Any], timeout_s: float,
-        connect_timeout_s: float,
+        connect_timeout_s: float, kept: KeptLinks | None, on_news: Callable[[], None],
     ) -> None:  # fmt: skip
-        self._reactor, self._began_s = reactor, system.monotonic()
+        self._reactor, self._began_s, self._on_news = reactor, system.monotonic(), on_news
         self._endpoint, self._what, self._arguments = endpoint, what, arguments
         self._timeout_s, self._connect_timeout_s = timeout_s, connect_timeout_s
-        self._routes = [_Route(reactor, endpoint, ToolQuery(1, what, arguments))]
+        self._connect = partial(_Channel, reactor, endpoint, False)
+        first = partial(kept.channel, reactor, endpoint) if kept is not None and what in KEPT_FOR else self._connect
+        self._routes = [_Route(first, what, arguments, on_news)]
         self._relay_decided = False
 
     def advance(self, now_s: float, head: str) -> NodeReply | None:
         """The reply, or None while a route may still succeed. `head` would relay the query."""
         direct, age_s = self._routes[0], now_s - self._began_s
+        if direct.lost_kept_link and age_s < self._timeout_s:
+            direct = self._routes[0] = _Route(self._connect, self._what, self._arguments, self._on_news)
+            self._relay_decided = False
         if not self._relay_decided:
             if not (direct.opened or direct.reply.done or age_s >= min(RELAY_AFTER_S, self._timeout_s)):
                 return None
@@ -99,10 +178,11 @@ class _Query:
                     "endpoint": self._endpoint, "what": self._what, "arguments": self._arguments,
                     "timeout_s": self._timeout_s, "connect_timeout_s": self._connect_timeout_s,
                 }  # fmt: skip
-                self._routes.append(_Route(self._reactor, head, ToolQuery(1, "relay", relayed)))
+                connect = partial(_Channel, self._reactor, head, False)
+                self._routes.append(_Route(connect, "relay", relayed, self._on_news))
         for route in self._routes:
             if age_s >= (limit_s := self._timeout_s if route.opened else self._connect_timeout_s):
-                route.end(f"no reply within {limit_s:g} s")
+                route.end(f"no reply within {limit_s:g} s", timed_out=not route.reply.done)
         return self._outcome()
 
     def _outcome(self) -> NodeReply | None:
@@ -123,12 +203,19 @@ class _Query:
 def query_nodes(
     reactor: Reactor, gcs: GcsClient, drive: Callable[[Callable[[], bool], float], None],
     queries: Sequence[tuple[str, str, dict[str, Any]]], timeout_s: float, connect_timeout_s: float,
+    kept: KeptLinks | None = None,
 ) -> list[NodeReply]:  # fmt: skip
     """See `ClusterConnection.query`. `drive(done, timeout_s)` runs the reactor until `done()` or the timeout."""
     limits_s = timeout_s, min(connect_timeout_s, timeout_s)
     waiting = deque(enumerate(queries))
     running: dict[int, _Query] = {}
     replies: dict[int, NodeReply] = {}
+    news: list[int] = []
+    scan_s = 0.0
+    if kept is not None:
+        with reactor.lock:
+            kept.close_idle()
+        kept = kept if len(queries) >= KEPT_QUERIES_MIN else None
 
     def advance(number: int, query: _Query) -> None:
         if (reply := query.advance(system.monotonic(), gcs.served_by)) is not None:
@@ -136,12 +223,18 @@ def query_nodes(
             running.pop(number).close()
 
     def advance_all() -> bool:
-        for number, query in list(running.items()):
-            advance(number, query)
+        nonlocal scan_s
+        if (now_s := system.monotonic()) >= scan_s:
+            scan_s = now_s + SCAN_S
+            news.extend(running)
+        while news:
+            if (number := news.pop()) in running:
+                advance(number, running[number])
         while waiting and len(running) < QUERIES_AT_ONCE:
             number, asked = waiting.popleft()
-            running[number] = _Query(reactor, *asked, *limits_s)
+            running[number] = _Query(reactor, *asked, *limits_s, kept, partial(news.append, number))
             advance(number, running[number])
+        reactor.flush_dirty()  # A query on an open link causes no event.
         return not running
 
     try:

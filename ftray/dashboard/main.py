@@ -31,6 +31,7 @@ def main() -> None:
 
     from ftray.admin.connection import ClusterAddress, ClusterConnection
     from ftray.admin.dashboards import forget_dead_dashboards
+    from ftray.admin.node_queries import KeptLinks
     from ftray.dashboard.app import build_app
     from ftray.dashboard.server import serve
     from ftray.session.own_address import is_loopback
@@ -41,6 +42,7 @@ def main() -> None:
     NAMES.share(session["session_dir"])
     token = bytes.fromhex(session.pop("token"))
     connection = ClusterConnection(ClusterAddress(tuple(session["gcs_endpoints"]), token, session))
+    connection.kept_links = KeptLinks()
     app = build_app(connection, on_loopback=is_loopback(listener.getsockname()[0]))
     gc.freeze()
     gc.set_threshold(700, 2, 2)  # Connections leave cycles behind, and full collections skip the frozen imports.

@@ -3,15 +3,51 @@
 from __future__ import annotations
 
 import os
+import signal
+import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from integration.harness import freeze
 
 from ftray.admin.connection import ClusterAddress, ClusterConnection, locate
+from ftray.admin.node_queries import KEPT_QUERIES_MIN, KeptLinks
 from ftray.cluster_utils import Cluster, free_ports
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError
 from ftray.gcs.state.tables import Table
 from ftray.wire.reactor import Reactor
+
+
+def test_kept_links_are_shared_and_replaced_when_they_break(monkeypatch):
+    with Cluster(heads=1, nodes=1, config={"heartbeat_timeout_ms": 600_000}) as cluster:
+        with ClusterConnection(locate(cluster.address, cluster.session_root)) as connection:
+            node = connection.read_all(Table.NODES)[bytes.fromhex(cluster.nodes[0].node_id)]
+            links, connect = [], Reactor.connect
+
+            def counted(reactor, endpoint, *rest):
+                link = connect(reactor, endpoint, *rest)
+                links.extend([link] * (endpoint == node.endpoint))
+                return link
+
+            def errors(timeout_s=20):
+                queries = [(node.endpoint, "logs", {"glob": x}) for x in ("raylet.log", "none") * KEPT_QUERIES_MIN]
+                replies = connection.query(queries, timeout_s, timeout_s)
+                assert all(x.error or len(x.json()["files"]) != index % 2 for index, x in enumerate(replies))
+                return {reply.error for reply in replies}
+
+            monkeypatch.setattr(Reactor, "connect", counted)
+            monkeypatch.setattr("ftray.system.descriptor_limit", lambda: 4096)
+            connection.kept_links = KeptLinks()
+            with ThreadPoolExecutor(3) as threads:
+                assert list(threads.map(errors, [20] * 6)) == [{""}] * 6 and len(links) == 1
+            links[0].sock.shutdown(socket.SHUT_RD)
+            assert errors() == {""}
+            freeze(cluster.nodes[0].pid)
+            try:
+                assert all("no reply within" in error for error in errors(0.3))
+            finally:
+                os.kill(cluster.nodes[0].pid, signal.SIGCONT)
+            assert errors() == {""}
 
 
 def test_a_machine_without_a_node_reaches_the_gcs_and_the_raylets(tmp_path, monkeypatch):

@@ -101,8 +101,9 @@ def test_waits_are_shown_also_before_they_end(cluster):
 def test_a_slow_fetch_of_arguments_is_shown(cluster):
     source = cluster.add_node(resources={"a": 1})
     cluster.add_node(resources={"b": 1})
-    data = ftray.remote(resources={"a": 1})(bytes).remote(1 << 20)
-    size = ftray.remote(resources={"b": 1})(len)
+    data = ftray.remote(resources={"a": 1})(lambda: bytes(1 << 20)).remote()
+    reader = ftray.remote(resources={"b": 1})(type("Reader", (), {"size": lambda self, data: len(data)})).remote()
+    size = reader.size
     ftray.wait([data, size.remote("")], num_returns=2, fetch_local=False)
     source.process.freeze()
     ref = size.remote(data)

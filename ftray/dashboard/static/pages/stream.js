@@ -38,7 +38,7 @@ function lanes(stream) {
   const offset = (part) => (part ? `+${duration(part * (end_s - start_s))}` : clock(start_s * 1000));
   return [
     h("div.stream",
-      h("div.lane.ruler", h("div"), h("div.axis", TICKS.map((part, index) => h("span", { class: index % 2 && "minor" }, offset(part))))),
+      h("div.lane", h("div"), h("div.axis", TICKS.map((part) => h("span", { class: part % 1 && "minor" }, offset(part))))),
       stream.lanes.map((each) => lane(each, stream))),
     h("footer.pointed",
       h("span.quiet.line", store.local.pointed ?? "Point at a bar for its task; click to open it. Paler bars have gaps."),
