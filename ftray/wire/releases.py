@@ -31,6 +31,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `PeerStates.lifetime_s`, `TakeObjects.may_refuse` | | its node's owners protect nothing; it takes any copy |
 | `ProgressTurn` | its refusal | `save_progress` raises under its driver or owner |
 | evidence of checkpoints | its absence | its results are stored and used unverified (`checkpoints/verdicts.py`) |
+| the archive | its refusal of `archive_feed` | its nodes are not copied, and its heads keep no copies |
+| `task_stream`, `TaskReport.attempts` | their refusal, or absence | the tasks of its owners have no attempts, or no lanes |
 | our pickling functions | | durable state uses only those of the standard library (`serialization/durable/`) |
 
 It also expects these flags to be true, though this release does not depend on them: `GcsHello.runs_durable`,
