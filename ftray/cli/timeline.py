@@ -28,8 +28,9 @@ def _show(answer: dict[str, Any]) -> None:
 def command(connect: Connect, output: Path) -> dict[str, Any]:
     """Write the recent activity of the cluster's workers as a trace.
 
-    Open the file at https://ui.perfetto.dev or chrome://tracing: a row per worker, a bar per task, actor call and wait.
-    Each worker keeps its last 10,000 events (FTRAY_TASK_EVENTS_MAX). A killed worker's events are lost.
+    Open the file at https://ui.perfetto.dev or chrome://tracing: a row per worker, a bar per task, actor call, wait and
+    slow fetch of arguments. Each worker keeps its last 10,000 events (FTRAY_TASK_EVENTS_MAX). A killed worker's events
+    are lost.
 
     \b
     Examples:
