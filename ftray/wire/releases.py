@@ -34,6 +34,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | the queries `replicate` and `job_log_offer` | their refusal | it cannot be given heads, or drained output |
 | `KillWorker.grace_ms`, the query `stop_job` | its refusal | its node gives no grace times, and stops no driver |
 | evidence of checkpoints | its absence | its results are stored and used unverified (`checkpoints/verdicts.py`) |
+| the archive | its refusal of `archive_feed` | its nodes are not copied, and its heads keep no copies |
+| `task_stream`, `TaskReport.attempts` | their refusal, or absence | the tasks of its owners have no attempts, or no lanes |
 | our pickling functions | | durable state uses only those of the standard library (`serialization/durable/`) |
 
 It also expects these flags to be true, though this release does not depend on them: `GcsHello.runs_durable`,
