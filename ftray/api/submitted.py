@@ -32,6 +32,8 @@ class JobLink(msgspec.Struct, frozen=True):
     driver_key: bytes
     """With a job id, the key of a `Driver` record."""
     environment: str
+    resources: dict[str, float] = {}
+    """What the entrypoint holds."""
 
     def save(self) -> str:
         """Returns the path of a file that lasts as long as this process."""
@@ -63,6 +65,7 @@ class JobLink(msgspec.Struct, frozen=True):
             time.time_ns() // 1_000_000, job_id, os.getpid(), self.incarnation, core.checkpoints is not None
         )
         with core.runtime.lock:
+            core.submitter.entrypoint_resources = self.resources
             core.gcs.command(KvPut(RECORDS, self.driver_key + job_id, msgspec.msgpack.encode(driver)), stored.give)
             core.gcs.command(JobKvPut(job_id, SUPERVISED, job_id, self.supervisor), lambda result: None)
             core.runtime.flush()

@@ -36,6 +36,7 @@ from ftray.gcs.state.tables import ActorRecord, ActorState, Change, KvRecord, No
 from ftray.ids import host_of
 from ftray.jobs.entrypoint import Entrypoint, node_variables, variables_for
 from ftray.jobs.output import COPIES, OutputWriter, choose_copies
+from ftray.jobs.requests import resources_of
 from ftray.runtime_env import decode
 
 if TYPE_CHECKING:
@@ -221,7 +222,7 @@ class _Supervision:
         session_dir = os.path.dirname(os.path.dirname(runtime.raylet_endpoint.removeprefix("unix:")))
         link = JobLink(
             runtime.reactor.cluster_id, submission.supervisor, self._incarnation,
-            key_of(submission, records.DRIVER), runtime.environment,
+            key_of(submission, records.DRIVER), runtime.environment, resources_of(submission.request),
         )  # fmt: skip
         variables[JOB_VARIABLE] = link.save()
         variables["FTRAY_ADDRESS"] = session_dir

@@ -35,7 +35,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `KillWorker.grace_ms`, the query `stop_job` | its refusal | its node gives no grace times, and stops no driver |
 | evidence of checkpoints | its absence | its results are stored and used unverified (`checkpoints/verdicts.py`) |
 | the archive | its refusal of `archive_feed` | its nodes are not copied, and its heads keep no copies |
-| `task_stream`, `TaskReport.attempts` | their refusal, or absence | the tasks of its owners have no attempts, or no lanes |
+| `task_stream`, `TaskReport.attempts` | their refusal, or absence | its owners' tasks have no attempts or lanes |
 | our pickling functions | | durable state uses only those of the standard library (`serialization/durable/`) |
 
 It also expects these flags to be true, though this release does not depend on them: `GcsHello.runs_durable`,

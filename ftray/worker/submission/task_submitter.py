@@ -77,6 +77,9 @@ def _with_resources(frame: bytes, task: TaskRecord, lease: Lease) -> bytes:
     return PREFIX.pack(len(header), payload_bytes) + header + frame[end:]
 
 
+ENTRYPOINT_OPTIONS = {"CPU": "entrypoint_num_cpus", "GPU": "entrypoint_num_gpus", "memory": "entrypoint_memory"}
+
+
 class TaskSubmitter:
     """Manages leases, pushes tasks and handles their replies. Methods run under the runtime's lock unless noted."""
 
@@ -109,6 +112,8 @@ class TaskSubmitter:
         """Worker -> open task channel, reused across leases."""
         self.table, self.backups = tasks.table, tasks.backups
         self.infeasible_classes = leases.infeasible_classes
+        self.entrypoint_resources: dict[str, float] = {}
+        """In the driver of a submitted job: what its entrypoint holds."""
         self._linger_ticks = 1
         self.adopt_config()
         self._watched = retries.nodes.watched
@@ -425,6 +430,12 @@ class TaskSubmitter:
         needs = ", ".join(f"{amount:g} {name}" for name, amount in cls.resources.items()) or "nothing"
         if cls.heap_bytes:
             needs += f" with {cls.heap_bytes >> 20:,} MiB of free memory, as measured"
+        if not why and (held := [name for name in cls.resources if self.entrypoint_resources.get(name)]):
+            option = ENTRYPOINT_OPTIONS.get(held[0], "entrypoint_resources")
+            why = (
+                f"this job's entrypoint keeps the {self.entrypoint_resources[held[0]]:g} {held[0]} of its {option} "
+                "while it waits; if entrypoints hold all, stop a job and submit it with less"
+            )
         return f"queued for a lease of {needs}" + (f" ({why})" if why else "")
 
     def leave(self) -> None:
