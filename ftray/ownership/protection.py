@@ -68,7 +68,8 @@ class Protection:
         self._share = COST_SHARE
         self._work_s = 0.0
         """The time of all tasks so far."""
-        self._due: list[tuple[float, int, LineageEntry]] = []
+        self._due: list[tuple[float, int, bytes]] = []
+        """With task ids: an entry would keep its function and arguments after it has left the lineage."""
         self._numbers = count()
         self._copying: dict[Copying, None] = {}
         self._pinning: dict[bytes, None] = {}
@@ -137,8 +138,8 @@ class Protection:
     def take_due(self, now_ms: float) -> list[Copying]:
         started = []
         while self.next_ms <= now_ms:
-            found = heappop(self._due)[2]
-            if self._lineage.tasks.get(found.task_id) is not found or not found.risk_s or found.runs:
+            found = self._lineage.tasks.get(heappop(self._due)[2])
+            if found is None or not found.risk_s or found.runs:
                 continue
             sizes = self._stored(found)
             size = sum(size for x, size in sizes.items() if x not in self.sizes)
@@ -171,9 +172,9 @@ class Protection:
         cost_s = COPY_S * len(sizes) + sum(sizes.values()) / COPY_BYTES_PER_S
         if cost_s <= found.risk_s * self._share:
             due_ms = found.since_ms + 2000.0 * cost_s * self.lifetime_s / found.risk_s
-            heappush(self._due, (due_ms, next(self._numbers), found))
+            heappush(self._due, (due_ms, next(self._numbers), found.task_id))
             if len(self._due) > 2 * len(self._lineage.tasks) + 100:
-                self._due = [each for each in self._due if self._lineage.tasks.get(each[2].task_id) is each[2]]
+                self._due = [each for each in self._due if each[2] in self._lineage.tasks]
                 heapify(self._due)
 
     def _stored(self, found: LineageEntry) -> dict[bytes, int]:

@@ -85,11 +85,12 @@ def test_dropped_functions_leave_the_gcs_and_the_worker(cluster):
     wait_until(lambda: ftray.get(count.remote()) == 1 and exported() == 1)
 
 
+@pytest.mark.parametrize("work_s", [0, 0.005], ids=["short", "worth a copy after a loss"])
 @simulated()
-def test_lineage_keeps_a_dropped_function(cluster):
+def test_lineage_keeps_a_dropped_function(cluster, work_s):
     release_at_once()
     node = add_place(cluster)
-    result = ftray.remote(lambda: bytes(200_000)).options(name="variant", **THERE).remote()
+    result = ftray.remote(lambda: time.sleep(work_s) or bytes(200_000)).options(name="variant", **THERE).remote()
     ftray.wait([result], fetch_local=False)
     time.sleep(5)
     assert exported() == 1
