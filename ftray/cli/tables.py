@@ -10,17 +10,21 @@ import os
 import re
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ftray.wire.text import visible
 
 if TYPE_CHECKING:
-    from rich.console import Console
+    from rich.console import Console, ConsoleOptions
     from rich.table import Table
 
 FILE_COLUMNS = 160
 """The width of tables when the output is not a terminal."""
+WRAPPED_COLUMNS = 12
+"""The width below which a cell that wraps is hard to read."""
+_SECONDARY = ("namespace", "pid", "took", "start_time")
+"""Columns that a narrow terminal leaves out, in this order."""
 _ID = re.compile(r"([0-9a-f]+(\.\.[0-9a-f]+)?)?")
 _SHORT_NAME = re.compile(r".{0,32}")
 
@@ -45,21 +49,32 @@ class Rows:
         lines = (cell if isinstance(cell, list) else [cell] for cell in cells)
         self._rows.append((tuple("\n".join(map(visible, each)) for each in lines), style))
 
-    def __rich__(self) -> Table:
+    def __rich_console__(self, _: Console, options: ConsoleOptions) -> Iterator[Table]:
         from rich.table import Table as RichTable
 
-        table = RichTable(box=None, pad_edge=False, header_style="bold")
+        cells = [[row[index] for row, _ in self._rows if index < len(row)] for index in range(len(self._columns))]
+        whole = list(map(_stays_whole, self._columns, cells))
+        widths = {}
         for index, column in enumerate(self._columns):
-            cells = [row[index] for row, _ in self._rows if index < len(row)]
-            is_id = column.endswith("_id")
-            # A narrow terminal must not cut what the next command takes.
-            whole = any(cells) and all(map((_SHORT_NAME if is_id else _ID).fullmatch, cells))
-            table.add_column(
-                column, no_wrap=whole, overflow="fold" if whole or is_id or column == "name" else "ellipsis"
-            )
+            widest = max(map(len, cells[index]), default=0)
+            widths[index] = 2 + max(len(column), widest if whole[index] else min(widest, WRAPPED_COLUMNS))
+        for column in _SECONDARY:
+            if sum(widths.values()) > options.max_width + 2 and column in self._columns[1:]:
+                del widths[self._columns.index(column)]
+        table = RichTable(box=None, pad_edge=False, header_style="bold")
+        for index in widths:
+            column = self._columns[index]
+            folds = whole[index] or column.endswith("_id") or column == "name"
+            table.add_column(column, no_wrap=whole[index], overflow="fold" if folds else "ellipsis")
         for row, style in self._rows:
-            table.add_row(*row, style=style)
-        return table
+            table.add_row(*(row[index] for index in widths if index < len(row)), style=style)
+        yield table
+
+
+def _stays_whole(column: str, cells: list[str]) -> bool:
+    """A narrow terminal must not cut a state, or what the next command takes."""
+    pattern = _SHORT_NAME if column.endswith("_id") or column in ("state", "status") else _ID
+    return any(cells) and all(map(pattern.fullmatch, cells))
 
 
 def show_caveats(answer: Mapping[str, Any]) -> None:

@@ -74,6 +74,6 @@ def test_a_failed_job_is_failed_also_without_a_majority():
 def test_a_job_whose_entrypoint_holds_the_cpus_of_its_tasks_is_told_so():
     with Cluster(heads=1, nodes=0, head_num_cpus=1, include_dashboard=True, fsync=False) as cluster:
         client = client_of(cluster)
-        program = "import ftray; ftray.get(ftray.remote(int).remote(), timeout=0.1)"
+        program = "import ftray; ftray.get(ftray.remote(lambda: 1).remote(), timeout=0.1)"
         job_id = client.submit_job(entrypoint=f"python -c '{program}'", entrypoint_num_cpus=1)
         assert "entrypoint keeps the 1 CPU of its entrypoint_num_cpus" in finished(client, job_id)[1]

@@ -18,7 +18,7 @@ def candidates(suspects=(), draining=(), stable=()):
     for node_id, address in {**ADDRESSES, b"2": "tcp:here:2"}.items():
         domains.add(node_id, Domain(address.split(":")[1], is_stable=node_id in stable))
     peers = SimpleNamespace(alive=alive, domains=domains, suspicion=SimpleNamespace(suspects=set(suspects)))
-    return replica_candidates(b"2", peers, lambda node_id: node_id not in draining)
+    return replica_candidates(b"2", peers, lambda node_id: node_id not in draining, SimpleNamespace(heads=()))
 
 
 def test_the_second_replica_is_on_another_machine_although_the_next_node_is_not():
