@@ -27,7 +27,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -579,9 +579,14 @@ def _restore_environment(former: Mapping[str, str | None]) -> None:
 
 
 def free_ports(count: int) -> list[int]:
-    """Returns loopback ports that are currently free."""
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
+    """Returns free loopback ports, for servers that set SO_REUSEADDR.
+
+    Each is left in TIME_WAIT, so for a minute the kernel gives it to no outgoing connection, and to no other server
+    that asks for any port.
+    """
+    ports = []
+    for _ in range(count):
+        with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+            server.accept()[0].close()
+            ports.append(server.getsockname()[1])
+    return ports
