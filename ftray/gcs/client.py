@@ -34,7 +34,7 @@ import msgspec
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.codec import code_of, decode_changes, decode_result
 from ftray.gcs.links import HeadLinks
-from ftray.gcs.state.commands import AnyCommand, HoldKey, ReleaseKeys, encode_command
+from ftray.gcs.state.commands import AnyCommand, HoldKey, ReleaseKeys, decode_command, encode_command, late_form
 from ftray.gcs.state.tables import Change, Code, Record, Result, Table
 from ftray.wire.messages import GcsChanges, GcsCommand, GcsRead, GcsResult, GcsUnwatch, GcsWatch, Message
 from ftray.wire.reactor import Link, Reactor
@@ -443,7 +443,11 @@ class GcsClient:
                 return
             self._retries = 0
             self._sequence += 1
-            _, callback, _ = self._commands.popleft()
+            sent, callback, retried = self._commands.popleft()
+            if result.code is Code.ENDED and (late := late_form(decode_command(sent))) is not None:
+                self._commands.appendleft((encode_command(late), callback, retried))  # Later commands may depend on it.
+                self._send_command()
+                return
             self._send_command()
             self._call(callback, result)
             return

@@ -7,6 +7,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | it lacks | known by | so |
 | --- | --- | --- |
 | commands of edition 4 | Raft's `Hello.edition` | the leader rejects them: no parking, restart or restore of actors |
+| `RegisterLateActor`, `CreateLateGroup` | as above | a finished job's actors create nothing detached |
 | `ActorLoadFailed` | `GcsHello.reports_loads` | the leader precedes a placement on it with `ExpectLoad` |
 | `ActorRecord.parked` | | it sees a parked actor as RESTARTING |
 | `PeekState` | `ReplicaHello.allows_peeks` | it gives no state to an export or a backup |

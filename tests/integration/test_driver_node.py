@@ -7,7 +7,7 @@ import socket
 import tempfile
 
 import pytest
-from integration.harness import Driver, run_driver
+from integration.harness import Driver, run_driver, wait_until
 from machines import network
 
 import ftray
@@ -83,6 +83,38 @@ def test_work_runs_on_the_cluster_and_held_objects_outlive_the_program(cluster, 
     with cluster.connect(namespace="team"):
         assert ftray.get(ftray.get_actor("keeper").size.remote(), timeout=20) == 3_000_000
         assert len(ftray.nodes()) == 2
+
+
+def test_a_detached_actor_creates_detached_work_after_its_job(cluster, elsewhere):
+    code = """
+    ftray.init(namespace="team")
+
+    @ftray.remote(lifetime="detached", num_cpus=0)
+    class Parent:
+        def ping(self):
+            return 1
+
+        def create(self):
+            doomed = Parent.remote()
+            ftray.kill(doomed)
+            child = Parent.options(name="child").remote()
+            group = ftray.util.placement_group([{"CPU": 0.1}], name="group", lifetime="detached")
+            return ftray.get([child.ping.remote(), ftray.remote(len).remote("ab")]), group.wait()
+
+    ftray.get(Parent.options(name="parent").remote().ping.remote())
+    """
+    with run_driver(code, env=elsewhere):
+        pass
+    wait_until(lambda: all(job.state is JobState.FINISHED for job in read(cluster, Table.JOBS).values()))
+    with cluster.connect(namespace="team"):
+        assert ftray.get(ftray.get_actor("parent").create.remote(), timeout=20) == ([1, 2], True)
+        assert sorted(x.name for x in read(cluster, Table.ACTORS).values() if x.state.name != "DEAD") == [
+            "child",
+            "parent",
+        ]
+        ftray.kill(ftray.get_actor("parent"))
+        assert ftray.get(ftray.get_actor("child").ping.remote(), timeout=20) == 1
+        assert ftray.util.get_placement_group("group").wait()
 
 
 @pytest.mark.slow

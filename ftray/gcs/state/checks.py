@@ -46,10 +46,16 @@ def known_job(store: Store, job_id: bytes) -> JobRecord:
     return job
 
 
-def check_may_create(store: Store, job_id: bytes, worker_id: bytes | None) -> None:
-    """A finished job creates no actors or placement groups, except through an actor that has outlived it."""
+def check_may_create(store: Store, job_id: bytes, worker_id: bytes | None, late: bool) -> None:
+    """A finished job creates no actors or placement groups, except through an actor that has outlived it.
+
+    A request for a detached one names no creator, so its `late` form is accepted while the job has any live actor.
+    """
     job = known_job(store, job_id)
-    if job.state is JobState.FINISHED and (worker_id is None or store.actor_in(worker_id) is None):
+    outlived = (
+        late and store.job_has_live_actors(job_id) if worker_id is None else store.actor_in(worker_id) is not None
+    )
+    if job.state is JobState.FINISHED and not outlived:
         raise Refusal(Code.ENDED, f"job {job_id.hex()} has finished{because(job.cause)}")
 
 

@@ -24,7 +24,7 @@ EDITION = 4
 
 Heads exchange it. The leader rejects a command that any head lacks, since an unreadable log entry stops a head.
 """
-EDITIONS: dict[int, int] = {23: 4, 24: 4, 42: 4, 43: 4, 44: 4, 45: 4, 46: 4}
+EDITIONS: dict[int, int] = {23: 4, 24: 4, 42: 4, 43: 4, 44: 4, 45: 4, 46: 4, 47: 4, 59: 4}
 """By tag: the edition that introduced a command, if the previous release lacks it."""
 
 
@@ -305,6 +305,12 @@ class RegisterRestoredActor(RegisterActor, frozen=True, tag=45):
     where: Where | None = None
 
 
+class RegisterLateActor(RegisterActor, frozen=True, tag=47):
+    """`RegisterActor` for a detached actor of a job that has finished, but still has live actors."""
+
+    where: Where | None = None
+
+
 class WorkerDied(Command, frozen=True, tag=40):
     """A worker or driver has died: its actor fails over, the actors it owned end, and a driver's job finishes."""
 
@@ -343,6 +349,10 @@ class CreateGroupWhere(CreateGroup, frozen=True, tag=58):
 
     where: list[tuple[LabelRule, ...]] = []
     """For each bundle, the label rules for its node."""
+
+
+class CreateLateGroup(CreateGroupWhere, frozen=True, tag=59):
+    """`CreateGroup` for a detached group of a job that has finished, but still has live actors."""
 
 
 class GroupPlacing(Command, frozen=True, tag=51):
@@ -420,7 +430,7 @@ AnyCommand = (
     | ActorUnplaced | ActorMoved | ActorUnschedulable | WorkerDied | OwnerMoved | CreateGroup | CreateGroupWhere
     | GroupPlacing | BundlesPrepared | BundlesRefused | BundlesCommitted | BundlesReturned | RemoveGroup
     | GroupInfeasible | ForgetClients | ActorLoadFailed | ParkUnschedulable | RestartActor | RegisterRestoredActor
-    | ExpectLoad | HoldKey | ReleaseKeys
+    | ExpectLoad | HoldKey | ReleaseKeys | RegisterLateActor | CreateLateGroup
 )  # fmt: skip
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -474,6 +484,16 @@ def _tag(kind: type) -> int:
     tag = kind.__struct_config__.tag  # type: ignore[attr-defined]  # set by msgspec on each struct
     assert isinstance(tag, int)
     return tag
+
+
+def late_form(command: AnyCommand) -> AnyCommand | None:
+    """The same request for when its job has finished, if it has one. It comes second, since not all heads know it."""
+    fields = msgspec.structs.asdict(command)
+    if type(command) in (RegisterActor, RegisterActorWhere) and fields["detached"]:
+        return RegisterLateActor(**fields)
+    if type(command) in (CreateGroup, CreateGroupWhere) and fields["detached"]:
+        return CreateLateGroup(**{"where": [()] * len(fields["bundles"]), **fields})
+    return None
 
 
 def edition_of(command: AnyCommand) -> int:

@@ -72,7 +72,7 @@ def create_group(store: Store, command: c.CreateGroup) -> Value:
         maker = store.actor_in(command.owner_worker_id)
         if maker is not None and maker.job_id != command.job_id:
             raise Refusal(Code.INVALID, f"actor {maker.actor_id.hex()} is not of job {command.job_id.hex()}")
-    check_may_create(store, command.job_id, command.owner_worker_id)
+    check_may_create(store, command.job_id, command.owner_worker_id, isinstance(command, c.CreateLateGroup))
     store.put(
         GroupRecord(
             command.group_id,
@@ -254,6 +254,7 @@ def _held(store: Store, group_id: bytes, attempt: int, node_id: bytes) -> tuple[
 GROUP_HANDLERS: dict[type, Callable[[Store, Any], Value]] = {
     c.CreateGroup: create_group,
     c.CreateGroupWhere: create_group,
+    c.CreateLateGroup: create_group,
     c.GroupPlacing: group_placing,
     c.BundlesPrepared: bundles_prepared,
     c.BundlesRefused: bundles_gone,

@@ -254,7 +254,7 @@ def register_actor(store: Store, command: c.RegisterActor) -> Value:
         return known.actor_id
     if command.owner_worker_id is not None:
         check_owner(store, command.owner_worker_id, command.owner_node_id)
-    check_may_create(store, command.job_id, command.owner_worker_id)
+    check_may_create(store, command.job_id, command.owner_worker_id, isinstance(command, c.RegisterLateActor))
     incarnation, leftover = 0, None
     if known is not None:
         reason = "the task that created it ran again, and created it anew"
@@ -276,7 +276,7 @@ def register_actor(store: Store, command: c.RegisterActor) -> Value:
             command.creation,
             incarnation=incarnation,
             leftover=leftover,
-            where=command.where if isinstance(command, c.RegisterActorWhere | c.RegisterRestoredActor) else None,
+            where=getattr(command, "where", None),
         )
     )
     if isinstance(command, c.RegisterRestoredActor):
@@ -500,6 +500,7 @@ HANDLERS: dict[type, Callable[[Store, Any], Value]] = {
     c.ParkUnschedulable: actor_unschedulable,
     c.RestartActor: restart_actor,
     c.RegisterRestoredActor: register_actor,
+    c.RegisterLateActor: register_actor,
     **GROUP_HANDLERS,
 }
 """All commands but ForgetClients, which is about sessions."""

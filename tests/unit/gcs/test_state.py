@@ -44,6 +44,8 @@ EXAMPLES: list[Any] = [
     c.ExpectLoad(A, 0),
     c.ParkUnschedulable(A, 0, "its node is dead"),
     c.RestartActor(A, c.NewCode(JOB, "Counter", b"spec", b"facts"), True),
+    c.RegisterLateActor(A, JOB, None, N1, "X", detached=True, where=Where(N1)),
+    c.CreateLateGroup(A, JOB, None, N1, [{"CPU": 1.0}], detached=True, where=[()]),
     c.RegisterRestoredActor(A, JOB, None, N1, "X", detached=True, where=Where(N1)),
     c.WorkerDied(B, N1, CAUSE),
     c.OwnerMoved(B, N1),
