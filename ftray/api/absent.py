@@ -31,8 +31,8 @@ ABSENT = {
     "ftray.data": f"{_LIBRARY}; {_UNDER_ALIAS}, and `ftray.util.dask` runs Dask's data frames and arrays",
     "ftray.train": f"{_LIBRARY}; {_UNDER_ALIAS}",
     "ftray.tune": f"{_LIBRARY}; {_UNDER_ALIAS}",
-    "ftray.serve": f"{_LIBRARY}; put a web framework such as FastAPI in front of actors",
-    "ftray.rllib": _LIBRARY,
+    "ftray.serve": f"{_LIBRARY}; {_UNDER_ALIAS}",
+    "ftray.rllib": f"{_LIBRARY}; {_UNDER_ALIAS}",
     "ftray.air": f"{_LIBRARY}; {_UNDER_ALIAS}",
     "ftray.llm": _LIBRARY,
 }

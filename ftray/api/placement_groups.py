@@ -149,19 +149,13 @@ def placement_group(
     `bundle_label_selector` has a `label_selector` for each bundle. With `lifetime="detached"` the group outlives its
     program. Raises TypeError or ValueError for invalid arguments or a name that is taken.
     """
-    specs = _checked(bundles)
+    specs, chosen, where = checked_request(bundles, strategy, lifetime, bundle_label_selector)
     if _soft_target_node_id:
         warn_ignored("_soft_target_node_id", "name a node with bundle_label_selector=[{'ftray.io/node-id': ...}]")
     if topology_strategy:
         raise ValueError("ftray has no topology_strategy: name a rack or zone with bundle_label_selector")
-    chosen = "PACK" if strategy is None else strategy
-    if chosen not in STRATEGIES:
-        raise UsageValueError(f"strategy must be one of {', '.join(STRATEGIES)}, not {strategy!r}")
     if not isinstance(name, str):
         raise UsageTypeError(f"name must be a string, not {name!r}")
-    if lifetime not in (None, "detached"):
-        raise UsageValueError(f"lifetime must be 'detached' or None, not {lifetime!r}")
-    where = _conditions(bundle_label_selector, len(specs))
     core = get_core()
     detached = lifetime == "detached"
     group_id = system.urandom(GROUP_ID_BYTES)
@@ -233,11 +227,28 @@ def _row(record: GroupRecord) -> dict[str, Any]:
         "strategy": record.strategy.name,
         "state": state,
         "reason": reason_of(record),
-        "stats": {"scheduling_attempt": record.attempt + 1},
+        "stats": {
+            "scheduling_attempt": record.attempt + 1,
+            "scheduling_state": _SCHEDULING_STATES.get(state, "QUEUED"),
+        },
     }
 
 
+_SCHEDULING_STATES = {"CREATED": "FINISHED", "REMOVED": "REMOVED"}
 _SHOWN = (GroupState.CREATED, GroupState.RESCHEDULING, GroupState.REMOVED)
+
+
+def checked_request(
+    bundles: Any, strategy: str | None, lifetime: str | None, selectors: Any
+) -> tuple[list[dict[str, float]], str, list[tuple[LabelRule, ...]]]:
+    """A group's bundles, its strategy, and each bundle's conditions. Raises TypeError or ValueError."""
+    specs = _checked(bundles)
+    chosen = "PACK" if strategy is None else strategy
+    if chosen not in STRATEGIES:
+        raise UsageValueError(f"strategy must be one of {', '.join(STRATEGIES)}, not {strategy!r}")
+    if lifetime not in (None, "detached"):
+        raise UsageValueError(f"lifetime must be 'detached' or None, not {lifetime!r}")
+    return specs, chosen, _conditions(selectors, len(specs))
 
 
 def _checked(bundles: Any) -> list[dict[str, float]]:

@@ -12,7 +12,7 @@
 | `ray_only/` | modules and names that exist only under the alias, laid out like Ray's package |
 | `patches` | attributes and values of ftray's own classes that differ under the alias |
 | `resources` | nodes and resources as Ray reports them |
-| `raylibs/` | loads Tune, Train and Data from the installed Ray |
+| `raylibs/` | loads Tune, Train, Data, Serve and RLlib from the installed Ray |
 | `inheritance`, `startup/` | carry the alias to workers and child processes |
 
 Rule: every aliased Python process imports this package at startup, so it imports almost nothing.

@@ -6,14 +6,14 @@ from importlib.metadata import Distribution
 from pathlib import Path
 from typing import Any
 
-from ftray.compat.finder import RAY_VERSION
+import ftray
 
 
 class AliasDistribution(Distribution):
     def read_text(self, filename: str) -> str | None:
         if filename != "METADATA":
             return None
-        return f"Metadata-Version: 2.1\nName: ray\nVersion: {RAY_VERSION}\nSummary: An alias of ftray\n"
+        return f"Metadata-Version: 2.1\nName: ray\nVersion: {ftray.__version__}\nSummary: An alias of ftray\n"
 
     def locate_file(self, path: Any) -> Any:
         return Path(__file__).parents[2] / path

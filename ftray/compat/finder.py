@@ -109,7 +109,7 @@ def _is_adapted(name: str) -> bool:
 
 def _adapt(module: ModuleType) -> None:
     suffix = module.__name__.removeprefix("ftray")
-    if file := _file_of(_RAY_ONLY_FOLDER, suffix):
+    if suffix != module.__name__ and (file := _file_of(_RAY_ONLY_FOLDER, suffix)):
         if os.path.basename(file) == "__init__.py":
             vars(module).setdefault("__path__", [])  # Ray's is a package, whether or not ftray's is.
         _add_lookup(module, suffix, RAY_ONLY + suffix)
@@ -180,6 +180,8 @@ class _Finder:
             sys.meta_path[:] = [self, *(other for other in sys.meta_path if other is not self)]
         if name == "ray" or name.startswith("ray."):
             return _find(name) or _explain_absence(name)
+        if name in PATCHES and not name.startswith("ftray"):
+            return _adapted_library(name, path)
         if not name.startswith("ftray."):
             return None
         spec = PathFinder.find_spec(name, path)
@@ -203,6 +205,14 @@ class _Finder:
         return (AliasDistribution(),)
 
 
+def _adapted_library(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
+    spec = PathFinder.find_spec(name, path)
+    if spec is not None:
+        loader: Any = _Adapting(spec.loader)
+        spec.loader = loader
+    return spec
+
+
 def _explain_absence(name: str) -> ModuleSpec | None:
     """Raises ModuleNotFoundError if an import names a module for which ftray suggests an alternative."""
     from ftray.api.absent import ABSENT
@@ -220,7 +230,8 @@ FINDER = _Finder()
 def install() -> None:
     """Installs the hook, and adapts the modules that are already imported."""
     sys.meta_path.insert(0, FINDER)
-    ftray.__version__ = RAY_VERSION
+    vars(ftray).pop("__version__", None)  # `ray_only` has Ray's
     for name, module in list(sys.modules.items()):
-        if name.partition(".")[0] == "ftray" and getattr(module, "__name__", None) == name and _is_adapted(name):
+        ours = name in PATCHES or name.partition(".")[0] == "ftray"
+        if ours and getattr(module, "__name__", None) == name and _is_adapted(name):
             _adapt(module)

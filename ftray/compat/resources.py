@@ -14,6 +14,7 @@ from typing import Any
 from ftray import system
 from ftray.api import context
 from ftray.exceptions import FtrayError
+from ftray.ids import HEAD_RESOURCE
 
 STORE = "object_store_memory"
 ASK_AGAIN_S = 30.0
@@ -24,8 +25,12 @@ _asked_s: dict[str, float] = {}
 
 
 def nodes() -> list[dict[str, Any]]:
-    """The nodes of the cluster, dead ones included, with ids, addresses, resources and labels."""
-    rows = context.nodes()
+    """The nodes of the cluster, dead ones included, with ids, addresses, resources and labels.
+
+    A caller on a head gets that head first: Serve takes the first head for the one on which its controller must run.
+    """
+    own = context.get_runtime_context().get_node_id()
+    rows = sorted(context.nodes(), key=lambda row: not (row["NodeID"] == own and HEAD_RESOURCE in row["Resources"]))
     _learn_capacities([row["NodeID"] for row in rows if row["Alive"]])
     for row in rows:
         row["alive"] = row["Alive"]

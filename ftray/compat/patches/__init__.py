@@ -16,5 +16,6 @@ PATCHES: dict[str, tuple[str, ...]] = {
     "ftray.util.actor_pool": ("ftray.compat.patches.actor_pool:open_to_subclasses",),
     "ftray.worker.actor_host.modes": ("ftray.compat.patches.values:make_ready_true",),
     "ftray.worker.objects.refs": ("ftray.compat.patches.private_attributes:add_to_references",),
+    "starlette.datastructures": ("ftray.compat.patches.values:make_state_picklable",),
 }
-"""A module of ftray -> functions, as "module:function". Each is called once with that module, after it has run."""
+"""A module -> functions, as "module:function". Each is called once with that module, after it has run."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from ftray.exceptions import FtrayError
+
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
@@ -14,11 +16,16 @@ def add_to_references(module: Any) -> None:
 
 
 def _on_completed(ref: Any, callback: Callable[[Any], object]) -> Any:
-    """Calls back with the object's value, or with the error that `get` would raise. Returns the reference."""
+    """Calls back with the object's value, or with the error that `get` would raise. Returns the reference.
+
+    As in Ray, `shutdown` does not count as an error of pending objects.
+    """
+    runtime = ref._objects.runtime
 
     def deliver(future: Future[Any]) -> None:
         error = future.exception()
-        callback(future.result() if error is None else error)
+        if not (runtime.closed and type(error) is FtrayError):
+            callback(future.result() if error is None else error)
 
     ref.future().add_done_callback(deliver)
     return ref

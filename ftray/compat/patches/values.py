@@ -22,6 +22,13 @@ def submit_jobs_as_ray(client: Any) -> None:
     client.JobSubmissionClient.submit_job.__kwdefaults__["as_ray"] = True
 
 
+def make_state_picklable(datastructures: Any) -> None:
+    """The `state` of a Starlette or FastAPI application recurses without end when it is unpickled."""
+    import copyreg
+
+    copyreg.pickle(datastructures.State, lambda state: (datastructures.State, (state._state,)))
+
+
 def make_ready_true(modes: Any) -> None:
     modes._ready = _ready
 

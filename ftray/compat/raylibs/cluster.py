@@ -15,7 +15,9 @@ from ftray.api.entry import running_core
 from ftray.api.gcs_queries import ask_gcs
 from ftray.autoscaler.records import NAMESPACE, SPEC_KEY, TYPE_LABEL, StoredSpec, decode
 from ftray.autoscaler.spec import ClusterSpec
+from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.state.tables import ActorRecord, ActorState, NodeRecord, NodeState
+from ftray.worker.runtime.waiting import Answer, block
 
 QUERY_TIMEOUT_S = 2.0
 NO_DEADLINE = 0
@@ -27,13 +29,27 @@ def _read(what: str, *arguments: Any) -> Any:
     return ask_gcs(core, "reading the state of the cluster", getattr(core.gcs, what), *arguments)
 
 
-def _live_nodes() -> list[NodeRecord]:
-    return [node for node in _read("nodes") or () if node.state is NodeState.ALIVE]
+def node_records(timeout_s: float | None = None) -> list[NodeRecord]:
+    """Raises GcsUnavailableError after the timeout."""
+    if timeout_s is None:
+        return _read("nodes") or []
+    core, answer = running_core(), Answer()
+    with core.runtime.lock:
+        core.gcs.nodes(answer.give)
+        core.runtime.flush()
+    if not block(core.runtime.reactor, answer.waiter, timeout_s):
+        raise GcsUnavailableError(f"the heads did not list the nodes within {timeout_s:g} s: see `ftray status`")
+    core.runtime.check_open()
+    return answer.message or []
 
 
-def get_draining_nodes() -> dict[str, int]:
+def _live_nodes(timeout_s: float | None = None) -> list[NodeRecord]:
+    return [node for node in node_records(timeout_s) if node.state is NodeState.ALIVE]
+
+
+def get_draining_nodes(timeout_s: float | None = None) -> dict[str, int]:
     """The draining nodes by id, each with its deadline in ms since the epoch; 0 if it has none or does not tell."""
-    draining = [node for node in _live_nodes() if node.draining]
+    draining = [node for node in _live_nodes(timeout_s) if node.draining]
     if not draining:
         return {}
     from ftray.api.admin_access import session_connection

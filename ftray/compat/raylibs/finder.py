@@ -3,61 +3,55 @@
 Role: shell around `versions.py`. Only the libraries and the plain Python helpers in `HELPERS` are loaded. No listed
 module starts a process of Ray's or loads its compiled core.
 
+Rule: checking an untested version takes seconds, so a worker does it only to explain an import that has failed.
+
 Rejected: loading whatever module ftray lacks (sooner or later one would import Ray's core).
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import os
-import re
+import sys
+import warnings
 from collections.abc import Iterator
+from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
-from typing import NamedTuple
 
 from ftray.compat.raylibs import placeholders
-from ftray.compat.raylibs.versions import LIBRARIES, TESTED_VERSIONS, refusal
+from ftray.compat.raylibs.installed import InstalledRay, in_use, installed_ray, untested_libraries
+from ftray.compat.raylibs.versions import LIBRARIES, SUPPORTED, TESTED_VERSIONS, refusal, warning
 
 HELPERS = (
     "ray._common", "ray._common.constants", "ray._common.deprecation", "ray._common.filters", "ray._common.formatters",
-    "ray._common.logging_constants", "ray._common.pydantic_compat", "ray._common.retry", "ray._common.serialization",
-    "ray._common.utils", "ray._private.auto_init_hook", "ray._private.dict", "ray._private.log",
-    "ray._private.protobuf_compat", "ray._private.ray_constants", "ray.dashboard.modules", "ray.dashboard.modules.job",
-    "ray.dashboard.modules.job.pydantic_models", "ray.dashboard.modules.metrics", "ray.util.common", "ray.util.timer",
+    "ray._common.logging_constants", "ray._common.pydantic_compat", "ray._common.ray_constants",
+    "ray._common.ray_option_utils", "ray._common.retry", "ray._common.runtime_env_uri", "ray._common.serialization",
+    "ray._common.signature", "ray._common.utils", "ray._private.auto_init_hook", "ray._private.dict",
+    "ray._private.inspect_util", "ray._private.label_utils", "ray._private.log", "ray._private.protobuf_compat",
+    "ray._private.ray_constants", "ray.dag.base", "ray.dag.format_utils", "ray.dag.py_obj_scanner",
+    "ray.dashboard.modules", "ray.dashboard.modules.job", "ray.dashboard.modules.job.pydantic_models",
+    "ray.dashboard.modules.metrics", "ray.util.common", "ray.util.iter", "ray.util.iter_metrics", "ray.util.timer",
 )  # fmt: skip
+NEWER_HELPERS = ("ray._common.observability.annotation", "ray._common.runtime_env_package")
+"""Not every tested version has these."""
 HELPER_PACKAGES = (
     "ray._private.accelerators.", "ray._private.event.", "ray._private.thirdparty.", "ray.core.", "ray.widgets.",
     "ray.dashboard.modules.metrics.dashboards.",
 )  # fmt: skip
 """Helpers with all their modules."""
-ACTOR_POOLS = "ray.data._internal.execution.operators.actor_pool_map_operator"
-IMPORT_THRESHOLD = 1_000_000
 SELF_CONTAINED = ("ray._common", "ray._private.log")
 """Helpers that use no private name, and that `private_names` itself imports."""
-
-
-class InstalledRay(NamedTuple):
-    folder: str
-    version: str
-
-
-def installed_ray() -> InstalledRay | None:
-    """The Ray that `import ray` would load without the alias. Runs none of its code."""
-    spec = PathFinder.find_spec("ray")
-    if spec is None or spec.origin is None or spec.submodule_search_locations is None:
-        return None
-    folder = os.path.dirname(spec.origin)
-    for file, variable in (("_version.py", "version"), ("__init__.py", "__version__")):  # the latter in old releases
-        try:
-            with open(os.path.join(folder, file), encoding="utf-8", errors="replace") as source:
-                found = re.search(rf"^{variable} = [\"']([\w.+-]+)[\"']", source.read(), re.MULTILINE)
-        except OSError:
-            continue
-        if found:
-            return InstalledRay(folder, found[1])
-    return None
+ADDITIONS = {"ray.serve": "serve.names:add_all", "ray.rllib": "rllib_names:add_all"}
+"""Library -> the function of this package that adds the private names which only it uses."""
+ADAPTATIONS = {
+    "ray.data._internal.execution.operators.actor_pool_map_operator": "handles:retire_released_actors",
+    "ray.serve._private.deployment_scheduler": "serve.placement:limit_replicas_per_node",
+}
+"""Module of Ray's -> a function of this package, which is called with it once it has run."""
+IMPORT_THRESHOLD = 1_000_000
 
 
 def find_spec(name: str) -> ModuleSpec | None:
@@ -66,22 +60,26 @@ def find_spec(name: str) -> ModuleSpec | None:
     Raises ImportError for a library that is refused.
     """
     library = name.split(".")[1]
-    if library not in LIBRARIES and name not in HELPERS and not f"{name}.".startswith(HELPER_PACKAGES):
+    is_helper = name in HELPERS or name in NEWER_HELPERS or f"{name}.".startswith(HELPER_PACKAGES)
+    if library not in LIBRARIES and not is_helper:
         return None
-    ray = _loaded or installed_ray()
-    if library in LIBRARIES and (reason := refusal(library, ray and ray.version)) is not None:
+    ray = installed_ray()
+    if library in LIBRARIES and (reason := refusal(library, ray and ray.version, _refused.get(library, ()))):
         return placeholders.spec_or_refuse(name, reason)
-    if ray is None or ray.version not in TESTED_VERSIONS:
+    if ray is None or (is_helper and not in_use and ray.version not in TESTED_VERSIONS):
         return None
     spec = PathFinder.find_spec(name, [os.path.join(ray.folder, *name.split(".")[1:-1])])
-    adapted = name == ACTOR_POOLS or (_loaded is None and name not in SELF_CONTAINED)
+    is_library = name == f"ray.{library}" and library in SUPPORTED
+    adapted = is_library or name in ADAPTATIONS or not (_prepared or name in SELF_CONTAINED)
     if adapted and spec is not None and isinstance(spec.loader, SourceFileLoader):
-        spec.loader = _Loader(name, spec.loader.path, ray)
+        spec.loader = _Loader(name, spec.loader.path, ray, library if is_library else None)
     return spec
 
 
-_loaded: InstalledRay | None = None
-"""Once a module is loaded, all others come from the same Ray, even if `sys.path` changes."""
+_prepared: list[bool] = []
+"""Not empty once the names that all libraries use have been added."""
+_refused: dict[str, list[str]] = {}
+"""Library -> the names that it lacks."""
 
 
 @contextlib.contextmanager
@@ -98,23 +96,88 @@ def _fewer_collections() -> Iterator[None]:
             gc.set_threshold(*before)
 
 
+def _call(function: str, *arguments: object) -> None:
+    where, _, name = function.partition(":")
+    getattr(import_module(f"ftray.compat.raylibs.{where}"), name)(*arguments)
+
+
+def _is_worker() -> bool:
+    core = import_module("ftray.worker.core").core_or_none()
+    return core is not None and not core.runtime.is_driver
+
+
+def _prepare(ray: InstalledRay, name: str) -> None:
+    """Adds the private names that this module needs."""
+    if not _prepared:
+        in_use[:] = [ray]
+        _call("private_names:add_all")
+        _prepared.append(True)
+    if name in ADDITIONS:
+        _call(ADDITIONS[name])
+
+
+@functools.cache
+def _check(ray: InstalledRay, library: str) -> None:
+    """Enters a library that lacks names into `_refused`."""
+    from ftray.compat.raylibs.used_names import missing_names
+
+    try:
+        _prepare(ray, f"ray.{library}")
+        missing = missing_names(ray.folder, library)
+    except ImportError as error:
+        if not (error.name or "").startswith(("ray.", "ftray.")):
+            raise  # a dependency of the library is not installed
+        missing = [str(error.name).removeprefix("ft")]
+    if missing:
+        _refused[library] = missing
+
+
 class _Loader(SourceFileLoader):
     """Adds the private names before the first module runs. A finder must not: it holds the global import lock."""
 
-    def __init__(self, name: str, path: str, ray: InstalledRay) -> None:
+    def __init__(self, name: str, path: str, ray: InstalledRay, library: str | None) -> None:
         super().__init__(name, path)
         self._ray = ray
+        self._library = library
 
     def exec_module(self, module: ModuleType) -> None:
-        global _loaded
-        if _loaded is None:
-            from ftray.compat.raylibs.private_names import add_all
-
-            add_all()
-            _loaded = self._ray
         with _fewer_collections():
-            super().exec_module(module)
-        if self.name == ACTOR_POOLS:
-            from ftray.compat.raylibs.handles import retire_released_actors
+            try:
+                if self._library is None or self._ray.version in TESTED_VERSIONS:
+                    self._exec(module)
+                else:
+                    self._exec_untested(module, self._library)
+            except BaseException:
+                if self._library is not None:
+                    # A library imports itself as an attribute of `ray`, which would leave it there half initialised.
+                    untested_libraries.discard(self._library)
+                    sys.modules.pop(f"ftray.{self._library}", None)
+                    vars(sys.modules["ftray"]).pop(self._library, None)
+                raise
 
-            retire_released_actors(module)
+    def _exec(self, module: ModuleType) -> None:
+        _prepare(self._ray, self.name)
+        super().exec_module(module)
+        if self.name in ADAPTATIONS:
+            _call(ADAPTATIONS[self.name], module)
+
+    def _exec_untested(self, module: ModuleType, library: str) -> None:
+        if not _is_worker():
+            if self._is_refused(module, library):
+                return
+            warnings.warn(warning(library, self._ray.version), stacklevel=1)
+        untested_libraries.add(library)
+        try:
+            self._exec(module)
+        except (ImportError, AttributeError):
+            untested_libraries.discard(library)
+            if not self._is_refused(module, library):
+                raise
+
+    def _is_refused(self, module: ModuleType, library: str) -> bool:
+        """Raises the refusal, unless the importer is content with a placeholder."""
+        _check(self._ray, library)
+        reason = refusal(library, self._ray.version, _refused.get(library, ()))
+        if reason is not None:
+            placeholders.fill_or_refuse(module, reason)
+        return reason is not None

@@ -10,6 +10,7 @@ import socket
 from collections.abc import Iterable, Mapping
 from typing import Any, NoReturn
 
+import ftray
 from ftray.ids import BUNDLE
 
 NUMBERS = re.compile(r"0x[0-9a-fA-F]+|\d+")
@@ -17,7 +18,7 @@ NUMBERS = re.compile(r"0x[0-9a-fA-F]+|\d+")
 
 
 def do_nothing(*args: Any, **kwargs: Any) -> None:
-    """Replaces the functions that record usage."""
+    """Replaces the functions that record usage, or mark definitions for Ray's own tools."""
 
 
 def never() -> bool:
@@ -39,13 +40,6 @@ class _TagKeys:
 TAG_KEYS = _TagKeys()
 
 
-class GcsClient:
-    """Exists for type annotations."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        raise NotImplementedError("ftray does not speak the protocol of Ray's GCS: use ray.experimental.internal_kv")
-
-
 class ClientObjectRef:
     """Exists for `isinstance`: there is no Ray Client."""
 
@@ -61,6 +55,23 @@ def tpu_slice_of(node: Mapping[str, Any]) -> str | None:
 
 def is_ipv6(host: str) -> bool:
     return ":" in host
+
+
+def localhost_ip() -> str:
+    return "127.0.0.1"
+
+
+def all_interfaces_ip() -> str:
+    return "0.0.0.0"
+
+
+def documentation_version() -> str:
+    """For the links in Ray's messages."""
+    return f"releases-{ftray.__version__}"
+
+
+def refuse_haproxy(*args: Any, **kwargs: Any) -> NoReturn:
+    raise NotImplementedError("ftray runs only Serve's own proxy: unset RAY_SERVE_ENABLE_HA_PROXY, or use Ray")
 
 
 def build_address(host: str, port: int | str) -> str:

@@ -33,6 +33,12 @@ def spec_or_refuse(name: str, reason: str) -> ModuleSpec | None:
     raise ModuleNotFoundError(reason)
 
 
+def fill_or_refuse(module: ModuleType, reason: str) -> None:
+    """The same for a library whose import has begun."""
+    spec_or_refuse(module.__name__, reason)
+    _Placeholder(reason).exec_module(module)
+
+
 def _module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).replace("_frozen_importlib", "importlib")
 

@@ -27,6 +27,15 @@ class Node(NamedTuple):
     def session_name(self) -> str:
         return os.path.basename(self.session_dir)
 
+    @property
+    def max_bytes(self) -> int:
+        """The size at which a log file is rotated."""
+        return running_core().runtime.config.log_file_bytes_max
+
+    @property
+    def backup_count(self) -> int:
+        return max(1, running_core().runtime.config.log_files_max - 1)
+
     def get_session_dir_path(self) -> str:
         return self.session_dir
 

@@ -1,37 +1,44 @@
 """Decides whether one of Ray's libraries may be loaded.
 
-Role: pure. The libraries use private names of Ray's core, which change between releases, often without an error: a
-missing answer makes a job hang or run badly. So only versions that `tests/libraries` has passed with are accepted.
+Role: pure. The libraries use private names of Ray's core, which change between releases. A version that
+`tests/libraries` has passed with loads at once. Any other loads, with a warning, if `used_names.py` finds none missing.
 """
 
 from __future__ import annotations
 
-TESTED_VERSIONS = ("2.60.0",)
+from collections.abc import Sequence
 
-SUPPORTED = {"tune": "tune", "train": "train", "air": "train", "data": "data"}
+TESTED_VERSIONS = ("2.59.0", "2.60.0", "2.60.1", "2.61.0")
+
+SUPPORTED = {"tune": "tune", "train": "train", "air": "train", "data": "data", "serve": "serve", "rllib": "rllib"}
 """Library -> the extra of Ray's package that installs its dependencies."""
-UNSUPPORTED = {
-    "serve": ("Ray Serve", "put a web framework such as FastAPI in front of actors"),
-    "rllib": ("RLlib", "run environments and learners in actors"),
-    "llm": ("Ray's LLM library", "run the model in actors"),
-}
+UNSUPPORTED = {"llm": ("Ray's LLM library", "run the model in actors or in Serve's deployments")}
 """Library -> its name, and an alternative."""
 LIBRARIES = (*SUPPORTED, *UNSUPPORTED)
 
 
-def refusal(library: str, installed_version: str | None) -> str | None:
+def refusal(library: str, installed_version: str | None, missing: Sequence[str] = ()) -> str | None:
     """Why `ray.<library>` cannot be loaded, or None if it can. `installed_version` is None without Ray."""
     if library in UNSUPPORTED:
         title, alternative = UNSUPPORTED[library]
         return f"ray.{library} is not available: {title} does not run on ftray. Use Ray for it, or {alternative}"
-    if installed_version in TESTED_VERSIONS:
-        return None
-    install = f"pip install 'ray[{SUPPORTED[library]}]=={TESTED_VERSIONS[-1]}'"
     if installed_version is None:
+        return f"ftray loads ray.{library} from an installed Ray, but Ray is not installed. {_advice(library)}"
+    if missing:
         return (
-            f"ftray loads ray.{library} from an installed Ray, but Ray is not installed. On each node, run: {install}"
+            f"ray.{library} of the installed Ray {installed_version} is not supported: it uses names of Ray's core "
+            f"that ftray lacks: {', '.join(missing)}. {_advice(library)}"
         )
+    return None
+
+
+def warning(library: str, installed_version: str) -> str:
+    """For a version that is not tested, but loads."""
     return (
-        f"ray.{library} of the installed Ray {installed_version} is not supported: it depends on private parts of "
-        f"Ray's core, and ftray is tested only with Ray {', '.join(TESTED_VERSIONS)}. On each node, run: {install}"
+        f"ray.{library} of the installed Ray {installed_version} is not tested on ftray. Every name of Ray's core that "
+        f"it uses exists, but may behave differently. Tested are {', '.join(TESTED_VERSIONS)}. {_advice(library)}"
     )
+
+
+def _advice(library: str) -> str:
+    return f"On each node, run: pip install 'ray[{SUPPORTED[library]}]=={TESTED_VERSIONS[-1]}'"

@@ -45,11 +45,14 @@ class StateQueries:
         self._reclaimer, self._local, self._far = reclaimer, local, far
 
     def on_resources(self, query: Query) -> None:
-        """Replies with the cluster's total and free resources, after reclaiming those of finished work."""
+        """Replies with the cluster's total and free resources, after reclaiming those of finished work. The
+        argument `per_node=True` adds each node's free resources."""
+        per_node = query.argument("per_node", bool, False)
 
         @query.later
         def reply() -> None:
             scheduler = self._leases.scheduler
+            nodes = {self._gcs.node_id.hex(): scheduler.available}
             total, available = node_resources(scheduler.total), node_resources(scheduler.available)
             addresses = _addresses(scheduler.available)
             for node_id, (has, free) in self._demand.view.amounts().items():
@@ -57,7 +60,9 @@ class StateQueries:
                     _add(total, node_resources(has))
                     _add(available, node_resources(free))
                     _add(addresses, _addresses(free))
-            query.reply({"total": total, "available": available, "available_addresses": addresses})
+                    nodes[node_id.hex()] = free
+            answer = {"total": total, "available": available, "available_addresses": addresses}
+            query.reply({**answer, "per_node": nodes} if per_node else answer)
 
         requester = query.argument("asker", str, "")
         self._reclaimer.reclaim(bytes.fromhex(requester), RESOURCES_EXIT_MS, lambda: self._loads.request_all(reply))

@@ -66,7 +66,7 @@ def simulate(search: Search, request: Request, on_seed: Callable[[], object] = b
     report = record.Run(
         suite=search.program.name, seed=request.seeds[0], command=request.command, tool="Simulation",
         began=datetime.datetime.now().astimezone().isoformat(timespec="seconds"), workload=search.program.name,
-        machine={"python": platform.python_version(), "ftray": ftray.__version__},
+        machine={"python": platform.python_version(), "ftray": ftray.VERSION},
     )  # fmt: skip
     try:
         if search.first is None:

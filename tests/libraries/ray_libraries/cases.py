@@ -1,7 +1,8 @@
-"""Runs the cases of a program on three local nodes, on ftray (`ftray run PROGRAM [CASE...]`) or on Ray (`python ...`).
+"""Runs the cases of a program on two local nodes: with three heads of ftray (`ftray run PROGRAM [CASE...]`), or with
+one of Ray (`python ...`).
 
-A case is a function `case_NAME(cluster, folder)`. The head runs no work that asks for CPUs, so any node with work can
-be killed.
+A case is a function `case_NAME(cluster, folder)`. Heads run no work that asks for CPUs, so any node with work can be
+killed.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ import tempfile
 import threading
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import ray
 from ray.cluster_utils import Cluster
@@ -27,11 +29,20 @@ WAIT_S = 300
 
 class Nodes:
     def __init__(self) -> None:
-        head = {"num_cpus": 0, "object_store_memory": STORE_BYTES, "include_dashboard": False}
-        self.cluster = Cluster(initialize_head=True, head_node_args=head)
+        if ray.__name__ == "ftray":
+            self.cluster = Cluster(heads=3, nodes=0, head_num_cpus=0, object_store_bytes=STORE_BYTES)
+            # Drivers find no node's folder, so they start nodes of their own, and outlive the cluster's.
+            own_root = tempfile.mkdtemp(dir=self.cluster.session_root, prefix="d")
+            os.environ.update(self.cluster.environ, FTRAY_SESSION_ROOT=own_root)
+        else:
+            head = {"num_cpus": 0, "object_store_memory": STORE_BYTES, "include_dashboard": False}
+            self.cluster = Cluster(initialize_head=True, head_node_args=head)
         self.workers: dict[str, object] = {}
         self.add()
         self.add()
+
+    def connect(self) -> None:
+        ray.init(address=self.cluster.address)
 
     def add(self) -> None:
         node = self.cluster.add_node(num_cpus=CPUS_PER_NODE, object_store_memory=STORE_BYTES)
@@ -42,7 +53,7 @@ class Nodes:
         node = self.workers.pop(node_id)
         if notice_s:
             command = [sys.executable, "-m", "ftray.cli", "drain", node_id, "--yes", f"--deadline={notice_s}"]
-            subprocess.run(command, env={**os.environ, **self.cluster.environ}, check=True)
+            subprocess.run(command, check=True)
         else:
             self.cluster.remove_node(node, allow_graceful=False)
         self.add()
@@ -68,6 +79,15 @@ class Nodes:
             ended.set()
             thread.join()
         assert struck, "no node was struck"
+
+
+def until(condition: Callable[[], Any], what: str) -> Any:
+    """Returns the first result of `condition` that is true."""
+    deadline = time.monotonic() + WAIT_S / 5
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"never: {what}"
+        time.sleep(0.05)
+    return result
 
 
 def is_first(marker: Path) -> bool:
@@ -99,7 +119,7 @@ def main(program: dict[str, object]) -> None:
     cases = {name.removeprefix("case_"): case for name, case in program.items() if name.startswith("case_")}
     nodes, failures = Nodes(), []
     try:
-        ray.init(address=nodes.cluster.address)
+        nodes.connect()
         for name in sys.argv[1:] or cases:
             with tempfile.TemporaryDirectory() as folder:
                 began = time.monotonic()

@@ -1,0 +1,51 @@
+"""Finds the installed Ray without running any of its code."""
+
+from __future__ import annotations
+
+import os
+import re
+from importlib.machinery import PathFinder
+from typing import NamedTuple
+
+from ftray.compat.finder import RAY_VERSION
+from ftray.compat.raylibs.versions import TESTED_VERSIONS
+
+
+class InstalledRay(NamedTuple):
+    folder: str
+    version: str
+    commit: str
+
+
+in_use: list[InstalledRay] = []
+"""Once a module is loaded, all others come from the same Ray, even if `sys.path` changes."""
+untested_libraries: set[str] = set()
+"""Those that were loaded although its version is not tested."""
+
+
+def installed_ray() -> InstalledRay | None:
+    """The Ray that `import ray` would load without the alias."""
+    if in_use:
+        return in_use[0]
+    spec = PathFinder.find_spec("ray")
+    if spec is None or spec.origin is None or spec.submodule_search_locations is None:
+        return None
+    folder = os.path.dirname(spec.origin)
+    for file in ("_version.py", "__init__.py"):  # the latter in old releases
+        try:
+            with open(os.path.join(folder, file), encoding="utf-8", errors="replace") as source:
+                found = dict(re.findall(r"^_*(version|commit)_* = [\"']([\w.+-]+)[\"']", source.read(), re.MULTILINE))
+        except OSError:
+            continue
+        if "version" in found:
+            return InstalledRay(folder, found["version"], found.get("commit", ""))
+    return None
+
+
+def reported_ray() -> InstalledRay:
+    """What `ray.__version__` describes: the installed Ray if it is tested or has given a library. Otherwise the release
+    whose API ftray has, since libraries choose their calls by it."""
+    ray = installed_ray()
+    if ray is not None and (untested_libraries or ray.version in TESTED_VERSIONS):
+        return ray
+    return InstalledRay("", RAY_VERSION, "")

@@ -1,0 +1,83 @@
+"""What the `serve` command needs: a client of the cluster, and printing.
+
+Role: shell. Ray's client calls routes of its dashboard. This one joins the cluster as a driver, so the command works
+without a dashboard, and whichever head is alive.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from importlib import import_module
+from typing import Any
+
+import click
+
+import ftray
+from ftray.exceptions import FtrayError
+
+RAYS_DEFAULT_ADDRESS = "http://localhost:8265"
+NAMESPACE = "serve"
+
+
+class Printer:
+    def print(self, text: str) -> None:
+        click.echo(text)
+
+    info = success = print
+
+    def warning(self, text: str) -> None:
+        click.echo(text, err=True)
+
+    error = warning
+
+
+def parse_runtime_env(
+    runtime_env: str | None = None, runtime_env_json: str | None = None, working_dir: str | None = None
+) -> dict[str, Any]:
+    if runtime_env is not None and runtime_env_json is not None:
+        raise click.UsageError("give either --runtime-env or --runtime-env-json, not both")
+    if runtime_env is not None:
+        with open(runtime_env, "rb") as file:
+            given = import_module("yaml").safe_load(file)
+    else:
+        given = json.loads(runtime_env_json or "{}")
+    return {**(given or {}), **({} if working_dir is None else {"working_dir": working_dir})}
+
+
+class SubmissionClient:
+    def __init__(self, address: str) -> None:
+        if address == RAYS_DEFAULT_ADDRESS:
+            address = os.environ.get("FTRAY_ADDRESS") or os.environ.get("RAY_ADDRESS") or "auto"
+        if not ftray.is_initialized():
+            try:
+                ftray.init(address=address, namespace=NAMESPACE, log_to_driver=False)
+            except FtrayError as error:
+                raise click.ClickException(str(error)) from error
+
+    def _client(self) -> Any:
+        """None if Serve is not running."""
+        return import_module("ray.serve.context")._get_global_client(raise_if_no_controller_running=False)
+
+    def get_serve_details(self) -> Any:
+        if (client := self._client()) is None:
+            return import_module("ray.serve.schema").ServeInstanceDetails.get_empty_schema_dict()
+        return client.get_serve_details()
+
+    def deploy_applications(self, config: dict[str, Any]) -> None:
+        wanted = import_module("ray.serve.schema").ServeDeploySchema.model_validate(config)
+        client = import_module("ray.serve._private.api").serve_start(
+            http_options=wanted.http_options.model_dump(),
+            proxy_location=wanted.proxy_location,
+            grpc_options=wanted.grpc_options.model_dump(),
+            global_logging_config=wanted.logging_config,
+            global_tracing_config=wanted.tracing_config,
+            controller_options=wanted.controller_options,
+        )
+        if wanted.logging_config:
+            client.update_global_logging_config(wanted.logging_config)
+        client.deploy_apps(wanted)
+
+    def delete_applications(self) -> None:
+        if self._client() is not None:
+            import_module("ray.serve").shutdown()

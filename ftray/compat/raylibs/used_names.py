@@ -1,0 +1,120 @@
+"""Lists the names of Ray's core that a library's source uses and ftray lacks.
+
+Role: shell. It reads the source, and looks each name up under the alias. It sees imports, dotted names that begin with
+`ray`, and the attributes of a few objects that are known by their variables' names. It cannot see a changed meaning.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import warnings
+from collections.abc import Iterator
+from importlib import import_module
+from types import ModuleType
+
+from ftray.compat.raylibs.versions import LIBRARIES
+
+NOT_THE_LIBRARY = frozenset({"tests", "examples", "benchmarks", "llm", "conftest.py", "test_utils.py"})
+OBJECTS = {
+    "gcs_client": "ftray.compat.raylibs.gcs_client:GcsClient",
+    "core_worker": "ftray.compat.raylibs.process:CoreWorker",
+    "global_node": "ftray.compat.raylibs.process:Node",
+    "global_worker": "ftray.compat.ray_only._private.worker:Worker",
+}
+"""The name of a variable or attribute, without leading underscores -> the class of its value."""
+CLASSES = {"includes/object_ref.pyi": "ObjectRef", "_private/object_ref_generator.py": "ObjectRefGenerator"}
+"""Files of Ray's core -> the class that they declare. A library may use its private methods on any variable."""
+OPTIONAL = (
+    "ray._private.test_utils", "ray._raylet.GRPC_STATUS_CODE_RESOURCE_EXHAUSTED", "ray.autoscaler._private.commands",
+    "ray.cross_language", "ray.util.dask", "ray.util.pdb._post_mortem", "ray.util.spark",
+)  # fmt: skip
+"""Names, with all below them, that the tested versions use only in Ray's own tests, with further packages, or for
+what cannot happen on ftray."""
+
+
+def missing_names(ray_folder: str, library: str) -> list[str]:
+    """Sorted. The library's own additions to the alias must have been made."""
+    methods = {name: cls for file, cls in CLASSES.items() for name in _private_methods(os.path.join(ray_folder, file))}
+    used: set[str] = set()
+    defined: set[str] = set()
+    attributes: set[str] = set()
+    for tree in _modules(os.path.join(ray_folder, library)):
+        for node in ast.walk(tree):
+            used.update(_names_in(node))
+            if isinstance(node, ast.Attribute):
+                (attributes if isinstance(node.ctx, ast.Load) else defined).add(node.attr)
+            elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                defined.add(node.name)
+    used.update(f"ray.{methods[name]}.{name}" for name in (attributes - defined) & methods.keys())
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        missing = {_missing_part(name) for name in sorted(used) if not _is_exempt(name)}
+    return sorted(name for name in missing if name is not None)
+
+
+def _is_exempt(name: str) -> bool:
+    parts = name.split(".")
+    return (parts[0] == "ray" and parts[1] in LIBRARIES) or f"{name}.".startswith(tuple(f"{x}." for x in OPTIONAL))
+
+
+def _modules(folder: str) -> Iterator[ast.Module]:
+    for parent, folders, files in os.walk(folder):
+        folders[:] = [name for name in folders if name not in NOT_THE_LIBRARY]
+        for name in files:
+            if name.endswith(".py") and name not in NOT_THE_LIBRARY:
+                yield _parse(os.path.join(parent, name))
+
+
+def _parse(path: str) -> ast.Module:
+    """Empty for a file that this Python could not import either."""
+    try:
+        with open(path, "rb") as source, warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            return ast.parse(source.read())
+    except (OSError, SyntaxError, ValueError):
+        return ast.Module([], [])
+
+
+def _private_methods(path: str) -> list[str]:
+    functions = (node for node in ast.walk(_parse(path)) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
+    return [node.name for node in functions if node.name.startswith("_") and not node.name.startswith("__")]
+
+
+def _names_in(node: ast.AST) -> Iterator[str]:
+    if isinstance(node, ast.Import):
+        yield from (alias.name for alias in node.names if alias.name.startswith("ray."))
+    elif isinstance(node, ast.ImportFrom) and not node.level and f"{node.module}.".startswith("ray."):
+        yield from (f"{node.module}.{alias.name}" for alias in node.names if alias.name != "*")
+    elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load):
+        parts, base = [node.attr], node.value
+        while isinstance(base, ast.Attribute):
+            parts.insert(0, base.attr)
+            base = base.value
+        parts.insert(0, base.id if isinstance(base, ast.Name) else "")
+        if parts[0] == "ray":
+            yield ".".join(parts)
+        if (variable := parts[-2].lstrip("_")) in OBJECTS:
+            yield f"{variable}.{node.attr}"
+
+
+def _missing_part(name: str) -> str | None:
+    """The name up to its first part that does not exist. What follows an object or a property is not looked up."""
+    found, *rest = name.split(".")
+    where, _, cls = OBJECTS.get(found, "ray:").partition(":")
+    value = getattr(import_module(where), cls) if cls else import_module(where)
+    for part in rest:
+        found = f"{found}.{part}"
+        if isinstance(value, ModuleType):
+            try:
+                value = import_module(found)
+                continue
+            except ImportError:
+                pass
+        elif not isinstance(value, type):
+            return None
+        try:
+            value = getattr(value, part)
+        except (AttributeError, ImportError):
+            return found
+    return None
