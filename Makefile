@@ -40,6 +40,7 @@ FUZZ := .venv-fuzz
 MEMORY_BENCH := .venv-bench-memory
 LIBRARIES := $(LIBRARIES_VENV)/.installed-libraries
 TORCH := torch==2.13.0
+MODEL := sentence-transformers/all-MiniLM-L6-v2
 SEAWEEDFS := seaweedfs=4.18
 # What differs most between builds and versions of Python: starting processes, signals, shared memory, TLS, pickling and
 # bytecode.
@@ -227,13 +228,19 @@ $(RAY)/.installed-ray: .ci/lock/ray.txt
 	@touch $@
 
 # Without dependencies, since the lock lists them all and departs from what some packages declare (see .ci/libraries).
-$(LIBRARIES): pyproject.toml .ci/lock/libraries.txt .ci/lock/build.txt
+$(LIBRARIES): pyproject.toml .ci/lock/libraries.txt .ci/lock/build.txt $(wildcard .ci/libraries/rays/*.txt)
 	$(call make_venv,$(LIBRARIES_VENV),PYTHON='$(PYTHON)' .ci/find-python)
 	@echo "$(LIBRARIES_VENV): installing $(TORCH) and what .ci/lock/libraries.txt lists"
 	@$(LIBRARIES_VENV)/bin/python $(PIP_INSTALL) $(TORCH)
 	@export PIP_BUILD_CONSTRAINT=.ci/lock/build.txt; \
 	$(LIBRARIES_VENV)/bin/python $(PIP_INSTALL) --use-pep517 --no-deps --require-hashes -r .ci/lock/libraries.txt && \
 	$(LIBRARIES_VENV)/bin/python $(PIP_INSTALL) --no-deps -e .
+	@for lock in .ci/libraries/rays/*.txt; do \
+	    $(LIBRARIES_VENV)/bin/python $(PIP_INSTALL) --no-deps --require-hashes -r $$lock \
+	        --upgrade --target $(LIBRARIES_VENV)/rays/$$(basename $$lock .txt) || exit 1; \
+	done
+	@HF_HUB_DISABLE_TELEMETRY=1 $(LIBRARIES_VENV)/bin/python -c 'import huggingface_hub as hub; hub.snapshot_download( \
+	    "$(MODEL)", local_dir="$(LIBRARIES_VENV)/model", allow_patterns=["config.json", "model.safetensors", "tokenizer*.json"])'
 	@$(LIBRARIES_VENV)/bin/python $(COMPILE)
 	@touch $@
 

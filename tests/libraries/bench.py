@@ -67,7 +67,9 @@ def compare_rates(systems: Sequence[tuple[Any, Sequence[str]]], names: list[str]
         runs = [[rates(*system, name) for system in systems] for _ in range(rounds)]
         for figure in runs[0][0]:
             ours, rays = (statistics.median(run[figure] for run in each) for each in zip(*runs))
-            print(f"| {figure} | {ours:,.0f} | {rays:,.0f} | {ours / rays if figure.endswith('/s') else rays / ours:.2f} |")
+            print(
+                f"| {figure} | {ours:,.0f} | {rays:,.0f} | {ours / rays if figure.endswith('/s') else rays / ours:.2f} |"
+            )
 
 
 def main() -> None:

@@ -97,6 +97,17 @@ def python_without_ray(folder: Path) -> str:
     return str(folder / "bin" / "python")
 
 
+def run_to_end(words: Sequence[str], folder: Path, environment: Mapping[str, str]) -> str:
+    """Runs a program under the alias, and returns its output. It must succeed."""
+    done = subprocess.run(
+        [*FTRAY_RUN, *words],
+        env={**os.environ, **private_home(folder / "home"), **environment}, cwd=folder, stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace",
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout[-10_000:]
+    return done.stdout
+
+
 def environment_of(cluster: Any) -> dict[str, str]:
     return {**getattr(cluster, "environ", {}), "RAY_ADDRESS": cluster.address}
 

@@ -11,7 +11,9 @@ from simulated.harness import TIMEOUT_S, id_of, simulated
 import ftray
 from ftray import system
 from ftray.compat.raylibs import cluster as cluster_facts
+from ftray.compat.raylibs.gcs_client import GcsClient
 from ftray.compat.raylibs.process import ongoing_reconstructions
+from ftray.compat.raylibs.serve import streams
 from ftray.exceptions import ActorDiedError, UserCodeException
 from ftray.util import placement_group, remove_placement_group
 from ftray.worker.core import get_core
@@ -194,3 +196,42 @@ def test_a_background_thread_ends_its_actor_without_an_error(cluster, tmp_path):
     wait_for_file(tmp_path / "quiet", TIMEOUT_S)
     with pytest.raises(ActorDiedError):
         ftray.get(actor.pad.remote(b""))
+
+
+@ftray.remote
+def yield_after(path, fails):
+    yield "accepted"
+    wait_for_file(path, TIMEOUT_S)
+    if fails:
+        raise KeyError("no answer")
+    yield bytes(SIZE)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@simulated(nodes=1)
+def test_a_reference_to_the_next_item_precedes_it_and_outlasts_its_generator(cluster, tmp_path, fails):
+    generator = yield_after.remote(tmp_path / "go", fails)
+    assert ftray.get(next(generator)) == "accepted"
+    (ref,) = streams.get_next_ref_n(generator, 1)
+    calls = []
+    streams.on_ready(ref, lambda error: calls.append("cancelled"))()
+    streams.on_ready(ref, calls.append)
+    (tmp_path / "go").touch()
+    assert wait_until(lambda: calls) == [None]
+    streams.consume_next_ref_n(generator, 1)
+    assert list(generator) == []
+    del generator
+    if fails:
+        with pytest.raises(KeyError):
+            ftray.get(ref)
+    else:
+        assert len(ftray.get(ref)) == SIZE
+
+
+@simulated(nodes=2, cpus=2)
+def test_each_nodes_free_resources_are_reported(cluster):
+    actor = Padder.remote(b"")
+    ftray.get(actor.pad.remote(b""))
+    usage = GcsClient().get_all_resource_usage().resource_usage_data.batch
+    assert sorted(x.resources_available["CPU"] for x in usage if x.resources_available.get("CPU")) == [1, 2]
+    assert {x.node_id.hex() for x in usage} == {node["NodeID"] for node in ftray.nodes()}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-TESTED_VERSIONS = ("2.59.0", "2.60.0", "2.60.1", "2.61.0")
+TESTED_VERSIONS = ("2.59.0", "2.60.0", "2.61.0")
 
 SUPPORTED = {"tune": "tune", "train": "train", "air": "train", "data": "data", "serve": "serve", "rllib": "rllib"}
 """Library -> the extra of Ray's package that installs its dependencies."""

@@ -30,7 +30,10 @@ def main():
         group = algorithm.env_runner_group
         synchronous_parallel_sample(worker_set=group, max_env_steps=BATCH, _uses_new_env_runners=True)
 
-    figures = {"RLlib, sampling alone, samples/s": rate(sample), "RLlib, with training, samples/s": rate(algorithm.train)}
+    figures = {
+        "RLlib, sampling alone, samples/s": rate(sample),
+        "RLlib, with training, samples/s": rate(algorithm.train),
+    }
     print(json.dumps(figures))
     algorithm.stop()
 

@@ -19,11 +19,10 @@ from ftray.gcs.state.tables import NodeRecord
 
 
 @pytest.mark.parametrize("library", SUPPORTED)
-def test_only_tested_versions_are_accepted(library):
-    assert refusal(library, RAY_VERSION) is None
-    for version in ("2.55.0", "2.60.1", "2.60.0rc0", "3.0.0.dev0"):
-        assert f"Ray {version} is not supported" in refusal(library, version)
-        assert f"=={TESTED_VERSIONS[-1]}'" in refusal(library, version)
+def test_a_refusal_lists_what_is_missing_and_names_a_version(library):
+    assert RAY_VERSION in TESTED_VERSIONS and refusal(library, "2.55.0") is None
+    text = refusal(library, "2.55.0", ["ray.a", "ray.b"])
+    assert "Ray 2.55.0 is not supported" in text and "ray.a, ray.b" in text and f"=={TESTED_VERSIONS[-1]}'" in text
     assert "Ray is not installed" in refusal(library, None)
 
 
@@ -44,12 +43,13 @@ def run_with(folder, files, program):
     assert done.returncode == 0, done.stderr
 
 
-def test_an_untested_ray_is_refused_by_every_kind_of_import_but_lets_xgboost_ray_load(tmp_path):
+def test_a_ray_that_lacks_helpers_is_refused_by_every_kind_of_import_but_lets_xgboost_ray_load(tmp_path):
     files = {
         "ray/__init__.py": "raise SystemExit('Ray was loaded')",
         "ray/_version.py": 'version = "2.55.0"',
         "ray/tune/__init__.py": "raise SystemExit('Tune was loaded')",
-        "ray/_common/__init__.py": "raise SystemExit('a helper was loaded')",
+        "ray/train/__init__.py": "",
+        "ray/data/__init__.py": "",
         "xgboost_ray/__init__.py": "",
         "xgboost_ray/tune.py": "from ray.train._internal.session import get_session",
     }
@@ -64,8 +64,8 @@ def test_an_untested_ray_is_refused_by_every_kind_of_import_but_lets_xgboost_ray
 
         for statement in ("import ray.tune", "from ray import tune", "from ray.train.torch import x", "ray.data.range"):
             assert "Ray 2.55.0 is not supported" in message_of(statement), statement
-        assert "Ray Serve does not run on ftray" in message_of("from ray import serve")
-        assert message_of("import ray._common")
+        assert "does not run on ftray" in message_of("from ray import llm")
+        assert ray.__version__ == "2.60.0"
         assert importlib.util.find_spec("ray.tune") is None and not hasattr(ray, "tune")
 
         import xgboost_ray.tune
@@ -93,6 +93,72 @@ def test_a_tested_ray_gives_its_libraries_but_not_its_core(tmp_path):
         assert importlib.util.find_spec("ray._private.node") is None
     """
     run_with(tmp_path, files, program)
+
+
+def untested_ray(libraries):
+    return {
+        "ray/__init__.py": "raise SystemExit('Ray was loaded')",
+        "ray/_version.py": 'version = "2.99.0"\ncommit = "abc"',
+        "ray/_common/__init__.py": "",
+        "ray/_private/log.py": "def generate_logging_config(): pass",
+        "ray/includes/object_ref.pyi": "class ObjectRef:\n def _on_completed(self): ...\n def _new(self): ...",
+        **{f"ray/{name}": textwrap.dedent(text) for name, text in libraries.items()},
+    }
+
+
+def test_an_untested_ray_loads_with_a_warning_unless_it_uses_a_missing_name(tmp_path):
+    libraries = {
+        "tune/__init__.py": """
+            import ray  # ray.only_in_a_comment
+            from ray._raylet import GcsClient
+            def later(ref, gcs_client):
+                return ray._private.worker.global_worker.mode, ref._on_completed, gcs_client.get_draining_nodes
+        """,
+        "tune/tests/test_it.py": "import ray._private.only_in_tests",
+        "data/__init__.py": "raise SystemExit('Data was loaded')",
+        "data/deep/down.py": """
+            def later(self, ref):
+                import ray._private.new_module.part
+                from ray._raylet import NewClass, ObjectRef
+                return ray.util.new_function(), ref._new(), self._gcs_client.new_call()
+        """,
+    }
+    program = """
+        import importlib.metadata, pytest, ray
+
+        with pytest.raises(ImportError) as refused:
+            import ray.data
+        assert (
+            "lacks: gcs_client.new_call, ray.ObjectRef._new, ray._private.new_module, ray._raylet.NewClass, "
+            "ray.util.new_function. On each node"
+        ) in str(refused.value), refused.value
+        assert ray.__version__ == "2.60.0"
+        with pytest.warns(UserWarning, match="Ray 2.99.0 is not tested"):
+            import ray.tune
+        assert (ray.__version__, importlib.metadata.version("ray"), ray.__commit__) == ("2.99.0", "2.99.0", "abc")
+    """
+    run_with(tmp_path, untested_ray(libraries), program)
+
+
+def test_a_library_whose_import_has_failed_is_not_handed_out(tmp_path):
+    program = """
+        import pytest
+
+        for statement in ("import ray.tune", "from ray import tune", "import ray; ray.tune"):
+            with pytest.raises((ImportError, AttributeError), match="not_installed"):
+                exec(statement)
+    """
+    run_with(tmp_path, untested_ray({"tune/__init__.py": "from ray import tune\nimport not_installed"}), program)
+
+
+def test_an_applications_state_is_picklable(tmp_path):
+    program = """
+        import pickle
+        from starlette.datastructures import State
+
+        assert pickle.loads(pickle.dumps(State({"answer": 42}))).answer == 42
+    """
+    run_with(tmp_path, {}, program)
 
 
 def test_the_limit_of_a_cluster_counts_its_fixed_nodes_and_the_best_choice_of_launches():
