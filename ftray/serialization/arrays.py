@@ -4,12 +4,13 @@ Role: a cache of pickles. An array's data is a buffer outside its pickle, so arr
 identical pickles. The first array's layout is cached. Later ones are built from their buffers, in a tenth of the time.
 
 Rules: only numpy's own pickles of numeric arrays are cached, and only if the result was a plain view of its buffer.
-Arrays are read-only, like all values.
+Arrays are read-only and aligned, like the buffers of all values.
 """
 
 from __future__ import annotations
 
 import sys
+from array import array
 from struct import Struct
 from typing import Any
 
@@ -21,20 +22,33 @@ _ALIGNED = 64
 _PICKLE_BYTES_MAX = 4_096
 _HEAD_BYTES = 24
 """Header of a packed value with one buffer (`codec.py`): pickle length, then buffer length."""
+_ZERO = array("B", b"\0")
+"""Unlike a `bytearray`, an `array` tells its address."""
 _pickle_bytes = Struct("<8xQ").unpack_from
 
 _known: dict[bytes, tuple[Any, ...]] = {}
 """The bytes before the buffer -> the type, and its arguments other than the data and offset."""
 
 
+def aligned(data: bytes | bytearray) -> memoryview:
+    """A read-only copy whose address is a multiple of 64. That of a `bytes` object is only a multiple of 16."""
+    size = len(data)
+    memory = _ZERO * (size + _ALIGNED)
+    offset = -memory.buffer_info()[0] % _ALIGNED
+    view = memoryview(memory)[offset : offset + size]
+    view[:] = data
+    return view.toreadonly()
+
+
 def load_array(data: bytes) -> Any:
-    """The array in a packed value if its layout is cached, else None."""
+    """The array in a packed value if its layout is cached, else None. It is a view of an aligned copy."""
     start = (_HEAD_BYTES + _pickle_bytes(data)[0] + _ALIGNED - 1) & -_ALIGNED
     known = _known.get(data[:start])
     if known is None:
         return None
-    make, shape, dtype, order = known
-    return make(shape, dtype, data, start, None, order)
+    _, shape, dtype, order = known
+    value = sys.modules["numpy"].frombuffer(aligned(data), dtype, -1, start)
+    return value if len(shape) == 1 else value.reshape(shape, order=order)
 
 
 def load_stored_array(data: memoryview) -> Any:

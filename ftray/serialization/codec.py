@@ -18,6 +18,8 @@ Rules:
   reference is *contained*, and the protocol notifies its owner) or other code is (*out of band*, pinned).
 - Buffers alias the user's memory until `write_into` or `to_bytes`: write before returning to user code.
 - Arrays load read-only at any size, so that code which works in a test works on large data too.
+- Buffers load at multiples of 64 bytes, as vectorised and zero-copy readers expect. The store's memory is aligned; a
+  payload that arrived as bytes is copied once.
 - numpy is never imported here; it is recognised once the user imports it.
 
 Rejected: trying the C pickler first and cloudpickle on failure (it pickles `__main__` by reference, which fails only in
@@ -39,6 +41,7 @@ import msgspec
 
 from ftray.exceptions import FtrayError, SerializationError
 from ftray.ids import content_hash
+from ftray.serialization.arrays import aligned
 from ftray.serialization.diagnostics import explain, text_of
 from ftray.serialization.package_versions import describe_differences, trailer_for
 from ftray.serialization.pickler import (
@@ -323,7 +326,8 @@ def serialize(value: Any, what: str = "value") -> Serialized:
 def deserialize(
     payload: bytes | bytearray | memoryview, on_ref: Callable[..., Any] | None = None, load: Callable[..., Any] = loads
 ) -> Any:
-    """The value of a packed payload. Buffers in it are read-only views of the payload, not copies.
+    """The value of a packed payload. Buffers in it are read-only views: of a memoryview itself, else of an aligned
+    copy.
 
     `on_ref` creates each contained reference from its fields. Without it, the loader of the enclosing `loading_refs` is
     used, or the default one. `load` unpickles, like `pickle.loads`. Raises SerializationError if the value can't be
@@ -361,7 +365,7 @@ def _pickle_in(payload: bytes | bytearray | memoryview) -> bytes | bytearray | m
 
 
 def _load_packed(payload: bytes | bytearray | memoryview, load: Callable[..., Any]) -> Any:
-    view = memoryview(payload).toreadonly()
+    view = payload.toreadonly() if isinstance(payload, memoryview) else aligned(payload)
     tag, _, _, count, length = _HEAD.unpack_from(view)
     if tag != PACKED:
         raise pickle.UnpicklingError(f"unknown format {tag:#x}")

@@ -29,7 +29,7 @@ from ftray.ids import PUT_INDEX, return_id, short_object
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import REGISTERED, Entry
-from ftray.serialization.arrays import load_array, load_stored_array, note_array
+from ftray.serialization.arrays import aligned, load_array, load_stored_array, note_array
 from ftray.serialization.codec import PACKED, PLAIN, Serialized, deserialize, loading_refs
 from ftray.serialization.errors import load_task_error
 from ftray.serialization.pointers import Slice, is_pointer, owner_in, slice_in
@@ -523,8 +523,9 @@ class ObjectAccess(StoreClient):
         if data[0] == PACKED and type(data) is bytes:
             value = load_array(data)
             if value is None:
-                value = self._load(object_id, data)
-                note_array(data, value)
+                view = aligned(data)
+                value = deserialize(view, self.ref_loader(object_id) if b"ftray" in data else None)
+                note_array(view, value)
             return value
         return self._load(object_id, data)
 

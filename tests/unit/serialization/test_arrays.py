@@ -9,16 +9,17 @@ import numpy as np
 import pytest
 
 from ftray.serialization import arrays, codec
-from ftray.serialization.arrays import load_array, load_stored_array, note_array
-from ftray.serialization.codec import PACKED, deserialize, serialize
+from ftray.serialization.arrays import aligned, load_array, load_stored_array, note_array
+from ftray.serialization.codec import PACKED, deserialize, deserialize_args, serialize, serialize_args
 
 
 def loaded(value: Any) -> tuple[Any, bytes]:
     """A value that has been unpickled and noted, as `get` does, and its bytes."""
     data = serialize(value).to_bytes()
     assert load_array(data) is None
-    got = deserialize(data)
-    note_array(data, got)
+    view = aligned(data)
+    got = deserialize(view)
+    note_array(view, got)
     return got, data
 
 
@@ -83,7 +84,7 @@ def _reversed(buffer: Any) -> Any:
 def test_nothing_else_is_remembered(value: Any) -> None:
     data = serialize(value).to_bytes()
     if data[0] == PACKED:
-        note_array(data, deserialize(data))
+        note_array(view := aligned(data), deserialize(view))
         again = load_array(data)
         assert again is None or (type(value) is np.ndarray and np.array_equal(again, value))
 
@@ -119,3 +120,16 @@ def test_a_stored_array_is_a_read_only_view(array: Any) -> None:
     assert got.dtype.metadata == array.dtype.metadata
     with pytest.raises(ValueError):
         got.flags.writeable = True
+
+
+def test_arrays_that_arrive_as_bytes_are_aligned() -> None:
+    kept = []  # Otherwise each would get the address of the last.
+    for size in range(1, 2_000, 97):
+        array = np.arange(size, dtype=np.uint8)
+        first, data = loaded(array)
+        (argument,), named = deserialize_args(
+            serialize_args((array,), {"x": [array + 1]}, type(...)).payload.to_bytes()
+        )
+        kept += [first, load_array(data), deserialize(data), deserialize(bytearray(data)), argument, named["x"][0]]
+    assert {each.ctypes.data % 64 for each in kept} == {0}
+    assert not any(each.flags.writeable for each in kept)

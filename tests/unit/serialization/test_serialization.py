@@ -114,7 +114,7 @@ def test_arrays_are_zero_copy_and_read_only(size: int, wrap: Any) -> None:
     serialized = serialize(wrap(array))
     assert len(serialized.buffers) == 1
     assert len(serialized.inband) < 1000
-    data = serialized.to_bytes()
+    data = memoryview(serialized.to_bytes())
     again = deserialize(data)
     if isinstance(again, dict):
         assert again["b"].array is again["a"][0]
@@ -182,7 +182,7 @@ def test_memoryviews_come_back_as_read_only_views() -> None:
         assert again.tobytes() == value.tobytes()
     assert through(memoryview(np.ones((2, 3)))).shape == (2, 3)
     data = serialize(memoryview(b"abc")).to_bytes()
-    assert deserialize(data).obj is data  # not a copy
+    assert deserialize(memoryview(data)).obj is data  # not a copy
     assert bytes(through(memoryview(np.ones(2, ">f8")))) == np.ones(2, ">f8").tobytes()
 
 
