@@ -150,7 +150,7 @@ class RemoteFunction(Runs[F]):
         info: FunctionInfo | None = exported.get(variant)
         if info is None:
             data, function_id = serialize_function(checkpointing.runner if checkpointing else self._function)
-            info = FunctionInfo(function_id, self._function.__qualname__)
+            info = FunctionInfo(function_id, self._function.__name__)
             core.functions.export(info, data, droppable=True)
             exported[variant] = info
         name = self._options.get("name")

@@ -107,7 +107,7 @@ def running(function, path, **options):
 
 
 def used_by(function):
-    return state.summarize_tasks()["cluster"]["summary"][function.__qualname__]
+    return state.summarize_tasks()["cluster"]["summary"][function.__name__]
 
 
 def spies(node):

@@ -187,3 +187,14 @@ def test_an_actor_is_killed_by_name_and_restarts_only_on_request(cluster):
     counts = state.summarize_actors()["cluster"]["summary"]["Sleeper"]["state_counts"]
     assert counts == {"DEAD": 1, "PENDING_CREATION": 1}
     del waiting
+
+
+@simulated()
+def test_a_nested_function_is_listed_by_the_name_that_its_task_reports(cluster):
+    @ftray.remote
+    def convert():
+        return ftray.get_runtime_context().get_task_name()
+
+    assert ftray.get(convert.remote(), timeout=LIMIT_S) == "convert"
+    (row,) = state.list_tasks(filters=[("name", "=", "convert")])
+    assert row.func_or_class_name == "convert"

@@ -106,7 +106,7 @@ class Recorder(TaskObserver):
             self.add("call", f"{actor_name}.{task.method}")
 
     def on_task_submitted(self, task: TaskRecord) -> None:
-        self.add("task", task.function.name.rpartition("<locals>.")[2])
+        self.add("task", task.function.name)
 
     def on_wait_ended(self, timed_out: bool) -> None:
         pid = system.getpid()

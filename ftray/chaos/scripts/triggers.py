@@ -198,8 +198,7 @@ class _Observer(TaskObserver):
     def on_task_submitted(self, task: TaskRecord) -> None:
         """Records the function's name and retry limit, which workers lack."""
         if (key := (task.function.function_id, task.retries_left)) not in self._submitted:
-            name = task.function.name.rpartition("<locals>.")[2]
-            _append(Path(self._link, f"function-{key[0].hex()}"), Callee(name, retries=key[1]))
+            _append(Path(self._link, f"function-{key[0].hex()}"), Callee(task.function.name, retries=key[1]))
             self._submitted.add(key)
 
     def on_call_submitted(self, actor_name: str, task: TaskRecord) -> None:

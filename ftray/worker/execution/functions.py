@@ -69,7 +69,7 @@ class FunctionCache:
         """Not under the lock: it may run finalisers."""
         for function_id in function_ids:
             if self._sizes.pop(function_id, None) is not None:
-                self._names[function_id] = getattr(self.loaded.pop(function_id, None), "__qualname__", None)
+                self._names[function_id] = getattr(self.loaded.pop(function_id, None), "__name__", None)
         while len(self._names) > self._runtime.config.task_events_max:
             self._names.popitem(last=False)
 
@@ -82,5 +82,5 @@ class FunctionCache:
         return self.function_name(message.function_id)
 
     def function_name(self, function_id: bytes) -> str:
-        name = getattr(self.loaded.get(function_id), "__qualname__", None) or self._names.get(function_id)
+        name = getattr(self.loaded.get(function_id), "__name__", None) or self._names.get(function_id)
         return name or function_id.hex()[:12]

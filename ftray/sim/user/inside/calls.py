@@ -77,7 +77,7 @@ class Calls(TaskObserver):
     # --- in owners ----------------------------------------------------------------------------------------------------
 
     def on_task_submitted(self, task: TaskRecord) -> None:
-        self._add(task, task.function.own_name.rpartition("<locals>.")[2], False)
+        self._add(task, task.function.own_name, False)
 
     def on_call_submitted(self, actor_name: str, task: TaskRecord) -> None:
         if (caller := self.by_id.get(task.parent_id)) is not None:
