@@ -36,7 +36,7 @@ from ftray.ownership.lineage import ALL_RETURNS, Lineage, Yielded
 from ftray.ownership.lineage_references import LineageReferences, Rerun
 from ftray.ownership.objects import IN_STORE, Location, ObjectTable, Resolution, location_of
 from ftray.ownership.recovery_effects import Effect, SearchCopies, TaskResubmitter
-from ftray.ownership.recovery_errors import no_lineage_error, replay_error, retry_error
+from ftray.ownership.recovery_errors import no_lineage_error, replay_error, replay_raised, retry_error
 from ftray.ownership.references import ReferenceTable
 from ftray.ownership.streams import item_id, item_index
 from ftray.ownership.tasks import TaskRecord
@@ -199,12 +199,16 @@ class Reconstruction:
             run.last_needed = max((item_index(x, returns) for x in needed), default=0)
         return index < run.last_needed
 
-    def on_ended(self, task: TaskRecord, now_ms: float, yielded: Yielded = ALL_RETURNS, error: object = None) -> None:
+    def on_ended(
+        self, task: TaskRecord, now_ms: float, yielded: Yielded = ALL_RETURNS, error: object = None, raised: str = ""
+    ) -> None:
         """A task has returned, or has failed with `error`, and is about to release its arguments. A rerun
-        leaves its pending results to this method."""
+        leaves its pending results to this method. `raised` describes the error if a replay's own code raised it."""
         if not task.rerun:
             self._end_first_run(task, now_ms, yielded)
         elif (run := self._run_of(task)) is not None:
+            if raised and run.passed and run.yielded.complete:  # It is not the error of the items before it.
+                error = replay_raised(task, run.yielded.items, run.passed, raised)
             self._end_rerun(run, yielded.items, error)
         self._apply_early_moves(task.task_id)
 

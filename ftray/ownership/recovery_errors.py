@@ -78,3 +78,12 @@ def replay_error(task: TaskRecord, before: int, now: int) -> FtrayError:
         "new items do not belong together. Make the generator deterministic"
     )
     return ObjectReconstructionFailedError(item_id(task.task_id, task.num_returns, 0).hex(), text)
+
+
+def replay_raised(task: TaskRecord, before: int, now: int, raised: str) -> FtrayError:
+    """The error for a generator that had ended after `before` items, and raised after `now` when it ran again."""
+    text = (
+        f"{task.function.name} had yielded {before} items, but raised after {now} when it ran again, so it is unknown "
+        f"whether the old and the new items belong together. Remove the cause, and submit it again.\n{raised}"
+    )
+    return ObjectReconstructionFailedError(item_id(task.task_id, task.num_returns, 0).hex(), text)

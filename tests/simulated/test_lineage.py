@@ -69,6 +69,24 @@ def test_a_replay_that_divides_its_data_differently_is_an_error(cluster, num_ret
             get(ref)
 
 
+@pytest.mark.parametrize("num_returns", ["streaming", "dynamic"])
+@simulated()
+def test_a_replay_that_raises_gives_no_item_the_exception_of_a_later_one(cluster, num_returns):
+    @ftray.remote(**SPOT, num_returns=num_returns)
+    def pages():
+        for number in range(4):
+            if number == 2 and attempt():
+                raise OSError("page 2 is gone")
+            yield bytes(SIZE)
+
+    node = add_spot(cluster)
+    refs = list(pages.remote() if num_returns == "streaming" else get(pages.remote()))
+    replace(cluster, node)
+    for ref in refs:
+        with pytest.raises(ObjectReconstructionFailedError, match=r"(?s)raised after 2.*OSError: page 2 is gone"):
+            get(ref)
+
+
 @simulated()
 def test_a_retry_that_ends_before_the_items_that_have_arrived_is_an_error(cluster):
     @ftray.remote(retry_exceptions=True)

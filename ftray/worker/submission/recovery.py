@@ -21,6 +21,7 @@ from ftray.ownership.objects import Resolution, location_of
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.recovery_effects import Effect, TaskResubmitter
 from ftray.ownership.tasks import TaskRecord
+from ftray.serialization.errors import describe_error
 from ftray.wire.messages import FindCopies, ObjectsMoved, ObjectsMovedAck
 from ftray.wire.store_messages import EVERYWHERE, ReplicateObjects
 from ftray.worker.objects.store_client import StoreClient
@@ -84,7 +85,11 @@ class Recovery:
         return continues
 
     def on_ended(self, task: TaskRecord, yielded: Yielded = ALL_RETURNS, error: object = None) -> None:
-        self._logic.on_ended(task, self._runtime.reactor.now_ms(), yielded, error)
+        raised = ""
+        if task.rerun and task.num_returns < 0 and isinstance(error, bytes):
+            kind, message, traceback = describe_error(error)
+            raised = traceback.rstrip() or f"{kind}: {message}"
+        self._logic.on_ended(task, self._runtime.reactor.now_ms(), yielded, error, raised)
         if self._protection is not None and error is None:
             self._protection.on_ended(task)
         if self._lost.by_task:
