@@ -7,7 +7,9 @@ resources. The cost of a division depends on their number, not on the size of th
 Rules:
 - Work goes to the node with its arguments if it fits there. Other nodes are packed until half full, the local one
   first, then the fullest; after that the least full is next. A node whose object store is nearly full comes last.
-- Work without GPUs goes to a node with GPUs only while the others are full.
+- Work without GPUs goes to a node with GPUs only while the others are full. For a short time, two kinds of nodes do not
+  count as full (`Sparing`): those that have not reported, and those whose report may count the lease that was asked
+  for. A node takes a lease's resources at once, but grants it only when its worker has started.
 - `SPREAD` is round-robin, one task at a time, and covers all feasible nodes once none has capacity. The round goes on
   where this node's last one stopped, so tasks that are submitted one by one spread too.
 - An unwatched node is guessed to be idle. Others may be after it too, so a demand counts on at most as many new
@@ -50,6 +52,9 @@ GUESSES_MIN = 4
 MISSES_MAX = 4
 MISS_MS = 1_000.0
 """How long it takes to forget one wrong guess, of up to `MISSES_MAX`."""
+UNREPORTED_WAIT_MS = 500.0
+UNGRANTED_WAIT_MS = 2_000.0
+"""How long work stays off nodes with GPUs for other nodes that have not reported, or not granted what they had free."""
 CACHED_MAX = 1_000
 _NOTHING: dict[str, Any] = {}
 
@@ -107,6 +112,18 @@ class _Feasible(NamedTuple):
     """Their ids in a circle that starts at the local node, so that different nodes try different ones first."""
     reserved: frozenset[bytes]
     """Those with GPUs, if the request needs none and other nodes could run it."""
+
+
+class Sparing:
+    """Why a demand keeps off nodes with GPUs although no other node is known to have room. It lasts until it is met."""
+
+    __slots__ = ("expected", "is_waiting", "waited_ms")
+
+    def __init__(self) -> None:
+        self.expected: dict[bytes, int] = {}
+        """The leases asked of each node without GPUs when it had room for them."""
+        self.is_waiting = False
+        self.waited_ms = 0.0
 
 
 class ClusterView:
@@ -321,7 +338,7 @@ class ClusterView:
     def divide(
         self, who: Hashable, request: ResourceSet, want: int, held: Mapping[bytes, int], prefer: bytes = b"",
         turns: Mapping[bytes, int] | None = None, where: Where | None = None, excluded: Collection[bytes] = (),
-        failed_on: Collection[bytes] = (), heap_bytes: int = 0,
+        failed_on: Collection[bytes] = (), heap_bytes: int = 0, sparing: Sparing | None = None,
     ) -> dict[bytes, int]:  # fmt: skip
         """The total leases to request from each node, including those held there. Replaces `who`'s last division.
 
@@ -356,6 +373,7 @@ class ClusterView:
         if heap_bytes:
             open_ = {x: node for x, node in open_.items() if node.heap is None or node.heap.free_bytes >= heap_bytes}
         promised: dict[bytes, int] = {}
+        hoped: dict[bytes, int] = {}
         if turns is not None:
             self._round_robin(request, left, open_ or able, asked, turns, promised)
             left = 0
@@ -363,9 +381,13 @@ class ClusterView:
             open_ = {node_id: node for node_id, node in open_.items() if node.has_room(request)}
             last = {node_id: open_.pop(node_id) for node_id in failed_on if node_id in open_}
             with_gpus = {x: open_.pop(x) for x in list(open_) if x in reserved} if reserved else None
-            for nodes in filter(None, (open_, with_gpus, last)):
-                left = self._pack(request, left, nodes, prefer, promised)
-                left = self._spread(request, left, nodes, prefer, promised)
+            for nodes in (open_, with_gpus, last):
+                if nodes:
+                    left = self._pack(request, left, nodes, prefer, promised)
+                    left = self._spread(request, left, nodes, prefer, promised)
+                if nodes is open_ and reserved and sparing is not None:
+                    others = [x for x in ring if x not in reserved and x not in failed_on and not able[x].silent]
+                    left, hoped = self._spare(sparing, request, left, others, asked, promised)
         if promised:
             made = self._promises[who] = []
             for node_id, count in promised.items():
@@ -376,7 +398,35 @@ class ClusterView:
             for node_id in self._queue_nodes(ring, asked):
                 more = left if node_id == self.own else able[node_id].capacity(request, left)
                 asked[node_id] = asked.get(node_id, 0) + more
+        for node_id, count in hoped.items():
+            asked[node_id] = max(asked.get(node_id, 0), count)
         return asked
+
+    def _spare(
+        self, sparing: Sparing, request: ResourceSet, left: int, others: list[bytes], held: Mapping[bytes, int],
+        promised: Mapping[bytes, int],
+    ) -> tuple[int, dict[bytes, int]]:  # fmt: skip
+        """Holds back the leases that the `others`, which have no GPUs, may yet grant. Returns how many are left, and
+        the total to request from each such node."""
+        expected, hoped, room = sparing.expected, dict[bytes, int](), 0
+        for node_id, count in promised.items():
+            if node_id != self.own:  # Its leases count as held at once.
+                expected[node_id] = held.get(node_id, 0) + count
+        unreported: list[bytes] = []
+        for node_id in others if left and sparing.waited_ms < UNGRANTED_WAIT_MS else ():
+            level = held.get(node_id, 0) + promised.get(node_id, 0)
+            if expected.get(node_id, 0) > level:
+                hoped[node_id] = min(expected[node_id], level + left)
+                room += hoped[node_id] - level
+            elif not level and (node_id not in self._watched or self._nodes[node_id].free is _NOTHING):
+                unreported.append(node_id)
+        for node_id in unreported if sparing.waited_ms < UNREPORTED_WAIT_MS else ():
+            count = self._nodes[node_id].capacity(request, left)
+            room += count
+            if len(hoped) < QUEUE_NODES:
+                hoped[node_id] = expected[node_id] = count
+        sparing.is_waiting = room > 0
+        return max(0, left - room), hoped
 
     def _guesses(self, ring: list[bytes], count: int, tried: Collection[bytes]) -> Iterator[bytes]:
         """Unwatched nodes to count on."""

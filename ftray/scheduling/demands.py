@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, field
 
-from ftray.scheduling.cluster import ClusterView
+from ftray.scheduling.cluster import ClusterView, Sparing
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.placement import Where
 
@@ -50,6 +50,7 @@ class _Demand(Struct, eq=False):
     run_ms: int = 0
     waited_ms: float = 0.0
     """With a run time: since it was last met."""
+    sparing: Sparing = field(default_factory=Sparing)
     want: int = 0
     priority: float = 0.0
     is_resent: bool = False
@@ -183,6 +184,9 @@ class Demands:
             if demand.run_ms and demand.waited_ms < ENDING_WAIT_MS:
                 demand.waited_ms += elapsed_ms
                 due = due or demand.waited_ms >= ENDING_WAIT_MS
+            if demand.sparing.is_waiting:
+                demand.sparing.waited_ms += elapsed_ms
+                demand.sparing.is_waiting, due = False, True
             if not (self.avoided or demand.excluded or demand.unfit or demand.too_small):
                 continue
             serving = self._serving() if serving is None else serving
@@ -334,9 +338,11 @@ class Demands:
                     failed_on = (*failed_on, *ending)
             asked = self.view.divide(
                 key, demand.request, demand.want, held, demand.prefer, demand.turns, where, excluded, failed_on,
-                demand.heap_bytes,
+                demand.heap_bytes, demand.sparing,
             )  # fmt: skip
             if demand.want <= sum(held.values()):
+                if demand.sparing.expected:
+                    demand.sparing = Sparing()
                 if own not in excluded or not held[own]:  # else the end of a lease here would go unnoticed
                     del self._unmet[key]
             elif not asked:

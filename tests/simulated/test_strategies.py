@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import pytest
@@ -165,3 +166,23 @@ def test_actors_spare_a_node_with_gpus_unless_they_spread(cluster) -> None:
     assert value(Keeper.options(scheduling_strategy="SPREAD").remote().where.remote()) == with_gpu
     more = [Keeper.remote(), Keeper.remote()]
     assert sorted(value([each.where.remote() for each in more])) == sorted([plain, with_gpu])
+
+
+@simulated(nodes=0, seeds=(0, 1))
+def test_children_of_a_task_with_gpus_leave_gpu_nodes_while_others_have_room(cluster) -> None:
+    plain = 9
+
+    @ftray.remote
+    def chore() -> str:
+        time.sleep(6)
+        return here()
+
+    @ftray.remote(num_gpus=0.5)
+    def trainer() -> list[str]:
+        helper = Keeper.options(num_cpus=1).remote()
+        return ftray.get([*(chore.remote() for _ in range(plain - 1)), helper.where.remote()])
+
+    with_gpus = {id_of(cluster.add_node(2, num_gpus=1)) for _ in range(2)}
+    for _ in range(plain):
+        cluster.add_node(1)
+    assert with_gpus.isdisjoint(value(trainer.remote()))

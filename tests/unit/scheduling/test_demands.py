@@ -6,7 +6,7 @@ import pytest
 
 from ftray.gcs.state.lost_resources import LostResources
 from ftray.gcs.state.tables import NodeRecord, NodeState
-from ftray.scheduling.cluster import ClusterView
+from ftray.scheduling.cluster import GUESSES_MIN, QUEUE_NODES, UNGRANTED_WAIT_MS, ClusterView
 from ftray.scheduling.demands import STARVED_MS, Demands
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.placement import IN, NODE_ID_LABELS, LabelRule, Where
@@ -111,3 +111,44 @@ def test_work_waits_only_if_a_replacement_of_a_lost_node_could_run_it(resources,
     demands.view.label(b"new", {"zone": "b"})
     demands.view.report(b"new", {"CPU": 1.0, "tape": 2.0}, {})
     assert (b"new" in asked(demands)) == waits and not demands.awaiting
+
+
+KEY = (b"client", 1)
+
+
+def beside_gpus(plain: list[bytes], want: int) -> Demands:
+    """The own node has GPUs and is idle. The others have one CPU each, and do not report."""
+    view = ClusterView(OWN)
+    view.report(OWN, {"CPU": 64.0, "GPU": 1.0}, {"CPU": 64.0, "GPU": 1.0})
+    for node_id in plain:
+        view.add(node_id, {"CPU": 1.0}, {})
+    demands = Demands(view, lambda client, class_id: 0)
+    demands.declare(KEY, ResourceSet.of({"CPU": 1.0}))
+    demands.want(KEY, want)
+    return demands
+
+
+def levels(demands: Demands) -> dict[bytes, int]:
+    return {level.node_id: level.leases for level in demands.divide()}
+
+
+def test_a_node_that_may_be_starting_the_requested_worker_keeps_that_work_off_gpus_for_a_while() -> None:
+    demands = beside_gpus([OTHER], 3)
+    assert levels(demands) == {OTHER: 1, OWN: 2}
+    demands.view.report(OTHER, {"CPU": 1.0}, {})
+    assert levels(demands) == {}
+    assert demands.age(UNGRANTED_WAIT_MS)
+    assert levels(demands) == {OWN: 3, OTHER: 0}
+
+
+def test_work_off_gpus_tries_a_few_of_many_nodes_that_do_not_report() -> None:
+    demands = beside_gpus([b"n%04d" % number for number in range(500)], 20)
+    asked: set[bytes] = set()
+    while new := levels(demands).keys() - asked:
+        asked |= new
+        for node_id in new:
+            demands.view.watch(node_id)
+            demands.view.report(node_id, {"CPU": 1.0}, {})
+    assert OWN not in asked and GUESSES_MIN < len(asked) <= GUESSES_MIN + QUEUE_NODES
+    assert demands.age(UNGRANTED_WAIT_MS)
+    assert levels(demands)[OWN] == 20
