@@ -15,7 +15,8 @@ like any other node.
     ftray.init(address=cluster.address)
 
 Rules: a head keeps its port and directory for the cluster's lifetime, so that it can be killed and restarted. Heads
-have no CPUs by default, so work runs on the nodes and killing a head kills no task.
+have no CPUs by default, so work runs on the nodes and killing a head kills no task. Drivers prefer the nodes too, even
+if `address` is that of a single head.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import FtrayError
 from ftray.session import launcher, scratch, signals
+from ftray.session.folders import mark_whole_cluster
 from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
 
 if TYPE_CHECKING:
@@ -197,6 +199,7 @@ class Cluster:
         self._closed = False
         try:
             if not self._ray_style:
+                mark_whole_cluster(self.session_root, self._heads_address)
                 self.restart_heads(range(heads))
             elif initialize_head:
                 self.add_node(**(head_node_args or {}))

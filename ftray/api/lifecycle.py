@@ -156,10 +156,10 @@ def init(
 
     Without `address` or FTRAY_ADDRESS, starts a node on this machine that ends with this program. Other programs can
     join it at `address_info["address"]` of the returned session. Values of `address`:
-    - "host:port" (for several heads "host:port,host:port") joins that cluster's node on this machine. Without one, it
-      starts a private node that runs no work and ends with this program. That needs the cluster's token in FTRAY_TOKEN,
-      and connections in both directions; FTRAY_NODE_HOST, FTRAY_NODE_PORT and FTRAY_NODE_ADVERTISE set its address.
-      A cluster with TLS also needs FTRAY_TLS_DIR.
+    - "host:port" (for several heads "host:port,host:port") joins the head at that address if it is on this machine, or
+      else another node of its cluster here. Without one, it starts a private node that runs no work and ends with this
+      program. That needs the cluster's token in FTRAY_TOKEN, and connections in both directions; FTRAY_NODE_HOST,
+      FTRAY_NODE_PORT and FTRAY_NODE_ADVERTISE set its address. A cluster with TLS also needs FTRAY_TLS_DIR.
     - A dashboard's URL stands for the addresses of its heads.
     - "auto" joins the newest node from `ftray start` on this machine, or else another program's newest session.
     - "local" starts a new node, regardless of the environment.
@@ -476,7 +476,7 @@ def _without_url(address: str) -> str:
 def _find(address: str) -> dict[str, Any] | None:
     """The node to join on this machine; None if the program needs a private one."""
     from ftray.exceptions import ClusterNotFoundError
-    from ftray.session.addresses import AUTO, names_heads, sessions_at
+    from ftray.session.addresses import AUTO, names_heads, node_to_join, sessions_at
     from ftray.session.dir_lock import State
     from ftray.session.folders import default_root
 
@@ -496,9 +496,7 @@ def _find(address: str) -> dict[str, Any] | None:
             "start one with `ftray start --head` (or `ftray start --address HOST:PORT`), or call ftray.init() "
             "without an address"
         )
-    # Prefer nodes with CPUs: a head may have none.
-    sessions.sort(key=lambda each: (not each.get("cpus", 1), bool(each.get("head"))))
-    info = dict(sessions[0])
+    info = node_to_join(address, sessions, root)
     token = os.environ.get("FTRAY_TOKEN")
     if token:
         info["token"] = token

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ftray.session.dir_lock import State
-from ftray.session.folders import find_sessions, read_session
+from ftray.session.folders import find_sessions, read_session, whole_cluster_address
 from ftray.session.own_address import is_local
 from ftray.wire.endpoints import split_address
 from ftray.wire.resolver import NAMES
@@ -52,6 +52,28 @@ def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict
     if not started:
         return sessions[:1]
     return [each for each in started if each.get("cluster_id") == started[0].get("cluster_id")]
+
+
+def node_to_join(address: str, sessions: list[dict[str, Any]], root: str) -> dict[str, Any]:
+    """Which of `sessions_at(address, root)` a driver attaches to: the head that is at the address, if it names one.
+
+    Otherwise nodes with CPUs come first, then those that are no heads, so that the driver outlives a head."""
+    address = address.strip().removeprefix("ftray://")
+    if names_heads(address) and "," not in address and address != whole_cluster_address(root):
+        # `sessions` lacks the head if another node knows it by the given name, and it calls itself otherwise.
+        cluster_id = sessions[0].get("cluster_id")
+        heads = [each for each in find_sessions(root) if each.get("head") and each.get("cluster_id") == cluster_id]
+        alone = [{"gcs_endpoints": _own_endpoints(each), "session": each} for each in heads]
+        if found := _with_head(alone, {_head(address)}):
+            return dict(found[0]["session"])
+    first = min(sessions, key=lambda each: (not each.get("cpus", 1), bool(each.get("head"))))
+    return dict(first)
+
+
+def _own_endpoints(head: Mapping[str, Any]) -> list[str]:
+    if "head_endpoint" in head:
+        return [head["head_endpoint"]]
+    return list(head["gcs_endpoints"]) if head.get("head_count", 1) == 1 else []
 
 
 def started_by_cli(session: Mapping[str, Any]) -> bool:

@@ -28,6 +28,7 @@ from ftray.wire.text import is_text
 SOCKET_PATH_BYTES_MAX = 107
 """The kernel's limit for the path of a unix socket."""
 _PREFIX = "session_"
+_WHOLE_CLUSTER = "cluster-address"
 _SPILL_PREFIX = "ftray-spill-"
 _LONGEST_SOCKET = "/sockets/w-000000000000.sock"
 
@@ -149,6 +150,21 @@ def find_sessions(root: str, state: State = State.HERE) -> list[dict[str, Any]]:
     found = [session for path in folders(root) if (session := read_session(path, state)) is not None]
     found.sort(key=lambda session: (not session.get("launched"), float(session.get("started", 0))), reverse=True)
     return found
+
+
+def mark_whole_cluster(root: str, address: str) -> None:
+    """Makes the address stand for its whole cluster under this root, even if it is that of a single head."""
+    with open(os.path.join(root, _WHOLE_CLUSTER), "w", encoding="utf-8") as file:
+        file.write(address)
+
+
+def whole_cluster_address(root: str) -> str:
+    """What `mark_whole_cluster` was given, or ''."""
+    try:
+        with open(os.path.join(root, _WHOLE_CLUSTER), encoding="utf-8") as file:
+            return file.read()
+    except (OSError, ValueError):
+        return ""
 
 
 def send_signal(session: dict[str, Any], signum: int) -> Callable[[], bool]:

@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from ftray.session.addresses import address_of, sessions_at
-from ftray.session.folders import create_session, write_node_json, write_token
+from ftray.session.addresses import address_of, node_to_join, sessions_at
+from ftray.session.folders import create_session, mark_whole_cluster, write_node_json, write_token
 
 
-def begin(root: Path, started: float, cluster: str, *heads: str) -> str:
+def begin(root: Path, started: float, cluster: str, *heads: str, **more: object) -> str:
     """A live session, as far as its folder tells; returns that."""
     folder = create_session(str(root))
     write_token(folder, b"t")
     endpoints = [f"tcp:{each}" for each in heads] or [f"unix:{folder}/sockets/gcs.sock"]
     node = {"pid": os.getpid(), "cluster_id": cluster, "gcs_endpoints": endpoints, "started": started}
-    write_node_json(folder, node)
+    write_node_json(folder, node | more)
     return folder
 
 
@@ -59,3 +59,22 @@ def test_each_session_is_found_by_its_own_address(root: Path, tmp_path: Path) ->
 def test_what_is_no_address_is_refused(address: str, root: Path) -> None:
     with pytest.raises(ValueError, match="host:port"):
         sessions_at(address, str(root))
+
+
+def joined(address: str, root: Path) -> str:
+    return str(node_to_join(address, sessions_at(address, str(root)), str(root))["session_dir"])
+
+
+def test_a_driver_attaches_to_the_head_at_its_address(root: Path) -> None:
+    head = begin(root, 1.0, "a", "127.0.0.1:1", head=True, head_count=1, cpus=0)
+    node = begin(root, 2.0, "a", "localhost:1", head=False, head_count=1, cpus=2)
+    assert [joined(each, root) for each in ("127.0.0.1:1", "localhost:1", "auto")] == [head, head, node]
+    mark_whole_cluster(str(root), "localhost:1")
+    assert joined("localhost:1", root) == node
+
+
+def test_a_driver_attaches_to_one_of_several_heads_only_if_it_names_that_alone(root: Path) -> None:
+    listed = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]
+    heads = [begin(root, 1.0, "a", *listed, head=True, head_count=3, head_endpoint=f"tcp:{x}") for x in listed[:2]]
+    node = begin(root, 0.5, "a", *listed, head=False, head_count=3)
+    assert [joined(each, root) for each in (*listed, ",".join(listed))] == [*heads, node, node]
