@@ -51,23 +51,61 @@ before_init: list[Callable[[Mapping[str, Any], Mapping[str, Any]], bool]] = []
 running session may stand in for the new one."""
 
 
+class _AddressInfo(dict[str, object]):
+    """For a node that does not know the cluster's dashboard. Finding that takes requests, so it waits until asked."""
+
+    def __init__(self, known: Mapping[str, Any], session: Session) -> None:
+        super().__init__(known)
+        self._session = session
+
+    def __missing__(self, name: str) -> str:
+        if name != "webui_url":
+            raise KeyError(name)
+        return self._session.dashboard_url
+
+    def get(self, name: str, default: Any = None) -> Any:
+        try:
+            return self[name]
+        except KeyError:
+            return default
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
+
+
+def _rays_addresses(core: Core) -> dict[str, str | None]:
+    """Ray's keys for the parts of a node. The raylet also serves the store. None stands for a part that ftray lacks."""
+    from ftray.ids import host_of
+    from ftray.wire.process_endpoints import parse_process_endpoint
+
+    socket = core.runtime.raylet_endpoint.removeprefix("unix:") or None
+    return {
+        "node_ip_address": host_of(parse_process_endpoint(core.runtime.endpoint).address),
+        "raylet_socket_name": socket, "object_store_address": socket,
+        "redis_address": None, "metrics_export_port": None, "dashboard_agent_listen_port": None,
+    }  # fmt: skip
+
+
 class Session:
     """Returned by `init`: information about the session, and a context manager that ends it."""
 
     def __init__(self, core: Any, info: Mapping[str, Any], printer: Any, trace: Any = None) -> None:
-        from ftray.session.addresses import address_of
+        from ftray.session.addresses import address_of, names_heads
 
         self._ftray_core = core
         self._ftray_printer = printer
         self._ftray_trace = trace
         self.auto_initialized = False
         """Whether the first API call started the session, rather than `init`."""
-        self.address_info: dict[str, Any] = {name: value for name, value in info.items() if name != "token"}
-        """Information about the node. Other drivers and the CLI connect to its `address`."""
-        self.address_info["address"] = address_of(info)
         self._info = info
+        known = {name: value for name, value in info.items() if name != "token"}
+        known |= {"address": address_of(info), "gcs_address": address_of(info), **_rays_addresses(core)}
         if "dashboard_url" in info:
-            self.address_info["webui_url"] = self.dashboard_url
+            known["webui_url"] = self.dashboard_url
+        elif not info["session_dir"] or (info.get("head") and not names_heads(known["address"])):
+            known["webui_url"] = ""
+        self.address_info: dict[str, Any] = known if "webui_url" in known else _AddressInfo(known, self)
+        """Information about the node, also under Ray's keys. Other drivers and the CLI connect to its `address`."""
         self.session_dir: str = info["session_dir"]
         self.node_id: str = info["node_id"]
 

@@ -665,7 +665,10 @@ def test_another_program_joins_the_session_of_a_program(
     with Driver(code, {"FTRAY_SESSION_ROOT": root}) as host:
         address = host.wait_for("address ")
         with ftray.init(address=address, namespace="team") as joined:
-            assert joined["address"] == address
+            info = joined.address_info
+            assert joined["address"] == info["gcs_address"] == address
+            assert (info["node_ip_address"], info["webui_url"], info["redis_address"]) == ("127.0.0.1", "", None)
+            assert os.path.exists(info["raylet_socket_name"])
             assert ftray.get(add_remote().remote(1, 2)) == 3
             board = ftray.get_actor("board")
             assert ftray.get(board.note.remote("yours")) == 2
