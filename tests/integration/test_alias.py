@@ -177,3 +177,16 @@ def test_arguments_that_only_ray_accepts() -> None:
         print(ray.get(ray.remote(name="")(lambda x: -x).remote(ref), timeout=-1))
     """
     assert output(*RUN, "-c", textwrap.dedent(code)) == "7\n"
+
+
+@heavy
+def test_the_joblib_backend_has_rays_name() -> None:
+    pytest.importorskip("joblib")
+    code = """
+        import joblib, ray.util.joblib
+        from ray.util.joblib.ray_backend import RayBackend
+        ray.util.joblib.register_ray()
+        with joblib.parallel_backend("ray", ray_remote_args={"num_cpus": 2}) as (backend, _):
+            assert type(backend) is RayBackend and backend.ray_remote_args == {"num_cpus": 2}
+    """
+    output(*RUN, "-c", textwrap.dedent(code))

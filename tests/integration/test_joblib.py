@@ -20,6 +20,7 @@ joblib = pytest.importorskip("joblib")
 from joblib import Parallel, delayed, parallel_config  # noqa: E402
 
 from ftray.util.joblib import register_ftray, register_ray  # noqa: E402
+from ftray.util.joblib.backend import FtrayBackend  # noqa: E402
 
 SESSION = {"num_cpus": 3, "resources": {"widget": 1}, "_system_config": {"infeasible_timeout_ms": 100}}
 pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("session")]
@@ -227,3 +228,19 @@ def test_rays_names() -> None:
     register_ray()
     with joblib.parallel_backend("ray", n_jobs=2, ray_remote_args={"max_retries": 1}):
         assert Parallel()(delayed(abs)(-i) for i in range(3)) == [0, 1, 2]
+
+
+class Batch:
+    items = ()
+
+    def __call__(self) -> dict[str, float]:
+        return ftray.get_runtime_context().get_assigned_resources()
+
+
+def test_the_options_of_one_call_replace_those_of_the_backend() -> None:
+    backend = FtrayBackend(ray_remote_args={"resources": {"widget": 2}})
+    backend.configure(2, ray_remote_args={"resources": {"widget": 1}})
+    try:
+        assert backend.submit(Batch()).result(timeout=20) == {"CPU": 1.0, "widget": 1.0}
+    finally:
+        backend.terminate()

@@ -110,7 +110,8 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         **others: Any,
     ) -> None:
         super().__init__(nesting_level=nesting_level, inner_max_num_threads=inner_max_num_threads, **others)
-        self._remote_args = {**(ray_remote_args or {}), **(remote_args or {})}
+        self.ray_remote_args = ray_remote_args
+        self._remote_args = self._own_args = {**(ray_remote_args or {}), **(remote_args or {})}
         self._executor: FtrayExecutor | None = None
         self._shared = _Shared()
         self.parallel: Any = None
@@ -134,7 +135,10 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
     def configure(
         self, n_jobs: int = 1, parallel: Any = None, prefer: Any = None, require: Any = None, **others: Any
     ) -> int:
-        """Starts a `Parallel` call. A single job runs in this process, as with joblib's own backends."""
+        """Starts a `Parallel` call, whose own `remote_args` or `ray_remote_args` replace the backend's. A single job
+        runs in this process, as with joblib's own backends."""
+        given = others.get("remote_args", others.get("ray_remote_args"))
+        self._remote_args = self._own_args if given is None else dict(given)
         jobs = self.effective_n_jobs(n_jobs)
         if jobs == 1:
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
@@ -166,7 +170,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         if executor is not None:
             executor.terminate_workers()
         if ensure_ready:
-            self.configure(n_jobs=self.parallel.n_jobs, parallel=self.parallel)
+            self.configure(n_jobs=self.parallel.n_jobs, parallel=self.parallel, remote_args=self._remote_args)
 
     def terminate(self) -> None:
         """Cleans up after a `Parallel` call, or after the block that reuses the backend."""
