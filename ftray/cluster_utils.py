@@ -122,8 +122,8 @@ class Cluster:
 
     Without arguments, three heads start immediately. With Ray's arguments, nothing runs until `add_node` starts the
     single head. `initialize_head=True` does that immediately, with `head_node_args`; `connect=True` then joins it.
-    Ray's `Cluster()` is `Cluster(initialize_head=False)` here. The cluster always ends with this process, regardless of
-    `shutdown_at_exit`.
+    Ray's `Cluster()` is `Cluster(initialize_head=False)` here, except under the alias. The cluster always ends with
+    this process, regardless of `shutdown_at_exit`.
 
     Raises ClusterError if a process does not start, and leaves nothing running. Raises TypeError if ftray's and Ray's
     arguments are mixed, ValueError for invalid values.

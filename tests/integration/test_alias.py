@@ -190,3 +190,39 @@ def test_the_joblib_backend_has_rays_name() -> None:
             assert type(backend) is RayBackend and backend.ray_remote_args == {"num_cpus": 2}
     """
     output(*RUN, "-c", textwrap.dedent(code))
+
+
+@heavy
+def test_a_cluster_is_rays_unless_it_has_ftrays_arguments(tmp_path_factory: pytest.TempPathFactory) -> None:
+    code = """
+        import pytest, ray
+        from ray.cluster_utils import Cluster
+
+        with pytest.raises(RuntimeError, match="no head"):
+            Cluster(False, True)
+        cluster = Cluster()
+        assert (cluster.address, cluster.head_node, cluster.list_all_nodes()) == (None, None, [])
+        head, node = cluster.add_node(num_cpus=0), cluster.add_node(False, resources={"disk": 1})
+        cluster.wait_for_nodes()
+        assert cluster.gcs_address == node.gcs_address == f"127.0.0.1:{head.spec['port']}"
+        for address in ("auto", cluster.address):
+            ray.shutdown()
+            assert ray.init(address).node_id == head.node_id and cluster.connect() and cluster.connected
+        assert len(ray.nodes()) == 2 and cluster.worker_nodes == {node}
+        node.kill_raylet()
+        assert cluster.remaining_processes_alive()
+        cluster.remove_node(node)
+        cluster.wait_for_nodes()
+        assert "disk" not in ray.cluster_resources()
+        with pytest.raises(ValueError, match="attached to that node"):
+            cluster.remove_node(head)
+        cluster.connect()
+        cluster.shutdown()
+        assert not ray.is_initialized() and not head.any_processes_alive()
+
+        with Cluster(heads=1, nodes=1, fsync=False) as own:
+            assert own.connect().node_id == own.nodes[0].node_id
+    """
+    root = tmp_path_factory.mktemp("r")
+    output(*RUN, "-c", textwrap.dedent(code), FTRAY_SESSION_ROOT=str(root))
+    assert {path.name for path in root.glob("*/*")} == {"logs"}

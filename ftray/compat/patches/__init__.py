@@ -9,6 +9,8 @@ PATCHES: dict[str, tuple[str, ...]] = {
     "ftray.api.objects": ("ftray.compat.patches.arguments:accept_endless_timeout",),
     "ftray.api.options": ("ftray.compat.patches.arguments:accept_empty_names_of_calls",),
     "ftray.worker.submission.cancellation": ("ftray.compat.patches.arguments:ignore_cancelled_puts",),
+    "ftray.cluster_utils": ("ftray.compat.patches.cluster:adopt_rays_cluster",),
+    "ftray.session.addresses": ("ftray.compat.patches.values:join_the_only_head",),
     "ftray.jobs.client": (
         "ftray.compat.patches.variables:honour_in_job_client",
         "ftray.compat.patches.values:submit_jobs_as_ray",

@@ -22,6 +22,17 @@ def submit_jobs_as_ray(client: Any) -> None:
     client.JobSubmissionClient.submit_job.__kwdefaults__["as_ray"] = True
 
 
+def join_the_only_head(addresses: Any) -> None:
+    """With "auto", a driver attaches to the head as if it had named it, so that all other nodes can be removed."""
+    own = addresses.node_to_join
+
+    def node_to_join(address: str, sessions: list[dict[str, Any]], root: str) -> Any:
+        is_auto = address.strip().removeprefix("ftray://") == addresses.AUTO
+        return own(addresses.address_of(sessions[0]) if is_auto else address, sessions, root)
+
+    addresses.node_to_join = node_to_join
+
+
 def make_ready_true(modes: Any) -> None:
     modes._ready = _ready
 
