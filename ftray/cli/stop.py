@@ -33,7 +33,7 @@ KILL_TIMEOUT_S = 5.0
 POLL_S = 0.01
 
 
-def _show(answer: dict[str, Any]) -> None:
+def show(answer: dict[str, Any]) -> None:
     warn(*answer.get("warnings", ()))
     for row in answer["stopped"]:
         kind = "head node" if row["head"] else "node"
@@ -45,7 +45,7 @@ def _show(answer: dict[str, Any]) -> None:
 @yes_option
 @address_option_with("Stop only this cluster's nodes.  [default: FTRAY_ADDRESS, or those of all clusters]")
 @session_root_option
-@prints_answer(_show)
+@prints_answer(show)
 def command(force: bool, address: str | None, session_root: str | None) -> dict[str, Any]:
     """Stop the nodes that `ftray start` left running on this machine, with all their workers.
 
@@ -67,6 +67,13 @@ def command(force: bool, address: str | None, session_root: str | None) -> dict[
       1  some did not stop; the message names them
       3  none was running
     """
+    return stop_nodes(force, address, session_root)
+
+
+def stop_nodes(
+    force: bool, address: str | None, session_root: str | None, asks: bool = True, grace_s: float | None = None
+) -> dict[str, Any]:
+    """The command's answer. With `grace_s`, nodes that take longer are killed. Raises Failure."""
     from ftray.cli.find import cluster_id_at, describe, names_cluster, origin_of
 
     if address == "":  # An unset shell variable must not select all clusters.
@@ -92,8 +99,9 @@ def command(force: bool, address: str | None, session_root: str | None) -> dict[
     clusters: dict[str, list[dict[str, Any]]] = {}
     for session in sessions:
         clusters.setdefault(session.get("cluster_id", ""), []).append(session)
-    confirm(*(f"{_action(each, force)} of {describe(each[0])}{origin_of(address)}." for each in clusters.values()))
-    stopped = stop_sessions(sessions, force)
+    if asks:
+        confirm(*(f"{_action(each, force)} of {describe(each[0])}{origin_of(address)}." for each in clusters.values()))
+    stopped = stop_sessions(sessions, force, grace_s)
     ended = {each["cluster_id"] for each in sessions if each.get("head") and _how(each, sessions) == signal.SIGINT}
     return {"stopped": stopped, **_after_autoscaler(where, ended)}
 
@@ -125,16 +133,19 @@ def _after_autoscaler(root: str, ended: set[str]) -> dict[str, Any]:
     return {"warnings": warnings} if warnings else {}
 
 
-def stop_sessions(sessions: list[dict[str, Any]], force: bool) -> list[dict[str, Any]]:
+def stop_sessions(sessions: list[dict[str, Any]], force: bool, grace_s: float | None = None) -> list[dict[str, Any]]:
     """Stops the nodes of these sessions, and describes them. Raises Failure."""
     stopped: list[dict[str, Any]] = []
     left: list[dict[str, Any]] = []
     for heads in (False, True):
         group = [session for session in sessions if bool(session.get("head")) is heads]
         nodes = [_signal(session, signal.SIGKILL if force else _how(session, sessions)) for session in group]
-        deadline = time.monotonic() + (KILL_TIMEOUT_S if force else STOP_TIMEOUT_S)
+        deadline = time.monotonic() + (KILL_TIMEOUT_S if force else STOP_TIMEOUT_S if grace_s is None else grace_s)
         for session, node in zip(group, nodes, strict=True):
             ended = _in_time(node, deadline)
+            if not (ended or force or grace_s is None):
+                stopped += stop_sessions([session], force=True)
+                continue
             row = {"pid": session["pid"], "node_id": session.get("node_id", ""), "head": heads}
             (stopped if ended else left).append({**row, "session_dir": session["session_dir"]})
             if force and ended:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from importlib import import_module
+from ftray.compat.ray_command import command_group
 
 __all__ = ["main"]
 
 
 def main() -> None:
-    import_module("ftray.cli").main(prog_name="ftray")
+    command_group()(prog_name="ftray")
