@@ -11,6 +11,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `ActorRecord.parked` | | it sees a parked actor as RESTARTING |
 | `PeekState` | `ReplicaHello.allows_peeks` | it gives no state to an export or a backup |
 | `StopActor.restarts` | | its actor finishes all pending calls before a restart |
+| `ActorCreation.ends_with_node` | | its node moves every detached actor in a drain |
 | `StopActor.killed` | | while it leads, the objects of a killed actor get a successor |
 | `RollCallProgress` | `RollCall.wants_progress` | a silent process of any job delays the readers of a lost put |
 | `SuccessorLocation.moves` | -1 | its announcements always count; its roll calls name `dead_nodes` |

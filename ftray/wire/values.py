@@ -93,3 +93,5 @@ class ActorCreation(msgspec.Struct, array_like=True):
     checkpoint_every: int = 0
     adopted: bool = False
     """`owner` counts its handles, but the GCS has another owner for it (`api/adoption.py`)."""
+    ends_with_node: bool = False
+    """Without restarts left, it does not move off a draining node even if it is detached. The alias sets this."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 PATCHES: dict[str, tuple[str, ...]] = {
     "ftray": ("ftray.compat.patches.values:report_resources_as_ray",),
+    "ftray.api.actor": ("ftray.compat.patches.failures:end_actors_with_their_nodes",),
     "ftray.api.context": ("ftray.compat.patches.private_attributes:add_to_context",),
     "ftray.api.lifecycle": ("ftray.compat.patches.variables:honour_in_init",),
     "ftray.api.objects": ("ftray.compat.patches.arguments:accept_endless_timeout",),
     "ftray.api.options": ("ftray.compat.patches.arguments:accept_empty_names_of_calls",),
     "ftray.worker.submission.cancellation": ("ftray.compat.patches.arguments:ignore_cancelled_puts",),
+    "ftray.worker.submission.task_manager": ("ftray.compat.patches.failures:raise_interruptions_as_task_errors",),
     "ftray.cluster_utils": ("ftray.compat.patches.cluster:adopt_rays_cluster",),
     "ftray.session.addresses": ("ftray.compat.patches.values:join_the_only_head",),
     "ftray.jobs.client": (

@@ -170,7 +170,8 @@ class WorkerEviction:
 
 def _is_movable(actor: HostedActor) -> bool:
     """A submitted job would start from its beginning, so it gets until the deadline to finish."""
-    return not actor.worker_id or ((actor.restartable or not actor.owner) and not _is_supervisor(actor))
+    may_restart = (actor.restartable or not actor.owner) and not actor.must_stay
+    return not actor.worker_id or (may_restart and not _is_supervisor(actor))
 
 
 def _is_supervisor(actor: HostedActor) -> bool:

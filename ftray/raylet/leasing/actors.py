@@ -69,7 +69,8 @@ class HostedActor:
 
     __slots__ = (
         "actor_id", "class_name", "creation", "durable", "environment", "gpus", "incarnation", "job_id", "lease_id",
-        "moving", "num_cpus", "owner", "resources", "restartable", "stage", "stopping", "token", "where", "worker_id",
+        "moving", "must_stay", "num_cpus", "owner", "resources", "restartable", "stage", "stopping", "token", "where",
+        "worker_id",
     )  # fmt: skip
 
     def __init__(self, message: StartActor, creation: bytes) -> None:
@@ -79,6 +80,8 @@ class HostedActor:
         self.token = (message.actor_id, message.incarnation)
         self.stage = Stage.QUEUED
         self.durable = False
+        self.must_stay = False
+        """It is detached, but a drain ends it (`ActorCreation.ends_with_node`)."""
         self.lease_id = 0
         self.worker_id = b""
         self.num_cpus = cpus_of(message.resources)
@@ -152,7 +155,8 @@ class Actors:
                 self._report_unplaced(actor, "a later incarnation of the actor still runs on the node")
                 return
             self._kill(other, "a later life of the actor begins")
-        environment, actor.durable = options_in(creation)
+        environment, actor.durable, ends_with_node = options_in(creation)
+        actor.must_stay = ends_with_node and not (actor.owner or actor.restartable or actor.durable)
         if not environment:
             self._allocate(actor)
             return
@@ -443,6 +447,9 @@ class Actors:
 
     def _report_moved(self, actor: HostedActor, client: Client) -> None:
         cause = self._cause(actor.class_name, actor.moving, client)
+        if actor.must_stay:  # The GCS would restart it after `ActorMoved`.
+            self._report_died(*actor.token, cause)
+            return
 
         def on_result(result: Result) -> None:
             if result.code is Code.UNAVAILABLE:  # some heads are too old to know `ActorMoved`
@@ -456,10 +463,10 @@ class Actors:
         self._gcs.command(ActorUnplaced(*actor.token, self._gcs.node_id, reason), lambda result: None)
 
 
-def options_in(creation: bytes) -> tuple[str, bool]:
-    """The runtime environment in a creation spec, and whether it is durable. Only the worker interprets the rest."""
+def options_in(creation: bytes) -> tuple[str, bool, bool]:
+    """The `environment`, `durable` and `ends_with_node` of a creation spec. Only the worker interprets the rest."""
     try:
         spec = msgspec.msgpack.decode(creation, type=ActorCreation)
     except msgspec.MsgspecError:
-        return "", False  # the worker will report the error
-    return spec.environment, spec.durable
+        return "", False, False  # the worker will report the error
+    return spec.environment, spec.durable, spec.ends_with_node

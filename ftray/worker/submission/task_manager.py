@@ -303,7 +303,7 @@ class TaskManager:
             return
         self.table.move(task, ENDED)
         if task.cancelled:
-            error = TaskCancelledError(task.task_id.hex(), task.function.name)
+            error = self.cancellation_error(task, has_replied=isinstance(error, bytes))
         if self.checkpoints is not None:
             self.checkpoints.on_failed(task)
         if self._runtime.observer is not None:
@@ -326,6 +326,10 @@ class TaskManager:
             yielded = self._streams.yielded(task, None)
             self._streams.failed(task, error)
         self._after_end(task, yielded, error)
+
+    def cancellation_error(self, task: TaskRecord, has_replied: bool) -> Exception:
+        """The alias replaces this. `has_replied`: the worker has answered with a failure, which set `last_run`."""
+        return TaskCancelledError(task.task_id.hex(), task.function.name)
 
     def _after_end(self, task: TaskRecord, yielded: Yielded, error: object) -> None:
         if self._reconstruction.enabled or self._reconstruction.awaited or self._reconstruction.early_moves:

@@ -1,0 +1,25 @@
+"""Ray's outcomes of a cancellation and of a stopped node, where ftray documents others."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from ftray.exceptions import TaskError
+
+
+def raise_interruptions_as_task_errors(task_manager: Any) -> None:
+    """The error of a task that was cancelled while it ran is a `TaskError` too."""
+    own = task_manager.TaskManager.cancellation_error
+
+    def cancellation_error(self: Any, task: Any, has_replied: bool) -> Any:
+        error = own(self, task, has_replied)
+        if not (has_replied and task.last_run and task.last_run[1]):  # One that had not started reports no run time.
+            return error
+        return TaskError(task.function.name, f"{type(error).__name__}: {error}\n", error).as_instance_of_cause()
+
+    task_manager.TaskManager.cancellation_error = cancellation_error
+
+
+def end_actors_with_their_nodes(actor: Any) -> None:
+    actor.ActorCreation = functools.partial(actor.ActorCreation, ends_with_node=True)
