@@ -51,7 +51,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     ):
         for name, value in running.environ.items():
             patch.setenv(name, value)
-        ftray.init()
+        ftray.init(log_to_driver=False)  # Worker output would land in the stdout of a command that runs here.
         path = tmp_path_factory.mktemp("scene") / "hangs"
         idle, busy = Keeper.options(name="idle").remote(), Keeper.options(name="busy").remote()
         group = placement_group([{"CPU": 1}])
