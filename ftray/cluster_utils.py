@@ -15,7 +15,8 @@ like any other node.
     ftray.init(address=cluster.address)
 
 Rules: a head keeps its port and directory for the cluster's lifetime, so that it can be killed and restarted. Heads
-have no CPUs by default, so work runs on the nodes and killing a head kills no task.
+have no CPUs by default, so work runs on the nodes and killing a head kills no task. Drivers prefer the nodes too, even
+if `address` is that of a single head.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import FtrayError
 from ftray.session import launcher, scratch, signals
+from ftray.session.folders import mark_whole_cluster
 from ftray.wire.tls_setting import TLS_DIR_VARIABLE, tls_dir_of
 
 if TYPE_CHECKING:
@@ -120,8 +122,8 @@ class Cluster:
 
     Without arguments, three heads start immediately. With Ray's arguments, nothing runs until `add_node` starts the
     single head. `initialize_head=True` does that immediately, with `head_node_args`; `connect=True` then joins it.
-    Ray's `Cluster()` is `Cluster(initialize_head=False)` here. The cluster always ends with this process, regardless of
-    `shutdown_at_exit`.
+    Ray's `Cluster()` is `Cluster(initialize_head=False)` here, except under the alias. The cluster always ends with
+    this process, regardless of `shutdown_at_exit`.
 
     Raises ClusterError if a process does not start, and leaves nothing running. Raises TypeError if ftray's and Ray's
     arguments are mixed, ValueError for invalid values.
@@ -197,6 +199,7 @@ class Cluster:
         self._closed = False
         try:
             if not self._ray_style:
+                mark_whole_cluster(self.session_root, self._heads_address)
                 self.restart_heads(range(heads))
             elif initialize_head:
                 self.add_node(**(head_node_args or {}))

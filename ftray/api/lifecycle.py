@@ -51,23 +51,61 @@ before_init: list[Callable[[Mapping[str, Any], Mapping[str, Any]], bool]] = []
 running session may stand in for the new one."""
 
 
+class _AddressInfo(dict[str, object]):
+    """For a node that does not know the cluster's dashboard. Finding that takes requests, so it waits until asked."""
+
+    def __init__(self, known: Mapping[str, Any], session: Session) -> None:
+        super().__init__(known)
+        self._session = session
+
+    def __missing__(self, name: str) -> str:
+        if name != "webui_url":
+            raise KeyError(name)
+        return self._session.dashboard_url
+
+    def get(self, name: str, default: Any = None) -> Any:
+        try:
+            return self[name]
+        except KeyError:
+            return default
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
+
+
+def _rays_addresses(core: Core) -> dict[str, str | None]:
+    """Ray's keys for the parts of a node. The raylet also serves the store. None stands for a part that ftray lacks."""
+    from ftray.ids import host_of
+    from ftray.wire.process_endpoints import parse_process_endpoint
+
+    socket = core.runtime.raylet_endpoint.removeprefix("unix:") or None
+    return {
+        "node_ip_address": host_of(parse_process_endpoint(core.runtime.endpoint).address),
+        "raylet_socket_name": socket, "object_store_address": socket,
+        "redis_address": None, "metrics_export_port": None, "dashboard_agent_listen_port": None,
+    }  # fmt: skip
+
+
 class Session:
     """Returned by `init`: information about the session, and a context manager that ends it."""
 
     def __init__(self, core: Any, info: Mapping[str, Any], printer: Any, trace: Any = None) -> None:
-        from ftray.session.addresses import address_of
+        from ftray.session.addresses import address_of, names_heads
 
         self._ftray_core = core
         self._ftray_printer = printer
         self._ftray_trace = trace
         self.auto_initialized = False
         """Whether the first API call started the session, rather than `init`."""
-        self.address_info: dict[str, Any] = {name: value for name, value in info.items() if name != "token"}
-        """Information about the node. Other drivers and the CLI connect to its `address`."""
-        self.address_info["address"] = address_of(info)
         self._info = info
+        known = {name: value for name, value in info.items() if name != "token"}
+        known |= {"address": address_of(info), "gcs_address": address_of(info), **_rays_addresses(core)}
         if "dashboard_url" in info:
-            self.address_info["webui_url"] = self.dashboard_url
+            known["webui_url"] = self.dashboard_url
+        elif not info["session_dir"] or (info.get("head") and not names_heads(known["address"])):
+            known["webui_url"] = ""
+        self.address_info: dict[str, Any] = known if "webui_url" in known else _AddressInfo(known, self)
+        """Information about the node, also under Ray's keys. Other drivers and the CLI connect to its `address`."""
         self.session_dir: str = info["session_dir"]
         self.node_id: str = info["node_id"]
 
@@ -156,10 +194,10 @@ def init(
 
     Without `address` or FTRAY_ADDRESS, starts a node on this machine that ends with this program. Other programs can
     join it at `address_info["address"]` of the returned session. Values of `address`:
-    - "host:port" (for several heads "host:port,host:port") joins that cluster's node on this machine. Without one, it
-      starts a private node that runs no work and ends with this program. That needs the cluster's token in FTRAY_TOKEN,
-      and connections in both directions; FTRAY_NODE_HOST, FTRAY_NODE_PORT and FTRAY_NODE_ADVERTISE set its address.
-      A cluster with TLS also needs FTRAY_TLS_DIR.
+    - "host:port" (for several heads "host:port,host:port") joins the head at that address if it is on this machine, or
+      else another node of its cluster here. Without one, it starts a private node that runs no work and ends with this
+      program. That needs the cluster's token in FTRAY_TOKEN, and connections in both directions; FTRAY_NODE_HOST,
+      FTRAY_NODE_PORT and FTRAY_NODE_ADVERTISE set its address. A cluster with TLS also needs FTRAY_TLS_DIR.
     - A dashboard's URL stands for the addresses of its heads.
     - "auto" joins the newest node from `ftray start` on this machine, or else another program's newest session.
     - "local" starts a new node, regardless of the environment.
@@ -476,7 +514,7 @@ def _without_url(address: str) -> str:
 def _find(address: str) -> dict[str, Any] | None:
     """The node to join on this machine; None if the program needs a private one."""
     from ftray.exceptions import ClusterNotFoundError
-    from ftray.session.addresses import AUTO, names_heads, sessions_at
+    from ftray.session.addresses import AUTO, names_heads, node_to_join, sessions_at
     from ftray.session.dir_lock import State
     from ftray.session.folders import default_root
 
@@ -496,9 +534,7 @@ def _find(address: str) -> dict[str, Any] | None:
             "start one with `ftray start --head` (or `ftray start --address HOST:PORT`), or call ftray.init() "
             "without an address"
         )
-    # Prefer nodes with CPUs: a head may have none.
-    sessions.sort(key=lambda each: (not each.get("cpus", 1), bool(each.get("head"))))
-    info = dict(sessions[0])
+    info = node_to_join(address, sessions, root)
     token = os.environ.get("FTRAY_TOKEN")
     if token:
         info["token"] = token
