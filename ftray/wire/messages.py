@@ -207,6 +207,8 @@ class ReportUsage(Message, tag=190):
     cpu_s: float
     private_bytes: int
     has_children: bool
+    pauses: list[tuple[str, float, float, str, str]] = []
+    """Its waits and fetches since then, for the task stream."""
 
 
 class ClientReply(Message, tag=36):

@@ -143,7 +143,7 @@ class Execution:
             runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable
         )
         self._idleness = Idleness(state, events, submitter.table.by_id)
-        self._meter = UsageMeter(runtime, state, functions, raylet)
+        self._meter = UsageMeter(runtime, state, functions, raylet, events)
         self.executor = Executor(
             runtime, state, receiver, runner, results, replies, owned, setup, migration, shutdown, deferred,
             startup.create_actor, self._idleness.is_lossless, self._meter,

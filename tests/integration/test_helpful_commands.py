@@ -21,6 +21,7 @@ from integration.harness import is_running, run_driver, wait_for_none, wait_for_
 import ftray
 from ftray.admin import connection as connections
 from ftray.admin.kinds import ID_KINDS, KINDS, impossible_value
+from ftray.admin.task_stream import read_stream
 from ftray.cli import listing, main
 from ftray.cluster_utils import Cluster, free_ports
 from ftray.job_submission import JobSubmissionClient
@@ -139,6 +140,26 @@ def test_both_lists_of_jobs_are_the_same_and_a_program_for_ray_gets_a_hint(clust
     for job in JobSubmissionClient().list_jobs():
         assert (found := listed[job.submission_id or job.job_id]).keys() == job.model_dump().keys()
         assert (found["status"], found["job_ids"]) == (job.status, job.job_ids)
+
+
+WAITS = """
+import os, time, ftray
+from ftray.util.state import get_task
+ftray.init()
+parent = ftray.remote(num_cpus=0)(lambda: ftray.get(ftray.remote(num_cpus=0)(time.sleep).remote(0.3)) or os.getpid())
+print(ftray.get(ref := parent.remote()), ref.hex()[:32])
+while get_task(ref).cpu_time_s is None:  # Its worker has yet to report.
+    pass
+"""
+
+
+def test_the_stream_keeps_the_waits_of_a_job_that_has_ended(cluster):
+    done = subprocess.run([sys.executable, "-c", WAITS], stdout=subprocess.PIPE, text=True, check=True)
+    pid, task_id = done.stdout.split()
+    wait_until(lambda: not rows(f"list workers --filter pid={pid}"))
+    with connections.ClusterConnection(connections.locate()) as connection:
+        (lane,) = (each for each in read_stream(connection, 3600, "", 1000)["lanes"] if each["pid"] == int(pid))
+    assert [(span.task_id, span.count) for span in lane["spans"]["waiting"]] == [(task_id, 1)]
 
 
 SAVES = """

@@ -63,6 +63,7 @@ class ProcessQueries:
 
     def on_usage_report(self, client: Client, message: ReportUsage) -> None:
         self._ledger.on_report(client.pid, client.job_id, message)
+        self._timeline.on_pauses(client, message.pauses)
 
     def on_measured(self, pid: int, size_bytes: int) -> None:
         """Raises OSError."""

@@ -25,7 +25,7 @@ from ftray.wire.task_reports import AttemptRow, TaskRow
 
 EVENTS_MAX = 100_000
 EXITS_MAX = 10_000
-PAUSES_MAX = 10_000
+PAUSES_MAX, WORKER_PAUSES_MAX = 10_000, 1_000
 REPLY_MS = 400.0
 _PAUSES = {"wait": "waiting", "fetch": "fetching"}
 _Span = tuple[str, float, float, str, str]
@@ -42,13 +42,20 @@ class Timeline:
         self._queries, self._tasks = queries, tasks
         self._merging = trio.StrictFIFOLock()
         self._pauses: deque[tuple[int, _Span]] = deque(maxlen=PAUSES_MAX)
-        """The waits and fetches among the events, with their process."""
+        """The waits and fetches of workers that are gone, with their process."""
+        self._reported: dict[Client, deque[_Span]] = {}
+        """The latest of each live worker. They count once it is killed; until then it answers for itself."""
         self._events: deque[bytes] = deque(maxlen=EVENTS_MAX)
         """As JSON: dicts take far more memory."""
         self._exits: deque[dict[str, Any]] = deque(maxlen=EXITS_MAX)
         router.register_with_payload(ReportTimeline, self._on_report)
 
+    def on_pauses(self, client: Client, pauses: list[_Span]) -> None:
+        if pauses:
+            self._reported.setdefault(client, deque(maxlen=WORKER_PAUSES_MAX)).extend(pauses)
+
     def _on_report(self, client: Client, message: ReportTimeline, payload: bytes) -> None:
+        self._reported.pop(client, None)  # The events have them all.
         for row in decode_payload(_decode_events, message, payload):
             self._events.append(msgspec.json.encode({**row, "pid": client.pid}))
             match row:
@@ -57,6 +64,7 @@ class Timeline:
                     self._pauses.append((client.pid, span))
 
     def on_client_gone(self, client: Client, activity: str) -> None:
+        self._pauses.extend((client.pid, span) for span in self._reported.pop(client, ()))
         self._exits.append({"time_us": int(system.wall_time() * 1e6), "pid": client.pid, "what": activity})
 
     def describe(self) -> dict[str, Any]:

@@ -135,6 +135,7 @@ class Shutdown:
         with runtime.lock:
             self._report_tasks()
             if (link := self._raylet.report_link) is not None and (rows := self._events.rows(self._events.capacity)):
+                self._events.take_unsent()  # They are among the rows.
                 link.send(ReportTimeline(), msgspec.json.encode(rows))
             self._raylet.send(Unregister(state.exit_reason, state.exit_code))
             runtime.flush()

@@ -1,7 +1,8 @@
 """A worker's recent task events, for `ftray timeline` and the task stream.
 
 Role: a ring buffer of tuples in each worker, appended to on every reply (0.1 us) and rendered only on request. A worker
-that exits gracefully sends it to its raylet; a killed worker's is lost.
+that exits gracefully sends it to its raylet; a killed worker's is lost. Since a job's end kills its workers, the latest
+waits and fetches also go with each report of usage.
 
 Rejected: sending events as they happen (a message per task, for data that is rarely read).
 """
@@ -18,6 +19,9 @@ from ftray.worker.execution.state import Push
 TASK, WAIT, FETCH = "task", "wait", "fetch"
 FETCH_MIN_S = 0.001
 """Arguments that are loaded faster were on this node."""
+UNSENT_MAX = 200
+Pause = tuple[str, float, float, str, str]
+"""Kind, start and end in Unix time, no name, and task id."""
 
 
 class TaskEvents:
@@ -28,12 +32,13 @@ class TaskEvents:
     Names and wall-clock times are computed on request.
     """
 
-    __slots__ = ("_name_of", "_ring", "append", "capacity", "fetching_since_s", "waiting_since_s")
+    __slots__ = ("_name_of", "_ring", "_unsent", "append", "capacity", "fetching_since_s", "waiting_since_s")
 
     def __init__(self, capacity: int, name_of: Callable[[Push], str]) -> None:
         self.capacity = capacity
         self._ring: deque[tuple[Any, ...]] = deque(maxlen=capacity)
         self.append = self._ring.append
+        self._unsent: deque[tuple[Any, ...]] = deque(maxlen=min(capacity, UNSENT_MAX))
         self._name_of = name_of
         self.waiting_since_s = self.fetching_since_s = 0.0
         """The `time.perf_counter` at the start of a wait or fetch that has not ended, or 0."""
@@ -41,24 +46,28 @@ class TaskEvents:
     def record_wait(self, task_id: bytes, started_s: float) -> None:
         """Records a wait in `get` or `wait` since `started_s`, a `time.perf_counter` value."""
         now = system.perf_counter()
-        self.append((task_id, int((now - started_s) * 1e6), False, now, system.get_ident()))
+        self.append(event := (task_id, int((now - started_s) * 1e6), False, now, system.get_ident()))
+        self._unsent.append(event)
 
     def record_fetch(self, task_id: bytes, started_s: float) -> None:
         now, self.fetching_since_s = system.perf_counter(), 0.0
         if now - started_s >= FETCH_MIN_S:
-            self.append(((task_id,), int((now - started_s) * 1e6), False, now, system.get_ident()))
+            self.append(event := ((task_id,), int((now - started_s) * 1e6), False, now, system.get_ident()))
+            self._unsent.append(event)
 
-    def pauses(self, since_s: float) -> list[tuple[str, float, float, str, str]]:
-        """The waits and fetches after a Unix time, also unfinished ones: kind, start, end, no name, and task id."""
+    def pauses(self, since_s: float) -> list[Pause]:
+        """The waits and fetches after a Unix time, also unfinished ones."""
         now_s = system.wall_time()
         origin_s = now_s - system.perf_counter()
         unfinished = ("waiting", self.waiting_since_s), ("fetching", self.fetching_since_s)
         found = [(kind, origin_s + at, now_s, "", "") for kind, at in unfinished if at]
-        for subject, work_us, _, ended_s, _ in list(self._ring):
-            if type(subject) in (bytes, tuple) and (end_s := origin_s + ended_s) >= since_s:
-                kind, task_id = ("waiting", subject) if type(subject) is bytes else ("fetching", subject[0])
-                found.append((kind, end_s - work_us / 1e6, end_s, "", task_id.hex()))
-        return found
+        ended = [x for x in list(self._ring) if type(x[0]) in (bytes, tuple) and origin_s + x[3] >= since_s]
+        return found + [_pause(event, origin_s) for event in ended]
+
+    def take_unsent(self) -> list[Pause]:
+        """The waits and fetches that have ended since the last call; at most `UNSENT_MAX`."""
+        origin_s = system.wall_time() - system.perf_counter()
+        return [_pause(self._unsent.popleft(), origin_s) for _ in range(len(self._unsent))]
 
     def last_ended_s(self) -> float | None:
         """The `time.perf_counter` of the newest event; 0 before the first, and None if none are kept."""
@@ -90,3 +99,9 @@ class TaskEvents:
                 }
             )
         return rows
+
+
+def _pause(event: tuple[Any, ...], origin_s: float) -> Pause:
+    subject, work_us, _, ended_s, _ = event
+    kind, task_id = ("waiting", subject) if type(subject) is bytes else ("fetching", subject[0])
+    return kind, origin_s + ended_s - work_us / 1e6, origin_s + ended_s, "", task_id.hex()

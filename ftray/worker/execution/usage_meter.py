@@ -26,6 +26,7 @@ from ftray.store import private_maps
 from ftray.wire.messages import PushTask, ReportUsage, TaskUsage
 from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.state import Push, WorkerState
+from ftray.worker.execution.task_events import TaskEvents
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 
@@ -87,7 +88,10 @@ def _reset_high_water(reading: _Reading) -> _Reading:
 
 
 class UsageMeter:
-    def __init__(self, runtime: Runtime, state: WorkerState, functions: FunctionCache, raylet: RayletClient) -> None:
+    def __init__(
+        self, runtime: Runtime, state: WorkerState, functions: FunctionCache, raylet: RayletClient, events: TaskEvents
+    ) -> None:
+        self._events = events
         self._runtime, self._state, self._functions, self._raylet = runtime, state, functions, raylet
         self.due_s = inf
         """The first task that ends after this time gets a reading."""
@@ -207,7 +211,8 @@ class UsageMeter:
         last, link = self._last, self._raylet.report_link
         if self._unsent and last is not None and link is not None:
             cpu_s = last.own_cpu_s + last.children_cpu_s
-            link.send(ReportUsage(self._unsent, last.at_s, cpu_s, last.private_bytes, last.has_children))
+            pauses = self._events.take_unsent()
+            link.send(ReportUsage(self._unsent, last.at_s, cpu_s, last.private_bytes, last.has_children, pauses))
             self._runtime.reactor.flush_dirty()
             self._sent_s = last.at_s
         self._unsent = []
