@@ -37,7 +37,7 @@ def driver_row(record: JobRecord, node: NodeRecord | None, recorded: Row) -> Row
     """Ray's `JobDetails` of a driver, with the fields of the GCS's record."""
     row, status = gcs.job_row(record), status_of(record, recorded)
     error, start_s, end_s = recorded.get("error"), recorded.get("start_s"), recorded.get("end_s")
-    reason = row["reason"] or recorded.get("reason", "")
+    reason = recorded.get("reason") or row["reason"]
     return row | {
         "type": "DRIVER",
         "submission_id": None,

@@ -38,7 +38,7 @@ def stop_job(connection: ClusterConnection, job_id: str, grace_s: float | None =
         return False
     nodes = Nodes(connection, connection.timeout_s)
     endpoints = {node.node_id.hex(): nodes.endpoint(node) for node in nodes.view().nodes}
-    notice: dict[str, Any] = {"job_ids": job["job_ids"], "grace_s": grace_s}
+    notice: dict[str, Any] = {"job_ids": job["job_ids"], "grace_s": grace_s, "submitted": job["type"] == "SUBMISSION"}
     if job["job_ids"]:
         connection.query([(each, "stop_job", notice) for each in endpoints.values()], NOTICE_TIMEOUT_S)
     if job["type"] == "SUBMISSION":

@@ -161,8 +161,10 @@ def _heads(report: dict[str, Any]) -> Iterator[RenderableType]:
 
 
 def _counts(gcs: dict[str, Any]) -> str:
-    """The GCS counts a drained node as dead."""
+    """The GCS counts a drained node as dead, and a failed or stopped job as finished."""
     counts = {table: Counter(states) for table, states in gcs["counts"].items()}
+    if "jobs" in counts:
+        counts["jobs"]["ENDED"] = counts["jobs"].pop("FINISHED", 0)
     if drained := sum(bool(each.get("drained")) for each in gcs["nodes"]):
         counts["nodes"].update(DEAD=-drained, DRAINED=drained)
     return "  ".join(

@@ -206,6 +206,11 @@ def test_a_stopped_job_and_its_workers_get_the_grace_time(cluster, tmp_path):
     assert [wait_for_text(tmp_path / name) for name in names] == ["saved"] * 4
     assert "was stopped" in run(f"job stop {job_id}").stdout
     wait_for_none(lambda: list(filter(is_running, servers)))
+    driver = f"list jobs --filter job_id={client.get_job_info(job_id).job_id}"
+    wait_until(lambda: rows(driver)[0]["state"] == "FINISHED")
+    assert client.delete_job(job_id)
+    assert [(x["status"], x["reason"]) for x in rows(driver)] == [("STOPPED", "it was stopped by request")]
+    assert "finished" not in line_of(run("status").stdout, "jobs: ")
 
 
 def line_of(text: str, part: object) -> str:

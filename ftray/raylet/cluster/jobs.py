@@ -57,7 +57,7 @@ class Jobs:
         self._reading: dict[bytes, list[Callable[[], None]]] = {}
         """Jobs being read from the GCS -> waiting callbacks."""
         self._stopped: set[bytes] = set()
-        """The jobs whose drivers this node has signalled."""
+        """The jobs whose drivers this node or their supervisor signals."""
         self.driver_nodes: dict[bytes, bytes] = {}
         """Running jobs that have had work here -> the other node that receives their output."""
 
@@ -127,8 +127,8 @@ class Jobs:
             self.end(driver.job_id)
 
     def on_stop_query(self, query: Query) -> None:
-        """Gives the workers of these jobs their grace time. With `drivers`, also stops those that are connected here.
-        Raises ValueError."""
+        """Gives the workers of these jobs their grace time. With `drivers`, also stops those that are connected here;
+        with `submitted`, their supervisor does. Raises ValueError."""
         job_ids = [bytes.fromhex(each) for each in query.argument("job_ids", list[str])]
         grace_ms = submissions.check_grace(query.argument("grace_s", float)) * 1000
         drivers = []
@@ -136,6 +136,8 @@ class Jobs:
             job.grace_ms = grace_ms
             if query.argument("drivers", bool, False) and (driver := self._clients.by_id.get(job.driver_id)):
                 drivers.append(driver)
+            elif query.argument("submitted", bool, False) and job.driver_id in self._clients.by_id:
+                self._stopped.add(job.job_id)
         for driver in drivers:
             if not self._signal(driver, 0 if driver.job_id in self._stopped else signal.SIGTERM):
                 raise ValueError(f"this node may not signal the driver, process {driver.pid}: stop it on its machine")
