@@ -28,7 +28,7 @@ from ftray.exceptions import (
 from ftray.gcs.client import GcsClient, leaderless_note
 from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut
 from ftray.gcs.state.tables import Code, Result, Table, kv_key
-from ftray.session.addresses import AUTO, is_url, sessions_at
+from ftray.session.addresses import AUTO, describe_local_clusters, is_url, sessions_at
 from ftray.session.folders import default_root, find_sessions
 from ftray.session.spec import endpoints_of
 from ftray.wire.handshake import ANY_CLUSTER
@@ -82,7 +82,7 @@ def locate(address: str | None = None, session_root: str | None = None) -> Clust
     if not token:
         raise ClusterNotFoundError(
             f"no node of the cluster at {address} runs on this machine, and FTRAY_TOKEN is not set: set it to the "
-            "content of the file `token` in a head's session folder"
+            f"content of the file `token` in a head's session folder{describe_local_clusters(root)}"
         )
     try:
         secret = bytes.fromhex(token)

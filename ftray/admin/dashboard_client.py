@@ -29,6 +29,7 @@ GREETING_TIMEOUT_S = 5.0
 PATIENCE_S = 60.0
 """How long requests are repeated once a head has responded: dashboards restart, and heads elect a leader."""
 RETRY_S = 0.2
+NOT_HTTP = "if that is a head's own port, leave out http://, or give its dashboard's port, 8265 by default"
 _UNAVAILABLE = (503, 504)
 
 
@@ -112,7 +113,10 @@ class Transport:
                     if (mistrust := _tls_failure(server, error)) is not None:
                         refusal = mistrust
                         continue
-                    failures.append(f"{server.url} ({str(error) or type(error).__name__})")
+                    why = str(error) or type(error).__name__
+                    if isinstance(error, httpx.RemoteProtocolError | httpx.ReadError) and not self._patience_s:
+                        why = f"{why.rstrip('.')}; {NOT_HTTP}"
+                    failures.append(f"{server.url} ({why})")
                     continue
                 if response.status_code in _UNAVAILABLE:
                     failures.append(f"{server.url} ({_reason(response)})")

@@ -97,7 +97,8 @@ def _is_http(part: str) -> bool:
 
 
 def _url(part: str) -> str:
-    url = (part if "://" in part else f"http://{part}").rstrip("/")
+    url, _, fragment = (part if "://" in part else f"http://{part}").partition("#")  # as copied from a browser
+    url = (url.removesuffix("/login") if fragment else url).rstrip("/")
     try:
         split = urlsplit(url)
         if split.scheme in ("http", "https") and split.hostname and split.port != 0 and url.isprintable():

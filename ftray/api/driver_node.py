@@ -22,6 +22,8 @@ from ftray.exceptions import (
 )
 from ftray.session.launcher import NotStartedError
 from ftray.wire.endpoints import split_advertised
+from ftray.session.addresses import describe_local_clusters
+from ftray.session.folders import default_root
 from ftray.wire.placement import DRIVER_NODE_LABEL
 from ftray.wire.text import is_text
 
@@ -37,9 +39,10 @@ def driver_node_spec(address: str, environ: Mapping[str, str]) -> dict[str, Any]
     """Raises ClusterNotFoundError without a token, and ValueError for a malformed variable."""
     token = environ.get("FTRAY_TOKEN", "").strip()
     if not token:
+        root = environ.get("FTRAY_SESSION_ROOT") or default_root()
         raise ClusterNotFoundError(
             f"no node of the cluster at {address} runs on this machine, and FTRAY_TOKEN is not set. To join from here, "
-            f"{TOKEN_REMEDY}"
+            f"{TOKEN_REMEDY}{describe_local_clusters(root)}"
         )
     try:
         bytes.fromhex(token)

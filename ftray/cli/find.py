@@ -54,7 +54,7 @@ def find_cluster(root: str | None, address: str | None) -> ClusterAddress:
             raise no_cluster(where, others=bool(find_sessions(where, State.ELSEWHERE))) from None
         if address and not names_heads(address):
             raise _no_local_node(where, address) from None
-        remedy = "or run this command on one of its machines, or join the cluster with `ftray start --address`"
+        remedy = "the token is not needed on a machine that has joined the cluster with `ftray start --address`"
         raise Failure(str(error), remedy, NOT_FOUND) from None
     except ValueError as error:
         raise Failure(str(error).replace("host:port", "HOST:PORT"), exit_code=USAGE) from None

@@ -309,10 +309,11 @@ class _Heads:
         if not found:
             tried = "; ".join(f"{_short(endpoint)}: {why}" for endpoint, why in self.failures.items())
             if self._others:
+                at = ",".join(map(_short, sorted(self._others)))
                 raise _NotReplicated(
-                    f"no replicated head answers at {', '.join(map(_short, sorted(self._others)))}",
-                    "if that is a cluster's only head, first start another: ftray start --head --address ADDRESS "
-                    "--host HOST --port PORT",
+                    f"the node at {at} is not one of several heads: it is its cluster's only head, or no head",
+                    f"to give an only head others, first start one: ftray start --head --address {at} --host HOST "
+                    "--port PORT",
                     NOT_FOUND,
                 )
             remedy = "check the address, or start the heads, each with its directory, which has the acknowledged writes"

@@ -146,7 +146,8 @@ def port_in_use(host: str, port: int) -> Failure:
     holder, pid = _holder(port)
     if "(ftray" in holder:
         remedy = (
-            "a head is already running: join it with `ftray start --address`, stop it with `ftray stop`, or use --port"
+            "ftray is already running there: use another --port, or stop it with `ftray stop`. To join a head, use "
+            "`ftray start --address`"
         )
     else:
         remedy = f"choose another port with --port (0 takes a free one){', or stop that process' if holder else ''}"

@@ -19,7 +19,7 @@ import click
 
 from ftray.cli.options import Amount, ByteSize, Folder, JsonObject, addresses, json_option, session_root_option
 from ftray.cli.output import FAILED, OK, Failure, fail, finish, tell, warn
-from ftray.session.addresses import sessions_at
+from ftray.session.addresses import describe_local_clusters, sessions_at
 from ftray.session.folders import default_gcs_dir, default_root
 from ftray.session.launcher import NodeProcess
 from ftray.session.own_address import ANYWHERE, address_for_peers, interface_addresses
@@ -432,7 +432,8 @@ def _token_for(spec: dict[str, Any]) -> bytes:
                     "set FTRAY_TOKEN to the same value on all heads and at every start. To generate one: "
                     "python -c 'import secrets; print(secrets.token_hex(32))'",
                 )
-            raise Failure("joining a cluster needs its token, and no node of it runs on this machine", TOKEN_REMEDY)
+            remedy = TOKEN_REMEDY + describe_local_clusters(spec["session_root"])
+            raise Failure("joining a cluster needs its token, and no node of it runs on this machine", remedy)
     try:
         return bytes.fromhex(text)
     except ValueError:

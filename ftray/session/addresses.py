@@ -40,6 +40,8 @@ def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict
     address = address.strip().removeprefix("ftray://")
     if is_url(address):
         raise ValueError(f"{address!r:.200} is a dashboard's URL: give a head's HOST:PORT, which `ftray status` shows")
+    if address.startswith("ray://"):
+        raise ValueError(f"{address!r:.200} is for Ray Client: give a head's HOST:PORT, with port 6380 by default")
     folder = _folder(address)
     if folder:
         session = read_session(folder, state)
@@ -52,6 +54,14 @@ def sessions_at(address: str, root: str, state: State = State.HERE) -> list[dict
     if not started:
         return sessions[:1]
     return [each for each in started if each.get("cluster_id") == started[0].get("cluster_id")]
+
+
+def describe_local_clusters(root: str) -> str:
+    """Ends an error about an address that no local node has: it may be a mistyped one of these. Or empty."""
+    known = {each.get("cluster_id"): address_of(each) for each in reversed(find_sessions(root)) if started_by_cli(each)}
+    if not known:
+        return ""
+    return f". If you meant a cluster on this machine, correct the address or its port: {' or '.join(known.values())}"
 
 
 def started_by_cli(session: Mapping[str, Any]) -> bool:

@@ -120,6 +120,9 @@ def test_a_dashboards_url_is_an_address(cluster):
     url = cluster.dashboard_urls[1]
     for words in ("status", "heads list", "list nodes", "logs", "history", "dashboard"):
         run(f"{words} --address {url}")
+    for copied in ("/#/jobs", "/login#ticket=1.00"):
+        run(f"list nodes --address '{url}{copied}'")
+    assert "a head's own port" in run(f"status --address {cluster.endpoints[0].replace('tcp:', 'http://')}", 3).stderr
     assert len(state.list_nodes(address=url)) == 5
     environ = {name: os.environ[name] for name in ("FTRAY_TOKEN", "FTRAY_SESSION_ROOT")}
     run_driver(f"ftray.init({url!r}); assert len(ftray.nodes()) == 6", env=environ).close()

@@ -14,6 +14,7 @@ from click.testing import CliRunner
 
 from ftray.admin.connection import ClusterConnection
 from ftray.autoscaler.cluster_file import read_cluster_file
+from ftray.api.driver_node import driver_node_spec
 from ftray.cli import confirmation, main, up_record
 from ftray.session import folders
 
@@ -169,3 +170,15 @@ def test_stop_names_each_cluster_and_refuses_an_empty_address(terminal):
     expected = [f"Stop 1 head of the cluster {digit * 12} at {at}." for digit, at in (("b", B), ("a", A))]
     assert done.stderr.splitlines()[:2] == expected
     assert CliRunner().invoke(main, ["stop", "--address", ""]).exit_code == 2
+
+
+@pytest.mark.parametrize("words", ["status", "job submit true", "start"])
+def test_a_wrong_port_without_a_token_names_the_local_clusters(root, words):
+    done = CliRunner().invoke(main, [*words.split(), "--address", "127.0.0.1:3"])
+    assert f"correct the address or its port: {A} or {B}" in done.stderr
+
+
+def test_so_does_init_and_an_address_for_ray_client_is_explained(root):
+    with pytest.raises(ConnectionError, match=f"its port: {A} or {B}"):
+        driver_node_spec("127.0.0.1:3", os.environ)
+    assert "is for Ray Client" in CliRunner().invoke(main, ["status", "--address", "ray://127.0.0.1:3"]).stderr
