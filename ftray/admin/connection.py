@@ -260,8 +260,11 @@ class ClusterConnection:
             with self._reactor.lock:
                 raise self._refusal() or GcsUnavailableError(why or str(self._gcs.unavailable()))
 
-    def why_no_leader(self) -> str:
-        """The cause and remedy if a head answers, but none that leads; else empty."""
+    def why_no_leader(self, patience_s: float = 0.0) -> str:
+        """The cause and remedy if a head answers, but none that leads; else empty. A connection that was idle needs
+        some patience to find a new leader."""
+        if patience_s:
+            self.wait(lambda: self._gcs.connected or not self._gcs.served_by, patience_s)
         with self._reactor.lock:
             if self._gcs.connected or not self._gcs.served_by:
                 return ""

@@ -134,9 +134,8 @@ class Transport:
                 raise refusal
             deadline = deadline or time.monotonic() + self._patience_s
             if time.monotonic() >= deadline and unavailable in failures:
-                raise ClusterNotFoundError(
-                    f"a dashboard responds, but its heads do not: {unavailable}. {MAJORITY_REMEDY}"
-                )
+                why = unavailable.replace(f". {MAJORITY_REMEDY}", "")
+                raise ClusterNotFoundError(f"a dashboard responds, but its heads do not: {why}. {MAJORITY_REMEDY}")
             if time.monotonic() >= deadline:
                 raise ClusterNotFoundError(
                     f"no dashboard responds at {', '.join(failures)}: check the address, and that the heads are running"

@@ -58,6 +58,8 @@ def heads_report(statuses: dict[str, dict[str, Any]], failures: Mapping[str, str
         rows.append(row)
     guests = {guest["replica"]: guest["endpoint"] for status in statuses.values() for guest in status["guests"]}
     why = next((status["why_no_leader"] for status in statuses.values() if status["why_no_leader"]), "")
+    if (missing := why.removeprefix("it answers, but ")) != why:
+        why = f"{missing}. Start the missing heads again, each with its directory"
     leads = any(row["role"] == "leader" for row in rows)
     return {
         "heads": rows,

@@ -20,7 +20,7 @@ import click
 
 from ftray.cli import EXIT_CODES
 from ftray.cli.confirmation import INTERRUPTED, yes_option
-from ftray.cli.job_access import confirmed, impatient, open_jobs
+from ftray.cli.job_access import confirmed, details_of, impatient, last_known, open_jobs
 from ftray.cli.listing import show_rows
 from ftray.cli.options import (
     Amount,
@@ -274,7 +274,7 @@ def submit(
 def status(connect: Callable[[], JobSubmissionClient], job_id: str) -> Answer:
     """Show a job's status."""
     with open_jobs(connect) as jobs:
-        return jobs.get_job_info(job_id).model_dump()
+        return last_known(jobs, job_id).model_dump()
 
 
 @_job_command("logs", lambda answer: None)
@@ -348,14 +348,9 @@ def _session_started_by(job: JobDetails) -> dict[str, Any] | None:
 @_job_command("list", _show_list)
 def list_jobs(connect: Callable[[], JobSubmissionClient]) -> Answer:
     """List the submitted jobs and the other drivers, as `ftray list jobs` does."""
-    import msgspec
-
-    from ftray.job_submission import JobDetails
-
     with open_jobs(connect) as jobs:
         answer = jobs.rows()
-    details = (msgspec.convert({"job_ids": [row["job_id"]]} | row, JobDetails) for row in answer["rows"])
-    return {**answer, "jobs": [job.model_dump() for job in details]}
+    return {**answer, "jobs": [details_of(row).model_dump() for row in answer["rows"]]}
 
 
 @_job_command("delete", lambda answer: click.echo(f"Job '{_name(answer)}' deleted successfully"))

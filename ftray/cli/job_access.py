@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ftray.cli.confirmation import confirm
-from ftray.cli.output import Failure
+from ftray.cli.output import Failure, warn
 from ftray.wire.filters import LIMIT_MAX
 
 if TYPE_CHECKING:
@@ -28,6 +28,9 @@ class _AtDashboard:
         self._client = client
         self.get_job_info, self.stop_job = client.get_job_info, client.stop_job
 
+    def has_leader(self) -> bool:
+        return not self._client.transport.no_leader
+
     def rows(self) -> dict[str, Any]:
         """The answer of `ClusterState.list`."""
         reply = self._client.transport.json("GET", "/api/v0/jobs", params={"limit": LIMIT_MAX})["data"]["result"]
@@ -39,6 +42,11 @@ class _AtDashboard:
 class _AtHeads:
     def __init__(self, connection: ClusterConnection) -> None:
         self._connection = connection
+
+    def has_leader(self) -> bool:
+        from ftray.gcs.state.tables import Table
+
+        return not self._connection.read_tables([Table.NODES])[1]
 
     def rows(self) -> dict[str, Any]:
         from ftray.admin.state import ClusterState
@@ -59,6 +67,26 @@ class _AtHeads:
         from ftray.admin.job_stop import stop_job
 
         return stop_job(self._connection, job_id, grace_s)
+
+
+def details_of(row: dict[str, Any]) -> JobDetails:
+    """Of a row of `rows()`."""
+    import msgspec
+
+    from ftray.jobs.details import JobDetails
+
+    return msgspec.convert({"job_ids": [row["job_id"]]} | row, JobDetails)
+
+
+def last_known(jobs: _AtDashboard | _AtHeads, job_id: str) -> JobDetails:
+    """Without a leader, any head's record with a warning. Only a leader can say that there is no such job."""
+    if not jobs.has_leader():
+        answer = jobs.rows()
+        found = [x for x in answer["rows"] if job_id in (x["submission_id"], *x.get("job_ids", [x["job_id"]]))]
+        if found and "note" in answer:
+            warn(f"the job {answer['note']}")
+            return details_of(max(found, key=lambda row: row["type"] == "SUBMISSION"))
+    return jobs.get_job_info(job_id)
 
 
 @contextmanager

@@ -304,8 +304,14 @@ class GcsClient:
         self._links.several = several
 
     def unavailable(self) -> GcsUnavailableError:
-        """The error for a GCS timeout. It names each endpoint and its failure."""
-        tried = "; ".join(f"{endpoint}: {self.failures.get(endpoint, 'no answer yet')}" for endpoint in self.endpoints)
+        """The error for a GCS timeout. It names each endpoint and its failure, unless a head's answer does."""
+        failures = {each: self.failures.get(each, "") for each in self.endpoints}
+        said = " ".join(failures.values())
+        tried = "; ".join(
+            f"{each}: {why or 'no answer yet'}"
+            for each, why in failures.items()
+            if (f"{each} ({why})" if why else f"{each} (") not in said
+        )
         return GcsUnavailableError(f"the GCS does not answer ({tried}): running tasks continue")
 
     def rename(self, client_id: bytes) -> None:

@@ -247,12 +247,17 @@ def test_without_a_majority_each_command_answers_or_explains(cluster, caplog, mo
     wait_until(lambda: JobSubmissionClient(url).transport.no_leader)
     assert "A majority of the heads must run" in caplog.text
     assert "no leader has answered" in run(f"job list --address {url}").stdout
+    for address in (url, os.environ["FTRAY_ADDRESS"]):
+        done = run(f"job status for-ray --address {address}")
+        assert "Status: FAILED" in done.stdout and "no leader has answered" in done.stderr
+    assert "Start the missing heads again" in run("heads list").stdout
 
-    command = [sys.executable, "-m", "ftray.cli", "job", "status", "for-ray", "--address", url]
+    command = [sys.executable, "-m", "ftray.cli", "job", "logs", "for-ray", "--address", url]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as through_dashboard:
         monkeypatch.setattr(connections, "NO_LEADER_NOTICE_S", 0.5)
         monkeypatch.setattr(connections.ClusterConnection.__init__, "__defaults__", (1.0,))
         for words in ("job stop for-ray", "kill-actor idle"):
             errors = run(words, 1).stderr
             assert "Warning: waiting up to" in errors and "`ftray heads list`" in errors.partition("Error:")[2]
-        assert "a dashboard responds, but its heads do not" in through_dashboard.communicate()[1]
+        error = through_dashboard.communicate()[1].partition("Error:")[2]
+        assert "a dashboard responds, but its heads do not" in error and error.count("A majority of") == 1

@@ -22,7 +22,7 @@ from starlette.routing import BaseRoute, Route, WebSocketRoute
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from ftray import VERSION
-from ftray.admin.connection import ClusterConnection
+from ftray.admin.connection import LEADER_WAIT_S, ClusterConnection
 from ftray.admin.dashboards import find_dashboards
 from ftray.admin.job_logs import JobLogChunk, JobLogs
 from ftray.admin.job_stop import stop_job
@@ -73,7 +73,7 @@ class JobRoutes:
             reply["dashboards"] = [each.url for each in found if each.reachable]
             heads = self._connection.heads()[1] or self._connection.address.heads
             reply["heads"] = [each for each in heads if each.startswith("tcp:")]
-            reply["no_leader"] = self._connection.why_no_leader()
+            reply["no_leader"] = await _call(self._connection.why_no_leader, LEADER_WAIT_S)
         return json_reply(reply)
 
     # --- packages -----------------------------------------------------------------------------------------------------

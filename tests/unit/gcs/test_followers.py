@@ -115,8 +115,7 @@ def test_the_last_head_serves_watches_and_cached_reads_and_the_rest_waits(world:
     assert len(events) == 3
     text = str(client.unavailable())
     assert f"{last.endpoint}: it answers, but there is no leader: that takes 2 heads of 3" in text
-    assert all(f"{head.endpoint}: cannot connect" in text or f"{head.endpoint}: [Errno" in text
-               for head in (leader, other)), text  # fmt: skip
+    assert all(f"{head.endpoint} (" in text for head in (leader, other)), text
     assert status(last)["reads_following"] >= 3 and status(last)["tellings_following"] >= 1
     other.start(world.endpoints)
     world.until(lambda: events.of("result") and events.of("fresh"))

@@ -69,7 +69,10 @@ def test_a_client_that_comes_before_there_is_a_leader_is_served_when_there_is_on
     text = str(client.unavailable())
     assert "it answers, but there is no leader: that takes 2 heads of 3" in text
     assert f"only {world.endpoints[0]} answers; not {world.endpoints[1]} (" in text
-    assert f"{world.endpoints[1]}: " in text
+    client.failures[world.endpoints[1]] = "a fault that only the client sees"
+    client.failures.pop(world.endpoints[2], None)
+    text = str(client.unavailable())
+    assert [text.count(each) for each in world.endpoints[1:]] == [2, 1]
     for head in world.heads[1:]:
         head.start(world.endpoints)
     world.until(lambda: results)
