@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from ftray.admin.archive import ArchiveReader
 from ftray.admin.connection import ClusterConnection
-from ftray.admin.nodes import describe_unanswered
+from ftray.admin.nodes import describe_unanswered, names_of_node
 from ftray.admin.state import ClusterState
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import NodeRecord, NodeState, Table
@@ -157,7 +157,7 @@ class ClusterLogs:
             nodes = dict.fromkeys(row["node_id"] for row in listing.files)
             found = [log for node_id in nodes for log in worker_files(node_id, pid, suffix)]
         else:
-            where = self._worker_of("actor", actor_id) if actor_id is not None else self._worker_of("task", task_id)
+            where = self.worker_of("actor", actor_id) if actor_id is not None else self.worker_of("task", task_id)
             return worker_files(*where, suffix)
         if not found:
             raise _not_found(missing, listing.unanswered)
@@ -217,15 +217,22 @@ class ClusterLogs:
                 time.sleep(interval_s)
             chunk = self.read(log, cursor=chunk.cursor)
 
-    def _worker_of(self, kind: str, identifier: Any) -> tuple[str, int]:
-        """The node and pid of an actor's or task's latest worker."""
-        answer = ClusterState(self._connection, self._timeout_s).get(f"{kind}s", identifier)
+    def worker_of(self, kind: str, identifier: Any) -> tuple[str, int]:
+        """The node and pid of a worker, or of an actor's or task's latest one."""
+        state = ClusterState(self._connection, self._timeout_s)
+        answer = state.get(f"{kind}s", identifier)
         row = answer["row"]
         if row is None:
             raise _not_found(f"no {kind} {identifier!r:.80} is known", answer["unanswered"])
-        node_id, pid = row["node_id"], row["pid" if kind == "actor" else "worker_pid"]
+        node_id, pid = row["node_id"], row["worker_pid" if kind == "task" else "pid"]
+        if kind == "actor" and not pid:  # It has lost its process, and got no other. Its calls know where it ran.
+            calls = state.list("tasks", [("actor_id", "=", row["actor_id"]), ("worker_pid", "!=", None)], 1)["rows"]
+            node_id, pid = (calls[0]["node_id"], calls[0]["worker_pid"]) if calls else ("", 0)
         if not (node_id and pid):
-            raise LogNotFoundError(f"no worker is known for {kind} {identifier!r:.80}, whose state is {row['state']}")
+            raise LogNotFoundError(
+                f"no worker is known for {kind} {identifier!r:.80}, whose state is {row['state']}: `ftray logs` lists "
+                "the files of all workers"
+            )
         return node_id, pid
 
     def _node(self, node: str) -> NodeRecord:
@@ -244,7 +251,7 @@ class ClusterLogs:
         self._live = {each.node_id.hex(): each for each in records if each.state is NodeState.ALIVE}
         if node is None:
             return records
-        matches = [each for each in records if node in _names(each)]
+        matches = [each for each in records if node.lower() in names_of_node(each.hostname, each.endpoint)]
         matches = matches or [each for each in records if each.node_id.hex().startswith(node.lower())]
         if matches:
             return matches
@@ -261,8 +268,3 @@ def _no_copy(node: NodeRecord, what: str = "logs") -> LogNotFoundError:
 def _not_found(what: str, unanswered: list[dict[str, str]]) -> FtrayError:
     """Its absence is certain only if all nodes have answered."""
     return (FtrayError if unanswered else LogNotFoundError)("; ".join([what, *map(describe_unanswered, unanswered)]))
-
-
-def _names(record: NodeRecord) -> tuple[str, ...]:
-    address = record.endpoint.removeprefix("tcp:")
-    return record.hostname, address, address.rpartition(":")[0].strip("[]")

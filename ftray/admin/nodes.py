@@ -116,3 +116,10 @@ class Nodes:
 def describe_unanswered(row: dict[str, str]) -> str:
     who = f"node {row['node_id'][:12]} on {row['hostname']}" if row["node_id"] else row["hostname"]
     return f"{who} did not answer ({row['error']})"
+
+
+def names_of_node(hostname: str, endpoint: str) -> tuple[str, ...]:
+    """What names a node beside its id, in lower case: its host, and its address with or without scheme and port."""
+    address = endpoint.lower().removeprefix("tcp:")
+    host = address.rpartition(":")[0]
+    return hostname.lower(), endpoint.lower(), address, host, host.strip("[]")

@@ -24,7 +24,7 @@ from ftray.admin.history import failed_tasks, job_outcomes, read_history, with_c
 from ftray.admin.job_outcomes import job_rows
 from ftray.admin.jobs import JobTable
 from ftray.admin.kinds import ID_KINDS, kind_of
-from ftray.admin.nodes import ClusterView, Nodes
+from ftray.admin.nodes import ClusterView, Nodes, names_of_node
 from ftray.admin.rows import Row
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.lost_resources import NodeTable
@@ -77,6 +77,10 @@ class ClusterState:
     def _with_full_id(self, condition: Filter) -> Filter:
         """Owners compare whole values, so a shortened id is looked up first."""
         kind, (value,) = ID_KINDS.get(condition.key, ""), condition.values
+        if condition.key == "job_id" and value and not _JOB_ID.fullmatch(value):
+            named = self._list("jobs", [Filter("submission_id", (value,))], LIMIT_MAX, "")["rows"]
+            job_ids = tuple(each for row in named for each in row["job_ids"])
+            return Filter(condition.key, job_ids or (value,), condition.negated)
         if not kind or not _SHORT_ID.fullmatch(value):
             return condition
         row = self.get(kind, value)["row"]
@@ -92,6 +96,8 @@ class ClusterState:
         answer = self._list(kind, [], LIMIT_MAX if short or kind != "tasks" else LIMIT, prefix)
         listed = answer.pop("rows")
         found = [row for row in listed if name_key and row[name_key] == identifier]
+        if kind == "nodes":
+            found = [row for row in listed if identifier.lower() in names_of_node(row["hostname"], row["endpoint"])]
         if kind == "jobs":  # The earlier drivers of a restarted job have its submission id too.
             found = [row for row in found if row["type"] == "SUBMISSION"]
         found = [row for row in found if row["state"] not in ("DEAD", "REMOVED")] or found[-1:]

@@ -111,10 +111,12 @@ def command(connect: Connect, node: str, deadline: float, reason: str, no_wait: 
 
 def find_node(nodes: list[dict[str, Any]], name: str) -> dict[str, Any]:
     """Returns the live node with this name. Raises Failure."""
+    from ftray.admin.nodes import names_of_node
+
     wanted = name.strip().removeprefix("tcp:").lower()
     if not wanted:
         raise Failure("the name of the node is empty", "see `ftray list nodes`", 2)
-    exact = [each for each in nodes if wanted in _names(each)]
+    exact = [each for each in nodes if wanted in (each["node_id"], *names_of_node(each["hostname"], each["endpoint"]))]
     found = exact or [each for each in nodes if each["node_id"].startswith(wanted)]
     living = [each for each in found if each["state"] != "DEAD"]
     if len(living) == 1:
@@ -130,11 +132,6 @@ def find_node(nodes: list[dict[str, Any]], name: str) -> dict[str, Any]:
 
 def _address(node: dict[str, Any]) -> str:
     return str(node["endpoint"]).removeprefix("tcp:")
-
-
-def _names(node: dict[str, Any]) -> tuple[str, ...]:
-    address = _address(node)
-    return node["node_id"], node["hostname"].lower(), address.lower(), address.rpartition(":")[0].lower()
 
 
 def _counts(counts: dict[str, int]) -> str:

@@ -35,7 +35,8 @@ _COLOUR = re.compile(r"\x1b\[[0-9;:]*m")
 @dataclass
 class _Request:
     file: str | None
-    pid: int | None
+    pid: str | None
+    """A process id, or a worker's id."""
     actor: str | None
     task: str | None
     node: str | None
@@ -46,12 +47,23 @@ class _Request:
     def selectors(self) -> int:
         return sum(each is not None for each in (self.file, self.pid, self.actor, self.task))
 
+    @property
+    def worker_id(self) -> str | None:
+        from ftray.admin.profiles import is_pid
+
+        return None if self.pid is None or is_pid(self.pid) else self.pid
+
+    @property
+    def needs_lookup(self) -> bool:
+        """Whether the cluster has to say which process is meant."""
+        return any(each is not None for each in (self.actor, self.task, self.worker_id))
+
 
 @click.command("logs")
 @click.argument("file", required=False)
 @click.option("-n", "--lines", type=click.IntRange(min=0), default=100, show_default=True, help="Lines from the end.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C.")
-@click.option("--worker", "pid", type=int, metavar="PID", help="The files of the worker process PID.")
+@click.option("--worker", "pid", metavar="ID", help="The files of the worker with this id or process id.")
 @click.option("--actor", metavar="ID", help="The files of this actor's worker; its name also works.")
 @click.option("--task", metavar="ID", help="The files of the worker that ran this task.")
 @click.option("--node", metavar="NODE", help="Only this node: its id or the start of it, its host, or its address.")
@@ -154,7 +166,7 @@ def _answer(
         connection = stack.enter_context(ClusterConnection(where, HEADS_TIMEOUT_S))
         return _from_cluster(request, ClusterLogs(connection), readers)
     except GcsUnavailableError as error:
-        if where.session is None or request.node or request.actor or request.task:
+        if where.session is None or request.node or request.needs_lookup:
             raise
         readers.clear()
         note = f"only the logs of this machine's node are shown: {error}"
@@ -162,16 +174,19 @@ def _answer(
 
 
 def _from_cluster(request: _Request, logs: ClusterLogs, readers: list[_Reader]) -> dict[str, Any]:
-    from ftray.admin.logs import LogNotFoundError
+    from ftray.admin.logs import LogNotFoundError, worker_files
 
-    listing = logs.list(request.node) if not (request.actor or request.task) else None
+    listing = logs.list(request.node) if not request.needs_lookup else None
     directories = listing.directories if listing else {}
     unanswered = listing.unanswered if listing else []
     answer = {"directory": next(iter(directories.values()), ""), "directories": directories, "unanswered": unanswered}
     if listing and not request.selectors:
         return {**answer, "files": listing.files}
     if listing:
-        found = _select(request, listing.files, "`ftray logs` lists the files", unanswered)
+        remedy = "`ftray logs` lists the files. An id needs --task, --actor, --worker or --node, or `ftray job logs`"
+        found = _select(request, listing.files, remedy, unanswered)
+    elif request.worker_id is not None:
+        found = worker_files(*logs.worker_of("worker", request.worker_id))
     else:
         found = logs.find(actor_id=request.actor, task_id=request.task)
     shown: list[dict[str, Any]] = []
@@ -189,10 +204,10 @@ def _from_cluster(request: _Request, logs: ClusterLogs, readers: list[_Reader]) 
 def _from_folder(request: _Request, session_dir: str, readers: list[_Reader]) -> dict[str, Any]:
     from ftray.admin.logs import read_local
 
-    if request.node or request.actor or request.task:
+    if request.node or request.needs_lookup:
         raise Failure(
-            "--node, --actor and --task need a running cluster, and none was found",
-            "name one with --address, or select the files of an ended session with FILE or --worker",
+            "--node, --actor, --task and a worker's id need a running cluster, and none was found",
+            "name one with --address, or select the files of an ended session with FILE or --worker PID",
             NOT_FOUND,
         )
     directory = os.path.join(session_dir, "logs")

@@ -17,7 +17,9 @@ from ftray.wire.text import visible
 
 @click.command("stack")
 @click.argument("pid", metavar="[TARGET]", required=False)
-@click.option("--node", metavar="ID", default="", help="Only the node whose id starts with this.")
+@click.option(
+    "--node", metavar="NODE", default="", help="Only this node: its id or the start of it, its host, or its address."
+)
 @address_option
 @click.option("-a", "--all", "everything", is_flag=True,
               help="Include idle workers and the runtime's threads and frames.")  # fmt: skip
@@ -48,15 +50,18 @@ def command(
     """
 
     def body() -> dict[str, Any]:
+        from ftray.admin.actions import find
         from ftray.admin.profiles import find_target, is_pid, stacks
         from ftray.admin.state import ClusterState
         from ftray.cli.find import connect
 
         with connect(session_root, address) as connection:
+            is_id = not node.lower().strip("0123456789abcdef")
+            node_id = node if is_id else find(connection, "nodes", node)["row"]["node_id"]
             if pid is None or is_pid(pid):
-                return ClusterState(connection).stacks(None if pid is None else int(pid), node)
+                return ClusterState(connection).stacks(None if pid is None else int(pid), node_id)
             try:
-                return stacks(connection, find_target(connection, pid), node)
+                return stacks(connection, find_target(connection, pid), node_id)
             except ValueError as error:
                 raise Failure(visible(str(error))) from None
 

@@ -107,6 +107,16 @@ def test_commands_that_act_take_shortened_ids(cluster):
     assert "is dead" in run(f"kill-actor {actor}").stdout
 
 
+def test_a_worker_s_id_gives_its_logs_and_a_node_is_named_by_its_address(cluster):
+    (actor,) = rows("list actors --filter name=idle")
+    wait_until(lambda: "ping" in run(f"logs --worker {actor['worker_id'][:12]}").stdout)
+    (node,) = rows(f"get node {actor['node_id']}")
+    for name in (node["endpoint"], node["endpoint"].removeprefix("tcp:")):
+        assert rows(f"get node {name}")[0]["node_id"] == node["node_id"]
+        assert f"actor {actor['pid']}" in run(f"stack --node {name}").stdout
+        assert node["node_id"][:12] in run(f"logs --node {name}").stdout
+
+
 def test_only_a_value_that_no_row_can_have_gets_a_hint(cluster):
     assert "did you mean 'FAILED'?" in run("list tasks --filter state=FAIL").stderr
     assert "did you mean status=FAILED?" in run("list jobs --filter state=failed").stderr
@@ -209,6 +219,7 @@ def test_a_stopped_job_and_its_workers_get_the_grace_time(cluster, tmp_path):
     assert [wait_for_text(tmp_path / name) for name in names] == ["saved"] * 4
     assert "was stopped" in run(f"job stop {job_id}").stdout
     wait_for_none(lambda: list(filter(is_running, servers)))
+    assert [row["class_name"] for row in rows(f"list actors --all --filter job_id={job_id}")] == ["Trainer"]
     driver = f"list jobs --filter job_id={client.get_job_info(job_id).job_id}"
     wait_until(lambda: rows(driver)[0]["state"] == "FINISHED")
     assert client.delete_job(job_id)

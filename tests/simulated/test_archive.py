@@ -73,3 +73,19 @@ def test_a_node_that_refuses_is_asked_once_and_an_idle_one_sends_only_its_sample
     time.sleep(7 * SAMPLE_INTERVAL_S)
     assert len(asked) == 1 and asked[0].link.closed
     assert 5 <= sent.count(id_of(new)) <= 7
+
+
+@simulated()
+def test_an_actor_that_found_no_other_node_still_has_its_log(cluster):
+    (host,) = cluster.nodes
+    speaker = type("Speaker", (), {"say": lambda self: system.write(1, b"last words\n")})
+    actor = ftray.remote(num_cpus=1, max_restarts=1)(speaker).options(name="speaker").remote()
+    ftray.get(actor.say.remote())
+    time.sleep(2.5)
+    node_id = id_of(host)
+    cluster.kill_node(host)
+    wait_for_death(node_id)
+    with connect(cluster) as connection:
+        (log,) = ClusterLogs(connection).find(actor_id="speaker", suffix="out")
+        assert ClusterLogs(connection).read(log).data == b"last words\n"
+    ftray.kill(actor)

@@ -62,7 +62,7 @@ export function badge(state, text = stateLabel(state), tone = toneOf(state)) {
 export function shortId(page, id) {
   if (!/^[0-9a-f]{32,}$/.test(id)) return id;
   if (["nodes", "jobs", "groups"].includes(page)) return id.slice(0, 8);
-  return `${id.slice(0, 4)}…${id.slice(24, page === "objects" ? 34 : 30)}`;
+  return `${id.slice(0, 6)}..${id.slice(24)}`;
 }
 
 export function idLink(page, id) {
