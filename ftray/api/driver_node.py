@@ -20,10 +20,10 @@ from ftray.exceptions import (
     ProtocolVersionError,
     TlsError,
 )
-from ftray.session.launcher import NotStartedError
-from ftray.wire.endpoints import split_advertised
 from ftray.session.addresses import describe_local_clusters
 from ftray.session.folders import default_root
+from ftray.session.launcher import NotStartedError
+from ftray.wire.endpoints import split_advertised
 from ftray.wire.placement import DRIVER_NODE_LABEL
 from ftray.wire.text import is_text
 

@@ -52,7 +52,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     ):
         for name, value in running.environ.items():
             patch.setenv(name, value)
-        ftray.init()
+        ftray.init(log_to_driver=False)  # An actor's line would land in a command's captured output.
         path = tmp_path_factory.mktemp("scene") / "hangs"
         idle, busy = Keeper.options(name="idle").remote(), Keeper.options(name="busy").remote()
         group = placement_group([{"CPU": 1}])

@@ -81,7 +81,7 @@ def test_an_actor_that_found_no_other_node_still_has_its_log(cluster):
     speaker = type("Speaker", (), {"say": lambda self: system.write(1, b"last words\n")})
     actor = ftray.remote(num_cpus=1, max_restarts=1)(speaker).options(name="speaker").remote()
     ftray.get(actor.say.remote())
-    time.sleep(2.5)
+    time.sleep(SAMPLE_INTERVAL_S + 1.5)
     node_id = id_of(host)
     cluster.kill_node(host)
     wait_for_death(node_id)
