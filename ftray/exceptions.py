@@ -29,6 +29,11 @@ def _short(identifier: str) -> str:
     return identifier[:12]
 
 
+def _short_task(identifier: str) -> str:
+    """The tasks and actors of one owner differ only in the last eight digits of their ids."""
+    return _short(identifier) + (f"..{identifier[-8:]}" if len(identifier) == 32 else "")
+
+
 def _sentence(text: str) -> str:
     text = text.strip()
     return text if not text or text[-1] in ".!?:" else text + "."
@@ -405,7 +410,7 @@ class TaskCancelledError(FtrayError):
     def __init__(self, task_id: str = "", name: str = "", *, error_message: str | None = None) -> None:
         self.task_id, self.name = task_id, name
         what = f"task {name} " if name else "the task "
-        what += (f"({_short(task_id)}) " if task_id else "") + "was cancelled"
+        what += (f"({_short_task(task_id)}) " if task_id else "") + "was cancelled"
         super().__init__(f"{what}: {error_message}" if error_message else what)
 
 
@@ -474,7 +479,7 @@ class ActorError(FtrayError):
     def who(self) -> str:
         """The actor by class and id."""
         name = f"actor {self.class_name}" if self.class_name else "actor"
-        return name + (f" ({_short(self.actor_id)})" if self.actor_id else "")
+        return name + (f" ({_short_task(self.actor_id)})" if self.actor_id else "")
 
 
 class ActorDiedError(ActorError):

@@ -266,6 +266,14 @@ def _shown_job(row: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def _shown_actor(row: dict[str, Any]) -> dict[str, Any]:
+    return row | {"pid": row["pid"] or None}
+
+
+def _shown_lease(row: dict[str, Any]) -> dict[str, Any]:
+    return row | {"name": f"actor {_cell('actor_id', row['actor'])}"} if row["actor"] else row
+
+
 def _shown_node(row: dict[str, Any]) -> dict[str, Any]:
     return row | {"state": "DRAINED"} if row.get("drained") else row
 
@@ -275,5 +283,6 @@ def _shown_worker(row: dict[str, Any]) -> dict[str, Any]:
 
 
 _SHOWN: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
-    "tasks": _shown_task, "jobs": _shown_job, "nodes": _shown_node, "workers": _shown_worker,
+    "tasks": _shown_task, "jobs": _shown_job, "nodes": _shown_node, "workers": _shown_worker, "actors": _shown_actor,
+    "leases": _shown_lease,
 }  # fmt: skip

@@ -104,7 +104,11 @@ def test_commands_that_act_take_shortened_ids(cluster):
     for words in (f"logs --actor {actor}", f"logs --task {task}", f"logs --node {node}", f"cancel {task}"):
         run(words)
     assert "durable" in run(f"export-actor {actor} unused", 1).stderr
+    assert f"actor {actor}" in run("list leases", COLUMNS="200").stdout
     assert "is dead" in run(f"kill-actor {actor}").stdout
+    with pytest.raises(ftray.exceptions.ActorDiedError) as caught:
+        ftray.get(victim.ping.remote())
+    assert rows(f"get actor {caught.value.who().partition('(')[2][:-1]}")[0]["name"] == "victim"
 
 
 def test_a_worker_s_id_gives_its_logs_and_a_node_is_named_by_its_address(cluster):

@@ -169,7 +169,7 @@ def test_a_death_cause_is_a_value() -> None:
 
 def test_actor_errors_name_the_actor() -> None:
     text = str(ActorDiedError(DEATH, actor_id="12" * 16, class_name="Counter"))
-    assert "actor Counter (121212121212) is dead" in text
+    assert "actor Counter (121212121212..12121212) is dead" in text
     assert "SIGKILL" in text
     raised = TaskError("Counter.__init__", "Traceback\nValueError: no", ValueError("no"))
     error = ActorDiedError(raised, class_name="Counter")
