@@ -30,7 +30,17 @@ from ftray.exceptions import FtrayError
 from ftray.gcs.state.lost_resources import NodeTable
 from ftray.gcs.state.tables import NodeRecord, Table
 from ftray.wire.filters import LIMIT_MAX, VALUE_CHARS_MAX, Filter, check_limit, parse_filters
-from ftray.wire.task_reports import PENDING_ARGS_AVAIL, PENDING_NODE_ASSIGNMENT, SUBMITTED_TO_WORKER, TaskQuery, TaskRow
+from ftray.wire.task_reports import (
+    ACTOR_TASK,
+    PENDING_ARGS_AVAIL,
+    PENDING_NODE_ASSIGNMENT,
+    QUEUED_IN_ACTOR,
+    RUNNING,
+    SENT_TO_ACTOR,
+    SUBMITTED_TO_WORKER,
+    TaskQuery,
+    TaskRow,
+)
 
 LIMIT = 100
 REFERENCES_MIN, REFERENCES_FILTERED = 1_000, 10_000
@@ -251,7 +261,20 @@ class ClusterState:
                     total += said["total"]
                     found += [{"owner": name, "owner_node_id": node_id, **row} for row in said["rows"]]
                     blocked += [{"process": name, "node_id": node_id, **row} for row in said["blocked"]]
+        self._tell_running_calls(found)
         return {"rows": found, "total": total, "blocked": blocked, "silent": _silent(answers), **view.caveats()}
+
+    def _tell_running_calls(self, pending: Rows) -> None:
+        """An owner does not know whether its actor has started a call. The list of tasks does."""
+        if calls := [row for row in pending if row["waits"] == SENT_TO_ACTOR]:
+            wanted = [Filter("type", (ACTOR_TASK.lower(),)), Filter("state", (RUNNING.lower(),))]
+            answer = self._tasks(wanted, LIMIT_MAX, "")
+            pids = {row["task_id"]: row["worker_pid"] for row in answer["rows"]}
+            for row in calls:
+                if row["task_id"] in pids:
+                    row["waits"] = f"running on worker pid {pids[row['task_id']]}"
+                elif not (answer["silent"] or answer["unanswered"]):
+                    row["waits"] = QUEUED_IN_ACTOR
 
     def memory(self, limit: int = LIMIT) -> Row:
         """The `limit` largest objects with their holders, and the problems (see `memory_report.py`)."""

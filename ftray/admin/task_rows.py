@@ -20,6 +20,7 @@ from ftray.wire.task_reports import (
     FINISHED,
     NORMAL_TASK,
     PENDING_NODE_ASSIGNMENT,
+    QUEUED_IN_ACTOR,
     RAISED,
     RUNNING,
     SUBMITTED_TO_WORKER,
@@ -67,7 +68,7 @@ def _sent(nodes: Sequence[NodeTasks]) -> Iterable[TaskRow]:
                 elif row.state == RUNNING:
                     row.state, row.reason = SUBMITTED_TO_WORKER, f"on its way to or from worker pid {row.worker_pid}"
                 elif row.type == ACTOR_TASK:
-                    row.reason = "queued in the actor"
+                    row.reason = QUEUED_IN_ACTOR
             if row.state == RUNNING:
                 row.reason = ""
             if row.task_id not in found or found[row.task_id].state != RUNNING:

@@ -60,6 +60,9 @@ Counts = Counter[tuple[str, str, str]]
 """(function name, task type, state) -> tasks."""
 CountRows = list[tuple[str, str, str, int]]
 T = TypeVar("T")
+QUEUED_IN_ACTOR = "queued in the actor"
+SENT_TO_ACTOR = f"running or {QUEUED_IN_ACTOR}"
+"""The reason of a call as its owner knows it."""
 
 
 class TaskRow(msgspec.Struct, array_like=True, gc=False):

@@ -121,6 +121,12 @@ def test_a_worker_s_id_gives_its_logs_and_a_node_is_named_by_its_address(cluster
         assert node["node_id"][:12] in run(f"logs --node {name}").stdout
 
 
+def test_both_lists_tell_a_running_call_from_a_queued_one(cluster):
+    pending = {row["task_id"]: row["waits"] for row in rows("list pending")}
+    assert pending == {row["task_id"]: row["waits"] for row in rows("list tasks") if "waits" in row}
+    assert sorted(each.split()[0] for each in pending.values()) == ["queued", "running"]
+
+
 def test_only_a_value_that_no_row_can_have_gets_a_hint(cluster):
     assert "did you mean 'FAILED'?" in run("list tasks --filter state=FAIL").stderr
     assert "did you mean status=FAILED?" in run("list jobs --filter state=failed").stderr

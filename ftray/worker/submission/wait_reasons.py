@@ -10,6 +10,7 @@ from ftray.ownership.dispatch import Lease
 from ftray.ownership.objects import PENDING
 from ftray.ownership.task_states import QUEUED, RACING, SENT, WAITING
 from ftray.ownership.tasks import TaskRecord
+from ftray.wire.task_reports import SENT_TO_ACTOR
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.task_submitter import TaskSubmitter
@@ -41,7 +42,7 @@ class WaitReasons:
         if state is QUEUED:
             return f"waits for the actor ({self._actors.describe_state(calls)})"
         if state is SENT and calls is not None:
-            return "running or queued in the actor"
+            return SENT_TO_ACTOR
         if state in (SENT, RACING) and (lease := self._submitter.dispatcher.lease_of(task)) is not None:
             return self.on_lease(lease, is_first=next(iter(lease.inflight)) == task.task_id)
         return task.reason
