@@ -24,6 +24,7 @@ TAIL = "tail"
 """The cursor for the last `TAIL_BYTES` of the latest attempt."""
 TAIL_BYTES = 64 << 10
 NODE_TIMEOUT_S = 2.0
+LOST_START = "[ftray: the output of an earlier start of the job is not available: no node with a copy answers]\n"
 _CURSOR = re.compile(r"([0-9]{1,10})-([0-9]{1,18})")
 
 
@@ -40,7 +41,7 @@ class _Piece(NamedTuple):
     offset: int
     data: bytes
     size_bytes: int
-    """The length of the whole output, as far as this copy knows."""
+    """The length of the whole output, as far as this copy knows; -1 if no copy is left."""
 
 
 class JobLogs:
@@ -70,7 +71,8 @@ class JobLogs:
             return JobLogChunk("", cursor, False, False)
         if not piece.data:
             if len(ahead) > 1:
-                return JobLogChunk("", f"{ahead[1].incarnation}-0", False, True)
+                text = LOST_START if piece.size_bytes < 0 else ""
+                return JobLogChunk(text, f"{ahead[1].incarnation}-0", False, True)
             return JobLogChunk("", f"{attempt.incarnation}-{max(offset, 0)}", ended, False)
         end = piece.offset + len(piece.data)
         text, used = codecs.utf_8_decode(piece.data, "replace", end < piece.size_bytes and len(piece.data) < 4)
@@ -105,7 +107,8 @@ class JobLogs:
         if ended and not is_complete():
             pieces += self._tail(job, attempt, offset)
         found = [piece for piece in pieces if piece.data]
-        return min(found, key=lambda piece: (piece.offset, -len(piece.data)), default=_Piece(offset, b"", 0))
+        nothing = _Piece(offset, b"", 0 if pieces or offset else -1)
+        return min(found, key=lambda piece: (piece.offset, -len(piece.data)), default=nothing)
 
     def _sources(self, attempt: Attempt) -> Iterator[Sequence[bytes]]:
         yield (attempt.node_id,)
