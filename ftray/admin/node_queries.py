@@ -28,7 +28,9 @@ QUERIES_AT_ONCE = 128
 """Each takes up to four descriptors, and the usual limit of a process is 1,024."""
 SCAN_S = 0.02
 """How often the timeouts of the running queries are checked."""
-KEPT_FOR = frozenset(("logs", "memory", "metrics", "start_times", "status", "task_stream", "tasks", "utilization"))
+KEPT_FOR = frozenset(
+    ("logs", "memory", "metrics", "process_usage", "start_times", "status", "task_stream", "tasks", "utilization")
+)
 """These may be repeated, and leave nothing that ends with their link."""
 KEPT_QUERIES_MIN = 32
 KEPT_IDLE_S = 120.0

@@ -5,7 +5,8 @@ Role: shell. If no head answers, a node on this machine is still asked, so that 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import heapq
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,6 +20,7 @@ from ftray.gcs.state.tables import NodeRecord, NodeState, Table
 HEADS_WAIT_S = 3.0
 """How long to wait for a head before settling for the local node."""
 START_TIMES_TIMEOUT_S = 0.5
+SHARING_NODES_MIN, SHARE_MIN = 32, 4
 
 
 @dataclass(slots=True)
@@ -88,6 +90,27 @@ class Nodes:
             view.nodes.remove(node)
             view.unanswered.append({"node_id": node.node_id.hex(), "hostname": node.hostname, "error": error})
         return answers
+
+    def ask_first(
+        self, view: ClusterView, what: str, arguments: dict[str, Any], limit: int,
+        keys_of: Callable[[Any], Iterable[Sequence[Any]]], decode: Callable[[bytes], Any] = msgspec.json.decode,
+    ) -> list[tuple[NodeRecord, Any]]:  # fmt: skip
+        """Like `ask`, for a caller that keeps the first `limit` rows of all answers.
+
+        Each of many nodes is asked for a small share, and again for `arguments["limit"]` if it may have further rows
+        among the first. `keys_of(answer)` gives the sort keys of each list of rows that the node cuts at its limit.
+        """
+        share = max(SHARE_MIN, 2 * limit // max(len(view.nodes), 1))
+        if len(view.nodes) < SHARING_NODES_MIN or share >= arguments["limit"] or not limit:
+            return self.ask(view, what, arguments, decode)
+        answers = self.ask(view, what, arguments | {"limit": share}, decode)
+        lists = [(node, keys) for node, answer in answers for keys in keys_of(answer)]
+        first = heapq.nsmallest(limit, (key for _, keys in lists for key in keys))
+        cut = {
+            x.node_id: x for x, keys in lists if len(keys) >= share and (len(first) < limit or max(keys) < first[-1])
+        }
+        again = self.ask(ClusterView({}, "", [*cut.values()], view.unanswered), what, arguments, decode)
+        return [each for each in answers if each[0].node_id not in cut] + again
 
     def ask_some(self, view: ClusterView, what: str, arguments: Any) -> list[tuple[NodeRecord, Any]]:
         """Like `ask`, but raises FtrayError if no node answers."""

@@ -147,10 +147,16 @@ class ClusterState:
         if kind in ("objects", "stored_objects"):
             view = self._nodes.view()
             listed = max(limit, REFERENCES_FILTERED if filters else REFERENCES_MIN)
-            answers = self._nodes.ask(view, "memory", {"limit": listed, "prefix": prefix})
+            ids = (x.values[0] for x in filters if x.key == "object_id" and not x.negated)
+            arguments = {"limit": listed, "prefix": prefix or next(ids, ""), "inline": kind == "objects"}
+            is_unfiltered = kind == "objects" and not filters and not prefix
+            if is_unfiltered:
+                answers = self._nodes.ask_first(view, "memory", arguments, limit, _reference_keys)
+            else:
+                answers = self._nodes.ask(view, "memory", arguments)
             found = rows.references(answers) if kind == "objects" else _stored_objects(answers)
             extra["silent"] = _silent(answers)
-            if kind == "objects" and not filters and not prefix:
+            if is_unfiltered:
                 said = [x["answer"] for _, answer in answers for x in answer["processes"] if x["answer"]]
                 unlisted = sum(each["totals"]["objects"] - len(each["rows"]) for each in said)
         else:
@@ -169,6 +175,8 @@ class ClusterState:
             if kind in _END_EVENTS:
                 self._add_times(kind, view, found)
         found = [row for row in found if all(_admits(each, row) for each in filters)]
+        if kind == "stored_objects":
+            _add_holders(found[:limit], answers)
         return {"rows": found[:limit], "total": len(found) + unlisted, **extra, **view.caveats()}
 
     def _add_times(self, kind: str, view: ClusterView, found: Rows) -> None:
@@ -185,7 +193,8 @@ class ClusterState:
         ]
         query = TaskQuery(filters, limit, prefix)
         view = self._nodes.view(optional=(Table.ACTORS,))
-        answers = self._nodes.ask(view, "tasks", msgspec.to_builtins(query), decode=_decode_tasks)
+        arguments = msgspec.to_builtins(query)
+        answers = self._nodes.ask_first(view, "tasks", arguments, limit, task_rows.sort_keys, _decode_tasks)
         others = _creations(view)
         if view.tables:
             others += task_rows.remembered_rows(failed_tasks(self._connection)["tasks"])
@@ -329,16 +338,30 @@ def _creations(view: ClusterView) -> list[TaskRow]:
     return [task_rows.creation_row(each, rows.actor(each, nodes)["reason"]) for each in view.records(Table.ACTORS)]
 
 
+def _reference_keys(answer: Row) -> list[list[int]]:
+    return [[-row["size_bytes"] for row in x["answer"]["rows"]] for x in answer["processes"] if x["answer"]]
+
+
 def _stored_objects(answers: Answers) -> Rows:
-    if not answers:
-        return []
-    report = memory_report.build(*(each for _, each in answers))
+    return [row | {"node_id": node.node_id.hex()} for node, answer in answers for row in answer["objects"]]
+
+
+def _add_holders(stored: Rows, answers: Answers) -> None:
+    if not stored:
+        return
+    ids = {row["object_id"] for row in stored}
+
+    def wanted(found: Rows) -> Rows:
+        return [row for row in found if row["object_id"] in ids]
+
+    for _, answer in answers:
+        answer["objects"] = wanted(answer["objects"])
+        for said in filter(None, (each["answer"] for each in answer["processes"])):
+            said["rows"] = wanted(said["rows"])
+    report = memory_report.build(*(each for _, each in answers), complete=False)
     holders = {each["object_id"]: each["holders"] for each in report["objects"]}
-    return [
-        row | {"node_id": node.node_id.hex(), "holders": holders.get(row["object_id"], [])}
-        for node, answer in answers
-        for row in answer["objects"]
-    ]
+    for row in stored:
+        row["holders"] = holders.get(row["object_id"], [])
 
 
 def _silent(answers: Answers) -> list[str]:

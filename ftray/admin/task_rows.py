@@ -102,9 +102,17 @@ def merge(nodes: Sequence[NodeTasks], others: Iterable[TaskRow], query: TaskQuer
         if row.task_id not in by_id:
             by_id[row.task_id] = row
             unlisted -= unlisted > 0 and row.type != ACTOR_CREATION_TASK  # a node has probably counted it
-    ranks = _RANKS.get
-    rows = sorted(by_id.values(), key=lambda row: (ranks(row.state, _PENDING_RANK), -(row.end_time_ms or 0)))
-    return rows[: query.limit], len(rows) + unlisted
+    return sorted(by_id.values(), key=_order)[: query.limit], len(by_id) + unlisted
+
+
+def _order(row: TaskRow) -> tuple[int, int]:
+    return _RANKS.get(row.state, _PENDING_RANK), -(row.end_time_ms or 0)
+
+
+def sort_keys(node: NodeTasks) -> list[list[tuple[int, int]]]:
+    """Of each list that a node cuts at the query's limit: its failed and finished tasks, and each owner's others."""
+    ended = ([row for row in node.rows if (row.state == FAILED) is failed] for failed in (True, False))
+    return [list(map(_order, rows)) for rows in (*ended, *(x.answer.rows for x in node.processes if x.answer)) if rows]
 
 
 def _progress(row: TaskRow) -> tuple[int, int]:

@@ -64,7 +64,9 @@ class Introspector:
         """Answers a query. Raises ValueError for an unknown one."""
         activity = self._activity
         queries: dict[str, Callable[[int], dict[str, Any]]] = {
-            "references": lambda limit: self._references(limit, arguments.get("prefix", "")),
+            "references": lambda limit: self._references(
+                limit, arguments.get("prefix", ""), arguments.get("inline", True)
+            ),
             "tasks": lambda limit: self._tasks(TaskQuery.of(arguments)),
             "cancel": lambda limit: self._cancel(arguments),
             "pending": self._pending,
@@ -96,8 +98,9 @@ class Introspector:
         started_ms = {} if self._activity is None else self._activity.started_ms()
         return msgspec.structs.asdict(self._unfinished.answer(query, started_ms))
 
-    def _references(self, limit: int, prefix: str) -> dict[str, Any]:
-        """Every object known here whose id starts with `prefix`, largest first, with why each is held; and totals."""
+    def _references(self, limit: int, prefix: str, inline: bool) -> dict[str, Any]:
+        """Every object known here whose id starts with `prefix`, largest first, with why each is held; and totals.
+        Without `inline`, the rows leave out the values that are in no store."""
         sizes: list[tuple[int, bytes]] = []
         totals = {"objects": 0, "owned": 0, "inline_bytes": 0, "store_bytes_owned": 0, "pending": 0}
         stored: list[str] = []
@@ -117,7 +120,7 @@ class Introspector:
                     stored.append(object_id.hex())
             elif state is PENDING:
                 totals["pending"] += 1
-            if not prefix or object_id.hex().startswith(prefix):
+            if (inline or state is not INLINE) and (not prefix or object_id.hex().startswith(prefix)):
                 sizes.append((size, object_id))
         rows = []
         for size, object_id in heapq.nlargest(limit, sizes):
@@ -141,7 +144,8 @@ class Introspector:
         # A retried task may have stored its results in an earlier attempt: they are known here, but not yet ready.
         expected = [
             return_id(task.task_id, index).hex()
-            for task, _, _ in self._pending_tasks()
+            for group in self._unfinished.groups()
+            for task in group.tasks
             if task.attempt
             for index in range(max(1, task.result_count))
         ]
