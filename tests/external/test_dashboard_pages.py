@@ -20,6 +20,7 @@ import ftray
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.cluster_utils import Cluster
 from ftray.dashboard.credentials import Credentials
+from ftray.util.state import get_task
 
 sync_api = pytest.importorskip("playwright.sync_api")
 expect = sync_api.expect
@@ -140,6 +141,16 @@ def test_every_page_shows_the_cluster_and_is_legible(browser, scene, look):
                     if text not in page.locator("main").inner_text():
                         problems.append(f"{route} lacks {text!r}")
     assert not problems
+
+
+@pytest.mark.parametrize("look", ["light", "phone"])
+def test_the_tables_of_tasks_fit_and_commands_accept_their_ids(browser, scene, look):
+    with opened(browser, scene.url, scene.cluster.token, look) as page:
+        for route in (f"tasks/{scene.ids['retried']}", "tasks"):
+            visit(page, route)
+            assert page.locator(".scroll").last.evaluate("table => table.scrollWidth - table.clientWidth") == 0
+        shown, whole = page.locator("a.id[href*=tasks]").first.evaluate("link => [link.textContent, link.title]")
+        assert get_task(shown).task_id == whole
 
 
 def test_the_login_takes_the_token_and_returns_to_the_page_that_was_asked_for(browser, scene):

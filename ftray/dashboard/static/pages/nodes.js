@@ -54,7 +54,7 @@ function headTable(heads, nodes) {
     columns: [
       column("Address", (row) => address(row.endpoint)),
       column("Role", "role", (role) => badge(role)),
-      column("Term", "term", number, "number"),
+      column("Term", "term", number, "number minor"),
       column("Log index", "last_index", number, "number minor"),
       column("Lag", "lag", number, "number"),
       idColumn("Node", "nodes", nodeOf),

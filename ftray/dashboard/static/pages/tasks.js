@@ -53,7 +53,7 @@ function attemptTable(attempts) {
     data: { rows: attempts },
     key: (row) => `${row.attempt_number} ${row.end_time_ms}`,
     columns: [
-      column("Attempt", (row) => row.attempt_number + 1, number),
+      column("Attempt", (row) => row.attempt_number + 1, number, "minor"),
       column("Outcome", "outcome", (outcome) => badge(outcome)),
       column("Started", "start_time_ms", clock, "minor"),
       column("Duration", (row) => elapsed(row.start_time_ms, row.end_time_ms), duration, "number minor"),
