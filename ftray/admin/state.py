@@ -172,14 +172,16 @@ class ClusterState:
                 "leases": lambda: self._of_nodes("status", "leases"),
             }
             view, found = sources[kind]()
-            if kind in _END_EVENTS:
-                self._add_times(kind, view, found)
         found = [row for row in found if all(_admits(each, row) for each in filters)]
-        if kind == "stored_objects":
+        if kind in _END_EVENTS:
+            self._add_times(kind, view, found[:limit])
+        elif kind == "stored_objects":
             _add_holders(found[:limit], answers)
         return {"rows": found[:limit], "total": len(found) + unlisted, **extra, **view.caveats()}
 
     def _add_times(self, kind: str, view: ClusterView, found: Rows) -> None:
+        hosts = {row["node_id"] for row in found}
+        view.nodes[:] = [node for node in view.nodes if node.node_id.hex() in hosts]
         key, starts = kind_of(kind).id_key, self._nodes.start_times(view)
         ended = {row[key] for row in found if row["state"] == "DEAD"}
         events = read_history(self._connection) if ended else []

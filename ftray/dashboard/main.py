@@ -45,7 +45,9 @@ def main() -> None:
     connection.kept_links = KeptLinks()
     app = build_app(connection, on_loopback=is_loopback(listener.getsockname()[0]))
     gc.freeze()
-    gc.set_threshold(700, 2, 2)  # Connections leave cycles behind, and full collections skip the frozen imports.
+    # Connections leave cycles behind, and full collections skip the frozen imports. With the usual first threshold, the
+    # answers of a thousand nodes would be scanned again and again while they are decoded.
+    gc.set_threshold(10_000, 2, 2)
     gc.enable()
 
     def tidy() -> None:

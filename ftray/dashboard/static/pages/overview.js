@@ -14,7 +14,8 @@ export default {
   sources: () => ({
     cluster: source("api/cluster", { brief: 1 }),
     heads: source("api/heads"),
-    nodes: list("nodes"),
+    nodes: list("nodes", { state: "ALIVE" }, 0),
+    dead: list("nodes", { state: "DEAD" }, 0),
     jobs: list("jobs", { status: "RUNNING" }, 0),
     tasks: summary("tasks"),
     actors: summary("actors"),
@@ -41,15 +42,14 @@ function health({ heads, cluster }) {
   return cluster.unanswered.length ? badge("", `${count(cluster.unanswered.length, "node")} silent`, "warn") : badge("", "Healthy", "good");
 }
 
-function tiles({ heads, nodes, jobs, tasks, actors }) {
-  const dead = nodes?.rows.filter((node) => node.state === "DEAD").length;
+function tiles({ heads, nodes, dead, jobs, tasks, actors }) {
   const answering = heads?.heads.filter((head) => head.role !== "away");
   const leader = answering?.find((head) => head.role === "leader");
   const counts = (data) => Object.values(data.summary).map((each) => each.state_counts);
   const work = tasks && tally(...counts(tasks));
   const inState = (state) => counts(actors).reduce((total, each) => total + (each[state] ?? 0), 0);
   return h("div.tiles",
-    tile("Nodes alive", nodes && number(nodes.rows.length - dead), nodes && `${number(dead)} dead`, href("nodes")),
+    tile("Nodes alive", nodes && number(nodes.total), dead && `${number(dead.total)} dead`, href("nodes")),
     tile("Heads up", heads && `${answering.length} of ${heads.heads.length}`, heads && (leader ? leader.term ? `term ${leader.term}` : "not replicated" : "no leader"), href("nodes")),
     tile("Jobs running", jobs && number(jobs.total), "drivers and submissions", href("jobs")),
     tile("Tasks running", work && number(work.running), work && `${number(work.pending)} pending`, href("tasks")),
