@@ -50,7 +50,7 @@ CONDA_TESTS ?= $(addprefix tests/integration/test_,$(addsuffix .py,jobs tasks ac
     property_tests/test_serialization.py tests/simulated/test_node_loss.py
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-heavy test-slow test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries bench-preload bench-memory bench-spot lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo test test-heavy test-slow test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries bench-preload bench-memory bench-spot bench-pages lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -119,6 +119,9 @@ bench-memory: $(MEMORY_BENCH)/.installed-bench-memory ## work larger than the st
 
 bench-spot: $(MEMORY_BENCH)/.installed-bench-memory ## workers that are killed in groups, beside Ray and Dask (SPOT_BENCH_ARGS='actors' selects)
 	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(MEMORY_BENCH)/bin/python -m spot_bench $(SPOT_BENCH_ARGS)
+
+bench-pages: $(EXTERNAL) ## the dashboard's pages with 1,000 nodes and 100,000 tasks (PAGE_BENCH_ARGS='overview tasks' selects)
+	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(VENV)/bin/python -m page_bench $(PAGE_BENCH_ARGS)
 
 lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 	$(VENV)/bin/ruff check .
