@@ -169,7 +169,8 @@ WAITS = """
 import os, time, ftray
 from ftray.util.state import get_task
 ftray.init()
-parent = ftray.remote(num_cpus=0)(lambda: ftray.get(ftray.remote(num_cpus=0)(time.sleep).remote(0.3)) or os.getpid())
+child = ftray.remote(num_cpus=0)(time.sleep)
+parent = ftray.remote(num_cpus=0)(lambda: ftray.wait([child.remote(600)], timeout=0.3) and os.getpid())
 print(ftray.get(ref := parent.remote()), ref.hex()[:32])
 while get_task(ref).cpu_time_s is None:  # Its worker has yet to report.
     pass
