@@ -24,13 +24,23 @@ from ftray.admin.history import failed_tasks, job_outcomes, read_history, with_c
 from ftray.admin.job_outcomes import job_rows
 from ftray.admin.jobs import JobTable
 from ftray.admin.kinds import ID_KINDS, kind_of
-from ftray.admin.nodes import ClusterView, Nodes
+from ftray.admin.nodes import ClusterView, Nodes, names_of_node
 from ftray.admin.rows import Row
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.lost_resources import NodeTable
 from ftray.gcs.state.tables import NodeRecord, Table
 from ftray.wire.filters import LIMIT_MAX, VALUE_CHARS_MAX, Filter, check_limit, parse_filters
-from ftray.wire.task_reports import PENDING_ARGS_AVAIL, PENDING_NODE_ASSIGNMENT, SUBMITTED_TO_WORKER, TaskQuery, TaskRow
+from ftray.wire.task_reports import (
+    ACTOR_TASK,
+    PENDING_ARGS_AVAIL,
+    PENDING_NODE_ASSIGNMENT,
+    QUEUED_IN_ACTOR,
+    RUNNING,
+    SENT_TO_ACTOR,
+    SUBMITTED_TO_WORKER,
+    TaskQuery,
+    TaskRow,
+)
 
 LIMIT = 100
 REFERENCES_MIN, REFERENCES_FILTERED = 1_000, 10_000
@@ -77,6 +87,10 @@ class ClusterState:
     def _with_full_id(self, condition: Filter) -> Filter:
         """Owners compare whole values, so a shortened id is looked up first."""
         kind, (value,) = ID_KINDS.get(condition.key, ""), condition.values
+        if condition.key == "job_id" and value and not _JOB_ID.fullmatch(value):
+            named = self._list("jobs", [Filter("submission_id", (value,))], LIMIT_MAX, "")["rows"]
+            job_ids = tuple(each for row in named for each in row["job_ids"])
+            return Filter(condition.key, job_ids or (value,), condition.negated)
         if not kind or not _SHORT_ID.fullmatch(value):
             return condition
         row = self.get(kind, value)["row"]
@@ -92,6 +106,8 @@ class ClusterState:
         answer = self._list(kind, [], LIMIT_MAX if short or kind != "tasks" else LIMIT, prefix)
         listed = answer.pop("rows")
         found = [row for row in listed if name_key and row[name_key] == identifier]
+        if kind == "nodes":
+            found = [row for row in listed if identifier.lower() in names_of_node(row["hostname"], row["endpoint"])]
         if kind == "jobs":  # The earlier drivers of a restarted job have its submission id too.
             found = [row for row in found if row["type"] == "SUBMISSION"]
         found = [row for row in found if row["state"] not in ("DEAD", "REMOVED")] or found[-1:]
@@ -131,10 +147,16 @@ class ClusterState:
         if kind in ("objects", "stored_objects"):
             view = self._nodes.view()
             listed = max(limit, REFERENCES_FILTERED if filters else REFERENCES_MIN)
-            answers = self._nodes.ask(view, "memory", {"limit": listed, "prefix": prefix})
+            ids = (x.values[0] for x in filters if x.key == "object_id" and not x.negated)
+            arguments = {"limit": listed, "prefix": prefix or next(ids, ""), "inline": kind == "objects"}
+            is_unfiltered = kind == "objects" and not filters and not prefix
+            if is_unfiltered:
+                answers = self._nodes.ask_first(view, "memory", arguments, limit, _reference_keys)
+            else:
+                answers = self._nodes.ask(view, "memory", arguments)
             found = rows.references(answers) if kind == "objects" else _stored_objects(answers)
             extra["silent"] = _silent(answers)
-            if kind == "objects" and not filters and not prefix:
+            if is_unfiltered:
                 said = [x["answer"] for _, answer in answers for x in answer["processes"] if x["answer"]]
                 unlisted = sum(each["totals"]["objects"] - len(each["rows"]) for each in said)
         else:
@@ -150,12 +172,16 @@ class ClusterState:
                 "leases": lambda: self._of_nodes("status", "leases"),
             }
             view, found = sources[kind]()
-            if kind in _END_EVENTS:
-                self._add_times(kind, view, found)
         found = [row for row in found if all(_admits(each, row) for each in filters)]
+        if kind in _END_EVENTS:
+            self._add_times(kind, view, found[:limit])
+        elif kind == "stored_objects":
+            _add_holders(found[:limit], answers)
         return {"rows": found[:limit], "total": len(found) + unlisted, **extra, **view.caveats()}
 
     def _add_times(self, kind: str, view: ClusterView, found: Rows) -> None:
+        hosts = {row["node_id"] for row in found}
+        view.nodes[:] = [node for node in view.nodes if node.node_id.hex() in hosts]
         key, starts = kind_of(kind).id_key, self._nodes.start_times(view)
         ended = {row[key] for row in found if row["state"] == "DEAD"}
         events = read_history(self._connection) if ended else []
@@ -169,7 +195,8 @@ class ClusterState:
         ]
         query = TaskQuery(filters, limit, prefix)
         view = self._nodes.view(optional=(Table.ACTORS,))
-        answers = self._nodes.ask(view, "tasks", msgspec.to_builtins(query), decode=_decode_tasks)
+        arguments = msgspec.to_builtins(query)
+        answers = self._nodes.ask_first(view, "tasks", arguments, limit, task_rows.sort_keys, _decode_tasks)
         others = _creations(view)
         if view.tables:
             others += task_rows.remembered_rows(failed_tasks(self._connection)["tasks"])
@@ -245,7 +272,20 @@ class ClusterState:
                     total += said["total"]
                     found += [{"owner": name, "owner_node_id": node_id, **row} for row in said["rows"]]
                     blocked += [{"process": name, "node_id": node_id, **row} for row in said["blocked"]]
+        self._tell_running_calls(found)
         return {"rows": found, "total": total, "blocked": blocked, "silent": _silent(answers), **view.caveats()}
+
+    def _tell_running_calls(self, pending: Rows) -> None:
+        """An owner does not know whether its actor has started a call. The list of tasks does."""
+        if calls := [row for row in pending if row["waits"] == SENT_TO_ACTOR]:
+            wanted = [Filter("type", (ACTOR_TASK.lower(),)), Filter("state", (RUNNING.lower(),))]
+            answer = self._tasks(wanted, LIMIT_MAX, "")
+            pids = {row["task_id"]: row["worker_pid"] for row in answer["rows"]}
+            for row in calls:
+                if row["task_id"] in pids:
+                    row["waits"] = f"running on worker pid {pids[row['task_id']]}"
+                elif not (answer["silent"] or answer["unanswered"]):
+                    row["waits"] = QUEUED_IN_ACTOR
 
     def memory(self, limit: int = LIMIT) -> Row:
         """The `limit` largest objects with their holders, and the problems (see `memory_report.py`)."""
@@ -300,16 +340,30 @@ def _creations(view: ClusterView) -> list[TaskRow]:
     return [task_rows.creation_row(each, rows.actor(each, nodes)["reason"]) for each in view.records(Table.ACTORS)]
 
 
+def _reference_keys(answer: Row) -> list[list[int]]:
+    return [[-row["size_bytes"] for row in x["answer"]["rows"]] for x in answer["processes"] if x["answer"]]
+
+
 def _stored_objects(answers: Answers) -> Rows:
-    if not answers:
-        return []
-    report = memory_report.build(*(each for _, each in answers))
+    return [row | {"node_id": node.node_id.hex()} for node, answer in answers for row in answer["objects"]]
+
+
+def _add_holders(stored: Rows, answers: Answers) -> None:
+    if not stored:
+        return
+    ids = {row["object_id"] for row in stored}
+
+    def wanted(found: Rows) -> Rows:
+        return [row for row in found if row["object_id"] in ids]
+
+    for _, answer in answers:
+        answer["objects"] = wanted(answer["objects"])
+        for said in filter(None, (each["answer"] for each in answer["processes"])):
+            said["rows"] = wanted(said["rows"])
+    report = memory_report.build(*(each for _, each in answers), complete=False)
     holders = {each["object_id"]: each["holders"] for each in report["objects"]}
-    return [
-        row | {"node_id": node.node_id.hex(), "holders": holders.get(row["object_id"], [])}
-        for node, answer in answers
-        for row in answer["objects"]
-    ]
+    for row in stored:
+        row["holders"] = holders.get(row["object_id"], [])
 
 
 def _silent(answers: Answers) -> list[str]:

@@ -21,6 +21,7 @@ from integration.harness import is_running, run_driver, wait_for_none, wait_for_
 import ftray
 from ftray.admin import connection as connections
 from ftray.admin.kinds import ID_KINDS, KINDS, impossible_value
+from ftray.admin.task_stream import read_stream
 from ftray.cli import listing, main
 from ftray.cluster_utils import Cluster, free_ports
 from ftray.job_submission import JobSubmissionClient
@@ -51,7 +52,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     ):
         for name, value in running.environ.items():
             patch.setenv(name, value)
-        ftray.init(log_to_driver=False)  # forwarded output would mix with a command's
+        ftray.init(log_to_driver=False)  # An actor's line would land in a command's captured output.
         path = tmp_path_factory.mktemp("scene") / "hangs"
         idle, busy = Keeper.options(name="idle").remote(), Keeper.options(name="busy").remote()
         group = placement_group([{"CPU": 1}])
@@ -103,7 +104,27 @@ def test_commands_that_act_take_shortened_ids(cluster):
     for words in (f"logs --actor {actor}", f"logs --task {task}", f"logs --node {node}", f"cancel {task}"):
         run(words)
     assert "durable" in run(f"export-actor {actor} unused", 1).stderr
+    assert f"actor {actor}" in run("list leases", COLUMNS="200").stdout
     assert "is dead" in run(f"kill-actor {actor}").stdout
+    with pytest.raises(ftray.exceptions.ActorDiedError) as caught:
+        ftray.get(victim.ping.remote())
+    assert rows(f"get actor {caught.value.who().partition('(')[2][:-1]}")[0]["name"] == "victim"
+
+
+def test_a_worker_s_id_gives_its_logs_and_a_node_is_named_by_its_address(cluster):
+    (actor,) = rows("list actors --filter name=idle")
+    wait_until(lambda: "ping" in run(f"logs --worker {actor['worker_id'][:12]}").stdout)
+    (node,) = rows(f"get node {actor['node_id']}")
+    for name in (node["endpoint"], node["endpoint"].removeprefix("tcp:")):
+        assert rows(f"get node {name}")[0]["node_id"] == node["node_id"]
+        assert f"actor {actor['pid']}" in run(f"stack --node {name}").stdout
+        assert node["node_id"][:12] in run(f"logs --node {name}").stdout
+
+
+def test_both_lists_tell_a_running_call_from_a_queued_one(cluster):
+    pending = {row["task_id"]: row["waits"] for row in rows("list pending")}
+    assert pending == {row["task_id"]: row["waits"] for row in rows("list tasks") if "waits" in row}
+    assert sorted(each.split()[0] for each in pending.values()) == ["queued", "running"]
 
 
 def test_only_a_value_that_no_row_can_have_gets_a_hint(cluster):
@@ -119,6 +140,9 @@ def test_a_dashboards_url_is_an_address(cluster):
     url = cluster.dashboard_urls[1]
     for words in ("status", "heads list", "list nodes", "logs", "history", "dashboard"):
         run(f"{words} --address {url}")
+    for copied in ("/#/jobs", "/login#ticket=1.00"):
+        run(f"list nodes --address '{url}{copied}'")
+    assert "a head's own port" in run(f"status --address {cluster.endpoints[0].replace('tcp:', 'http://')}", 3).stderr
     assert len(state.list_nodes(address=url)) == 5
     environ = {name: os.environ[name] for name in ("FTRAY_TOKEN", "FTRAY_SESSION_ROOT")}
     run_driver(f"ftray.init({url!r}); assert len(ftray.nodes()) == 6", env=environ).close()
@@ -139,6 +163,27 @@ def test_both_lists_of_jobs_are_the_same_and_a_program_for_ray_gets_a_hint(clust
     for job in JobSubmissionClient().list_jobs():
         assert (found := listed[job.submission_id or job.job_id]).keys() == job.model_dump().keys()
         assert (found["status"], found["job_ids"]) == (job.status, job.job_ids)
+
+
+WAITS = """
+import os, time, ftray
+from ftray.util.state import get_task
+ftray.init()
+child = ftray.remote(num_cpus=0)(time.sleep)
+parent = ftray.remote(num_cpus=0)(lambda: ftray.wait([child.remote(600)], timeout=0.3) and os.getpid())
+print(ftray.get(ref := parent.remote()), ref.hex()[:32])
+while get_task(ref).cpu_time_s is None:  # Its worker has yet to report.
+    pass
+"""
+
+
+def test_the_stream_keeps_the_waits_of_a_job_that_has_ended(cluster):
+    done = subprocess.run([sys.executable, "-c", WAITS], stdout=subprocess.PIPE, text=True, check=True)
+    pid, task_id = done.stdout.split()
+    wait_until(lambda: not rows(f"list workers --filter pid={pid}"))
+    with connections.ClusterConnection(connections.locate()) as connection:
+        (lane,) = (each for each in read_stream(connection, 3600, "", 1000)["lanes"] if each["pid"] == int(pid))
+    assert [(span.task_id, span.count) for span in lane["spans"]["waiting"]] == [(task_id, 1)]
 
 
 SAVES = """
@@ -185,6 +230,12 @@ def test_a_stopped_job_and_its_workers_get_the_grace_time(cluster, tmp_path):
     assert [wait_for_text(tmp_path / name) for name in names] == ["saved"] * 4
     assert "was stopped" in run(f"job stop {job_id}").stdout
     wait_for_none(lambda: list(filter(is_running, servers)))
+    assert [row["class_name"] for row in rows(f"list actors --all --filter job_id={job_id}")] == ["Trainer"]
+    driver = f"list jobs --filter job_id={client.get_job_info(job_id).job_id}"
+    wait_until(lambda: rows(driver)[0]["state"] == "FINISHED")
+    assert client.delete_job(job_id)
+    assert [(x["status"], x["reason"]) for x in rows(driver)] == [("STOPPED", "it was stopped by request")]
+    assert "finished" not in line_of(run("status").stdout, "jobs: ")
 
 
 def line_of(text: str, part: object) -> str:
@@ -218,12 +269,17 @@ def test_without_a_majority_each_command_answers_or_explains(cluster, caplog, mo
     wait_until(lambda: JobSubmissionClient(url).transport.no_leader)
     assert "A majority of the heads must run" in caplog.text
     assert "no leader has answered" in run(f"job list --address {url}").stdout
+    for address in (url, os.environ["FTRAY_ADDRESS"]):
+        done = run(f"job status for-ray --address {address}")
+        assert "Status: FAILED" in done.stdout and "no leader has answered" in done.stderr
+    assert "Start the missing heads again" in run("heads list").stdout
 
-    command = [sys.executable, "-m", "ftray.cli", "job", "status", "for-ray", "--address", url]
+    command = [sys.executable, "-m", "ftray.cli", "job", "logs", "for-ray", "--address", url]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as through_dashboard:
         monkeypatch.setattr(connections, "NO_LEADER_NOTICE_S", 0.5)
         monkeypatch.setattr(connections.ClusterConnection.__init__, "__defaults__", (1.0,))
         for words in ("job stop for-ray", "kill-actor idle"):
             errors = run(words, 1).stderr
             assert "Warning: waiting up to" in errors and "`ftray heads list`" in errors.partition("Error:")[2]
-        assert "a dashboard responds, but its heads do not" in through_dashboard.communicate()[1]
+        error = through_dashboard.communicate()[1].partition("Error:")[2]
+        assert "a dashboard responds, but its heads do not" in error and error.count("A majority of") == 1
