@@ -2,7 +2,8 @@
 
 These have `object_store_memory` and the `node:...` resources, no exhausted resources, and none on dead nodes.
 
-Rule: a store's size is left out if its node does not report it. It never changes, so each node is asked once.
+Rule: a store's size is left out if its node does not report it. It never changes, so each node is asked once. The
+store of a driver's private node is left out too: no task writes there, and Ray Data would count on it.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from ftray import system
 from ftray.api import context
 from ftray.exceptions import FtrayError
 from ftray.ids import HEAD_RESOURCE
+from ftray.wire.placement import is_driver_node
 
 STORE = "object_store_memory"
 ASK_AGAIN_S = 30.0
@@ -22,6 +24,7 @@ ASK_AGAIN_S = 30.0
 
 _capacities: dict[str, float] = {}
 _asked_s: dict[str, float] = {}
+_is_private: dict[str, bool] = {}
 
 
 def nodes() -> list[dict[str, Any]]:
@@ -31,12 +34,13 @@ def nodes() -> list[dict[str, Any]]:
     """
     own = context.get_runtime_context().get_node_id()
     rows = sorted(context.nodes(), key=lambda row: not (row["NodeID"] == own and HEAD_RESOURCE in row["Resources"]))
-    _learn_capacities([row["NodeID"] for row in rows if row["Alive"]])
+    _is_private.update((row["NodeID"], is_driver_node(row["Labels"])) for row in rows)
+    _learn_capacities([row["NodeID"] for row in rows if row["Alive"] and not _is_private[row["NodeID"]]])
     for row in rows:
         row["alive"] = row["Alive"]
         if not row["Alive"]:
             row["Resources"] = {}
-        elif row["NodeID"] in _capacities:
+        elif row["NodeID"] in _capacities and not _is_private[row["NodeID"]]:
             row["Resources"][STORE] = _capacities[row["NodeID"]]
         row["Resources"] = {name: amount for name, amount in row["Resources"].items() if amount}
     return rows
@@ -53,7 +57,10 @@ def cluster_resources() -> dict[str, float]:
 def available_resources() -> dict[str, float]:
     """The cluster's currently free resources, without those that are exhausted."""
     free = context.free_resources(addresses=True)  # This also makes all nodes report their stores.
-    free[STORE] = float(sum(free_bytes for _, free_bytes in _stores(()).values()))
+    stores = _stores(())
+    if not stores.keys() <= _is_private.keys():
+        nodes()
+    free[STORE] = float(sum(free_bytes for x, (_, free_bytes) in stores.items() if not _is_private.get(x)))
     return {name: amount for name, amount in free.items() if amount}
 
 

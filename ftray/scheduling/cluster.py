@@ -467,7 +467,7 @@ class ClusterView:
         labels = {x: labels_of(x, node.labels) for x, node in able.items()} if where is not None else {}
         leaving = self._leaving
         for node_id in self._driver_nodes:
-            if where is None or where.node != node_id:
+            if where is None or not where.names(node_id):
                 able.pop(node_id, None)
         if where is not None:
             able = {node_id: node for node_id, node in able.items() if where.allows(node_id, labels[node_id])}

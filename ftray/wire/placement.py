@@ -81,6 +81,11 @@ class Where(msgspec.Struct, array_like=True, frozen=True):
     def spills(self) -> bool:
         return SPILLS in self.preferred
 
+    def names(self, node_id: bytes) -> bool:
+        """Whether it asks for this very node, by affinity or by the label of its id."""
+        wanted = (rule.values for rule in self.hard if rule.how == IN and rule.key in NODE_ID_LABELS)
+        return node_id == self.node or any(node_id.hex() in values for values in wanted)
+
     def allows(self, node_id: bytes, labels: Mapping[str, str]) -> bool:
         """Whether the node meets the requirements."""
         if self.node and not self.soft and node_id != self.node:

@@ -85,6 +85,17 @@ def test_work_runs_on_the_cluster_and_held_objects_outlive_the_program(cluster, 
         assert len(ftray.nodes()) == 2
 
 
+def test_work_that_selects_the_private_node_by_its_id_runs_there(cluster, elsewhere):
+    def here(*_):
+        return ftray.get_runtime_context().get_node_id()
+
+    with ftray.init() as session:
+        options = {"num_cpus": 0, "label_selector": {"ray.io/node-id": session.node_id}}
+        actor = ftray.remote(**options)(type("Here", (), {"here": here})).remote()
+        refs = [actor.here.remote(), ftray.remote(**options)(here).remote()]
+        assert ftray.get(refs, timeout=30) == [session.node_id] * 2
+
+
 def test_a_detached_actor_creates_detached_work_after_its_job(cluster, elsewhere):
     code = """
     ftray.init(namespace="team")
@@ -108,13 +119,12 @@ def test_a_detached_actor_creates_detached_work_after_its_job(cluster, elsewhere
     wait_until(lambda: all(job.state is JobState.FINISHED for job in read(cluster, Table.JOBS).values()))
     with cluster.connect(namespace="team"):
         assert ftray.get(ftray.get_actor("parent").create.remote(), timeout=20) == ([1, 2], True)
-        assert sorted(x.name for x in read(cluster, Table.ACTORS).values() if x.state.name != "DEAD") == [
-            "child",
-            "parent",
-        ]
+        actors = [x for x in read(cluster, Table.ACTORS).values() if x.class_name == "Parent"]
+        assert sorted(x.name for x in actors if x.state.name != "DEAD") == ["child", "parent"]
         ftray.kill(ftray.get_actor("parent"))
         assert ftray.get(ftray.get_actor("child").ping.remote(), timeout=20) == 1
-        assert ftray.util.get_placement_group("group").wait()
+        assert (group := ftray.util.get_placement_group("group")).wait()
+        ftray.util.remove_placement_group(group)
 
 
 @pytest.mark.slow

@@ -302,7 +302,8 @@ class Placement:
             nodes = {named: nodes[named]} if named in nodes else {}
         able = {
             node_id: node for node_id, node in nodes.items()
-            if node.could_hold(asked) and (node_id == named or not is_driver_node(node.labels))
+            if node.could_hold(asked)
+            if not is_driver_node(node.labels) or (where is not None and where.names(node_id))
         }  # fmt: skip
         if where is None:
             return able

@@ -89,8 +89,10 @@ def case_consumers(nodes, folder):
 
 def case_backpressure(nodes, folder):
     """Twice the size of all stores passes through, which needs the callbacks for freed blocks."""
-    assert ray.cluster_resources()["object_store_memory"] == 3 * STORE_BYTES
-    blocks = 6 * STORE_BYTES // (8 << 20)
+    stores_bytes = len(nodes.cluster.list_all_nodes()) * STORE_BYTES
+    assert ray.cluster_resources()["object_store_memory"] == stores_bytes
+    assert 0 < ray.available_resources()["object_store_memory"] <= stores_bytes
+    blocks = 2 * stores_bytes // (8 << 20)
     data = (
         ray.data.range(blocks, override_num_blocks=blocks)
         .map_batches(lambda batch: {"x": np.ones(1 << 20)})
