@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+import sysconfig
 from collections.abc import Sequence
 
 import click
@@ -38,6 +39,12 @@ def check_python_options(words: Sequence[str]) -> None:
                 break
 
 
+def script_of(word: str) -> str:
+    """A word that names no file may name a command of this Python's packages, such as `serve`."""
+    installed = os.path.join(sysconfig.get_path("scripts"), word)
+    return installed if os.sep not in word and not os.path.exists(word) and os.path.isfile(installed) else word
+
+
 class _Verbatim(click.Command):
     """Leaves all words to Python, unless the first asks for help."""
 
@@ -61,9 +68,12 @@ def command(words: tuple[str, ...]) -> None:
     Examples:
       ftray run train.py --epochs 3
       ftray run -m pytest tests/
+      ftray run serve status                        # an installed command
       FTRAY_ADDRESS=HOST:6380 ftray run train.py    # on a running cluster
     """
     if not words:
         raise click.UsageError("name a script, or a module with -m")
     check_python_options(words)
-    os.execve(sys.executable, [sys.executable, *words], {**os.environ, **child_variables(os.environ)})
+    os.execve(
+        sys.executable, [sys.executable, script_of(words[0]), *words[1:]], {**os.environ, **child_variables(os.environ)}
+    )

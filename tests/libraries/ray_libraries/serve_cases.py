@@ -11,7 +11,6 @@ import sys
 import threading
 import time
 from collections import Counter
-from pathlib import Path
 
 from ftray.cluster_utils import free_ports
 
@@ -223,7 +222,7 @@ app = hello.bind()
 def case_commands(nodes, folder):
     serve.shutdown()
     (folder / "greeter.py").write_text(APPLICATION)
-    command = [str(Path(sys.executable).with_name("serve"))]
+    command = [sys.executable, "-m", "ftray.cli", "run", "serve"]
     where = {"cwd": folder, "env": {**os.environ, "RAY_ADDRESS": nodes.cluster.address}}
 
     def output(*words):
@@ -253,6 +252,30 @@ def case_killed_replica_and_node(nodes, folder):
     nodes.replace(second["node_id"])
     until(lambda: {x["node_id"] for x in replicas("Version")} == set(nodes.workers), "each node has a replica")
     assert {handle.remote().result() for _ in range(20)} == {get() for _ in range(20)} == {"one"}
+
+
+def case_killed_node_with_notice(nodes, folder):
+    handle = run(Version.options(max_replicas_per_node=None).bind("one"))
+    leaving = replicas("Version")[0]["node_id"]
+    with load(lambda: handle.remote().result()) as outcomes:
+        nodes.replace(leaving, notice_s=60)
+        until(lambda: sum(x["node_id"] != leaving for x in replicas("Version")) == 2, "two replicas run elsewhere")
+    assert set(outcomes) == {"one"}, outcomes
+
+
+def case_killed_majority_of_heads(nodes, folder):
+    handle = run(Version.bind("one"))
+    assert handle.remote().result() == until(lambda: get(port=NODE_PORT), "a node's proxy answers") == "one"
+    until(lambda: set(serve.status().proxies.values()) == {"HEALTHY"}, "all proxies are up")
+    others = [index for index, head in enumerate(nodes.cluster.heads) if head.node_id != controller()["node_id"]]
+    with load(lambda: handle.remote().result()) as by_handle, load(lambda: get(port=NODE_PORT)) as by_http:
+        for index in others:
+            nodes.cluster.kill_head(index)
+        enough = by_http.total() + 500  # for several of the controller's timeouts
+        until(lambda: by_http.total() > enough, "requests are answered")
+        nodes.cluster.restart_heads(others)
+    assert set(by_handle) == set(by_http) == {"one"}, (by_handle, by_http)
+    assert run(Version.bind("two")).remote().result() == "two"
 
 
 def case_killed_heads_with_the_controller(nodes, folder):
