@@ -173,7 +173,7 @@ class ActorClass(Makes[T, P]):
         options = self._ftray_options
         place = core.runtime.place()
         if len(place) > GROUP_ID_BYTES and not is_placed(options):
-            return self.options(**captured(place)).remote(*args, **kwargs)  # type: ignore[no-any-return]
+            return self.options(**captured(place, options)).remote(*args, **kwargs)  # type: ignore[no-any-return]
         definition = self._ftray_definition
         known = definition.facts
         if known is None:

@@ -282,7 +282,7 @@ def _conditions(selectors: Any, bundles: int) -> list[tuple[LabelRule, ...]]:
     return [rules_of_selector(each, f"bundle_label_selector[{index}]") for index, each in enumerate(selectors)]
 
 
-def captured(place: bytes) -> dict[str, Any]:
-    """Returns the options for a call that a placement group captures."""
-    group = PlacementGroup(place[:GROUP_ID_BYTES])
-    return {"scheduling_strategy": PlacementGroupSchedulingStrategy(group, -1, True)}
+def captured(place: bytes, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the further options of a call that a placement group captures."""
+    group, index = PlacementGroup(place[:GROUP_ID_BYTES]), options.get("placement_group_bundle_index")
+    return {"scheduling_strategy": PlacementGroupSchedulingStrategy(group, -1 if index is None else index, True)}

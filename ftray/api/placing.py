@@ -17,8 +17,9 @@ from ftray.api.strategies import (
     rules_of_selector,
 )
 from ftray.exceptions import UsageTypeError, UsageValueError
-from ftray.ids import BUNDLE, group_resource
+from ftray.ids import BUNDLE, GROUP_ID_BYTES, group_resource
 from ftray.wire.placement import SPILLS, Where
+from ftray.worker.runtime.state import current
 
 PLACE = 0.001
 """The share of a bundle that every task or actor in it requests, so that it is placed there even without resources."""
@@ -49,7 +50,8 @@ def strategy_of(options: Mapping[str, Any], what: str) -> Any:
     group = options.get("placement_group")
     index = options.get("placement_group_bundle_index")
     if group in (None, "default"):
-        if index not in (None, -1) and not isinstance(strategy, PlacementGroupSchedulingStrategy):
+        has_group = isinstance(strategy, PlacementGroupSchedulingStrategy)
+        if index not in (None, -1) and not has_group and not _will_be_captured(options):
             raise UsageValueError(f"placement_group_bundle_index of {what} needs a placement_group")
         if isinstance(strategy, PlacementGroupSchedulingStrategy) and strategy.placement_group is None:
             return "DEFAULT"
@@ -124,6 +126,11 @@ def _in_group(strategy: PlacementGroupSchedulingStrategy, needs: Mapping[str, fl
         wanted[group_resource(name, group.binary())] = amount  # also unavailable to requests for any bundle
     captures = CAPTURES if strategy.placement_group_capture_child_tasks else b""
     return Placing(wanted, group=group.binary() + captures)
+
+
+def _will_be_captured(options: Mapping[str, Any]) -> bool:
+    runtime = current.runtime
+    return runtime is not None and len(runtime.place()) > GROUP_ID_BYTES and not is_placed(options)
 
 
 def is_placed(options: Mapping[str, Any]) -> bool:

@@ -221,7 +221,7 @@ class RemoteFunction(Runs[F]):
         place = context.place or core.runtime.actor_place
         if len(place) > GROUP_ID_BYTES and not is_placed(self._options):
             inside = self._by_placement_group.get(place) or self._by_placement_group.setdefault(
-                place, self.options(**captured(place))
+                place, self.options(**captured(place, self._options))
             )
             return inside.remote(*args, **kwargs)
         arity = self._arity

@@ -26,7 +26,7 @@ import os
 import sys
 
 from ftray.compat import finder
-from ftray.compat.finder import RAY_VERSION
+from ftray.compat.api_version import RAY_VERSION
 from ftray.compat.inheritance import child_variables
 
 __all__ = ["RAY_VERSION", "child_variables", "install", "is_installed"]

@@ -28,9 +28,6 @@ if TYPE_CHECKING:
     from types import ModuleType
     from typing import Any
 
-RAY_VERSION = "2.60.0"
-"""The release of Ray whose API ftray has."""
-
 RAY_ONLY = "ftray.compat.ray_only"
 _FTRAY_FOLDER = os.path.dirname(os.path.abspath(ftray.__file__))
 _RAY_ONLY_FOLDER = os.path.join(_FTRAY_FOLDER, "compat", "ray_only")

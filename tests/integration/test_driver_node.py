@@ -123,7 +123,8 @@ def test_a_detached_actor_creates_detached_work_after_its_job(cluster, elsewhere
         assert sorted(x.name for x in actors if x.state.name != "DEAD") == ["child", "parent"]
         ftray.kill(ftray.get_actor("parent"))
         assert ftray.get(ftray.get_actor("child").ping.remote(), timeout=20) == 1
-        assert (group := ftray.util.get_placement_group("group")).wait()
+        group = ftray.util.get_placement_group("group")
+        assert group.wait()
         ftray.util.remove_placement_group(group)
 
 

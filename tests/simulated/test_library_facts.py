@@ -235,3 +235,20 @@ def test_each_nodes_free_resources_are_reported(cluster):
     usage = GcsClient().get_all_resource_usage().resource_usage_data.batch
     assert sorted(x.resources_available["CPU"] for x in usage if x.resources_available.get("CPU")) == [1, 2]
     assert {x.node_id.hex() for x in usage} == {node["NodeID"] for node in ftray.nodes()}
+
+
+@simulated(nodes=2, cpus=2)
+def test_a_captured_child_takes_a_bundle_by_its_index_alone(cluster):
+    def where(*_):
+        return ftray.get_runtime_context().get_node_id()
+
+    @ftray.remote
+    def parent():
+        actor = ftray.remote(type("Child", (), {"where": where})).options(placement_group_bundle_index=1).remote()
+        return ftray.get([actor.where.remote(), ftray.remote(where).options(placement_group_bundle_index=1).remote()])
+
+    group = placement_group([{"CPU": 2}, {"CPU": 2}], "STRICT_SPREAD")
+    inside = {"placement_group": group, "placement_group_capture_child_tasks": True}
+    found = ftray.get(parent.options(**inside, placement_group_bundle_index=0).remote(), timeout=TIMEOUT_S)
+    assert found == [ftray.util.placement_group_table(group)["bundles_to_node_id"][1]] * 2
+    remove_placement_group(group)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 PATCHES: dict[str, tuple[str, ...]] = {
     "ftray": ("ftray.compat.patches.values:report_resources_as_ray",),
-    "ftray.api.actor": ("ftray.compat.patches.failures:end_actors_with_their_nodes",),
+    "ftray.api.actor": (
+        "ftray.compat.patches.failures:end_actors_with_their_nodes",
+        "ftray.compat.patches.private_attributes:add_to_actor_classes",
+    ),
     "ftray.api.context": ("ftray.compat.patches.private_attributes:add_to_context",),
     "ftray.api.lifecycle": ("ftray.compat.patches.variables:honour_in_init",),
     "ftray.api.objects": ("ftray.compat.patches.arguments:accept_endless_timeout",),

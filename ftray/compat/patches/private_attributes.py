@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import FtrayError
@@ -29,6 +30,13 @@ def _on_completed(ref: Any, callback: Callable[[Any], object]) -> Any:
 
     ref.future().add_done_callback(deliver)
     return ref
+
+
+def add_to_actor_classes(module: Any) -> None:
+    module.ActorClass.__ray_actor_class__ = property(lambda remote: remote.__wrapped__)
+    module.ActorClass.__ray_metadata__ = property(
+        lambda remote: SimpleNamespace(modified_class=remote.__wrapped__, class_name=remote.__wrapped__.__name__)
+    )
 
 
 def add_to_context(module: Any) -> None:

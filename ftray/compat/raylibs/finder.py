@@ -48,7 +48,9 @@ ADDITIONS = {"ray.serve": "serve.names:add_all", "ray.rllib": "rllib_names:add_a
 """Library -> the function of this package that adds the private names which only it uses."""
 ADAPTATIONS = {
     "ray.data._internal.execution.operators.actor_pool_map_operator": "handles:retire_released_actors",
-    "ray.serve._private.deployment_scheduler": "serve.placement:limit_replicas_per_node",
+    "ray.serve._private.common": "serve.proxies:use_kept_handles",
+    "ray.serve._private.replica": "serve.proxies:keep_pushed_handles",
+    "ray.serve._private.deployment_scheduler": "serve.placement:adapt_scheduler",
 }
 """Module of Ray's -> a function of this package, which is called with it once it has run."""
 IMPORT_THRESHOLD = 1_000_000

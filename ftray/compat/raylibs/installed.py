@@ -7,7 +7,7 @@ import re
 from importlib.machinery import PathFinder
 from typing import NamedTuple
 
-from ftray.compat.finder import RAY_VERSION
+from ftray.compat.api_version import RAY_VERSION
 from ftray.compat.raylibs.versions import TESTED_VERSIONS
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import Any, NoReturn
 
-from ftray.compat.ray_only._private.worker import global_worker
 from ftray.compat.raylibs.private_names import add
 
 
-def _mode() -> int | None:
-    return global_worker.mode
+def _mode() -> Any:
+    return import_module("ray._private.worker").global_worker.mode
 
 
 def _refuse_leak_search(*args: Any, **kwargs: Any) -> NoReturn:

@@ -10,7 +10,7 @@ from collections.abc import Hashable, Sequence, Set
 from functools import partial
 
 from ftray.gcs.state.submissions import SUPERVISOR
-from ftray.ids import group_among, short
+from ftray.ids import group_among, short, short_object
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.drain.draining import DrainProgress
@@ -186,4 +186,4 @@ def _obstacle(actor: HostedActor, here: d.NodeContents) -> str:
     if _is_supervisor(actor):
         return "a submitted job that has not finished"
     why = "no other node could host" if movable else "may not be restarted"
-    return f"actor {actor.class_name} ({short(actor.actor_id)}), which {why}"
+    return f"actor {actor.class_name} ({short_object(actor.actor_id)}), which {why}"

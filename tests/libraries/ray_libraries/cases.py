@@ -45,7 +45,7 @@ class Nodes:
         ray.init(address=self.cluster.address)
 
     def add(self) -> None:
-        node = self.cluster.add_node(num_cpus=CPUS_PER_NODE, object_store_memory=STORE_BYTES)
+        node = self.cluster.add_node(num_cpus=CPUS_PER_NODE, memory=4 << 30, object_store_memory=STORE_BYTES)
         self.workers[node.node_id] = node
 
     def replace(self, node_id: str, notice_s: float = 0) -> None:

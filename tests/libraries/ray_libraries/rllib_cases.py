@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import ray
 from cases import main
+from ray import tune
 from ray.rllib.algorithms.algorithm import Algorithm
 from ray.rllib.algorithms.ppo import PPOConfig
 
@@ -52,6 +53,14 @@ def case_learns_and_resumes(nodes, folder):
     assert result["training_iteration"] == iterations + 1
     assert result["env_runners"]["episode_return_mean"] >= LEARNT / 2
     resumed.stop()
+
+
+def case_as_a_trial_of_tune(nodes, folder):
+    config = PPOConfig().environment("CartPole-v1").env_runners(num_env_runners=1)
+    config.training(train_batch_size_per_learner=200, num_epochs=1)
+    run_config = tune.RunConfig(stop={"training_iteration": 1}, storage_path=str(folder), verbose=0)
+    (result,) = tune.Tuner("PPO", param_space=config, run_config=run_config).fit()
+    assert result.error is None and result.metrics["num_env_steps_sampled_lifetime"] == 200
 
 
 def case_killed_node_of_a_runner(nodes, folder):

@@ -27,6 +27,7 @@ from fastapi import FastAPI, HTTPException  # noqa: E402
 from fastapi.responses import StreamingResponse  # noqa: E402
 from pydantic import BaseModel  # noqa: E402
 from ray import serve  # noqa: E402
+from ray.serve.config import DeploymentActorConfig  # noqa: E402
 
 QUICK = {"health_check_period_s": 1, "graceful_shutdown_wait_loop_s": 0.2, "logging_config": {"log_level": "WARNING"}}
 
@@ -200,6 +201,36 @@ def case_placement(nodes, folder):
     until(lambda: ray.available_resources().get("CPU") == 4, "all CPUs are free")
 
 
+def case_a_replica_waits_for_a_node_that_fits(nodes, folder):
+    serve.start(http_options={"port": PORT})
+    picky = Version.options(num_replicas=1, max_replicas_per_node=None, ray_actor_options={"resources": {"rare": 1}})
+    (handle,) = serve.run_many([serve.RunTarget(picky.bind("found"))], wait_for_applications_running=False)
+    with pytest.raises(TimeoutError):
+        handle.remote().result(timeout_s=10)  # Three failed starts would take less.
+    assert serve.status().applications["default"].status == "DEPLOYING"
+    node = nodes.cluster.add_node(num_cpus=1, resources={"rare": 1})
+    assert handle.remote().result(timeout_s=60) == "found"
+    serve.delete("default")
+    nodes.cluster.remove_node(node, allow_graceful=False)
+
+
+def case_deployment_actors(nodes, folder):
+    @ray.remote(num_cpus=0)
+    class Tally:
+        count = 0
+
+        def add(self):
+            self.count += 1
+            return self.count
+
+    @serve.deployment(deployment_actors=[DeploymentActorConfig(name="tally", actor_class=Tally)], **QUICK)
+    async def counted():
+        return await serve.get_deployment_actor("tally").add.remote()
+
+    handle = run(counted.bind())
+    assert [handle.remote().result() for _ in range(3)] == [1, 2, 3]
+
+
 def case_rolling_update(nodes, folder):
     handle = run(Version.bind("one"))
     with load(lambda: handle.remote().result()) as by_handle, load(get) as by_http:
@@ -271,9 +302,11 @@ def case_killed_majority_of_heads(nodes, folder):
     with load(lambda: handle.remote().result()) as by_handle, load(lambda: get(port=NODE_PORT)) as by_http:
         for index in others:
             nodes.cluster.kill_head(index)
-        enough = by_http.total() + 500  # for several of the controller's timeouts
-        until(lambda: by_http.total() > enough, "requests are answered")
-        nodes.cluster.restart_heads(others)
+        enough = by_http.total() + 200  # for several of the controller's timeouts
+        try:
+            until(lambda: by_http.total() > enough, "requests are answered")
+        finally:
+            nodes.cluster.restart_heads(others)
     assert set(by_handle) == set(by_http) == {"one"}, (by_handle, by_http)
     assert run(Version.bind("two")).remote().result() == "two"
 

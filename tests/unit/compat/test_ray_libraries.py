@@ -12,7 +12,7 @@ import pytest
 import ftray
 from ftray.autoscaler.records import TYPE_LABEL
 from ftray.autoscaler.spec import ClusterSpec, NodeType
-from ftray.compat.finder import RAY_VERSION
+from ftray.compat.api_version import RAY_VERSION
 from ftray.compat.raylibs.cluster import max_resources
 from ftray.compat.raylibs.versions import SUPPORTED, TESTED_VERSIONS, UNSUPPORTED, refusal
 from ftray.gcs.state.tables import NodeRecord

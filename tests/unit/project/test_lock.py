@@ -90,7 +90,7 @@ def test_the_lock_names_no_host_and_no_path_of_a_machine(name: str) -> None:
 
 OF_WHO_USES_THEM = {
     "dask", "greenlet", "hypothesis", "fsspec", "joblib", "kubernetes", "mypy", "numpy", "pytest", "_pytest",
-    "polars", "pyarrow", "torch",
+    "grpc", "polars", "pyarrow", "torch",
 }  # fmt: skip
 """Imported only by what is for their users, or says that they are missing."""
 
