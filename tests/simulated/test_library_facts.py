@@ -11,10 +11,12 @@ from simulated.harness import TIMEOUT_S, id_of, simulated
 import ftray
 from ftray import system
 from ftray.compat.raylibs import cluster as cluster_facts
+from ftray.compat.raylibs import large_values
 from ftray.compat.raylibs.gcs_client import GcsClient
 from ftray.compat.raylibs.process import ongoing_reconstructions
 from ftray.compat.raylibs.serve import streams
 from ftray.exceptions import ActorDiedError, UserCodeException
+from ftray.experimental import internal_kv
 from ftray.util import placement_group, remove_placement_group
 from ftray.worker.core import get_core
 from ftray.worker.execution.generators import yield_results
@@ -252,3 +254,18 @@ def test_a_captured_child_takes_a_bundle_by_its_index_alone(cluster):
     found = ftray.get(parent.options(**inside, placement_group_bundle_index=0).remote(), timeout=TIMEOUT_S)
     assert found == [ftray.util.placement_group_table(group)["bundles_to_node_id"][1]] * 2
     remove_placement_group(group)
+
+
+@simulated(nodes=0)
+def test_a_value_in_parts_replaces_another_and_leaves_none_behind(cluster, monkeypatch):
+    monkeypatch.setattr(large_values, "PART_BYTES", 10)
+    client = GcsClient()
+    steps = [(bytes(range(115)), 12), (b"x" * 11, 2), (b"x" * 11, 2), (b"small", 0), (large_values.MARK, 2)]
+    for number, (value, parts) in enumerate(steps):
+        assert client.internal_kv_put(b"key", value, True, b"serve") == (number == 0)
+        assert client.internal_kv_put(b"key", bytes(50), False, b"serve") == 0
+        assert client.internal_kv_get(b"key", b"serve") == value
+        assert len(internal_kv._internal_kv_list(b"", namespace=large_values.PARTS)) == parts
+    assert client.internal_kv_del(b"k", True, b"serve") == 1
+    assert client.internal_kv_get(b"key", b"serve") is None
+    assert internal_kv._internal_kv_list(b"", namespace=large_values.PARTS) == []

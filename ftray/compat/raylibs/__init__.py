@@ -11,7 +11,7 @@ from this package.
 | `placeholders` | lets other libraries import a name of Data or Train where these are refused |
 | `private_names`, `rllib_names` | put the private names below where the libraries look for them |
 | `process`, `cluster`, `handles` | true answers about this process, the cluster, and generators and actors |
-| `gcs_client` | the calls of Ray's GCS client |
+| `gcs_client`, `large_values` | the calls of Ray's GCS client, and values that exceed an entry of the key-value store |
 | `serve/` | what only Serve needs |
 | `helpers` | small functions, and those that must send nothing: usage statistics and cloud metadata |
 """

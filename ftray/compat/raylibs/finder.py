@@ -48,6 +48,7 @@ ADDITIONS = {"ray.serve": "serve.names:add_all", "ray.rllib": "rllib_names:add_a
 """Library -> the function of this package that adds the private names which only it uses."""
 ADAPTATIONS = {
     "ray.data._internal.execution.operators.actor_pool_map_operator": "handles:retire_released_actors",
+    "ray.serve.scripts": "serve.commands:import_from_here",
     "ray.serve._private.common": "serve.proxies:use_kept_handles",
     "ray.serve._private.replica": "serve.proxies:keep_pushed_handles",
     "ray.serve._private.deployment_scheduler": "serve.placement:adapt_scheduler",

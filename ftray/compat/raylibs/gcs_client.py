@@ -1,7 +1,7 @@
 """The calls of Ray's GCS client that its libraries make, answered by ftray's heads.
 
-Role: shell. It uses this process's session, whatever address it is given. A call that exceeds its timeout raises
-GcsUnavailableError, which is Ray's RpcError.
+Role: shell. It uses this process's session, whatever address it is given. A question about nodes that exceeds its
+timeout raises GcsUnavailableError, which is Ray's RpcError. The key-value store waits for the heads.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 import ftray
 from ftray import system
 from ftray.api.context import ask_raylet
-from ftray.compat.raylibs import cluster
+from ftray.compat.raylibs import cluster, large_values
 from ftray.exceptions import FtrayError
+from ftray.experimental import internal_kv
 from ftray.gcs.state.tables import NodeState
 from ftray.ids import host_of
 from ftray.wire.placement import is_driver_node, labels_of
@@ -60,28 +61,25 @@ class _FreeResources:
         self._due_s = system.monotonic() + RESOURCES_PERIOD_S
 
 
-def _store() -> Any:
-    return import_module("ftray.experimental.internal_kv")
-
-
 class GcsClient:
     def __init__(self, address: str | None = None, **options: Any) -> None:
         self._free = _FreeResources()
 
     def internal_kv_get(self, key: bytes, namespace: bytes | None = None, timeout: float | None = None) -> Any:
-        return _store()._internal_kv_get(key, namespace=namespace)
+        return large_values.get(namespace, key)
 
     def internal_kv_put(
         self, key: bytes, value: bytes, overwrite: bool = False, namespace: bytes | None = None,
         timeout: float | None = None,
     ) -> int:  # fmt: skip
         """The number of keys that were added."""
-        return int(not _store()._internal_kv_put(key, value, overwrite, namespace=namespace))
+        return int(not large_values.put(namespace, key, value, overwrite))
 
     def internal_kv_del(
         self, key: bytes, del_by_prefix: bool, namespace: bytes | None = None, timeout: float | None = None
     ) -> Any:
-        return _store()._internal_kv_del(key, del_by_prefix=del_by_prefix, namespace=namespace)
+        keys = internal_kv._internal_kv_list(key, namespace=namespace) if del_by_prefix else [key]
+        return sum(large_values.delete(namespace, each) for each in keys)
 
     def get_all_node_info(self, timeout: float | None = None) -> dict[ftray.NodeID, NodeInfo]:
         states = import_module("ray.core.generated.gcs_pb2").GcsNodeInfo

@@ -266,7 +266,6 @@ def case_commands(nodes, folder):
     assert yaml.safe_load(output("status"))["applications"]["default"]["status"] == "RUNNING"
 
     application = {"name": "second", "route_prefix": "/second", "import_path": "greeter:app"}
-    application["runtime_env"] = {"env_vars": {"PYTHONPATH": str(folder)}}
     (folder / "config.yaml").write_text(yaml.dump({"http_options": {"port": PORT}, "applications": [application]}))
     output("deploy", "config.yaml")
     until(lambda: get("/second"), "the second application answers")

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 import click
@@ -43,6 +45,12 @@ def parse_runtime_env(
     else:
         given = json.loads(runtime_env_json or "{}")
     return {**(given or {}), **({} if working_dir is None else {"working_dir": working_dir})}
+
+
+def import_from_here(scripts: ModuleType) -> None:
+    """Lets a controller that this command starts find applications in the current folder. Ray's finds those in the
+    folder of `ray start`, which is usually the same."""
+    sys.path.append(os.getcwd())
 
 
 class SubmissionClient:
