@@ -290,6 +290,20 @@ def test_a_task_goes_on_from_its_progress_which_is_dropped_at_its_end(cluster, t
     wait_until(lambda: not get_core().progress_keeper.slots and not head_objects(cluster))
 
 
+@simulated(nodes=1)
+def test_a_worker_that_is_killed_while_it_saves_does_not_block_the_next_one(cluster, tmp_path):
+    @ftray.remote
+    def save_once():
+        note(tmp_path / "runs")
+        if len(noted(tmp_path / "runs")) == 1:
+            system.Timer(0.0001, system.kill, (system.getpid(), signal.SIGKILL)).start()
+        ftray.save_progress(bytes(SIZE))
+        note(tmp_path / "saved")
+
+    get(save_once.remote())
+    assert len(noted(tmp_path / "runs")) == 2 and len(noted(tmp_path / "saved")) == 1
+
+
 @simulated(nodes=0)
 def test_progress_outlives_the_owner_of_its_task(cluster, tmp_path):
     hosts = add(cluster, places=2)

@@ -31,7 +31,7 @@ from ftray.sim.kernel.scheduler import (
     WaitQueue,
     running,
 )
-from ftray.sim.kernel.threads import Thread
+from ftray.sim.kernel.threads import Lock, Thread
 
 if TYPE_CHECKING:
     from ftray.sim.kernel.network import Network
@@ -279,6 +279,9 @@ def is_real(fd: int) -> bool:
 
 
 def _forked(value: Any) -> Any:
+    """A child's copy of one attribute. With a shared lock, a process that is killed would block its siblings."""
+    if isinstance(value, Lock):
+        return type(value)()
     return copy.copy(value) if isinstance(value, dict | list | set) else value
 
 
