@@ -32,7 +32,7 @@ class Records(RuleBasedStateMachine):
         self.lineage = Lineage(1 << 30)
         self.references = LineageReferences(self.lineage, self.table, lambda object_id: None)
         self.log = EscapeLog(self.table, self.lineage, self)
-        self.references.on_changed = self.log.on_task_changed
+        self.references.on_changed = lambda task_id, holds: self.log.on_task_changed(task_id)
         self.cls = TaskDispatcher(TaskTable(), 8, 8, 1000.0, 1000.0).class_for("shape", {"CPU": 1.0}, "f")
         self.numbers = itertools.count(1)
         self.held = []

@@ -91,8 +91,8 @@ class LineageReferences:
         self._to_copy: list[bytes] = []
         self.runs: dict[bytes, Rerun] = {}
         self.losses: dict[bytes, Loss] = {}
-        self.on_changed: Callable[[bytes], None] | None = None
-        """Called with a task that has entered or left the lineage."""
+        self.on_changed: Callable[[bytes, Sequence[bytes]], None] | None = None
+        """Called with a task that has entered or left the lineage, and the arguments that are about to be released."""
 
     # --- lineage -----------------------------------------------------------------------------------------------------
 
@@ -127,7 +127,7 @@ class LineageReferences:
         if self._to_copy or (self.arguments.size_bytes and self._is_over_limit()):
             self._table.effects.append(ReviewLineage())
         if self.on_changed is not None:
-            self.on_changed(task.task_id)
+            self.on_changed(task.task_id, ())
         return len(needs)
 
     def _can_reconstruct(self, object_id: bytes) -> bool:
@@ -141,9 +141,9 @@ class LineageReferences:
                 keeps, each.keeps = each.keeps, ()
                 self.arguments.remove(each.task_id, keeps)
             holds, each.task.holds = each.task.holds, ()
-            self._table.remove_submitted(holds)
             if self.on_changed is not None:
-                self.on_changed(each.task_id)
+                self.on_changed(each.task_id, holds)
+            self._table.remove_submitted(holds)
 
     def restore(self, tasks: Iterable[LineageEntry]) -> None:
         """Takes over the lineage of a former process. The reference table has its holds already."""

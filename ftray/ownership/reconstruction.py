@@ -26,7 +26,7 @@ Rules
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ftray.exceptions import FtrayError
@@ -80,8 +80,8 @@ class Reconstruction:
         self.enabled = True
         self.lineage.bytes_max = lineage_bytes_max
 
-    def watch_lineage(self, on_changed: Callable[[bytes], None]) -> None:
-        """From now on, calls back with each task that enters or leaves the lineage."""
+    def watch_lineage(self, on_changed: Callable[[bytes, Sequence[bytes]], None]) -> None:
+        """From now on, calls back with each task that enters or leaves the lineage, and the arguments that it held."""
         self._references.on_changed = on_changed
 
     def prepare_transfer(self, can_transfer: Callable[[TaskRecord], bool]) -> dict[bytes, str]:

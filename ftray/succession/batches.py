@@ -65,6 +65,10 @@ class Batches:
     def needs_review(self) -> bool:
         return bool(self.in_use or self._log.changes or self._log.needs_review)
 
+    @property
+    def has_unheld(self) -> bool:
+        return self._held < self._sent
+
     def is_safe_for(self, object_id: bytes, borrower: bytes) -> bool:
         """Whether the borrower could read the object after a crash now, without any further record."""
         if object_id in self._carried:

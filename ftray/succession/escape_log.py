@@ -115,6 +115,9 @@ class EscapeLog:
     def needs_review(self) -> bool:
         return bool(self._deleted or self._stale)
 
+    def has_task(self, task_id: bytes) -> bool:
+        return task_id in self._tasks
+
     # --- events ------------------------------------------------------------------------------------------------------
 
     def add(self, object_ids: Iterable[bytes]) -> None:

@@ -291,6 +291,58 @@ def test_a_task_that_is_pending_when_its_owner_exits_keeps_its_arguments(cluster
     assert get(refs) == [bytes(LARGE), b"l" * LARGE]
 
 
+def kill_with_stale_records(cluster, node, change):
+    """The node dies soon after `change()`, whose records are still on their way to the replica."""
+    replicas = [raylet.succession.logic.replica for _, raylet in raylets(cluster)]
+    for replica in replicas:
+        replica.on_copy = lambda node_id, message: None
+    change()
+    time.sleep(0.3)
+    for replica in replicas:
+        del replica.on_copy
+    cluster.kill_node(node)
+
+
+@pytest.mark.parametrize("exits", [False, True], ids=["stays", "exits"])
+@pytest.mark.parametrize("argument", ["borrowed", "put"])
+@simulated(nodes=0, driver_cpus=1)
+def test_a_task_keeps_its_arguments_until_the_record_of_its_end_is_held(cluster, tmp_path, argument, exits):
+    gate = tmp_path / "gate"
+
+    def submit(maker, lent):
+        return [make.remote(lent[0] if argument == "borrowed" else b"l" * LARGE, 0, gate)]
+
+    def end_the_task():
+        gate.touch()
+        wait_until(lambda: get(maker.run.remote(lambda maker: not get_core().task_manager.table.by_id)), TIMEOUT_S)
+        if exits:
+            maker.run.remote(lambda maker: ftray.exit_actor())
+
+    node = cluster.add_node(0, resources={"far": 1})
+    maker = Maker.options(resources={"far": 1}).remote()
+    (ref,) = get(maker.run.remote(submit, [ftray.put(b"l" * LARGE)]))
+    kill_with_stale_records(cluster, node, end_the_task)
+    assert get(ref) == b""
+
+
+@simulated(nodes=0, driver_cpus=0, settings={"lineage_bytes_max": 20_000})
+def test_an_evicted_task_keeps_its_arguments_until_the_record_of_its_eviction_is_held(cluster):
+    def submit(maker, lent):
+        ref = make.remote(lent[0], LARGE)
+        ftray.wait([ref], fetch_local=False)
+        return [ref]
+
+    def fill_the_lineage(maker):
+        maker.refs = [make.remote(b"f", LARGE) for _ in range(40)]
+
+    node = cluster.add_node(1, resources={"far": 1})
+    maker = Maker.options(resources={"far": 1}).remote()
+    (ref,) = get(maker.run.remote(submit, [ftray.put(b"l")]))
+    kill_with_stale_records(cluster, node, lambda: get(maker.run.remote(fill_the_lineage)))
+    cluster.add_node(1)
+    assert get(ref) == b"l" * LARGE
+
+
 @simulated(nodes=1)
 def test_a_pending_task_that_may_not_run_twice_fails(cluster, tmp_path):
     maker = Maker.remote()

@@ -20,6 +20,8 @@ class SuccessorHooks(Protocol):
 class EscapeRecorder(Protocol):
     received: dict[bytes, bytes]
     """The values that replies have carried to this process, while it borrows them."""
+    recorded: dict[bytes, int]
+    """The objects that have records."""
 
     @property
     def rebuilding(self) -> bool:
@@ -52,6 +54,9 @@ class EscapeRecorder(Protocol):
         """Durable actors have begun or ceased to keep these objects."""
 
     def on_task_changed(self, task_id: bytes) -> None: ...
+
+    def before_release(self, task_id: bytes, holds: Collection[bytes]) -> None:
+        """A task has ended, and its arguments are about to be released. Keeps them while a successor would run it."""
 
     def discard(self) -> None:
         """This process exits, and needs no successor."""

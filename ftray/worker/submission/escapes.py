@@ -9,6 +9,9 @@ Role: shell around `succession/escape_log.py` and `batches.py`. Methods run unde
 | an argument of a detached actor | the call of `remote` |
 | any other, when its borrower registers; in a driver, only one that outlives the job | the acknowledgement |
 | the value of a recorded task | the borrowers that read it |
+
+Rule: a successor runs a task again as its record says. So the arguments of a recorded task that ends, or is evicted
+from the lineage, are released only when the records of that change are held.
 """
 
 from __future__ import annotations
@@ -42,6 +45,8 @@ INDEX0 = RETURN_INDEX[0]
 RECORD_BYTES_MAX = 256 << 20
 """While a process's records exceed this, further objects share its fate."""
 CLOSED_CHECK_S = 0.5
+EXIT_WAIT_S = 2.0
+"""A node replaces a silent record replica sooner. One that is silent itself must not keep a process from exiting."""
 
 
 class Escapes:
@@ -61,6 +66,8 @@ class Escapes:
         self.received: dict[bytes, bytes] = {}
         self._pending: set[bytes] = set()
         """The objects whose records have no value yet."""
+        self._unreleased = 0
+        """The number of tasks whose arguments wait for records."""
         self._ended = self._warned = self._review_due = False
         raylet.router.register(RecordsHeld, self._on_held)
 
@@ -199,15 +206,45 @@ class Escapes:
         if self._log.on_task_changed(task_id):
             self._review_later(0)
 
-    def _on_task_ended(self, task_id: bytes) -> None:
+    def before_release(self, task_id: bytes, holds: Collection[bytes]) -> None:
+        if self._log.has_task(task_id) and self.batches.has_unheld:
+            self._release_when_held(self._retain(holds))
+
+    def wait_for_releases(self) -> None:
+        """An exit releases all arguments at once, so it waits for the records first. Not under the lock."""
+        runtime, answer = self._runtime, Answer()
+        with runtime.lock:
+            held = not self._unreleased or self.commit((), partial(answer.give, None))
+        if not held:
+            block(runtime.reactor, answer.waiter, EXIT_WAIT_S)
+
+    def _on_task_ended(self, task_id: bytes, holds: Collection[bytes]) -> None:
         """A task has entered or left the lineage. A rerun may have given its results new locations and contents."""
         if self._log.on_task_changed(task_id):
-            self._runtime.reactor.call_later(0, partial(self._update_results, task_id))
+            retained = self._retain(holds) if self._reconstruction.lineage.was_evicted(task_id) else []
+            self._runtime.reactor.call_later(0, partial(self._update_results, task_id, retained))
 
-    def _update_results(self, task_id: bytes) -> None:
+    def _update_results(self, task_id: bytes, retained: list[bytes]) -> None:
         for object_id in self._log.results_of(task_id):
             self._log.update(object_id)
         self._review()
+        self._release_when_held(retained)
+
+    def _retain(self, holds: Collection[bytes]) -> list[bytes]:
+        retained = [x for x in holds if x in self._runtime.entries]
+        self._runtime.table.add_submitted(retained)
+        self._unreleased += bool(retained)
+        return retained
+
+    def _release_when_held(self, retained: list[bytes]) -> None:
+        if retained and self.batches.wait((), partial(self._release, retained)):
+            self._release(retained)
+
+    def _release(self, retained: list[bytes]) -> None:
+        self._unreleased -= 1
+        if not self._ended:  # else the exit has released them
+            self._runtime.table.remove_submitted(retained)
+            self._runtime.run_effects()
 
     def ready(self, object_id: bytes, entry: Entry) -> None:
         """A recorded object has got its value."""

@@ -78,6 +78,7 @@ class OwnershipTransfer:
     def hand_over(self, callers: Callable[[], list[PeerHello]]) -> None:
         """Transfers ownership to a successor if others need that. This process then talks only to its node, and must
         exit after `flush_before_exit`. `callers` may hold replies without having any other link. Not under the lock."""
+        self._escapes.wait_for_releases()
         with self._runtime.lock:
             link = self._raylet.link
             if link is None or self._escapes.rebuilding:  # its records serve the next successor

@@ -94,6 +94,8 @@ class TaskManager:
             self.release(task)
         elif holds := task.holds:
             task.holds = ()
+            if runtime.escapes is not None and runtime.escapes.recorded:
+                runtime.escapes.before_release(task.task_id, holds)
             runtime.table.remove_submitted(holds)
             if runtime.table.effects:
                 runtime.run_effects()
@@ -362,6 +364,8 @@ class TaskManager:
                 self._objects.free_leftovers(task.task_id, task.result_count)
         if task.holds:
             holds, task.holds = task.holds, ()
+            if self._runtime.escapes is not None and self._runtime.escapes.recorded:
+                self._runtime.escapes.before_release(task.task_id, holds)
             self._runtime.table.remove_submitted(holds)
         if self._runtime.table.effects:
             self._runtime.run_effects()
