@@ -215,6 +215,20 @@ def test_a_copy_that_lives_is_taken_first(cluster, tmp_path):
     assert runs(path) == 1
 
 
+@with_one_node
+def test_an_object_that_is_freed_while_it_is_lost_releases_its_pin(cluster, tmp_path):
+    doomed, core = Doomed(cluster), get_core()
+    ref = numbers.remote(str(tmp_path / "runs"))
+    ftray.get(ref)
+    doomed.die()
+    wait_until(lambda: core.reconstruction.stranded, LIMIT_S)
+    ftray.get(ref)  # It is read from this node's copy, and is pending during the search for that.
+    del ref
+    with core.runtime.lock:
+        core.runtime.process_releases()
+    wait_until(lambda: not core.objects.pins, LIMIT_S, "the pin is released")
+
+
 @simulated()
 def test_what_was_put_is_kept_for_the_lineage(cluster, tmp_path):
     doomed = Doomed(cluster)

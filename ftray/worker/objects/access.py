@@ -141,6 +141,7 @@ class ObjectAccess(StoreClient):
             self.runtime.observer.on_object_freed(object_id)
         if entry.state is IN_STORE:
             self.freed_bytes += entry.value.size
+        if object_id in self.pins:  # in any state: it may have been lost since it was read
             self.unhold(object_id)
         if self.irreplaceable:
             self.irreplaceable.discard(object_id)
