@@ -1,7 +1,8 @@
 """Presents stored events as plain data, and groups them into incidents: a fault, its losses, and their outcomes.
 
 Role: pure. Events are linked by the id of their fault, never by time or text. One incarnation of a node may fall silent
-and return many times; each return ends an incident, and an outcome belongs to the oldest one that awaits it.
+and return many times; each return ends an incident, and an outcome belongs to the oldest one that awaits it. Merged
+outcomes count at the time of the last, when all their losses have happened.
 
 Rule: an owner that is killed cannot report outcomes. Its open losses count as no longer needed once the history shows
 the end of its process, its node or its job.
@@ -9,6 +10,7 @@ the end of its process, its node or its job.
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -105,6 +107,12 @@ class _Episode:
         """Losses without an outcome, by `_account`."""
         self.closed = False
 
+    def settle(self, outcome: Row, count: int) -> None:
+        """Takes a share of merged outcomes, which may have begun before this incident did."""
+        time_s = max(outcome["time_s"], self.events[0]["time_s"]) if self.events else outcome["time_s"]
+        insort(self.events, {**outcome, "count": count, "time_s": time_s}, key=lambda each: each["time_s"])
+        self.open[_account(outcome)] -= count
+
 
 def _account(event: Row) -> tuple[str, str, str, str]:
     return COUNTED[event["kind"]].subject, event["worker_id"], event["node_id"], event["job_id"]
@@ -114,7 +122,7 @@ def incidents(events: Iterable[Row]) -> list[Row]:
     """The incidents in a history, newest first."""
     faults: dict[str, list[_Episode]] = {}
     ends: dict[str, float] = {}
-    for event in sorted(events, key=lambda each: each["time_s"]):
+    for event in sorted(events, key=lambda each: each["until_s" if _is_outcome(each) else "time_s"]):
         kind = event["kind"]
         if kind in ENDS_OF_NODES or kind in PROCESS_ENDS or kind in ("job_finished", "job_failed"):
             ended = "node_id" if kind in ENDS_OF_NODES else "worker_id" if kind in PROCESS_ENDS else "job_id"
@@ -126,9 +134,13 @@ def incidents(events: Iterable[Row]) -> list[Row]:
     return sorted(found, key=lambda each: each["start_s"], reverse=True)
 
 
-def _assign(episodes: list[_Episode], event: Row) -> None:
+def _is_outcome(event: Row) -> bool:
     counted = COUNTED.get(event["kind"])
-    is_outcome = counted is not None and counted.effect != LOST
+    return counted is not None and counted.effect != LOST
+
+
+def _assign(episodes: list[_Episode], event: Row) -> None:
+    is_outcome = _is_outcome(event)
     if not episodes or (episodes[-1].closed and not is_outcome):
         episodes.append(_Episode())
     episode = episodes[-1]
@@ -136,15 +148,13 @@ def _assign(episodes: list[_Episode], event: Row) -> None:
         account, left = _account(event), event["count"]
         for earlier in episodes[:-1]:
             if (share := min(left, earlier.open[account])) > 0:
-                earlier.events.append({**event, "count": share})
-                earlier.open[account] -= share
+                earlier.settle(event, share)
                 left -= share
         if left:
-            episode.events.append({**event, "count": left})
-            episode.open[account] -= left
+            episode.settle(event, left)
         return
     episode.events.append(event)
-    if counted is not None:
+    if event["kind"] in COUNTED:
         episode.open[_account(event)] += event["count"]
     episode.closed = event["kind"] == "node_responsive"
 

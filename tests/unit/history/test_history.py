@@ -109,6 +109,20 @@ def test_merged_outcomes_are_divided_among_the_silences_of_a_node():
     ]  # fmt: skip
 
 
+def test_merged_outcomes_may_begin_before_the_incident_of_the_last():
+    silence = [
+        Event(1, "node_suspect", "", FAULT),
+        owners(2, "tasks_interrupted", 1),
+        Event(3, "node_responsive", "", FAULT),
+    ]
+    death = [Event(5, "node_dead", "", FAULT, NODE), owners(6, "tasks_interrupted", 1)]
+    outcomes = buffer.merged(owners(4, "tasks_retried", 1), owners(7, "tasks_retried", 1))
+    found = incidents_of([*silence, outcomes, *death])
+    assert [(x["start_s"], x["state"], x["losses"][0]["recovered"]) for x in found] == [
+        (1, "recovered", 1), (5, "recovered", 1),
+    ]  # fmt: skip
+
+
 class Head:
     def __init__(self):
         self.state, self.events = GcsState(bytes(16)), []
