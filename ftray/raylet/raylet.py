@@ -445,9 +445,17 @@ class Raylet:
             (self.replicas if message.value else self.migration).on_taken(peer, message)
 
     def _on_taken_over(self, object_id: bytes, owner: bytes) -> None:
-        """The owner's node may have died before this one joined, or had anything of that owner."""
+        """The owner may have died before the transfer, or its node before this one joined."""
         if (home := self.store.home_of(owner)) in self.peers.dead:
             self.succession.when_decided(partial(self.store.free_if_ownerless, object_id, self.peers.dead), home)
+        else:
+            self._free_if_ownerless(object_id)
+
+    def _free_if_ownerless(self, object_id: bytes) -> None:
+        if self.succession.undecided:
+            self.succession.when_decided(partial(self.store.free_if_ownerless, object_id, self.peers.dead))
+        else:
+            self.store.free_if_ownerless(object_id, self.peers.dead)
 
     def _on_seal(self, client: Client, message: m.SealObject) -> None:
         self.store.seal(client, message)
@@ -455,10 +463,7 @@ class Raylet:
 
     def _on_sealed(self, client: Client, object_id: bytes) -> None:
         client.sealed.append(object_id)
-        if self.succession.undecided:
-            self.succession.when_decided(partial(self.store.free_if_ownerless, object_id, self.peers.dead))
-        else:
-            self.store.free_if_ownerless(object_id, self.peers.dead)
+        self._free_if_ownerless(object_id)
         if self.traces.jobs:
             self.traces.holds(client.job_id, object_id)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 
 import pytest
@@ -104,3 +105,31 @@ def test_an_exiting_actor_stops_waiting_for_a_result_that_is_dropped(cluster, ta
     assert process.alive, "it must wait for the result that the driver holds"
     del box
     wait_until(lambda: not process.alive, 5, "the actor exits")
+
+
+@simulated(nodes=0)
+def test_a_result_that_is_moved_to_the_node_of_a_dead_owner_is_freed(cluster):
+    @ftray.remote(durable=True, resources={"actor": 1})
+    class Maker:
+        def make(self):
+            return bytes(LARGE)
+
+    @ftray.remote(resources={"owner": 1}, max_retries=0)
+    def call(maker):
+        ftray.get(maker.make.remote())
+
+    source, home = (cluster.add_node(1, {name: 1}) for name in ("actor", "owner"))
+    raylet, moved = home.node.raylet, []
+    take_over = raylet.pulls.take_over
+
+    def kill_the_owner_first(objects, done):
+        (place,) = objects.values()
+        home.machine.processes[raylet.clients.by_id[place.owner].pid].send_signal(signal.SIGKILL)
+        raylet.reactor.call_later(50, lambda: take_over(objects, lambda *end: (moved.append(end), done(*end))))
+
+    raylet.pulls.take_over = kill_the_owner_first
+    source.node.raylet.store.owner_gone = lambda owner: None  # The news of the death is late there.
+    with pytest.raises(WorkerCrashedError):
+        ftray.get(call.remote(Maker.remote()))
+    wait_until(lambda: moved, 10, "the result is moved")
+    wait_until(lambda: not list(raylet.store.primaries()), 10, "the result is freed")
