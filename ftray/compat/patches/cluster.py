@@ -36,6 +36,7 @@ def adopt_rays_cluster(module: Any) -> None:
                 raise also(ValueError, RuntimeError)("connect needs initialize_head=True: there is no head")
             super().__init__(initialize_head=False, node_args={"num_gpus": 0})
             self._root = self._common["session_root"] = os.environ.get("FTRAY_SESSION_ROOT") or default_root()
+            del self._common["memory"]  # Each node offers the machine's, since Ray Data asks for gigabytes.
             self._started: list[Any] = []
             try:
                 if options.get("initialize_head"):
