@@ -176,7 +176,7 @@ def case_fastapi_with_composition_and_streaming(nodes, folder):
 def case_autoscaling(nodes, folder):
     scaling = {
         "min_replicas": 0, "max_replicas": 3, "target_ongoing_requests": 1, "upscale_delay_s": 0,
-        "downscale_delay_s": 1, "metrics_interval_s": 0.2, "look_back_period_s": 1,
+        "downscale_delay_s": 15, "metrics_interval_s": 1, "look_back_period_s": 4,
     }  # fmt: skip
 
     @serve.deployment(autoscaling_config=scaling, ray_actor_options={"num_cpus": 0.5}, **QUICK)
