@@ -140,9 +140,9 @@ class Raylet:
         processes = Processes(reactor, services, info, forked, fork_server_spec, clients, logs, self._actor_owner)
         self.processes = processes
 
-        peers = PeerNodes(reactor, services, node_id, status, self._greeting, transfers.take_progress, self._needed)
+        peers = PeerNodes(reactor, node_id, status, self._greeting, transfers.take_progress, self._needed)
         self.peers, self.outlook = peers, Outlook(reactor)
-        loads = self.loads = LoadReports(reactor, services, status, peers, self._own_load)
+        loads = self.loads = LoadReports(reactor, status, peers, self._own_load)
         self.far = FarNodes(reactor, gcs, peers, loads)
         jobs = self.jobs = Jobs(reactor, info, gcs, clients, peers, logs, traces)
         self.quarantine = Quarantine(reactor, node_id, peers)
@@ -164,12 +164,12 @@ class Raylet:
         groups = PlacementGroups(reactor, status, gcs, clients, leases, actors)
         demand = ClusterDemand(reactor, info, status, clients, traces, peers, store, leases, gcs, self.far)
         self.leases, self.actors, self.groups, self.demand = leases, actors, groups, demand
-        self.replicas = Replicas(reactor, services, info, clients, peers, store, pulls, copies, demand.view.staying)
+        self.replicas = Replicas(reactor, info, clients, peers, store, pulls, copies, demand.view.staying)
         self.result_moves = ResultMoves(reactor, node_id, peers, store)
         self.dispatcher = Dispatcher(reactor, status, clients, processes, leases, actors, groups, demand)
         self.supervisor = WorkerSupervisor(reactor, status, gcs, clients, processes, exits, leases, actors)
         self.worker_faults = WorkerFaults(node_id, status, exits, self.history)
-        self.memory = MemoryMonitor(reactor, services, clients, processes, leases, actors, self.supervisor)
+        self.memory = MemoryMonitor(reactor, clients, processes, leases, actors, self.supervisor)
 
         succession = self.succession = Succession(
             reactor, View(info, status, clients, processes, peers, demand.view), gcs, clients, processes, pool, exits,
@@ -209,7 +209,7 @@ class Raylet:
         self._route_peers()
         self._subscribe_to_local_events()
         self._subscribe_to_peer_events()
-        services.start(self.memory.run)
+        self.memory.start()
 
     # --- lower components' questions to higher ones ------------------------------------------------------------------
 

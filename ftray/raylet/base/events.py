@@ -5,9 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, ParamSpec
 
-import trio
-
-from ftray.raylet.base.services import Services
 from ftray.wire.reactor import Reactor
 
 P = ParamSpec("P")
@@ -46,23 +43,20 @@ class Debounced:
 
 
 class Periodic:
-    """Runs `action` in a service task after each period, for as long as `needed()`: an idle node must not wake up."""
+    """Runs `action` after each period, for as long as `needed()`: an idle node must not wake up. It uses the reactor's
+    timers, because a task that sleeps costs two passes through trio's scheduler each time."""
 
-    def __init__(self, services: Services, action: Callable[[], None], needed: Callable[[], object]) -> None:
-        self._services, self._action, self._needed = services, action, needed
-        self._running = False
+    def __init__(self, reactor: Reactor, action: Callable[[], None], needed: Callable[[], object]) -> None:
+        self._action, self._needed = action, needed
+        self._timer = Debounced(reactor, self._run)
+        self._period_ms = 0.0
 
     def start(self, period_ms: float) -> None:
-        """Idempotent."""
-        if not self._running:
-            self._running = True
-            self._services.start(self._run, period_ms)
+        """Idempotent. Call it under the reactor's lock."""
+        self._period_ms = period_ms
+        self._timer.schedule(period_ms)
 
-    async def _run(self, period_ms: float) -> None:
-        while True:
-            await trio.sleep(period_ms / 1000.0)
-            if not self._needed():
-                self._running = False
-                return
-            with self._services.reporting_errors(), self._services.locked():
-                self._action()
+    def _run(self) -> None:
+        if self._needed():
+            self._timer.schedule(self._period_ms)
+            self._action()

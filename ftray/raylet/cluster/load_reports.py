@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from ftray.raylet.base.events import Debounced, Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus
-from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peer_queries import PeerQueries
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.wire.node_messages import GetNodeLoad, NodeLoad
@@ -30,7 +29,7 @@ class LoadReports:
     """`measure(asked)` returns this node's load."""
 
     def __init__(
-        self, reactor: Reactor, services: Services, status: NodeStatus, peers: PeerNodes,
+        self, reactor: Reactor, status: NodeStatus, peers: PeerNodes,
         measure: Callable[[bool], NodeLoad],
     ) -> None:  # fmt: skip
         self._reactor, self._links, self._measure = reactor, peers.inbound, measure
@@ -39,7 +38,7 @@ class LoadReports:
         self.queries = PeerQueries(reactor, always_answered=True)
         self._send_later = Debounced(reactor, self.send)
         self._sent: NodeLoad | None = None
-        self._heartbeats = Periodic(services, lambda: self.send(True), lambda: self._links and not status.stopping)
+        self._heartbeats = Periodic(reactor, lambda: self.send(True), lambda: self._links and not status.stopping)
 
     def request_all(self, done: Callable[[], object], timeout_ms: float = REPLY_MS) -> None:
         """As `request`. It links this node with all others, so it is for rare events and explicit queries."""

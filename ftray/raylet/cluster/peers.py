@@ -36,7 +36,6 @@ from ftray.ownership.failure_detector import pause_ms
 from ftray.raylet.base.clients import Client
 from ftray.raylet.base.events import Debounced, Event, Periodic
 from ftray.raylet.base.node_info import NodeStatus
-from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.ring import Ring
 from ftray.scheduling.copy_placement import Domains
 from ftray.wire.domains import domain_of
@@ -104,7 +103,7 @@ class PeerNodes:
     """
 
     def __init__(
-        self, reactor: Reactor, services: Services, node_id: bytes, status: NodeStatus,
+        self, reactor: Reactor, node_id: bytes, status: NodeStatus,
         greeting: Callable[[bytes], Iterable[Message]], take_senders: Callable[[], Container[str]],
         needed: Callable[[], Iterable[bytes]],
     ) -> None:  # fmt: skip
@@ -154,7 +153,7 @@ class PeerNodes:
         """None while they are out of date."""
         self._link_neighbours_soon = Debounced(reactor, self._link_neighbours).schedule
         self._sequence = 0
-        self._checks = Periodic(services, self._check, lambda: self.alive and not status.stopping)
+        self._checks = Periodic(reactor, self._check, lambda: self.alive and not status.stopping)
 
     def start(self, gcs: GcsClient) -> None:
         """Starts working as a member of a cluster that other nodes can join, with that cluster's settings."""

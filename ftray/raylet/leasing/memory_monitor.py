@@ -20,13 +20,10 @@ import contextlib
 import logging
 import signal
 
-import trio
-
 from ftray import system
 from ftray.ids import short
 from ftray.raylet.base.clients import Client, Clients, KillCause
 from ftray.raylet.base.events import Debounced, Event
-from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.heap_watch import HeapWatch
 from ftray.raylet.leasing.leases import Leases
@@ -50,10 +47,10 @@ FAR_PERCENT = 30.0
 
 class MemoryMonitor:
     def __init__(
-        self, reactor: Reactor, services: Services, clients: Clients, processes: Processes, leases: Leases,
-        actors: Actors, supervisor: WorkerSupervisor,
+        self, reactor: Reactor, clients: Clients, processes: Processes, leases: Leases, actors: Actors,
+        supervisor: WorkerSupervisor,
     ) -> None:  # fmt: skip
-        self._reactor, self._services, self._clients, self._processes = reactor, services, clients, processes
+        self._reactor, self._clients, self._processes = reactor, clients, processes
         self._leases, self._actors, self._supervisor = leases, actors, supervisor
         self.on_acknowledged: Event[[bytes]] = Event()
         """The lease owner of this worker expects its end."""
@@ -72,13 +69,17 @@ class MemoryMonitor:
         self.kills = 0
         self.last: Usage | None = None
 
-    async def run(self) -> None:
-        periods = 1.0  # The settings are read each time, since a node adopts the cluster's when it joins.
-        while period_ms := self._reactor.config.memory_monitor_period_ms:
-            await trio.sleep(periods * period_ms / 1000.0)
-            periods = 1.0
-            with self._services.reporting_errors(), self._services.locked():
-                periods = self.poll()
+    def start(self, periods: float = 1.0) -> None:
+        """Polls from now on. The setting is read each time, since a node adopts the cluster's when it joins."""
+        if period_ms := self._reactor.config.memory_monitor_period_ms:
+            self._reactor.call_later(periods * period_ms, self._poll_regularly)
+
+    def _poll_regularly(self) -> None:
+        periods = 1.0
+        try:
+            periods = self.poll()
+        finally:
+            self.start(periods)
 
     def poll(self) -> float:
         """Acts if memory is short. Returns the number of periods until the next poll."""

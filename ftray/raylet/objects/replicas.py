@@ -21,7 +21,6 @@ from ftray.ids import short
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Periodic
 from ftray.raylet.base.node_info import NodeInfo
-from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.objects.copy_search import Copy
 from ftray.raylet.objects.pull_manager import PullManager, check_positions
@@ -39,7 +38,7 @@ class Replicas:
     """`linked_stores()` returns the used share of the stores of the linked nodes."""
 
     def __init__(
-        self, reactor: Reactor, services: Services, info: NodeInfo, clients: Clients, peers: PeerNodes,
+        self, reactor: Reactor, info: NodeInfo, clients: Clients, peers: PeerNodes,
         store: StoreService, pulls: PullManager, copies: RemoteCopies, linked_stores: Callable[[], dict[bytes, float]],
     ) -> None:  # fmt: skip
         node_id = info.node_id
@@ -53,7 +52,7 @@ class Replicas:
         self._intake, self._session_dir = Intake(), info.session_dir
         self.exposed = logic.exposed
         self._plan_soon = Debounced(reactor, self._plan).schedule
-        self._ticks = Periodic(services, self._on_tick, lambda: logic.has_timers)
+        self._ticks = Periodic(reactor, self._on_tick, lambda: logic.has_timers)
 
     @property
     def count(self) -> int:

@@ -280,6 +280,8 @@ class Epoll:
         """Returns all events, however many there are."""
         self.fileno()
         count_spin()
+        if timeout == 0 and not running.thread.process.pending_signals:
+            return self._set.collect()
         return wait(self._set.collect, (self._set.waiters,), None if timeout is None or timeout < 0 else timeout)
 
 
@@ -297,12 +299,18 @@ class Poll:
 
     def poll(self, timeout_ms: float | None = None) -> list[tuple[int, int]]:
         count_spin()
-        fds = running.thread.process.fds
-        files = [(fd, fds[fd], mask) for fd, mask in self._masks.items() if fd in fds]
-        closed = [(fd, POLLNVAL) for fd in self._masks if fd not in fds]
+        fds, files, queues = running.thread.process.fds, [], []
+        for fd, mask in self._masks.items():
+            file = fds.get(fd)
+            files.append((fd, file, mask))
+            if file is not None:
+                queues.append(file.waiters)
 
         def collect() -> list[tuple[int, int]]:
-            return closed + [(fd, events) for fd, file, mask in files if (events := file.events() & mask)]
+            found = []
+            for fd, file, mask in files:
+                if events := POLLNVAL if file is None else file.events() & mask:
+                    found.append((fd, events))
+            return found
 
-        timeout_s = None if timeout_ms is None or timeout_ms < 0 else timeout_ms / 1000.0
-        return wait(collect, [file.waiters for _, file, _ in files], timeout_s)
+        return wait(collect, queues, None if timeout_ms is None or timeout_ms < 0 else timeout_ms / 1000.0)

@@ -248,8 +248,9 @@ def _machine_memory() -> tuple[int, int]:
 def _read_kernel_file(path: str) -> str | None:
     """There are no control groups, and no statistics but the memory of processes."""
     machine = _process().machine
-    found = next((each for each in machine.alive() if path == f"/proc/{each.pid}/statm"), None)
-    if found is None:
+    pid = path.removeprefix("/proc/").removesuffix("/statm")
+    found = machine.processes.get(int(pid)) if pid.isdigit() else None
+    if found is None or not found.alive:
         return None
     pages = (machine.process_bytes + found.heap_bytes) // mmap.PAGESIZE
     return f"{pages} {pages} 0"

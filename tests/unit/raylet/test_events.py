@@ -5,17 +5,12 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-import trio
-from trio.testing import MockClock
 
-from ftray.config import Config
 from ftray.exceptions import ProtocolError
 from ftray.raylet.base.events import Debounced, Periodic
-from ftray.raylet.base.services import Services
 from ftray.raylet.cluster.peer_queries import PeerQueries
 from ftray.wire.node_messages import FindObjects, GetNodeLoad, SequencedMessage
 from ftray.wire.pending import PendingRequests
-from ftray.wire.reactor import Reactor
 from ftray.wire.router import Router
 
 
@@ -62,19 +57,16 @@ def test_debounced_work_runs_once_and_may_schedule_itself():
 
 
 def test_periodic_work_ends_when_it_is_not_needed_and_starts_again():
-    reactor, runs = Reactor(Config(), b"t" * 32, b"c" * 16), []
-    services = Services(reactor)
-    work = Periodic(services, lambda: runs.append(trio.current_time()), lambda: not 2.5 < trio.current_time() < 5)
-
-    async def main():
-        async with services.running():
-            for _ in range(2):
-                work.start(1_000)
-                work.start(1_000)
-                await trio.sleep(4.5)
-
-    trio.run(main, clock=MockClock(autojump_threshold=0))
-    reactor.close()
+    timers, runs, now = [], [], 0.0
+    reactor = SimpleNamespace(call_later=lambda ms, call: timers.append((now + ms / 1000, call)))
+    work = Periodic(reactor, lambda: runs.append(now), lambda: not 2.5 < now < 5)
+    for start in (0.0, 4.5):
+        now = start
+        work.start(1_000)
+        work.start(1_000)
+        while timers and now < 8:
+            now, call = timers.pop(0)
+            call()
     assert runs == [1, 2, 5.5, 6.5, 7.5, 8.5]
 
 

@@ -10,12 +10,9 @@ from typing import Any
 from unittest.mock import MagicMock, Mock
 
 import pytest
-import trio
-from trio.testing import MockClock
 
 from ftray import system
 from ftray.config import Config
-from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.scheduling.memory import GIB, Candidate
@@ -33,35 +30,42 @@ def reactor() -> Any:
 def monitor(reactor: Reactor) -> MemoryMonitor:
     empty: Any = SimpleNamespace(by_id={}, pool=SimpleNamespace(workers={}), scheduler=LeaseScheduler({}))
     empty.preloading = SimpleNamespace(pids={}, free_memory=lambda: False)
-    return MemoryMonitor(reactor, Services(reactor), empty, empty, empty, empty, empty)
+    return MemoryMonitor(reactor, empty, empty, empty, empty, empty)
 
 
-def run(monitor: MemoryMonitor, periods: float) -> None:
-    async def main() -> None:
-        with trio.move_on_after(periods * Config().memory_monitor_period_ms / 1000):
-            await monitor.run()
+@pytest.fixture
+def run(monitor: MemoryMonitor, reactor: Reactor, monkeypatch: pytest.MonkeyPatch) -> Any:
+    now_s = 0.0
+    monkeypatch.setattr(system, "monotonic", lambda: now_s)
+    monitor.start()
 
-    trio.run(main, clock=MockClock(autojump_threshold=0))
+    def run(periods: int) -> None:
+        nonlocal now_s
+        for _ in range(periods):
+            now_s += 1.01 * Config().memory_monitor_period_ms / 1000
+            reactor.run_timers()
+
+    return run
 
 
 def test_a_read_error_is_logged_once_and_the_next_poll_works(
-    monitor: MemoryMonitor, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    monitor: MemoryMonitor, run: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def no_descriptors(*args: Any) -> Any:
         raise OSError(errno.EMFILE, "Too many open files")
 
     with monkeypatch.context() as patch, caplog.at_level(logging.ERROR):
         patch.setattr(system, "open", no_descriptors, raising=False)
-        run(monitor, periods=2.5)
+        run(periods=2)
     assert monitor.last is None
     assert caplog.messages == ["cannot read the memory usage, and will retry: [Errno 24] Too many open files"]
-    run(monitor, periods=1.5)
+    run(periods=1)
     assert monitor.last is not None and monitor.last.used_bytes > 0
 
 
-def test_polling_continues_after_a_bug(monitor: MemoryMonitor, reactor: Reactor) -> None:
+def test_polling_continues_after_a_bug(monitor: MemoryMonitor, reactor: Reactor, run: Any) -> None:
     monitor._gauge = None  # type: ignore[assignment]
-    run(monitor, periods=3.5)
+    run(periods=3)
     assert len(reactor.handler_errors) == 3
 
 
@@ -88,7 +92,7 @@ def test_a_growing_worker_is_stopped_before_the_kernel_would_kill_its_whole_pod(
     reactor, rest = Mock(config=Config()), MagicMock()
     reactor.call_later = lambda delay_ms, action: timers.append((now_ms + delay_ms, action))
     rest.scheduler.needs_memory_readings, rest.preloading.free_memory = False, lambda: False
-    monitor = MemoryMonitor(reactor, rest, rest, rest, rest, rest, rest)
+    monitor = MemoryMonitor(reactor, rest, rest, rest, rest, rest)
     monitor.heap = Mock(hungry_bytes=lambda lease: 0)
     monitor.poll()
     while timers and not monitor.kills:
