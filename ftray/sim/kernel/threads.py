@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Mapping
+from contextvars import Context
 from typing import Any
 
 from ftray.sim.kernel.scheduler import KernelThread, WaitQueue, count_spin, maybe_preempt, running, wait
@@ -27,7 +28,7 @@ class Lock:
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         thread = running.thread
-        if self.preempts and len(thread.process.threads) > 1:
+        if thread.scheduler.preemption and self.preempts and len(thread.process.threads) > 1:
             maybe_preempt()
         if self._count:
             count_spin()
@@ -49,8 +50,7 @@ class Lock:
     def locked(self) -> bool:
         return bool(self._count)
 
-    def __enter__(self) -> bool:
-        return self.acquire()
+    __enter__ = acquire
 
     def __exit__(self, *exc_info: object) -> None:
         self.release()
@@ -66,6 +66,8 @@ class RLock(Lock):
             self._count += 1
             return True
         return Lock.acquire(self, blocking, timeout)
+
+    __enter__ = acquire
 
     def release(self) -> None:
         if self._owner is not running.thread:
@@ -94,7 +96,9 @@ class Thread:
     def __init__(
         self, group: None = None, target: Callable[..., object] | None = None, name: str | None = None,
         args: Iterable[Any] = (), kwargs: Mapping[str, Any] | None = None, *, daemon: bool | None = None,
+        context: Context | None = None,
     ) -> None:  # fmt: skip
+        self._context = context
         self.name = name or "Thread"
         self.daemon = bool(daemon)
         self.kernel_thread: KernelThread | None = None
@@ -104,6 +108,7 @@ class Thread:
         if self.kernel_thread is not None:
             raise RuntimeError("threads can only be started once")
         self.kernel_thread = KernelThread(running.thread.process, self.run, self)
+        self.kernel_thread.greenlet.gr_context = self._context
         self.kernel_thread.wake()
 
     def run(self) -> None:
