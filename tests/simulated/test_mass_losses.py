@@ -91,14 +91,18 @@ def test_a_value_that_arrives_after_the_end_of_its_task_is_not_kept():
         ("a saves a0; b saving b0; c loads b0", ""),
         ("a saves a0; A saves a1; b loads a0", ""),
         ("A saves a0; b loads a0", "given up"),
+        ("a? saves a0; b loads a0", "given up"),
+        ("a? saving a0; a saved a0; b loads a0", ""),
+        ("a saves a0; b saves b0; a saving a1; c loads a1", ""),
+        ("a saves a0; b saves b0; a? saving a1; c loads a1", "stale"),
         ("b loads a0", "wrong"),
     ],
 )
 def test_a_load_gives_the_last_value_whose_save_returned_or_a_later_one(history, problem):
-    """An attempt in upper case has been given up."""
+    """An attempt in upper case has been given up, and one with a question mark overtaken by its backup."""
     events = []
     for attempt, verb, *value in map(str.split, history.split(";")):
-        standing = "given up" if attempt.isupper() else "counts"
+        standing = "given up" if attempt.isupper() else "overtaken" if "?" in attempt else "counts"
         for what in {"saves": ("saving", "saved"), "loads": ("loading", "loaded")}.get(verb, (verb,)):
-            events.append(ProgressEvent(what, 1, "task", attempt.lower(), "".join(value), standing))
+            events.append(ProgressEvent(what, 1, "task", attempt[0].lower(), "".join(value), standing))
     assert [each.error for each in judge_progress(events, FaultSummary())] == [problem] * bool(problem)

@@ -3,7 +3,8 @@
 Role: logic. The rules restate docs/spot.md ("Progress inside a task").
 
 An owner counts on one attempt at a time. So if an attempt still counts when its save returns, the values that are later
-are its own next ones, and those of attempts that begin afterwards.
+are its own next ones, and those of attempts that begin or count afterwards. An attempt that has a backup is not given
+up: "the first result counts" (docs/recovery.md).
 """
 
 from __future__ import annotations
@@ -24,12 +25,17 @@ def judge_progress(events: Sequence[ProgressEvent], faults: FaultSummary) -> lis
 def _check_task(events: Sequence[ProgressEvent], faults: FaultSummary) -> Iterator[Violation]:
     began: dict[str, int] = {}
     saves: dict[str, tuple[int, ProgressEvent]] = {}
+    void: set[str] = set()  # values of attempts that did not count at any time during the save
     safe: tuple[int, ProgressEvent] | None = None  # the latest return of a save that counted
     due: dict[str, tuple[int, ProgressEvent] | None] = {}  # the same when each attempt began its latest load
     for at, event in enumerate(events):
         began.setdefault(event.attempt, at)
         if event.what == "saving":
             saves[event.value] = at, event
+            if event.standing == "given up":
+                void.add(event.value)
+        elif event.what == "saved" and event.standing == saves[event.value][1].standing == "overtaken":
+            void.add(event.value)
         elif event.what == "saved" and event.standing == "counts":
             safe = at, event
         elif event.what == "loading":
@@ -41,10 +47,11 @@ def _check_task(events: Sequence[ProgressEvent], faults: FaultSummary) -> Iterat
             saved_at, save = saves.get(event.value, (-1, None))
             if event.value and save is None:
                 yield Violation("progress", event.step, f"{text}, which its task has never saved", "wrong")
-            elif save is not None and save.standing == "given up":
+            elif event.value in void:
                 yield Violation("progress", event.step, f"{text}, of an attempt that was given up", "given up")
             elif (last := due[event.attempt]) and event.standing == "counts" and not faults.driver_lost:
                 returned_at, returned = last
                 is_next = save is not None and save.attempt == returned.attempt and saved_at >= saves[returned.value][0]
+                is_next |= save is not None and save.standing == "counts" and saved_at > returned_at
                 if not is_next and (save is None or began[save.attempt] < returned_at):
                     yield Violation("progress", event.step, f"{text} after {returned.value} was saved", "stale")

@@ -49,8 +49,8 @@ class Run(msgspec.Struct, frozen=True, omit_defaults=True):
     """For methods: how many calls the instance had begun before."""
 
 
-Standing = Literal["counts", "given up", "unknown"]
-"""What an attempt is to the owner of its task."""
+Standing = Literal["counts", "overtaken", "given up", "unknown"]
+"""What an attempt is to the owner of its task. One that a backup has overtaken counts again if the backup fails."""
 
 
 class ProgressEvent(msgspec.Struct, frozen=True):

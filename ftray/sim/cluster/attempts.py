@@ -25,6 +25,10 @@ def standing(
             x.runtime.worker_id == runtime.worker_id and x.runtime.generation > runtime.generation for _, x in cores
         ):
             continue
+        race = core.submitter.backups.races.get(task_id)
+        running = {each.attempt: lease for lease, each in race.running.items()} if race is not None else {}
+        if attempt in running and running[attempt].worker_id == worker_id:
+            return "counts" if attempt == max(running) else "overtaken"
         leases = core.submitter.dispatcher.leases.values()
         if task.attempt == attempt and any(x.worker_id == worker_id and task_id in x.inflight for x in leases):
             return "counts"

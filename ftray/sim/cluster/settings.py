@@ -58,9 +58,12 @@ def draw_settings(rng: Random) -> dict[str, int | float]:
 
 def without_deadlocks(settings: dict[str, int | float], program: Program) -> dict[str, int | float]:
     """`lease_want_max` is "the most workers that one owner requests per scheduling class" (docs/operations.md). A task
-    that waits while it runs could hold the only one, and wait for another task of its class."""
+    that waits while it runs could hold the only one, and wait for another task of its class, or for an actor that
+    does."""
     for step in program.steps:
-        waits = isinstance(step, Call) and (step.backpressure or any(arg.nested for arg in step.args))
+        waits = isinstance(step, Call) and (
+            step.kind == "caller" or step.backpressure or any(arg.nested for arg in step.args)
+        )
         if waits or is_box(step) or isinstance(step, Dequeue):
             return {name: value for name, value in settings.items() if name != "lease_want_max"}
     return settings
