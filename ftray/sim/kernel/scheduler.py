@@ -52,7 +52,7 @@ class KernelThread:
         self._body = body
         self._wakeup: Event | None = None
         self._timeout: Event | None = None
-        self._saved: tuple[_SavedLocals, Any, Any] | None = None
+        self._saved: tuple[_SavedLocals, Any, Any, Any] | None = None
         process.threads[self] = None
 
     def _run(self) -> None:
@@ -109,18 +109,25 @@ class KernelThread:
         loop, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
         used = [(each, each.copy()) for each in scheduler.thread_locals if each]
         if used or loop is not None or hooks != _NO_HOOKS:
-            self._saved = used, loop, hooks
+            self._saved = used, loop, _swap_task(loop, None), hooks
             for each, _ in used:
                 each.clear()
             asyncio._set_running_loop(None)
             sys.set_asyncgen_hooks(None, None)
 
-    def _restore(self, saved: _SavedLocals, loop: Any, hooks: Any) -> None:
+    def _restore(self, saved: _SavedLocals, loop: Any, task: Any, hooks: Any) -> None:
         self._saved = None
         for live, values in saved:
             live.update(values)
         asyncio._set_running_loop(loop)
+        _swap_task(loop, task)
         sys.set_asyncgen_hooks(*hooks)
+
+
+def _swap_task(loop: Any, task: Any) -> Any:
+    """From Python 3.14 on, asyncio keeps the running task per thread, and no longer per loop."""
+    tasks: Any = asyncio.tasks
+    return tasks._swap_current_task(loop, task) if loop is not None and sys.version_info >= (3, 14) else None
 
 
 class Scheduler:
