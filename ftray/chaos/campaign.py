@@ -20,6 +20,7 @@ from ftray.chaos import nemeses, record
 from ftray.chaos.fault_log import FaultLog, LoggedFault
 from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.injector import Injection, Nemesis, NoVictimError
+from ftray.chaos.load import LoadSamples, threads_per_cpu
 from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
 
@@ -58,6 +59,7 @@ class Campaign:
         """Faults that are not over."""
         self._retry_ms: dict[int, float] = {}
         """The earliest next attempt for each `[[fault]]`."""
+        self._load = LoadSamples()
         self.busy_ms = begin_ms
         """When the last injected fault is due to end."""
         self.faults = [
@@ -145,6 +147,7 @@ class Campaign:
     def _poll(self) -> None:
         """Ends expired faults and records recoveries."""
         now = clock_ms()
+        self._load.add(now, threads_per_cpu())
         for number, made in list(self._active.items()):
             fault = self.faults[number]
             if fault.until_ms is None:
@@ -159,6 +162,7 @@ class Campaign:
                 found = made.recovered()
                 if found is not None:
                     fault.recovery_ms, fault.recovery = found[0] - made.at_ms, found[1]
+                    fault.load = round(self._load.mean(made.at_ms, found[0]), 2)
                     self._notify("recovery", number)
             felt = made.recovered is None or fault.recovery_ms is not None or self._skip(made) or made.is_moot()
             patience_ms = RECOVERY_MS_MAX_UNTRACED if made.workers and not self._context.traced else RECOVERY_MS_MAX

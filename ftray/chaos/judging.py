@@ -5,11 +5,12 @@ Role: pure.
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ftray.chaos.record import OVER, Check, Diagnosis, Run
+from ftray.chaos.record import OVER, Check, Diagnosis, Fault, Run
 from ftray.chaos.suite import Suite
 from ftray.config import config_from
 
@@ -18,6 +19,8 @@ WHAT_CHARS_MAX = 300
 BEGUN_MS = 1_000.0
 """A round that starts this shortly before the faults counts as under faults. It starts when the previous round ends,
 but the fault phase starts only when the harness is notified of that."""
+CHANCE = 0.001
+"""How often a kind of fault whose median just meets its budget may fail. It takes ten recoveries to fail."""
 DESCRIPTORS_MORE = 50
 """The allowed growth in open files. Connections to workers come and go."""
 
@@ -71,33 +74,41 @@ def pace(suite: Suite, rounds_ms: list[tuple[float, float]], begin_ms: float, en
 
 
 def recoveries(suite: Suite, run: Run) -> Check:
-    """Compares recovery times with their budgets. Budgets assume an idle machine, so only a limit in the suite fails
-    the check."""
-    felt: dict[tuple[str, float | None], list[float]] = {}
+    """Compares recovery times with their budgets, each multiplied by the machine's load during that recovery."""
+    felt: dict[str, list[Fault]] = {}
     for fault in run.faults:
         if fault.recovery_ms is not None:
-            felt.setdefault((f"{fault.kind} {fault.target}", fault.budget_ms), []).append(fault.recovery_ms)
+            felt.setdefault(f"{fault.kind} {fault.target}", []).append(fault)
     if not felt:
         if suite.workload.is_users:
             return Check("recovery", "undecided", "not measured: no interrupted work was seen to resume")
         return Check("recovery", "held", "no fault interrupted any work")
-    details, factors = [], {}
-    for (name, budget), each in felt.items():
-        should = f" (budget {budget:g} ms)" if budget else ""
-        details.append(f"{name}: median {statistics.median(each):.0f} ms, n={len(each)}{should}")
-        factors[name] = statistics.median(each) / budget if budget else 0.0
-    times = [time for each in felt.values() for time in each]
-    median = statistics.median(times)
+    times = [fault.recovery_ms for fault in run.faults if fault.recovery_ms is not None]
+    median, details = statistics.median(times), [_describe_recoveries(name, each) for name, each in felt.items()]
     text = f"median {median:.0f} ms, max {max(times):.0f} ms, n={len(times)}"
     limit, factor = suite.checks.recovery_ms, suite.checks.budget_factor
     if limit is not None and median > limit:
         return Check("recovery", "failed", f"{text}: the median should be at most {limit:g} ms", details)
-    if factor is not None and (late := [name for name in factors if factors[name] > factor]):
-        return Check("recovery", "failed", f"{text}; over {factor:g} times the budget: {', '.join(late)}", details)
-    if late := [name for name in factors if factors[name] > 1]:
-        why = f"over budget (budgets assume idle CPUs): {', '.join(late)}"
-        return Check("recovery", "undecided", f"{text}; {why}", details)
-    return Check("recovery", "held", text, details)
+    shares = {name: [fault.budget_share for fault in each] for name, each in felt.items()}
+    over = [name for name in shares if statistics.median(shares[name]) > (factor or 1)]
+    if late := [name for name in over if factor is not None or _is_beyond_chance(shares[name])]:
+        how = "over budget" if factor is None else f"over {factor:g} times the budget"
+        return Check("recovery", "failed", f"{text}; {how}: {', '.join(late)}", details)
+    return Check("recovery", "held", f"{text}; over budget within chance: {', '.join(over)}" if over else text, details)
+
+
+def _describe_recoveries(name: str, faults: Sequence[Fault]) -> str:
+    text = f"{name}: median {statistics.median(fault.recovery_ms or 0.0 for fault in faults):.0f} ms, n={len(faults)}"
+    if not faults[0].budget_ms:
+        return text
+    share, load = statistics.median(x.budget_share for x in faults), statistics.median(x.load for x in faults)
+    return f"{text}; {share:.0%} of its budget of {faults[0].budget_ms:g} ms at a load of {load:.1f}"
+
+
+def _is_beyond_chance(shares: Sequence[float]) -> bool:
+    """A sign test: whether so many would rarely be over budget if their median were within it."""
+    count, over = len(shares), sum(share > 1 for share in shares)
+    return bool(sum(math.comb(count, more) for more in range(over, count + 1)) / 2**count < CHANCE)
 
 
 def deaths(suite: Suite, run: Run) -> Check:

@@ -91,6 +91,13 @@ class Fault(msgspec.Struct):
     """The target recovery time on an idle machine."""
     why_not: str = ""
     """Why it was not injected."""
+    load: float = 1.0
+    """The mean number of runnable threads for each CPU during the recovery; at least 1."""
+
+    @property
+    def budget_share(self) -> float:
+        """The recovery time as a multiple of the budget under that load; 0 without either."""
+        return self.recovery_ms / (self.budget_ms * self.load) if self.recovery_ms and self.budget_ms else 0.0
 
 
 class Sample(msgspec.Struct):

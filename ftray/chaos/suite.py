@@ -133,8 +133,8 @@ class ChecksSpec(msgspec.Struct, frozen=True, kw_only=True):
     recovery_ms: float | None = None
     """The limit for the median recovery time."""
     budget_factor: float | None = None
-    """The limit for each kind's median, as a multiple of its budget. By default, exceeding a budget leaves the check
-    undecided, because a busy machine misses budgets."""
+    """The limit for each kind's median, as a multiple of its budget. Without it, a kind fails if more recoveries
+    are over budget than chance explains."""
     memory_growth_mb: float = 64
     """The allowed memory growth of a head, node or driver during the faults."""
     slower_max: float | None = None

@@ -306,7 +306,7 @@ def _recoveries(faults: Sequence[Fault]) -> Iterable[Markup]:
         felt = [fault.recovery_ms for fault in alike if fault.recovery_ms is not None]
         if felt:
             budget = alike[0].budget_ms
-            over = sum(each > budget for each in felt) if budget is not None else 0
+            over = sum(fault.budget_share > 1 for fault in alike)
             kinds.append([
                 f"{kind} {target}", f"{len(felt)}", _time(statistics.median(felt)), _time(max(felt)),
                 "" if budget is None else _time(budget), "" if budget is None else f"{over}",
@@ -314,7 +314,7 @@ def _recoveries(faults: Sequence[Fault]) -> Iterable[Markup]:
     heads = ["fault", "count", "median", "max", "budget", "over budget"]
     yield _table("recovery times by kind", heads, kinds, numbers=(1, 2, 3, 4, 5))
     if any(fault.budget_ms is not None for fault in faults):
-        yield tag("p", "Budgets assume an idle machine.", class_="quiet")
+        yield tag("p", "Budgets are for idle CPUs. Each was multiplied by the load during its recovery.", class_="quiet")
 
 
 def _between(begin_ms: float, end_ms: float) -> str:

@@ -6,6 +6,7 @@ import pytest
 
 from ftray.chaos import judging
 from ftray.chaos.control import death_cause, exited_gracefully
+from ftray.chaos.load import LoadSamples, threads_per_cpu
 from ftray.chaos.record import OVER, Check, Death, Event, Fault, Outcome, Phase, Run, Sample, decode, encode, verdict_of
 from ftray.chaos.suite import read
 from ftray.chaos.terminal import Lines, line_of, state
@@ -36,14 +37,33 @@ def test_a_run_that_never_hit_its_fault_says_so_and_fails() -> None:
 def test_recoveries_are_held_against_their_budgets_and_the_limits_of_the_suite() -> None:
     faults = [Fault(0, 0, "kill", "worker", 0, at_ms=1, recovery_ms=time, budget_ms=30) for time in (10, 90, 200)]
     assert judging.recoveries(SUITE, run_with(faults[0])).verdict == "held"
-    for factor, verdict in ((2.9, "failed"), (3, "undecided")):
+    for factor, verdict in ((2.9, "failed"), (3, "held")):
         assert judging.recoveries(read(b"checks.budget_factor = %f" % factor), run_with(*faults)).verdict == verdict
     check = judging.recoveries(SUITE, run_with(*faults))
-    assert check.verdict == "undecided" and "median 90 ms" in check.text
-    assert check.details == ["kill worker: median 90 ms, n=3 (budget 30 ms)"]
+    assert check.verdict == "held" and check.text.endswith("n=3; over budget within chance: kill worker")
+    assert check.details == ["kill worker: median 90 ms, n=3; 300% of its budget of 30 ms at a load of 1.0"]
     strict = read(b"[checks]\nrecovery_ms = 89\n")
     assert judging.recoveries(strict, run_with(*faults)).verdict == "failed"
     assert judging.recoveries(strict, run_with()).verdict == "held"
+
+
+@pytest.mark.parametrize(
+    ("late", "timely", "load", "verdict"),
+    [(9, 0, 1.0, "held"), (10, 0, 1.0, "failed"), (10, 0, 2.9, "failed"), (10, 0, 3.0, "held"), (60, 40, 1.0, "held"),
+     (1_200, 1_000, 1.0, "failed")],
+)  # fmt: skip
+def test_a_kind_fails_if_chance_and_load_do_not_explain_its_late_recoveries(late, timely, load, verdict) -> None:
+    times = [90] * late + [10] * timely
+    faults = [Fault(0, 0, "kill", "worker", 0, at_ms=1, recovery_ms=time, budget_ms=30, load=load) for time in times]
+    assert judging.recoveries(SUITE, run_with(*faults)).verdict == verdict
+
+
+def test_the_load_of_a_recovery_is_the_mean_over_its_time() -> None:
+    samples = LoadSamples()
+    assert samples.mean(0, 10) == 1 and threads_per_cpu() > 0
+    for now_ms, per_cpu in ((0, 9), (10, 0.5), (40, 5), (50, 2)):
+        samples.add(now_ms, per_cpu)
+    assert [samples.mean(*span) for span in ((0, 10), (0, 40), (20, 25), (35, 45))] == [1, 4, 5, 3.5]
 
 
 def test_rounds_under_faults_are_compared_with_those_without() -> None:

@@ -6,6 +6,7 @@ that the simulator meets it. Tests wait for events, never for time to pass.
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import queue
@@ -17,6 +18,7 @@ from functools import partial
 from select import POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP
 
 import pytest
+import trio
 
 from ftray import system
 from ftray.sim.cluster.isolation import isolated
@@ -440,6 +442,28 @@ def test_events_queues_timers_and_joins():
     assert items.get(timeout=TIMEOUT_S) is False and system.monotonic() - began >= BRIEF_S
     thread.join()
     assert not thread.is_alive()
+
+
+@contract
+def test_each_thread_has_its_own_running_task_of_asyncio():
+    first_runs, second_has_run = system.Event(), system.Event()
+
+    async def first():
+        task = asyncio.current_task()
+        first_runs.set()
+        assert second_has_run.wait(TIMEOUT_S) and asyncio.current_task() is task
+
+    async def second():
+        second_has_run.set()
+
+    thread = started(lambda: (first_runs.wait(), asyncio.new_event_loop().run_until_complete(second())))
+    asyncio.new_event_loop().run_until_complete(first())
+    thread.join()
+
+
+@contract
+def test_trio_starts_threads():
+    assert trio.run(trio.to_thread.run_sync, system.get_ident) != system.get_ident()
 
 
 # --- signals and processes --------------------------------------------------------------------------------------------
