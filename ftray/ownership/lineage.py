@@ -66,10 +66,12 @@ class LineageEntry(Struct, eq=False):
 class Lineage:
     """The graph of one owner's finished tasks. An object id has 20 bytes; the first 16 are its task's id."""
 
-    __slots__ = ("_bytes", "_evicted", "bytes_max", "tasks")
+    __slots__ = ("_bytes", "_evicted", "bytes_max", "has_unfinished", "tasks")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
+        self.has_unfinished = False
+        """It has tasks that a crashed owner had not finished. Nothing is evicted until they run again."""
         self.tasks: OrderedDict[bytes, LineageEntry] = OrderedDict()
         self._bytes = 0
         self._evicted: OrderedDict[bytes, None] = OrderedDict()
@@ -115,7 +117,7 @@ class Lineage:
             for object_id in former.needs:
                 if object_id[:16] not in makers:
                     self._unneeded(task_id, object_id, gone)
-        while self._bytes > self.bytes_max and self.tasks:
+        while self._bytes > self.bytes_max and self.tasks and not self.has_unfinished:
             gone += self.evict_for_space(next(iter(self.tasks.values())))
         return gone
 

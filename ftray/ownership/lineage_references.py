@@ -176,7 +176,8 @@ class LineageReferences:
             self._to_copy += results
 
     def _is_over_limit(self) -> bool:
-        return self._lineage.size_bytes + self.arguments.size_bytes > self._lineage.bytes_max
+        lineage = self._lineage
+        return lineage.size_bytes + self.arguments.size_bytes > lineage.bytes_max and not lineage.has_unfinished
 
     # --- protected results -------------------------------------------------------------------------------------------
 

@@ -74,6 +74,10 @@ class Rebuilding:
             self._states.resolve(object_id, self._table.entries[object_id], values[object_id])
         return brought
 
+    @property
+    def has_unfinished(self) -> bool:
+        return bool(self._unfinished)
+
     def take_unfinished(self) -> list[bytes]:
         """Pending results, once. In the order of submission, as far as ids show it: calls of one actor must keep it."""
         unfinished, self._unfinished = self._unfinished, []

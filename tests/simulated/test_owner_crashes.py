@@ -519,3 +519,13 @@ def test_a_frozen_node_that_comes_back_starts_no_second_successor(cluster):
     read = ftray.remote(resources={"far": 1})(lambda refs: ftray.get(refs[0]))
     assert get(read.remote([unread])) == "unread"
     assert successor_of(cluster, ref)[0] is not node
+
+
+@simulated(nodes=1, driver_cpus=2, settings={"lineage_bytes_max": 2_000})
+def test_an_unfinished_task_runs_again_although_its_argument_exceeds_the_limit_of_the_lineage(cluster, tmp_path):
+    maker, gate = Maker.remote(), tmp_path / "gate"
+    refs = get(maker.run.remote(lambda _: [make.options(num_cpus=0).remote(ftray.put(bytes(LARGE)), 1, gate)]))
+    crash(cluster, maker)
+    successor_of(cluster, refs[0])
+    gate.touch()
+    assert get(refs) == [bytes(LARGE)]

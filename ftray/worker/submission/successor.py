@@ -10,6 +10,7 @@ from functools import partial
 
 from ftray.exceptions import OwnerDiedError
 from ftray.ownership.reconstruction import Reconstruction
+from ftray.ownership.reference_types import ReviewLineage
 from ftray.succession.rebuilding import REBUILT, Rebuilding
 from ftray.wire.messages import BecomeSuccessor, PeerHello, RemoveBorrowers, ReturnsHeld
 from ftray.wire.owner_messages import BorrowersKnown, LenderReport
@@ -34,6 +35,7 @@ class Successor:
         self._reconstruction = reconstruction
         self._logic = Rebuilding(runtime.table, runtime.states, start.crashed, start.killed)
         self._reports: list[tuple[PeerHello, LenderReport]] = []
+        reconstruction.lineage.has_unfinished = self._logic.has_unfinished
         escapes.batches.rebuilding = start.crashed
         raylet.router.register(BorrowersKnown, self._on_answers)
         peers.router.register(LenderReport, self._on_report)
@@ -90,4 +92,6 @@ class Successor:
                 why = f"{WHY}, and only a task's results and a generator's items can be made again"
                 error = OwnerDiedError(object_id.hex(), why, owner=runtime.worker_id.hex())
                 runtime.states.fail(object_id, runtime.entries[object_id], error)
+        self._reconstruction.lineage.has_unfinished = False
+        runtime.table.effects.append(ReviewLineage())
         runtime.flush()
