@@ -17,7 +17,7 @@ sys.path.insert(0, str(ROOT))
 
 from ftray import exceptions  # noqa: E402
 
-NEVER = frozenset(("CrossLanguageError", "RayOnlyError", "ObjectFetchTimedOutError", "ReferenceCountingAssertionError"))
+NEVER = frozenset(("CrossLanguageError", "RayOnlyError", "ReferenceCountingAssertionError"))
 
 HEAD = """\
 # Errors

@@ -164,7 +164,7 @@ class OutOfMemoryError(_DeathError):
 
 
 class NodeDiedError(_DeathError):
-    """The node is dead. `ftray status` shows the live nodes; tasks are retried there up to `max_retries` times."""
+    """The node is dead. `ftray status` shows the live nodes; tasks are retried there within their retry budgets."""
 
     who = "node process"
     message = property(str)
@@ -559,7 +559,7 @@ class ActorExit(BaseException):
 
 
 class ObjectLostError(FtrayError):
-    """All copies of the object are lost. Task results are reconstructed up to `max_retries` times; `put` objects
+    """All copies of the object are lost. Task results are reconstructed within their retry budgets; `put` objects
     are not.
 
     Attributes of all object errors: `object_id`, `owner` (a worker id), `node_id` (all hex), `reason`, and `death`

@@ -1,7 +1,7 @@
 """How much longer work takes on this machine than on an idle one.
 
-Role: logic, and one read of the kernel's count of runnable threads. Threads share the CPUs evenly, so with n of them
-for each CPU, work takes n times as long.
+Role: shell; it reads the kernel's count of runnable threads. Threads share the CPUs evenly, so with n of them for each
+CPU, work takes n times as long.
 
 Rejected: the load average (it lags by a minute, and a recovery lasts milliseconds); the harness's own wait for a CPU
 (it mostly sleeps, so the kernel treats it unlike a process that computes).
