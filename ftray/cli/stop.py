@@ -29,6 +29,7 @@ from ftray.session.dir_lock import State
 from ftray.session.folders import clean_session, default_root, find_sessions, send_signal
 
 STOP_TIMEOUT_S = 15.0
+"""For a node to exit, after its time to drain."""
 KILL_TIMEOUT_S = 5.0
 POLL_S = 0.01
 
@@ -140,7 +141,8 @@ def stop_sessions(sessions: list[dict[str, Any]], force: bool, grace_s: float | 
     for heads in (False, True):
         group = [session for session in sessions if bool(session.get("head")) is heads]
         nodes = [_signal(session, signal.SIGKILL if force else _how(session, sessions)) for session in group]
-        deadline = time.monotonic() + (KILL_TIMEOUT_S if force else STOP_TIMEOUT_S if grace_s is None else grace_s)
+        graceful_s = STOP_TIMEOUT_S + max((each.get("stop_drain_ms", 0) for each in group), default=0) / 1000
+        deadline = time.monotonic() + (KILL_TIMEOUT_S if force else graceful_s if grace_s is None else grace_s)
         for session, node in zip(group, nodes, strict=True):
             ended = _in_time(node, deadline)
             if not (ended or force or grace_s is None):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
@@ -19,7 +20,7 @@ import pytest
 from click.testing import CliRunner, Result
 from wire_hosts import CLUSTER, TOKEN, make_reactor
 
-from ftray.cli import COMMANDS, main
+from ftray.cli import COMMANDS, main, stop
 from ftray.cli.launch import explained
 from ftray.cli.options import Amount, ByteSize, JsonObject, addresses
 from ftray.cli.output import Failure, finish
@@ -318,6 +319,14 @@ def test_a_file_that_is_no_log_is_refused(logs: Path, name: str) -> None:
 def test_figures_for_people() -> None:
     assert [size(value) for value in (0, 1023, 1536, 5 << 30)] == ["0 B", "1023 B", "1.5 KiB", "5 GiB"]
     assert [amount("CPU", 0.5), amount("memory", 1 << 30)] == ["0.5", "1 GiB"]
+
+
+def test_stop_waits_as_long_as_a_node_may_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = itertools.count()
+    monkeypatch.setattr(stop, "time", SimpleNamespace(monotonic=now_s.__next__, sleep=lambda seconds: None))
+    monkeypatch.setattr(stop, "send_signal", lambda session, signum: lambda: next(now_s) > 60)
+    session = {"pid": 7, "session_dir": "", "stop_drain_ms": 60_000}
+    assert [row["pid"] for row in stop.stop_sessions([session], force=False)] == [7]
 
 
 def test_which_sessions_stop_is_about() -> None:
