@@ -74,7 +74,7 @@ def pace(suite: Suite, rounds_ms: list[tuple[float, float]], begin_ms: float, en
 
 
 def recoveries(suite: Suite, run: Run) -> Check:
-    """Compares recovery times with their budgets, each multiplied by the machine's load during that recovery."""
+    """Compares recovery times with their budgets, each scaled by the machine's load during that recovery."""
     felt: dict[str, list[Fault]] = {}
     for fault in run.faults:
         if fault.recovery_ms is not None:

@@ -19,6 +19,8 @@ from typing import Literal
 import msgspec
 
 VERSION = 1
+WORK_MS_MAX = 200.0
+"""The part of a recovery budget that grows with the load. The rest is for timeouts."""
 
 Verdict = Literal["held", "failed", "undecided"]
 Outcome = Literal["held", "failed", "broken", "interrupted"]
@@ -97,7 +99,9 @@ class Fault(msgspec.Struct):
     @property
     def budget_share(self) -> float:
         """The recovery time as a multiple of the budget under that load; 0 without either."""
-        return self.recovery_ms / (self.budget_ms * self.load) if self.recovery_ms and self.budget_ms else 0.0
+        if not (self.recovery_ms and self.budget_ms):
+            return 0.0
+        return self.recovery_ms / (self.budget_ms + min(self.budget_ms, WORK_MS_MAX) * (self.load - 1))
 
 
 class Sample(msgspec.Struct):

@@ -314,7 +314,7 @@ def _recoveries(faults: Sequence[Fault]) -> Iterable[Markup]:
     heads = ["fault", "count", "median", "max", "budget", "over budget"]
     yield _table("recovery times by kind", heads, kinds, numbers=(1, 2, 3, 4, 5))
     if any(fault.budget_ms is not None for fault in faults):
-        yield tag("p", "Each budget was multiplied by the machine's load during its recovery.", class_="quiet")
+        yield tag("p", "Each budget was scaled by the machine's load during its recovery.", class_="quiet")
 
 
 def _between(begin_ms: float, end_ms: float) -> str:

@@ -58,6 +58,10 @@ def test_a_kind_fails_if_chance_and_load_do_not_explain_its_late_recoveries(late
     assert judging.recoveries(SUITE, run_with(*faults)).verdict == verdict
 
 
+def test_the_load_does_not_lengthen_the_timeouts_in_a_budget() -> None:
+    assert Fault(0, 0, "cut", "leader", 0, recovery_ms=1_000, budget_ms=600, load=3).budget_share == 1
+
+
 def test_the_load_of_a_recovery_is_the_mean_over_its_time() -> None:
     samples = LoadSamples()
     assert samples.mean(0, 10) == 1 and threads_per_cpu() > 0
