@@ -211,6 +211,8 @@ class Core:
                 self._on_freed(object_id, entry)
 
     def _on_freed(self, object_id: bytes, entry: Entry) -> None:
+        if entry.waiters:
+            self.borrowing.on_freed_while_awaited(object_id, entry)
         self.objects.freed(object_id, entry)
         self.order.on_freed(object_id)
         if object_id in self.escapes.recorded:

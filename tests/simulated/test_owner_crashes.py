@@ -529,3 +529,22 @@ def test_an_unfinished_task_runs_again_although_its_argument_exceeds_the_limit_o
     successor_of(cluster, refs[0])
     gate.touch()
     assert get(refs) == [bytes(LARGE)]
+
+
+@simulated(nodes=1, driver_cpus=2)
+def test_a_call_stops_waiting_for_a_reference_that_is_freed_after_its_callers_death(cluster, tmp_path):
+    caller, callee, gate, waiting = Maker.remote(), Maker.remote(), tmp_path / "gate", tmp_path / "waiting"
+    process = cluster.process(*get(caller.where.remote()))
+
+    def read(_, box):
+        ftray.wait(box, timeout=1)
+        waiting.touch()
+        ftray.get(box)
+
+    call = caller.run.remote(lambda _, to, box: get(to.run.remote(read, box)), callee, [make.remote(b"p", 1, gate)])
+    wait_until(waiting.exists, TIMEOUT_S, "the callee waits")
+    process.send_signal(signal.SIGKILL)
+    with pytest.raises(ActorDiedError):
+        get(call)
+    assert get(callee.where.remote())
+    gate.touch()

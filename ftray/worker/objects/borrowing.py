@@ -24,6 +24,13 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Callback
 
 
+class _Reader(Callback):
+    """Another process that waits for a value."""
+
+    __slots__ = ("link",)
+    link: Link
+
+
 class Borrowing:
     """Sends the messages that the reference table asks for, and applies those of peers."""
 
@@ -60,6 +67,12 @@ class Borrowing:
     def ack_returns(self, token: Any) -> None:
         worker_id, endpoint, task_id, attempt, index = token
         self._peers.send(worker_id, endpoint, m.ReturnsHeld(task_id, attempt, index))
+
+    def on_freed_while_awaited(self, object_id: bytes, entry: Entry) -> None:
+        """A reader need not be a borrower: the submitter that covered its task may have died."""
+        for waiter in entry.waiters or ():
+            if isinstance(waiter, _Reader):
+                waiter.link.send(m.ObjectResolved(object_id, Value(kinds.MISSING, 0)))
 
     def keep_carried(self, refs: Iterable[Ref]) -> None:
         """Keeps the values that came with references just received. Only a successor of their owner reads them."""
@@ -126,7 +139,9 @@ class Borrowing:
             elif entry is None:
                 link.send(m.ObjectResolved(object_id, Value(kinds.MISSING, 0)))
             elif entry.state is PENDING:
-                self._objects.add_waiter(object_id, entry, Callback(partial(self._send_value, link)))
+                reader = _Reader(partial(self._send_value, link))
+                reader.link = link
+                self._objects.add_waiter(object_id, entry, reader)
             else:
                 self._send_value(link, object_id, entry)
 
