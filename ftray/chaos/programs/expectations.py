@@ -252,7 +252,7 @@ class Expectations:
         parts = [self._of_arguments(call), self._of_method(call, lost) if call.actor else self._of_task(call, lost)]
         if call.children or call.kind == "put_box":
             parts.append(self._of_children(call))
-        if self._losses and self._program.shape.lineage_bytes and (stored or call.children):
+        if self._losses and self._program.shape.lineage_bytes and stored:
             parts.append(_may(EVICTED))
         if faults.disk_full and (stored or self.is_stored(call.sizes[0])):
             parts.append(_may(*NO_ROOM))
@@ -318,6 +318,8 @@ class Expectations:
             )
         elif call.children and faults.worker_kills > DEFAULT_RETRIES:
             parts.append(_may(CRASHED))
+        if call.children and self._losses and self._program.shape.lineage_bytes:
+            parts.append(_may(EVICTED))
         if faults.corruptions:  # values that it has put, or passed on as arguments
             parts.append(_may(LOST, NOT_REBUILT))
         if faults.disk_full:
