@@ -144,10 +144,17 @@ class PipeWriter(Description):
         self._reader.changed()
 
 
+class Inode(bytearray):
+    """The contents of a file."""
+
+    synced = b""
+    """What a power loss leaves of them."""
+
+
 class File(Description):
     """A regular file. `write` appends."""
 
-    def __init__(self, data: bytearray, disk: Disk) -> None:
+    def __init__(self, data: Inode, disk: Disk) -> None:
         super().__init__()
         self.data = data
         self._disk = disk

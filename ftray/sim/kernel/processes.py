@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from ftray import system
 from ftray.sim.disk import Disk
-from ftray.sim.kernel.descriptors import Description, NullDevice, RawOutput, os_error
+from ftray.sim.kernel.descriptors import Description, Inode, NullDevice, RawOutput, os_error
 from ftray.sim.kernel.scheduler import (
     LATE_WAKE_FACTOR,
     LATE_WAKE_SHARE,
@@ -64,8 +64,10 @@ class Machine:
         self.process_bytes = 32 << 20
         """The private memory of each process. Memory is not modelled: faults set these two."""
         self.disk = Disk(scheduler.sim.stream(f"disk {name}"))
-        self.files: dict[str, bytearray] = {}
-        """Logs and spilled objects, which are never synced. Journals are on `disk`."""
+        self.files: dict[str, Inode] = {}
+        """Logs, spilled objects and checkpoints. Journals are on `disk`."""
+        self.synced_files: dict[str, Inode] = {}
+        """The names that each folder had when it was last synced."""
         self.bound: dict[str | int, Endpoint] = {}
         """Sockets by path or port."""
         self.ports = itertools.count(32_768)
@@ -93,6 +95,9 @@ class Machine:
             process.alive = False
         self.processes.clear()
         self.files.clear()
+        self.files.update(self.synced_files)
+        for inode in self.files.values():
+            inode[:] = inode.synced
         self.bound.clear()
         self.disk.lose_power()
         self.network.forget(self)

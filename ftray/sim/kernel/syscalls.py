@@ -105,8 +105,8 @@ def _calls(scheduler: Scheduler) -> dict[str, object]:
         "posix_fallocate": lambda fd, offset, size: _opened(fd, descriptors.File).reserve(offset + size),
         "file_size": lambda fd: len(_opened(fd, descriptors.File).data),
         "file_stamp": _file_stamp,
-        "fsync": _sync,
-        "sync_directory": _sync,
+        "fsync": _sync_file,
+        "sync_directory": _sync_directory,
         "makedirs": _ignore,
         "listdir": _listdir,
         "replace": _replace,
@@ -179,7 +179,7 @@ def _open(path: str, flags: int, mode: int = 0) -> int:
         raise os_error(errno.EEXIST)
     if path not in files and not flags & os.O_CREAT:
         raise os_error(errno.ENOENT)
-    return process.install(descriptors.File(files.setdefault(path, bytearray()), process.machine.disk))
+    return process.install(descriptors.File(files.setdefault(path, descriptors.Inode()), process.machine.disk))
 
 
 def _pread(fd: int, count: int, offset: int) -> bytes:
@@ -207,8 +207,18 @@ def _file_stamp(path: str) -> tuple[int, int]:
     return len(files[path]), 0
 
 
-def _sync(what: int | str) -> None:
+def _sync_file(fd: int) -> None:
+    inode = _opened(fd, descriptors.File).data
+    data = bytes(inode)
     sleep(_process().machine.disk.draw_sync_ms() / 1000.0)
+    inode.synced = data
+
+
+def _sync_directory(path: str) -> None:
+    machine = _process().machine
+    sleep(machine.disk.draw_sync_ms() / 1000.0)
+    machine.synced_files = {x: each for x, each in machine.synced_files.items() if os.path.dirname(x) != path}
+    machine.synced_files.update((x, each) for x, each in machine.files.items() if os.path.dirname(x) == path)
 
 
 def _listdir(path: str) -> list[str]:

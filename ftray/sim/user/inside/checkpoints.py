@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from ftray.exceptions import CheckpointError
 from ftray.requirements import hide_credentials
 from ftray.session import checkpoint_copies
+from ftray.sim.kernel.descriptors import Inode
 from ftray.sim.kernel.processes import Machine
 from ftray.sim.user.inside.folder import Folder
 
@@ -37,7 +38,7 @@ class CheckpointDirectories:
             own = f"/checkpoints/{len(self._simulated)}"
             for name, file in checkpoint_copies.files_of(source) if source else ():
                 try:
-                    self._machine.files[f"{own}/{name}"] = bytearray(file.read_bytes())
+                    self._machine.files[f"{own}/{name}"] = Inode(file.read_bytes())
                 except OSError as error:
                     raise CheckpointError(f"the checkpoint directory {location} cannot be read: {error}") from None
                 self._on_used(hide_credentials(location))
