@@ -14,6 +14,7 @@ from simulated.test_durable_outbox import Account, assert_logs_empty, warnings_i
 from simulated.test_held_state import cycle_power
 
 import ftray
+from ftray import system
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ftray.worker.core import get_core
 
@@ -314,3 +315,43 @@ def test_values_over_the_limit_stay_usable_and_are_reported(cluster):
     assert get(actor.settle.remote()) == [bytes([n]) * LARGE for n in range(4)]
     assert len(warnings_in(cluster, "refers to take more than")) == 1
     ftray.kill(actor)
+
+
+# --- references in replies --------------------------------------------------------------------------------------------
+
+
+@ftray.remote(num_cpus=0)
+class Shelf:
+    def fill(self, other):
+        get(other.keep.remote([ftray.put("kept")]))
+
+    def keep(self, box):
+        self.box = box
+
+    def take(self):
+        box, self.box = self.box, None
+        return box
+
+    def take_each(self):
+        yield self.take()
+
+    def pid(self):
+        return system.getpid()
+
+
+@pytest.mark.parametrize("yields", [False, True])
+@simulated(nodes=0)
+def test_a_returned_reference_is_kept_through_crashes_until_its_receiver_has_registered(cluster, yields):
+    far, near = cluster.add_node(resources={"far": 1}), cluster.add_node(resources={"near": 1})
+    owner = Shelf.options(resources={"far": 1}).remote()
+    shelf = Shelf.options(durable=True, resources={"near": 1}).remote()
+    get(owner.fill.remote(shelf))
+    network, path = cluster.world.cluster.network, [(cluster.world.cluster.home.machine, far.machine)]
+    network.cut(path)
+    (ref,) = get(next(shelf.take_each.remote()) if yields else shelf.take.remote())
+    for _ in range(2):
+        time.sleep(0.1)  # for a receipt
+        near.machine.processes[get(shelf.pid.remote())].send_signal(signal.SIGKILL)
+    time.sleep(0.2)
+    network.heal(path)
+    assert get(ref) == "kept"

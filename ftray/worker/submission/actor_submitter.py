@@ -53,7 +53,7 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import cause_of, death_error, unregistered_error
-from ftray.worker.submission.actor_receipts import LARGE_BYTES, Receipts
+from ftray.worker.submission.actor_receipts import Receipts
 from ftray.worker.submission.calls_to_parked import CallsToParked
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.retirement import Retirement
@@ -337,6 +337,8 @@ class ActorSubmitter:
         kind = type(message)
         if kind is TaskYield:
             yielded_by = calls.inflight.get(message.task_id)  # type: ignore[attr-defined]
+            if calls.durable is not None and yielded_by is not None and not yielded_by.key:
+                self._receipts.on_item(calls, message)  # type: ignore[arg-type]
             self._tasks.yielded(yielded_by, message, payload, calls.worker_id, calls.endpoint)  # type: ignore[arg-type]
             return
         if kind is AttemptReport:
@@ -345,7 +347,7 @@ class ActorSubmitter:
         task_id: bytes = message.task_id  # type: ignore[attr-defined]
         task = calls.done(task_id)
         if calls.durable is not None and task is not None and not task.key:
-            self._receipts.add(calls, task_id, kind is TaskFailed or len(payload) > LARGE_BYTES)
+            self._receipts.on_reply(calls, task, message, len(payload))
         if calls.queue or calls.lanes:
             self.pump(calls)
         if task is None:
