@@ -47,7 +47,7 @@ SEAWEEDFS := seaweedfs=4.18
 CONDA_TESTS ?= $(addprefix tests/integration/test_,$(addsuffix .py,jobs tasks actors objects generators errors \
     durable_actors resumable_jobs nodes cli tls surroundings debugging)) \
     $(addprefix tests/unit/,$(addsuffix .py,project/test_released_api checkpoints/test_fingerprint \
-    serialization/test_deferred_names raylet/test_fork_server sim/test_kernel store/test_arena)) \
+    serialization/test_deferred_names serialization/test_chunked_load raylet/test_fork_server sim/test_kernel store/test_arena)) \
     property_tests/test_serialization.py tests/simulated/test_node_loss.py
 
 .DEFAULT_GOAL := help

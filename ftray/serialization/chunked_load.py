@@ -28,7 +28,11 @@ class _ChunkReader:
         self._rest = [memoryview(part) for part in reversed(parts)]
         self._at = 0
 
-    def read(self, size: int, /) -> Any:
+    def read(self, size: int, /) -> bytes:
+        """Python 3.15 resizes the result in place, so a view will not do."""
+        return bytes(self._take(size))
+
+    def _take(self, size: int, /) -> memoryview | bytes:
         while self._rest:
             found = self._rest[-1][self._at : self._at + size]
             if found or not size:
@@ -40,7 +44,7 @@ class _ChunkReader:
 
     def readinto(self, target: Any, /) -> int:
         for start in range(0, len(target), CHUNK_BYTES):
-            part = self.read(min(CHUNK_BYTES, len(target) - start))
+            part = self._take(min(CHUNK_BYTES, len(target) - start))
             target[start : start + len(part)] = part
             if not part:
                 return start

@@ -227,8 +227,11 @@ def _contexts(folder: str) -> tuple[ssl.SSLContext, ssl.SSLContext, ssl.SSLConte
 def _in_memory(text: str) -> Iterator[str]:
     """A path to the text, since `ssl` loads keys only from files; '' if this system has no files in memory."""
     try:
-        fd = os.memfd_create("ftray-tls")
-    except (AttributeError, OSError):
+        if hasattr(os, "memfd_create"):
+            fd = os.memfd_create("ftray-tls")
+        else:
+            fd = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
+    except OSError:
         yield ""
         return
     with open(fd, "wb", buffering=0) as file:

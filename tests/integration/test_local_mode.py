@@ -259,11 +259,11 @@ print("result", ftray.get(task.remote(41)))
 """
 
 
-@pytest.mark.parametrize(("commands", "said", "code"), [("p secret + 1\nc\n", "result 41", 0), ("q\n", "BdbQuit", 1)])
+@pytest.mark.parametrize(("commands", "said", "code"), [("p secret + 1\nc\n", "result 41", 0), ("q\n", "(Pdb)", 1)])
 def test_a_debugger_works_in_tasks(commands: str, said: str, code: int) -> None:
     done = subprocess.run([sys.executable, "-c", DEBUGGED], input=commands, capture_output=True, text=True, timeout=50)
     assert done.returncode == code and said in done.stdout + done.stderr, done
-    assert ("42" in done.stdout) is (code == 0)
+    assert ("42" in done.stdout) is (code == 0) and "task failed" not in done.stderr
 
 
 def test_copies_and_timeouts_are_accepted() -> None:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+BUILT = ("_sysconfig", "_missing_stdlib_info")
+"""Modules that a build of Python generates."""
 MODULES_MAX = {"driver": 234, "node": 295, "fork server": 182, "worker": 0}
 """Of ftray's own, beyond those that the process has inherited. Raise a limit only for what each program needs."""
 TRIO = {"attr", "attrs", "idna", "outcome", "sniffio", "sortedcontainers", "trio"}
@@ -65,7 +67,7 @@ def start(tmp_path_factory: pytest.TempPathFactory) -> dict:
 @pytest.mark.parametrize("process", MODULES_MAX)
 def test_a_process_imports_no_more_than_before(start: dict, process: str) -> None:
     packages = [name.partition(".")[0] for name in start["imports"][process]]
-    others = {name for name in packages if name not in sys.stdlib_module_names and not name.startswith("_sysconfig")}
+    others = {name for name in packages if name not in sys.stdlib_module_names and not name.startswith(BUILT)}
     assert others <= {"ftray", *LIBRARIES[process]}
     assert packages.count("ftray") <= MODULES_MAX[process]
 

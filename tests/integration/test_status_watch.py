@@ -22,6 +22,7 @@ def command(session: Any, *options: str) -> list[str]:
     return [sys.executable, "-m", "ftray.cli", *watch, *options]
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # The child only calls exec.
 def test_on_a_terminal_it_redraws_in_place(session: Any) -> None:
     pid, terminal = pty.fork()
     if pid == 0:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from types import GeneratorType
+from traceback import walk_tb
 from typing import Any
 
 from ftray.api.local.core import LocalCore, Place, place
@@ -100,6 +101,8 @@ def arguments(core: LocalCore, payload: bytes, deps: Deps) -> tuple[list[Any], d
 
 def propagates_directly(error: BaseException) -> bool:
     """Whether an exception must reach the program directly, rather than through `get`."""
+    if isinstance(error, SystemExit):  # From Python 3.14 on, that is how `quit` leaves the debugger.
+        return any(frame.f_globals.get("__name__") == "pdb" for frame, _ in walk_tb(error.__traceback__))
     bdb = sys.modules.get("bdb")
     return isinstance(error, KeyboardInterrupt) or (bdb is not None and isinstance(error, bdb.BdbQuit))
 

@@ -28,7 +28,7 @@ MB = 1 << 20
 def test_values_are_the_same(value: Any) -> None:
     got = deserialize(serialize(value).to_bytes(), load=loads_chunked)
     assert type(got) is type(value)
-    assert pickle.dumps(got) == pickle.dumps(value)
+    assert pickle.dumps(got, 4) == pickle.dumps(value, 4)  # Protocol 5 would show that arrays are read-only.
 
 
 def test_damaged_values_are_reported() -> None:
@@ -41,14 +41,14 @@ def test_damaged_values_are_reported() -> None:
 def test_no_step_is_large(value: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     data = serialize(value).to_bytes()
     steps: list[int] = []
-    read = chunked_load._ChunkReader.read
+    read = chunked_load._ChunkReader._take
 
     def counted(self: chunked_load._ChunkReader, size: int, /) -> Any:
         found = read(self, size)
         steps.append(len(found))
         return found
 
-    monkeypatch.setattr(chunked_load._ChunkReader, "read", counted)
+    monkeypatch.setattr(chunked_load._ChunkReader, "_take", counted)
     deserialize(data, load=loads_chunked)
     assert max(steps) <= MB
     assert sum(steps) >= len(data) - 200

@@ -551,7 +551,7 @@ def test_functions_by_reference_or_by_value() -> None:
 
 
 def test_a_name_from_another_main_program_is_reported() -> None:
-    with pytest.raises(SerializationError, match="'ONLY' .*: move that definition into a module"):
+    with pytest.raises(SerializationError, match="'ONLY'.*: move that definition into a module"):
         deserialize(b"\x80\x05c__main__\nONLY\n.")
 
 
