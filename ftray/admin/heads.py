@@ -69,10 +69,17 @@ def heads_report(statuses: dict[str, dict[str, Any]], failures: Mapping[str, str
 
 
 def members_of(statuses: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
-    """The members according to the leader, or else the head with the highest commit index."""
-    best = max(statuses.values(), key=lambda status: (status["role"] == "leader", status["commit_index"]))
-    members: list[dict[str, Any]] = best["members"]
+    members: list[dict[str, Any]] = _best_informed(statuses)["members"]
     return members
+
+
+def are_members_committed(statuses: dict[str, dict[str, Any]]) -> bool:
+    """Until then, the loss of a head can undo the last change. The previous release does not tell."""
+    return bool(_best_informed(statuses).get("members_committed", True))
+
+
+def _best_informed(statuses: dict[str, dict[str, Any]]) -> dict[str, Any]:
+    return max(statuses.values(), key=lambda status: (status["role"] == "leader", status["commit_index"]))
 
 
 def _rows(statuses: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:

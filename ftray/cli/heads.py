@@ -17,7 +17,7 @@ import click
 from ftray import VERSION
 from ftray.admin.backup import back_up, restore
 from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.heads import heads_report, members_of, read_heads
+from ftray.admin.heads import are_members_committed, heads_report, members_of, read_heads
 from ftray.cli.confirmation import will_ask, yes_option
 from ftray.cli.find import confirm_on, connect_to, find_cluster, heads_in
 from ftray.cli.launch import TOKEN_REMEDY
@@ -379,9 +379,9 @@ class _Heads:
             time.sleep(POLL_S)
 
     def until(self, done: Callable[[dict[str, dict[str, Any]]], bool], what: str) -> None:
-        """Polls until `done` holds for the heads' statuses. Raises Failure."""
+        """Polls until `done` holds for the heads' statuses, and their members are committed. Raises Failure."""
         deadline = time.monotonic() + DONE_TIMEOUT_S
-        while not done(self.statuses()):
+        while not (done(statuses := self.statuses()) and are_members_committed(statuses)):
             if time.monotonic() > deadline:
                 raise Failure(
                     f"{what} within {DONE_TIMEOUT_S:g} s; the change is still in progress", "see `ftray heads list`"

@@ -150,12 +150,14 @@ def test_in_a_task() -> None:
 
 def test_a_session_that_ends_breaks_its_executors_and_a_forked_child_waits_for_nothing() -> None:
     run_driver("""
+    import warnings
     from concurrent.futures import BrokenExecutor
     from ftray.util import FtrayExecutor
 
     ftray.init(num_cpus=1)
     executor = FtrayExecutor()
     running, queued = executor.submit(time.sleep, 60), executor.submit(abs, 1)
+    warnings.filterwarnings("ignore", "This process .* is multi-threaded")
     pid = os.fork()
     if not pid:
         executor.shutdown()

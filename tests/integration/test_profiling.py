@@ -204,7 +204,7 @@ def test_a_task_that_holds_the_gil_is_profiled_and_its_names_stay_text(py_spy, c
         text = wait_until(lambda: "dumped by py-spy" in (text := cli("stack", task_id)) and text)
         assert "in hold_the_gil" in text and "\x1b" not in text and "executor.py" not in text
         answer = cli("profile", task_id, "-d", "1", "-o", str(tmp_path / "flame.svg"), "--json")
-    assert [box["function"] for box in answer["boxes"]] == ["worker", NAME, "hold_the_gil", "match"]
+    assert [box["function"] for box in answer["boxes"]] == ["worker", NAME, "hold_the_gil", re.match.__name__]
     texts = [each.text for each in ElementTree.parse(tmp_path / "flame.svg").findall(".//{*}text")]
     assert NAME.replace("\x1b", "\\x1b") in texts
     assert "the task is not running" in cli("profile", task_id, exit_code=1)

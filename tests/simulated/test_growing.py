@@ -43,6 +43,10 @@ def resume_as_replicated(head):
         head.spec.head_endpoint = endpoint_of(head)
 
 
+def all_vote(status):
+    return status["members_committed"] and all(each["voter"] for each in status["members"])
+
+
 def add_heads(cluster):
     machines, first = cluster.world.cluster, cluster.world.cluster.heads[0]
     for number in (1, 2):
@@ -56,7 +60,7 @@ def add_heads(cluster):
         head.start()
         wait_until(lambda head=head: head.running, LIMIT_S, "the new head runs")
         ask(cluster, "add", endpoint=spec.head_endpoint)
-        wait_until(lambda: all(each["voter"] for each in ask(cluster, "heads")["members"]), LIMIT_S, "it votes")
+        wait_until(lambda: all_vote(ask(cluster, "heads")), LIMIT_S, "it votes")
     resume_as_replicated(first)
     for node in cluster.nodes:
         node.spec.address = ",".join(f"{head.machine.address}:{PORT}" for head in machines.heads)

@@ -14,8 +14,8 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from types import GeneratorType
 from traceback import walk_tb
+from types import GeneratorType
 from typing import Any
 
 from ftray.api.local.core import LocalCore, Place, place

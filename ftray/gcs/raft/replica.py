@@ -244,6 +244,7 @@ class RaftReplica:
                 {"replica": each.replica_id.hex(), "endpoint": each.endpoint, "voter": each.voter}
                 for each in self.raft_log.members
             ],
+            "members_committed": engine is not None and self.raft_log.members_index <= engine.commit_index,
             "connected": [peer.hex() for peer in self._peers.connected],
             "refusals": dict(self._peers.refusals),
             "disk_full": self._stalled_ms is not None,

@@ -184,6 +184,19 @@ def test_a_waiting_head_learns_the_leader_that_can_add_it(
     assert "c:1 waits to replace the former head there: ftray heads replace c:1 c:1" in lines
 
 
+def test_a_change_of_the_members_is_done_only_once_it_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = {each: status("leader" if each == "a" else "follower", each, members_committed=False) for each in "abc"}
+    polls = []
+
+    def done(statuses: Any) -> bool:
+        polls.append(statuses)
+        answers["a"] = status("leader", "a", members_committed=len(polls) > 1)
+        return True
+
+    asked(answers, monkeypatch).until(done, "it is not committed")
+    assert len(polls) == 3
+
+
 def test_a_new_head_may_take_a_moment_to_find_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     heads = asked({each: status("leader" if each == "a" else "follower", each) for each in "abcd"}, monkeypatch)
     said = [ToolError("no head at tcp:d:1 waits to be added: start it there first", NO_CANDIDATE), {}]
