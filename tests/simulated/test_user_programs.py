@@ -338,9 +338,9 @@ def test_lost_determinism_is_reported(tmp_path: Path) -> None:
 @slow
 def test_a_read_only_method_that_writes_and_state_outside_an_instance_are_named() -> None:
     path = script("""
-        import itertools, logging
+        import logging
         from concurrent.futures import ThreadPoolExecutor, as_completed
-        NUMBERS = itertools.count()
+        NUMBERS = iter(range(1_000))
         @ftray.remote(durable=True)
         class Desk:
             def __init__(self): self.tickets, self.reads = set(), 0

@@ -84,8 +84,9 @@ class Databases:
 
         def connect(database: Any, timeout: float = 5.0, *args: Any, **kwargs: Any) -> Any:
             if "factory" in kwargs or len(args) > 3:
-                return real(database, timeout, *args, **kwargs)
-            made: _Connection = real(database, 0.0, *args, factory=_Connection, **kwargs)
+                return real(database, timeout, *args, **kwargs) if args else real(database, timeout=timeout, **kwargs)
+            kwargs.update(zip(("detect_types", "isolation_level", "check_same_thread"), args))
+            made: _Connection = real(database, timeout=0.0, factory=_Connection, **kwargs)
             made.on_write, made.process, made.timeout_s = on_write, running.thread.process, timeout
             made.cursors = weakref.WeakSet()
             self._open.add(made)
