@@ -340,11 +340,11 @@ def test_a_read_only_method_that_writes_and_state_outside_an_instance_are_named(
     path = script("""
         import logging
         from concurrent.futures import ThreadPoolExecutor, as_completed
-        NUMBERS = iter(range(1_000))
+        NUMBERS = list(range(9))
         @ftray.remote(durable=True)
         class Desk:
             def __init__(self): self.tickets, self.reads = set(), 0
-            def open(self): self.tickets.add(next(NUMBERS))
+            def open(self): self.tickets.add(NUMBERS.pop())
             @ftray.method(read_only=True)
             def count(self):
                 self.reads += 1
