@@ -45,6 +45,27 @@ def test_hungry_tasks_take_turns_until_they_turn_out_small(cluster):
     assert seconds_for(lambda: [task.remote(0, 1) for _ in range(25)]) < 11.5
 
 
+@simulated(cpus=1, settings=LIMITED)
+def test_the_successor_of_a_victim_is_not_taken_for_it(cluster):
+    @ftray.remote(num_cpus=0)
+    class Owner:
+        def put(self):
+            return [ftray.put("kept")]
+
+        def hold(self):
+            hold(100_000, 60)
+
+    refs = []
+    for count in (1, 2):
+        owner = Owner.remote()
+        refs += ftray.get(owner.put.remote())
+        with pytest.raises(ftray.exceptions.FtrayError, match="memory"):
+            ftray.get(owner.hold.remote(), timeout=30)
+        time.sleep(1)
+        assert kills(cluster) == count and ftray.get(refs) == ["kept"] * count
+    assert sum("has taken over" in line for line in cluster.world.sim.log) == 2
+
+
 @simulated(cpus=4, settings=LIMITED)
 def test_a_size_is_learned_without_a_kill(cluster):
     task = ftray.remote(hold)

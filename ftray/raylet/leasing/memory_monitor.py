@@ -31,7 +31,7 @@ from ftray.raylet.leasing.memory_usage import MemoryGauge
 from ftray.raylet.leasing.task_lease import TaskLease
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.workers.pool import State
-from ftray.raylet.workers.processes import Processes
+from ftray.raylet.workers.processes import Process, Processes
 from ftray.scheduling.memory import Candidate, Usage, choose, explain, is_short, safe_pause_ms
 from ftray.wire.messages import WorkerKillAck, WorkerKillNotice
 from ftray.wire.reactor import Reactor
@@ -62,7 +62,8 @@ class MemoryMonitor:
         self._extra_poll = Debounced(reactor, self._poll_again)
         self._guard_poll = Debounced(reactor, self._poll_again)
         self._preloaded: set[int] = set()
-        self._victim = b""
+        self._victim: Process | None = None
+        """Not its id, which a successor inherits."""
         self._reason = ""
         self._nothing_to_kill = False
         self._read_failed = False
@@ -143,9 +144,9 @@ class MemoryMonitor:
         if self._leases.by_id or is_short(usage, threshold):
             self._gauge.trees.refresh(pids)
         self.heap.update(self.spare_bytes() or 0)
-        if self._victim and self._victim not in self._processes.by_id:
-            self._victim = b""
-        if not self._victim and is_short(usage, threshold) and not preloading.free_memory():
+        if self._victim is not None and self._processes.by_id.get(self._victim.worker_id) is not self._victim:
+            self._victim = None
+        if self._victim is None and is_short(usage, threshold) and not preloading.free_memory():
             self._kill_one(usage, threshold)
         if self._gauge.dies_whole and (self._leases.by_id or self._actors.hosted):
             self._poll_before_limit()
@@ -184,7 +185,7 @@ class MemoryMonitor:
             return
         self._nothing_to_kill = False
         reason = explain(usage, threshold, victim, candidates)
-        self._victim, self._reason = victim.worker_id, reason
+        self._victim, self._reason = self._processes.by_id.get(victim.worker_id), reason
         self.kills += 1
         log.warning("worker pid %d (%s): %s", victim.pid, victim.what or "idle", reason)
         client = self._clients.by_id[victim.worker_id]
@@ -208,9 +209,8 @@ class MemoryMonitor:
         self._kill(message.worker_id)
 
     def _kill(self, worker_id: bytes) -> None:
-        if worker_id == self._victim:
+        if (process := self._victim) is not None and self._processes.by_id.get(worker_id) is process:
             self._leases.pool.retire(worker_id)
             self._processes.kill(worker_id, self._reason, KillCause.MEMORY)
-            if (process := self._processes.by_id.get(worker_id)) is not None:
-                with contextlib.suppress(OSError):  # out of descriptors
-                    self._gauge.trees.kill_subprocesses(process.pid)
+            with contextlib.suppress(OSError):  # out of descriptors
+                self._gauge.trees.kill_subprocesses(process.pid)
