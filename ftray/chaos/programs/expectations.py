@@ -248,7 +248,7 @@ class Expectations:
         stored = stored and not self.is_durable(call.actor)  # its results are part of its replies
         lost = stored and self._losses > 0
         if call.copies > 1 and call.kind != "put_box" and not (faults.may_lose_all_copies or faults.corruptions):
-            lost = False
+            lost = lost and faults.lacked_copies
         parts = [self._of_arguments(call), self._of_method(call, lost) if call.actor else self._of_task(call, lost)]
         if call.children or call.kind == "put_box":
             parts.append(self._of_children(call))

@@ -97,6 +97,8 @@ class FaultSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """It is known that no stable node was lost, and that each could take copies until the last loss of another."""
     simultaneous: int = 0
     """Those deaths, drains and silences that happened at the same instant as another of their sort, in one fault."""
+    lacked_copies: bool = False
+    """After 10 s with unreachable nodes, a result has become ready "with the copies that it has"."""
 
     @property
     def may_lose_all_copies(self) -> bool:

@@ -56,6 +56,7 @@ EXPECTED_ERRORS = re.compile(
     r"cannot restore an object|the fork server \d+ was killed|cannot start a worker|memory is low, but there is no"
 )
 """What the runtime rightly logs as an error when a fault destroys a spill file or a fork server, or fills memory."""
+LACKS_COPIES = re.compile(r"a result of .* has fewer than \d+ copies: .* is unreachable")
 _VARYING = re.compile(r"b'.*?'|\b[0-9a-f]{8,}\b|[\w.]+/\w+\[\d+\]|\d+(\.\d+)?")
 
 
@@ -89,6 +90,7 @@ class World:
         self.sim = sim = Simulation(seed)
         self.where: Callable[[], str] = str
         self.checks_history = False
+        self.lacked_copies = False
         self._checkpoint_dir = CHECKPOINT_DIR if shape.checkpoints else ""
         self._began_s = time.process_time()
         self._progress_ms = 0.0
@@ -246,6 +248,7 @@ class World:
     def _on_log(self, record: logging.LogRecord) -> None:
         text, process = record.getMessage(), running.thread.process
         self.sim.note(f"{process} {record.levelname.lower()}: {text[:400]}")
+        self.lacked_copies |= LACKS_COPIES.match(text) is not None
         error = record.exc_info[1] if record.exc_info else None
         if error is not None:
             place = traceback.extract_tb(error.__traceback__)[-1].name
@@ -340,7 +343,7 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
             world.fail(SAFETY, "\n".join([*map(str, violations[:5]), context]), " ".join(violations[0].signature))
 
     def judge_first() -> None:
-        summary = world.injector.summary()
+        summary = replace(world.injector.summary(), lacked_copies=world.lacked_copies)
         violations = [*judge(program, probe.outcomes, probe.runs, summary), *judge_progress(progress, summary)]
         report(violations, f"The faults were: {summary}")
 
