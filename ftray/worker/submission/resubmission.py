@@ -57,7 +57,7 @@ class Resubmitter:
     def abandon(self, task: TaskRecord) -> None:
         if self._tasks.table.find(task.task_id) is not task:
             return
-        self._tasks.partial.pop(task.task_id, None)
+        self._tasks.forget_attempts(task, failed=True)
         self._tasks.history.on_ended(task, "tasks_cancelled")
         if task.actor is None:
             self._tasks.backups.abandon(task)

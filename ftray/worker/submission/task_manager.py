@@ -356,12 +356,8 @@ class TaskManager:
             self._uncount(task)
         if self._runtime.outbox is not None and not task.rerun:
             self._runtime.outbox.on_ended(task.task_id)
-        if self.on_end and (on_end := self.on_end.pop(task.task_id, None)) is not None:
-            on_end(False)
-        if self.oom_kills:
-            self.oom_kills.pop(task.task_id, None)
-        if self.partial:
-            self.partial.pop(task.task_id, None)
+        if self.on_end or self.oom_kills or self.partial:
+            self.forget_attempts(task, failed=False)
         if task.last_attempt:
             self.history.on_ended(task)
             if task.attempt:
@@ -373,6 +369,13 @@ class TaskManager:
             self._runtime.table.remove_submitted(holds)
         if self._runtime.table.effects:
             self._runtime.run_effects()
+
+    def forget_attempts(self, task: TaskRecord, failed: bool) -> None:
+        """Drops what one attempt leaves for the next."""
+        if (on_end := self.on_end.pop(task.task_id, None)) is not None:
+            on_end(failed)
+        self.oom_kills.pop(task.task_id, None)
+        self.partial.pop(task.task_id, None)
 
     def _uncount(self, task: TaskRecord) -> None:
         if self._pressure.on_ended(task):
