@@ -533,7 +533,7 @@ class Raylet:
         peers.on_node_death.subscribe(self._on_node_death)
         server.on_hello.subscribe(
             lambda link, _: succession.handle(logic.on_hello, link.peer), peers.on_hello, leases.on_hello,
-            self.loads.on_hello,
+            self.loads.on_hello, self.migration.on_hello,
         )  # fmt: skip
         server.on_client_gone.subscribe(self.pulls.on_client_gone, leases.on_owner_gone)
         server.on_owner_gone.subscribe(partial(succession.handle, succession.owners.on_reported_dead))

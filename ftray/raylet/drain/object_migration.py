@@ -48,6 +48,8 @@ class ObjectMigration:
         """Moved objects -> their new node, and when their owners were notified."""
         self._received: dict[bytes, list[bytes]] = {}
         """Primary copies that this node has taken over, by the draining node that they came from."""
+        self._from_dead: dict[bytes, bytes] = {}
+        """Those whose former node has died -> that node. No owner acknowledges these."""
 
     def remaining(self, here: d.NodeContents, ending_jobs: Set[bytes]) -> d.NodeContents:
         objects = {
@@ -111,4 +113,16 @@ class ObjectMigration:
     def on_node_death(self, peer: Peer) -> None:
         """A draining node may die before it has notified the owners, who would then never free the copies here."""
         if received := self._received.pop(peer.node_id, None):
-            self._copies.announce_primaries(peer.node_id, self._node_id, received)
+            announced = self._copies.announce_primaries(peer.node_id, self._node_id, received)
+            self._from_dead.update(dict.fromkeys(announced, peer.node_id))
+
+    def on_hello(self, link: Link, leases: object) -> None:
+        """The announcement to the owners on this node may have been lost with its former link."""
+        again: dict[bytes, list[bytes]] = {}
+        for object_id, from_node in list(self._from_dead.items()):
+            if (owner := self._store.table.owner_of_primary(object_id)) is None:
+                del self._from_dead[object_id]
+            elif self._store.home_of(owner) == link.peer:
+                again.setdefault(from_node, []).append(object_id)
+        for from_node, object_ids in again.items():
+            self._copies.announce_primaries(from_node, self._node_id, object_ids)
