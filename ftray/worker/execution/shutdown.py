@@ -249,8 +249,8 @@ class Shutdown:
 
 
 def _wait_site(frame: FrameType | None) -> CodeType | None:
-    """Where in `block` the main thread is, if it is there."""
-    while frame is not None:
+    """Where in `block` the main thread is, if it is there. A wait that an earlier signal has ended does not count."""
+    while frame is not None and frame.f_code is not Shutdown._on_signal.__code__:
         if frame.f_code in (wait_events.__code__, wait_lock.__code__, block.__code__):
             return frame.f_code
         frame = frame.f_back

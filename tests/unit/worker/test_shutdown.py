@@ -1,0 +1,30 @@
+"""Signals that end a worker while its main thread waits."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from unittest.mock import Mock
+
+from ftray.worker.execution.shutdown import EXIT_SIGNAL, Shutdown
+from ftray.worker.runtime.waiting import wait_events
+
+
+def test_a_second_signal_during_the_exit_leaves_the_reactor_to_its_new_reader():
+    reactor, reads = Mock(reader=threading.Lock()), []
+    reactor.busy_poller.spin.return_value = []
+    shutdown = Mock(_started=False, _deferrals=1_000_000, _runtime=Mock(reactor=reactor, inside=lambda: False))
+
+    def signal(*_):
+        Shutdown._on_signal(shutdown, EXIT_SIGNAL, sys._getframe())
+        return []
+
+    def exit_and_be_interrupted():
+        reads.append(reactor.reader.acquire(blocking=False))
+        if len(reads) == 1:
+            signal()
+
+    shutdown.exit, reactor.poll_events = exit_and_be_interrupted, signal
+    reactor.reader.acquire()
+    wait_events(reactor, -1)
+    assert reads == [True, False]
