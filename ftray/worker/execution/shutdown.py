@@ -169,7 +169,7 @@ class Shutdown:
         if self._started:
             return
         runtime = self._runtime
-        site = _wait_site(frame)
+        site = _wait_site(frame, Shutdown._on_signal.__code__)
         importing = self._deferrals < IMPORT_S / RETRY_S and is_importing(frame)
         if runtime.inside() or site is block.__code__ or importing:  # in a short critical section
             self._deferrals += 1
@@ -248,9 +248,9 @@ class Shutdown:
             system.exit_now(self._signal_code or self._state.exit_code)
 
 
-def _wait_site(frame: FrameType | None) -> CodeType | None:
-    """Where in `block` the main thread is, if it is there. A wait that an earlier signal has ended does not count."""
-    while frame is not None and frame.f_code is not Shutdown._on_signal.__code__:
+def _wait_site(frame: FrameType | None, handler: CodeType) -> CodeType | None:
+    """Where in `block` the main thread is, if it is there, and no earlier signal's `handler` has ended that wait."""
+    while frame is not None and frame.f_code is not handler:
         if frame.f_code in (wait_events.__code__, wait_lock.__code__, block.__code__):
             return frame.f_code
         frame = frame.f_back

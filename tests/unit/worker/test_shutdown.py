@@ -6,6 +6,8 @@ import sys
 import threading
 from unittest.mock import Mock
 
+import pytest
+
 from ftray.worker.execution.shutdown import EXIT_SIGNAL, Shutdown
 from ftray.worker.runtime.waiting import wait_events
 
@@ -17,14 +19,15 @@ def test_a_second_signal_during_the_exit_leaves_the_reactor_to_its_new_reader():
 
     def signal(*_):
         Shutdown._on_signal(shutdown, EXIT_SIGNAL, sys._getframe())
-        return []
 
     def exit_and_be_interrupted():
         reads.append(reactor.reader.acquire(blocking=False))
         if len(reads) == 1:
             signal()
+        raise SystemExit
 
     shutdown.exit, reactor.poll_events = exit_and_be_interrupted, signal
     reactor.reader.acquire()
-    wait_events(reactor, -1)
+    with pytest.raises(SystemExit):
+        wait_events(reactor, -1)
     assert reads == [True, False]
