@@ -12,13 +12,15 @@ from __future__ import annotations
 import os
 from collections import deque
 
+from ftray import system
+
 KEPT_MS = 30_000.0
 
 
 def threads_per_cpu() -> float:
-    """The runnable threads of the whole machine, the caller included, for each of its CPUs."""
-    with open("/proc/loadavg", "rb") as file:
-        return int(file.read().split()[3].partition(b"/")[0]) / (os.cpu_count() or 1)
+    """The runnable threads of the whole machine, the caller included, for each of its CPUs; 0 if it does not tell."""
+    text = system.read_kernel_file("/proc/loadavg")
+    return int(text.split()[3].partition("/")[0]) / (os.cpu_count() or 1) if text else 0.0
 
 
 class LoadSamples:

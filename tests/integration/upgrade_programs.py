@@ -25,6 +25,7 @@ from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, Pla
 NAMESPACE = "bank"
 LARGE_BYTES = 300_000
 WORK_S = 0.1
+"""How long calls take, so that some run during each step of the upgrade. It also paces the traffic."""
 TIMEOUT_S = 60
 CALLS_AT_ONCE = 2
 KEPT_FOR_EACH = 2 * CALLS_AT_ONCE

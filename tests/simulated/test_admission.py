@@ -61,7 +61,7 @@ def test_the_successor_of_a_victim_is_not_taken_for_it(cluster):
         refs += ftray.get(owner.put.remote())
         with pytest.raises(ftray.exceptions.FtrayError, match="memory"):
             ftray.get(owner.hold.remote(), timeout=30)
-        time.sleep(1)
+        time.sleep(1)  # Virtual time, in which the monitor's timer must not kill again.
         assert kills(cluster) == count and ftray.get(refs) == ["kept"] * count
     assert sum("has taken over" in line for line in cluster.world.sim.log) == 2
 

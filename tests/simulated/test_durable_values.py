@@ -350,8 +350,8 @@ def test_a_returned_reference_is_kept_through_crashes_until_its_receiver_has_reg
     network.cut(path)
     (ref,) = get(next(shelf.take_each.remote()) if yields else shelf.take.remote())
     for _ in range(2):
-        time.sleep(0.1)  # for a receipt
+        time.sleep(0.1)  # Virtual time, in which no receipt must be sent.
         near.machine.processes[get(shelf.pid.remote())].send_signal(signal.SIGKILL)
-    time.sleep(0.2)
+    time.sleep(0.2)  # The cut outlasts the owner's news of the crashes.
     network.heal(path)
     assert get(ref) == "kept"
