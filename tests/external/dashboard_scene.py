@@ -115,7 +115,8 @@ def play(cluster: Cluster) -> Scene:
     wait_until(lambda: len(archive.files([doomed.node_id], "worker-*.out")) == 4, 30)
     wait_until(lambda: archive.samples([doomed.node_id], 3600, 1), 30)
     cluster.remove_node(doomed, signal.SIGKILL)
-    ftray.get([*shards, *running, scene.speaker.say.remote(f"saved {MARKUP}")])
+    ftray.get([*shards, *running, scene.speaker.pid.remote()])
+    ftray.get(scene.speaker.say.remote(f"saved {MARKUP}"))  # not before: a worker outlives its node for a moment
     scene.settle(4)
 
     failed = ftray.remote(evaluate).remote()

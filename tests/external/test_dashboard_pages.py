@@ -245,7 +245,8 @@ def test_a_log_links_to_its_actor_and_an_escape_may_span_two_reads(page, scene):
 
 def test_the_stream_draws_lost_work_and_opens_its_task(page, scene):
     visit(page, f"stream?window=3600&node_id={scene.ids['dead']}")
-    lane = page.get_by_role("img", name="Lost or failed").first
+    # The actor's lane has lost work too if a call was sent before its node was known to be dead.
+    lane = page.locator(".lane", has_text="pid").get_by_role("img", name="Lost or failed").first
     find_red = """(canvas) => {
       const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, 1);
       return Math.floor(data.findLastIndex((value, index) => index % 4 === 0 && value > 200) / 4);
