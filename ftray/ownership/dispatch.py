@@ -9,6 +9,8 @@ Rules:
 - An unmeasured function is assumed to be long: pipelining must not cost parallelism.
 - A lease whose head task has not finished between two ticks is *stuck*. The tasks behind it are recalled, and the lease
   takes nothing until the head is done. This needs only ticks, no clock.
+- A class's limit on leases yields, one lease at a time, while the tasks of all its leases wait: they may wait for one
+  that is queued behind them. The pauses grow, because they may as well wait for something slow.
 - After a worker's death its oldest unfinished task spends a retry. The tasks behind it may or may not have run. They
   run again *solo* (alone on their lease), to identify a task that kills its worker. A task without retries is solo from
   the start: it runs at most once, and no neighbour's crash can fail it.
@@ -56,7 +58,9 @@ cost of a push among them."""
 CLASSES_KEPT = 64
 """No class is deleted while there are at most this many."""
 WIDENED_FROM = 256
-"""A lower `want_max` is a deliberate limit, and stays fixed."""
+"""A lower `want_max` is a deliberate limit, and does not grow with the nodes."""
+STALL_US, STALL_STEPS = 1e6, 16
+"""The first pause before a limit yields. It grows by as much with every so many leases beyond `want_max`."""
 RECLAIMED_EARLY_MAX = 4096
 LONG_US = 1e6
 """Only longer tasks are kept from a node that will end before them."""
@@ -79,7 +83,7 @@ class Lease:
     __slots__ = (
         "blocked", "closing", "cls", "done_count", "kill_pending", "ending", "endpoint", "idle_ticks", "has_free_slot",
         "inflight", "lease_id", "link", "load_us", "node_id", "node_lost", "only", "pid", "seen_count", "slow_ticks",
-        "solo", "started_ms", "worker_id", "amounts", "ends_ms", "is_last_resort",
+        "solo", "started_ms", "worker_id", "amounts", "ends_ms", "is_last_resort", "has_waited",
     )  # fmt: skip
 
     def __init__(
@@ -98,6 +102,8 @@ class Lease:
         self.load_us = 0.0
         """Expected work of the tasks in flight."""
         self.blocked = False
+        self.has_waited = False
+        """Its running task has released its CPU to wait, and may still wait."""
         self.closing = False
         self.ending = False
         """Its worker is about to be killed on purpose. The lease takes no tasks, and ends with the worker."""
@@ -172,7 +178,7 @@ class ClassQueue(TaskQueue):
         self.want_max = 0
         """The most leases it may hold: how many of its tasks may run at once."""
         self.want_extra = 0
-        """So many more while it spreads over several nodes; see `TaskDispatcher._widen`."""
+        """So many more while it spreads over several nodes, or its tasks wait: see `_widen`, `_yield_limit`."""
         self.workers_max = sys.maxsize
         """The user's own limit for the sum of both."""
         self.want = 0
@@ -684,8 +690,7 @@ class TaskDispatcher:
         else:
             lease.load_us = 0.0  # no drift by rounding
         lease.done_count += 1
-        lease.blocked = False
-        lease.solo = False
+        lease.blocked = lease.has_waited = lease.solo = False
         if lease.closing or lease.ending:
             if not lease.inflight and not lease.ending:
                 self.give_back(lease)
@@ -716,11 +721,11 @@ class TaskDispatcher:
             return
         if blocked and lease.inflight:
             self._block(lease)
+            lease.has_waited = True
         tasks = self._taken([task for task_id in task_ids if (task := lease.inflight.pop(task_id, None)) is not None])
         lease.load_us = sum(task.expect_us for task in lease.inflight.values())
         if not lease.inflight:
-            lease.blocked = False
-            lease.solo = False
+            lease.blocked = lease.has_waited = lease.solo = False
             if lease.ending:
                 pass
             elif lease.closing:
@@ -791,6 +796,14 @@ class TaskDispatcher:
             nodes = len({lease.node_id for lease in cls.leases.values()})
             cls.want_extra = max(limit, min(2 * limit, nodes * cls.want_max, cls.workers_max)) - cls.want_max
             self._raise_demand(cls)
+
+    def _yield_limit(self, cls: ClassQueue) -> None:
+        """Raises the limit of a class by one, if it has reached it and the tasks of all its leases have waited long."""
+        if cls.want_max + cls.want_extra <= len(cls.leases) < cls.workers_max:
+            pause_ticks = STALL_US * (1 + cls.want_extra / STALL_STEPS) / self.tick_us
+            if all(lease.has_waited and lease.slow_ticks >= pause_ticks for lease in cls.leases.values()):
+                cls.want_extra = len(cls.leases) + 1 - cls.want_max
+                self._raise_demand(cls)
 
     def owns(self, lease: Lease) -> None:
         """Records that the lease's worker now owns objects that others hold."""
@@ -881,9 +894,12 @@ class TaskDispatcher:
 
     def tick(self, linger_ticks: int) -> bool:
         """Recalls tasks from stuck leases and returns long idle leases. True while further ticks are needed."""
+        waiting: dict[ClassQueue, None] = {}
         for lease in list(self.leases.values()):
             if lease.inflight:
                 lease.idle_ticks = 0
+                if lease.has_waited and lease.cls.queue:
+                    waiting[lease.cls] = None
                 stuck = lease.seen_count == lease.done_count
                 if stuck and len(lease.inflight) > 1 and not lease.blocked:
                     self._block(lease)
@@ -901,6 +917,8 @@ class TaskDispatcher:
                 lease.idle_ticks += 1
                 if lease.idle_ticks > linger_ticks:
                     self.give_back(lease)
+        for cls in waiting:
+            self._yield_limit(cls)
         self.pressure.tick(self.tick_us)
         for siblings in list(self._holding):
             for _ in range(siblings.tick()):

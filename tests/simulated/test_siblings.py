@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 import pytest
@@ -78,3 +79,20 @@ def test_a_driver_follows_the_settings_for_leases(cluster):
     started = time.monotonic()
     ftray.get([ftray.remote(lambda: time.sleep(1)).remote() for _ in range(2)])
     assert time.monotonic() - started >= 2
+
+
+@simulated(nodes=0, driver_cpus=2, settings={"lease_want_max": 2})
+def test_a_barrier_of_more_tasks_than_the_limit_on_leases_opens(cluster):
+    @ftray.remote(num_cpus=0)
+    class Barrier:
+        def __init__(self):
+            self.arrived = 0
+
+        async def meet(self):
+            self.arrived += 1
+            while self.arrived < 6:
+                await asyncio.sleep(0.1)
+
+    barrier = Barrier.remote()
+    meet = ftray.remote(lambda barrier: ftray.get(barrier.meet.remote()))
+    assert ftray.get([meet.remote(barrier) for _ in range(6)], timeout=30) == [None] * 6

@@ -29,7 +29,7 @@ from ftray.chaos.programs import (
 from ftray.chaos.programs.steps import Actor, Call
 from ftray.sim.cluster import fault_drawing
 from ftray.sim.cluster.fault_drawing import AFTER_DRAIN_MS, GROUPS
-from ftray.sim.cluster.settings import draw_inline_bytes, draw_settings, without_deadlocks
+from ftray.sim.cluster.settings import draw_inline_bytes, draw_settings
 from ftray.wire.domains import MARKET_LABEL, ZONE_LABEL
 
 VERSION = 1
@@ -139,7 +139,6 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         program = with_hungry_tasks(hungry, program)
     if progress := varied.get("progress"):
         program = with_progress(progress, program)
-    layout = replace(layout, settings=without_deadlocks(layout.settings, program))
     weights = fault_drawing.usual_weights(choices.groups)
     if kinds := varied.get("kinds"):
         weights = fault_drawing.swarm_weights(kinds, choices.groups)

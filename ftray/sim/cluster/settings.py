@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ftray.chaos.programs.steps import Call, Dequeue, Program, is_box
 from ftray.config import Config
 
 if TYPE_CHECKING:
@@ -53,19 +52,6 @@ def draw_settings(rng: Random) -> dict[str, int | float]:
     settings = {name: rng.choice(values) for name, values in EXTREMES.items() if rng.random() < share}
     if "heartbeat_timeout_ms" in settings:  # It would be used for the driver's node too, which must survive.
         settings["heartbeat_timeout_protected_ms"] = Config().heartbeat_timeout_protected_ms
-    return settings
-
-
-def without_deadlocks(settings: dict[str, int | float], program: Program) -> dict[str, int | float]:
-    """`lease_want_max` is "the most workers that one owner requests per scheduling class" (docs/operations.md). A task
-    that waits while it runs could hold the only one, and wait for another task of its class, or for an actor that
-    does."""
-    for step in program.steps:
-        waits = isinstance(step, Call) and (
-            step.kind == "caller" or step.backpressure or any(arg.nested for arg in step.args)
-        )
-        if waits or is_box(step) or isinstance(step, Dequeue):
-            return {name: value for name, value in settings.items() if name != "lease_want_max"}
     return settings
 
 

@@ -92,6 +92,34 @@ def test_demand_has_a_ceiling() -> None:
     assert setup.cls.want == 64
 
 
+def workers_after(seconds: float, waits: bool, workers_max: int = 10_000, one_ends_each_s: float = 1e9) -> int:
+    """How many leases a class with the limit 4 and a long queue has by then."""
+    setup = Setup()
+    setup.cls.want_max, setup.cls.workers_max, setup.dispatcher.tick_us = 4, workers_max, 1e5
+    for _ in range(2_000):
+        setup.submit()
+    for tick in range(1, int(seconds * 10)):
+        while len(setup.cls.leases) < setup.cls.want:
+            setup.grant()
+        for lease, _ in setup.dispatcher.pushes if waits else ():
+            setup.dispatcher.on_tasks_returned(lease, (), blocked=True)
+        setup.pushed()
+        setup.dispatcher.tick(1)
+        if not tick % int(one_ends_each_s * 10):
+            setup.dispatcher.done(setup.leases[0], next(iter(setup.leases[0].inflight)), 10**6)
+    return len(setup.cls.leases)
+
+
+def test_the_limit_yields_ever_more_slowly_while_all_tasks_wait() -> None:
+    assert [workers_after(seconds, waits=True) for seconds in (1, 2, 10, 100, 1_000)] == [4, 5, 11, 45, 165]
+
+
+def test_the_limit_holds_while_tasks_run_or_end_and_an_executors_limit_always() -> None:
+    assert workers_after(100, waits=False) == 4
+    assert workers_after(100, waits=True, one_ends_each_s=0.5) == 4
+    assert workers_after(100, waits=True, workers_max=6) == 6
+
+
 def test_an_unmeasured_function_is_not_pipelined() -> None:
     setup = Setup(leases=2)
     for _ in range(4):
