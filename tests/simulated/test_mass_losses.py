@@ -95,6 +95,8 @@ def test_a_value_that_arrives_after_the_end_of_its_task_is_not_kept():
         ("a? saving a0; a saved a0; b loads a0", ""),
         ("a saves a0; b saves b0; a saving a1; c loads a1", ""),
         ("a saves a0; b saves b0; a? saving a1; c loads a1", "stale"),
+        ("a saving a0; b loads a0; b saves b0; a saved a0; a loads b0", ""),
+        ("b saves b0; a saving a0; a saved a0; a loads b0", "stale"),
         ("b loads a0", "wrong"),
     ],
 )

@@ -3,8 +3,9 @@
 Role: logic. The rules restate docs/spot.md ("Progress inside a task").
 
 An owner counts on one attempt at a time. So if an attempt still counts when its save returns, the values that are later
-are its own next ones, and those of attempts that begin or count afterwards. An attempt that has a backup is not given
-up: "the first result counts" (docs/recovery.md).
+are its own next ones, and those of attempts that begin afterwards, or count after the save began: "a value replaces the
+one before", and a save takes effect at some time between its call and its return. An attempt that has a backup is not
+given up: "the first result counts" (docs/recovery.md).
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ def _check_task(events: Sequence[ProgressEvent], faults: FaultSummary) -> Iterat
                 yield Violation("progress", event.step, f"{text}, of an attempt that was given up", "given up")
             elif (last := due[event.attempt]) and event.standing == "counts" and not faults.driver_lost:
                 returned_at, returned = last
-                is_next = save is not None and save.attempt == returned.attempt and saved_at >= saves[returned.value][0]
-                is_next |= save is not None and save.standing == "counts" and saved_at > returned_at
+                is_next = save is not None and (save.attempt == returned.attempt or save.standing == "counts")
+                is_next &= saved_at >= saves[returned.value][0]
                 if not is_next and (save is None or began[save.attempt] < returned_at):
                     yield Violation("progress", event.step, f"{text} after {returned.value} was saved", "stale")
