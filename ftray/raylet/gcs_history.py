@@ -44,6 +44,8 @@ class HeadHistory(FailsAlone, GcsObserver):
         self._rate = WriteRate(BURST, PERIOD_MS)
         self._scheduled = False
         self._in_flight = 0
+        self._written = b""
+        """The key of this head's latest batch of the nodes' stream."""
         self._leader = ""
         """The endpoint of the last known leader."""
         self._leader_lost_s: float | None = None
@@ -58,11 +60,12 @@ class HeadHistory(FailsAlone, GcsObserver):
         self._unstored: dict[bytes, deque[tuple[float, Event]]] = {
             stream: deque(maxlen=UNSTORED_MAX) for stream in storage.EVENT_STREAMS
         }
-        self._suspects: dict[bytes, None] = {}
+        self._suspects: dict[bytes, bool] = {}
+        """With whether this head has suspected the node itself."""
         self._retention = Retention()
         records = [each for each in state.store.kv.values() if each.namespace == NAMESPACE]
         for record in sorted(records, key=lambda each: each.key):
-            self._on_stored(record, is_own=False)
+            self._on_stored(record)
 
     def _heads(self) -> tuple[str, ...]:
         return self._server.heads.endpoints() if self._server.heads is not None else ()
@@ -79,7 +82,7 @@ class HeadHistory(FailsAlone, GcsObserver):
             elif change.key.startswith(_PREFIX):
                 self._derive(others)
                 if isinstance(change.record, KvRecord):
-                    self._on_stored(change.record, is_own=self._replica.is_leader)
+                    self._on_stored(change.record)
                     trims = True
                 else:
                     self._retention.on_key(change.key.removeprefix(_PREFIX), None)
@@ -94,14 +97,16 @@ class HeadHistory(FailsAlone, GcsObserver):
                 self._record(event, revision)
         changes.clear()
 
-    def _on_stored(self, record: KvRecord, is_own: bool) -> None:
+    def _on_stored(self, record: KvRecord) -> None:
         self._retention.on_key(record.key, len(record.value))
         stream = record.key[:1]
         if stream in self._unstored and (header := storage.decode_header(record.value)).revision:
             left = (each for each in self._unstored[stream] if each[0] > header.revision)
             self._unstored[stream] = deque(left, UNSTORED_MAX)
-            if stream == NODES and not is_own:  # A leader knows better than its last batch.
-                self._suspects = dict.fromkeys(header.suspects)
+            # A leader knows better than its last batch. It may apply those of its predecessor after its election.
+            if stream == NODES and not (self._replica.is_leader and record.key == self._written):
+                own = {node: True for node, is_own in self._suspects.items() if is_own and self._replica.is_leader}
+                self._suspects = dict.fromkeys(header.suspects, False) | own
 
     # --- the server's events ------------------------------------------------------------------------------------------
 
@@ -119,12 +124,12 @@ class HeadHistory(FailsAlone, GcsObserver):
             what = f"no longer leads: {endpoint.removeprefix('tcp:')} was elected"
             event = self._tables.node_event(lost_s or now_s, "leader_changed", node, what)
             if node.state is NodeState.ALIVE:
-                self._suspects[node.node_id] = None  # Its next heartbeat, or its death, ends the incident.
+                self._suspects[node.node_id] = True  # Its next heartbeat, or its death, ends the incident.
             self._record(replace(event, until_s=now_s), OBSERVED)
 
     def on_suspect(self, node_id: bytes) -> None:
         if (node := self._live_node(node_id)) is not None:
-            self._suspects[node_id] = None
+            self._suspects[node_id] = True
             what = "is suspect: its heartbeats are late"
             self._record(self._tables.node_event(system.wall_time(), "node_suspect", node, what), OBSERVED)
 
@@ -172,6 +177,7 @@ class HeadHistory(FailsAlone, GcsObserver):
         for stream, batch in buffer.take().items():
             batch.revision, batch.suspects = self._revision, tuple(self._suspects) if stream == NODES else ()
             key = storage.key_of(stream, system.wall_time(), b"", self._revision)
+            self._written = key if stream == NODES else self._written
             self._propose(KvPut(NAMESPACE, key, storage.encode_batch(batch)), stream)
         for key in self._retention.excess():
             self._propose(KvDelete(NAMESPACE, key), b"")
