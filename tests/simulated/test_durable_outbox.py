@@ -207,6 +207,26 @@ def test_a_repeated_method_gets_the_results_of_its_first_attempt(cluster, tmp_pa
     assert not warnings_in(cluster, "equal call")
 
 
+def send_large(self, other):
+    other.deposit.remote(1, bytes(LARGE))
+
+
+def pay_large_and_die(self, other, path):
+    get(other.deposit.remote(2, bytes(LARGE)))
+    die_once(path)
+
+
+@simulated(nodes=0)
+def test_a_large_argument_that_an_earlier_method_has_stored_is_equal_to_its_copy(cluster, tmp_path):
+    alice, bob, busy = accounts(cluster, 3)
+    busy.hold.remote(tmp_path / "go")
+    get(alice.run.remote(send_large, busy))
+    get(alice.run.remote(pay_large_and_die, bob, tmp_path / "died"))
+    (tmp_path / "go").touch()
+    assert get(bob.read.remote()) == (102, [2])
+    assert_logs_empty(alice, bob, busy)
+
+
 def pay_all_and_die(self, other, path):
     amount, self.balance = self.balance, 0
     get(other.deposit.remote(amount))

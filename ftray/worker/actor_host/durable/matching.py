@@ -4,12 +4,14 @@ Role: shell, in the calling thread and not under the lock, because it unpickles 
 
 Arguments are equal if their bytes are, or else their values: equal values have different pickles in two processes. A
 reference that the method has made itself has another id in each run. If it is a `put`, which includes every large
-argument, its value counts. If it is the result of a call, it stands for any such result.
+argument, its value counts. If it is the result of a call, it stands for any such result. The value of an earlier
+method's `put` counts too: a cache may have supplied it that the next incarnation lacks, as for a repeated argument.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from typing import Any
 
 from ftray.exceptions import FtrayError
@@ -23,6 +25,7 @@ from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.state import Runtime
 
 RESULT = b"result"
+DIGESTS_KEPT = 4096
 
 
 class CallMatcher:
@@ -32,10 +35,11 @@ class CallMatcher:
         self, runtime: Runtime, objects: ObjectAccess, references: LogReferences, renamed: Mapping[bytes, bytes]
     ) -> None:
         self._runtime, self._objects, self._references, self._renamed = runtime, objects, references, renamed
+        self._digest_of_put = lru_cache(DIGESTS_KEPT)(lambda object_id: digest_of(objects.load_ready(object_id, None)))
 
     def inputs_of(self, task: TaskRecord) -> tuple[tuple[bytes, bytes], ...]:
-        """Each reference in a call's arguments, with a digest if the next run of the method would make another."""
-        return tuple((x, self._digest(x) if self._is_new(x) else b"") for x in task.holds[:-1])  # not the handle
+        """Each reference in a call's arguments, with a digest if the next run of the method may make another."""
+        return tuple((x, self._digest(x) if self._may_differ(x) else b"") for x in task.holds[:-1])  # not the handle
 
     def repeated(
         self, task: TaskRecord, payload: bytes, candidates: Iterable[tuple[bytes, EarlyCall]]
@@ -59,15 +63,17 @@ class CallMatcher:
                 if early.args == payload or self._have_equal_values(early.args, payload, present):
                     yield key
 
-    def _is_new(self, object_id: bytes) -> bool:
-        return self._runtime.entries[object_id].owner is None and object_id not in self._references
+    def _may_differ(self, object_id: bytes) -> bool:
+        entry = self._runtime.entries[object_id]
+        is_plain_put = object_id.endswith(PUT_INDEX) and not entry.contains
+        return entry.owner is None and (is_plain_put or object_id not in self._references)
 
     def _digest(self, object_id: bytes) -> bytes:
         if not object_id.endswith(PUT_INDEX):
             return RESULT
         entry = self._runtime.entries[object_id]
         try:
-            return RESULT if entry.contains or entry.owner else digest_of(self._objects.load_ready(object_id, None))
+            return RESULT if entry.contains or entry.owner else self._digest_of_put(object_id)
         except FtrayError:
             return RESULT  # the call fails too
 
