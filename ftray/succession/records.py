@@ -9,7 +9,7 @@ from copy import deepcopy
 
 from msgspec import Struct
 
-from ftray.succession.effects import Emit, Reply
+from ftray.succession.effects import Emit, ReadIncarnation, Reply
 from ftray.wire.owner_messages import CopyRecords, KeepRecords, RecordObjects, RecordsHeld
 
 
@@ -77,6 +77,9 @@ class RecordReplica:
             self.by_node[key] = kept
         if message.number:
             self._emit(Reply(node_id, RecordsHeld(message.number)))
+        if message.tests_gcs:
+            answer = Reply(node_id, RecordsHeld(0, reaches_gcs=True))
+            self._emit(ReadIncarnation(lambda incarnation: self._emit(answer), lambda: None))
 
     def on_link_replaced(self, node_id: bytes) -> None:
         """The rest of a partial update will not come."""

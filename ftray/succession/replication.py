@@ -10,7 +10,8 @@ Rules
   The new one gets all records, then it is named, and only then does the old one drop its copy. Owners wait meanwhile.
 - A naming counts only if the GCS still lists this node afterwards. Else the old replica may be taking over already.
 - Programs never stop for lack of a replica: with no usable node, or no GCS leader for `NAMING_MS`, owners are answered
-  at once, and the copy follows when it can.
+  at once, and the copy follows when it can. But they wait on while the replica reaches the GCS: then it is this node
+  that is cut off. It is about to be declared dead, and only the named replica would take over.
 - The records of an owner whose successor was requested from the replica go to no other node, which could start a
   second one. So a replica that drains is kept until that successor is confirmed: only its claim would list the owner.
 
@@ -77,6 +78,8 @@ class Replication:
         """The replica's present link has been given everything."""
         self._complete_at = 0
         """The message whose acknowledgement shows that the replica has everything."""
+        self._is_cut_off = False
+        """Since it was last asked, the replica has reached the GCS."""
         self._outbox: deque[tuple[CopyRecords | KeepRecords, int]] = deque()
         self._in_flight: deque[tuple[int, int]] = deque()
         self._in_flight_bytes = self._sent = self._acknowledged = 0
@@ -229,8 +232,17 @@ class Replication:
             self._release_former()
             self._answer()
 
-    def _on_late(self, choice: int) -> None:
+    def _test_gcs(self, choice: int, wait_ms: float) -> None:
         if choice == self._choices and self.phase is NAMING:
+            self._is_cut_off = False
+            if self._is_open:
+                self._queue(KeepRecords(0, self.incarnation, tuple(self.own), tests_gcs=True))
+            self._emit(After(wait_ms, partial(self._on_late, choice)))
+
+    def _on_late(self, choice: int) -> None:
+        if self._is_cut_off:
+            self._test_gcs(choice, NAMING_MS)
+        elif choice == self._choices and self.phase is NAMING:
             self.phase = step(TRANSITIONS, self.phase, LATE)
             self._answer()
 
@@ -267,13 +279,16 @@ class Replication:
     def on_held(self, node_id: bytes, message: RecordsHeld) -> None:
         if node_id != self.replica or not self._is_open:
             return
+        if message.reaches_gcs:
+            self._is_cut_off = True
+            return
         self._acknowledged = message.number
         while self._in_flight and self._in_flight[0][0] <= message.number:
             self._in_flight_bytes -= self._in_flight.popleft()[1]
         if self.phase is COPYING and message.number >= self._complete_at:
             self.phase = step(TRANSITIONS, self.phase, NAMING)
             self._name(self._choices)
-            self._emit(After(NAMING_MS, partial(self._on_late, self._choices)))
+            self._emit(After(NAMING_MS / 2, partial(self._test_gcs, self._choices, NAMING_MS / 2)))
         self._pump()
         self._answer()
 

@@ -25,6 +25,8 @@ class RecordsHeld(Message, tag=201):
     """The records up to this number survive their owner."""
 
     number: int
+    reaches_gcs: bool = False
+    """Instead: the answer to `KeepRecords.tests_gcs`."""
 
 
 class CopyRecords(Message, tag=202):
@@ -49,6 +51,8 @@ class KeepRecords(Message, tag=203):
     number: int
     incarnation: Count
     worker_ids: tuple[bytes, ...]
+    tests_gcs: bool = False
+    """The replica also reads from the GCS, and answers a second time if that succeeds."""
 
 
 class RollCall(Message, tag=204):

@@ -79,10 +79,26 @@ def test_a_refused_naming_is_repeated_and_the_owner_does_not_wait_for_that(world
     world.run(until=lambda: records.phase is NAMING)
     world.c.ask_gcs(refused=True)
     world.hold("gcs", world.c)
+    world.hold("gcs", world.d)
     world.run()
     assert records.phase is LATE and process.identity.escaped
     world.heal()
     assert records.is_protected
+
+
+def test_owners_wait_while_their_node_alone_is_cut_off_from_the_gcs(world):
+    records, process = world.c.logic.records, world.start(world.c)
+    world.hold("gcs", world.c)
+    world.hold("timers", world.c)
+    process.record()
+    for _ in range(10):
+        world.run()
+        world.c.fire()
+    assert records.phase is NAMING and not process.identity.escaped
+    world.held.remove(("timers", world.c.node_id))
+    world.hold("gcs", world.d)
+    world.run()
+    assert records.phase is LATE and process.identity.escaped
 
 
 # --- draining --------------------------------------------------------------------------------------------------------
