@@ -297,7 +297,8 @@ class Core:
         self.runtime.close_reason = str(error)
         self.raylet.fail_all(error)
         self.objects.copies.close()
-        for object_id, entry in list(self.runtime.entries.items()):
+        # Newest first: else a failed argument would give another error to what depends on it, as to an actor's calls.
+        for object_id, entry in reversed(list(self.runtime.entries.items())):
             if entry.state is PENDING:
                 self.runtime.states.fail(object_id, entry, error)
         if self.runtime.is_driver:
