@@ -326,28 +326,35 @@ class Reconstruction:
 
     def on_objects_moved(self, object_ids: Iterable[bytes], from_node: bytes, to_node: bytes) -> None:
         """Primary copies are on `to_node`; see `ObjectsMoved`. This may overtake the reply that reports an object."""
+        confirmed = []
         for object_id in object_ids:
             if self._states.location(object_id) is None and (task := self._tasks.find(object_id[:16])) is not None:
                 self.early_moves.setdefault(task.task_id, []).append((object_id, from_node, to_node))
                 self.moved.add(object_id)
-            else:
-                self._on_moved(object_id, from_node, to_node)
+            elif self._on_moved(object_id, from_node, to_node):
+                confirmed.append(object_id)
+        if confirmed:
+            self.effects.append(e.Confirm(tuple(confirmed), to_node))
 
     def _apply_early_moves(self, task_id: bytes) -> None:
-        for move in self.early_moves.pop(task_id, ()):
-            self._on_moved(*move)
+        for object_id, from_node, to_node in self.early_moves.pop(task_id, ()):
+            if self._on_moved(object_id, from_node, to_node):
+                self.effects.append(e.Confirm((object_id,), to_node))
 
-    def _on_moved(self, object_id: bytes, from_node: bytes, to_node: bytes) -> None:
+    def _on_moved(self, object_id: bytes, from_node: bytes, to_node: bytes) -> bool:
+        """Returns whether it is a dead worker's result that has counted."""
         entry = self._entries.get(object_id)
         if entry is None or entry.owner is not None:  # freed meanwhile
             self.moved.discard(object_id)
             self.effects.append(e.FreeCopies(object_id, to_node))
-            return
+            return False
         location = location_of(entry)
-        if from_node or location is None or location.node_id != to_node:
-            self.moved.add(object_id)
+        if not from_node and location is not None and location.node_id == to_node:
+            return True
+        self.moved.add(object_id)
         if location is not None and location.node_id == from_node:
             self._states.relocate(object_id, entry, to_node)
+        return False
 
     def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None:
         """A reader cannot fetch an object from this node. Ignored if the object has another location by now."""

@@ -46,6 +46,13 @@ class FreeCopies(Struct, frozen=True):
     node_id: bytes | None
 
 
+class Confirm(Struct, frozen=True):
+    """Tell a node that these results of its dead worker count."""
+
+    object_ids: tuple[bytes, ...]
+    node_id: bytes
+
+
 class Resubmit(Struct, frozen=True):
     """Run a finished task again, if `Reconstruction.on_submitting` agrees."""
 
@@ -66,7 +73,7 @@ class Abandon(Struct, frozen=True):
 
 
 Effect: TypeAlias = (
-    Wake | ScheduleSearch | SearchCopies | CopyToOwner | FreeCopies | Resubmit | RestartGenerator | Abandon
+    Wake | ScheduleSearch | SearchCopies | CopyToOwner | FreeCopies | Confirm | Resubmit | RestartGenerator | Abandon
 )
 
 

@@ -298,7 +298,7 @@ class Raylet:
         local.register(TasksThrottled, Client.on_throttled)
         local.register(ReplicateObjects, pulls.fetch_spares)
         local.register(PrefetchObjects, self.prefetches.on_request)
-        local.register(m.ObjectsMovedAck, relay.on_move_seen)
+        local.register(m.ObjectsMovedAck, self._on_move_seen)
         local.register(m.CheckLiveness, relay.on_check_liveness)
         local.register(n.AvoidNode, self.quarantine.on_report)
         local.register_with_payload(m.TransferOwnership, self.succession.on_snapshot)
@@ -456,6 +456,12 @@ class Raylet:
             self.succession.when_decided(partial(self.store.free_if_ownerless, object_id, self.peers.dead))
         else:
             self.store.free_if_ownerless(object_id, self.peers.dead)
+
+    def _on_move_seen(self, client: Client, message: m.ObjectsMovedAck) -> None:
+        if message.confirmed_on:
+            self.copies.confirm(message.confirmed_on, message.object_ids)
+        else:
+            self.relay.on_move_seen(client, message)
 
     def _on_seal(self, client: Client, message: m.SealObject) -> None:
         self.store.seal(client, message)

@@ -185,6 +185,8 @@ class StoredObject(msgspec.Struct, eq=False):
     checksum: int = 0
     lost: str = ""
     """Why the copy was lost."""
+    in_doubt: bool = False
+    """Its creator has died, perhaps before its reply. So the object's value may be that of a retry on another node."""
 
     @property
     def is_spilled(self) -> bool:

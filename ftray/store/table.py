@@ -150,11 +150,20 @@ class ObjectTable:
         if object_id not in self:
             return False
         entry = self._objects[object_id]
+        entry.in_doubt = False
         if not entry.primary:
             self._uncache(entry)
             entry.primary = True
             self._queue_unpinned(entry)
         return True
+
+    def doubt(self, object_id: bytes) -> None:
+        """Marks a result of a dead worker, until it is promoted."""
+        self._objects[object_id].in_doubt = True
+
+    def is_in_doubt(self, object_id: bytes) -> bool:
+        entry = self._objects.get(object_id)
+        return entry is not None and entry.in_doubt and entry.primary
 
     def demote(self, object_id: bytes) -> None:
         """Makes this copy evictable, because another node now has the primary."""

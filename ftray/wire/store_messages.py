@@ -208,6 +208,8 @@ class ObjectsMoved(Message, tag=119):
 class ObjectsMovedAck(Message, tag=120):
     from_node: bytes
     object_ids: tuple[bytes, ...]
+    confirmed_on: bytes = b""
+    """Without a `from_node`: what the worker has stored on this node are the objects' values."""
 
 
 class PrefetchObjects(Message, tag=130):

@@ -12,6 +12,7 @@ from simulated.harness import id_of, simulated
 import ftray
 from ftray import system
 from ftray.exceptions import ActorDiedError, WorkerCrashedError
+from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 LARGE = 200_000
 
@@ -133,3 +134,41 @@ def test_a_result_that_is_moved_to_the_node_of_a_dead_owner_is_freed(cluster):
         ftray.get(call.remote(Maker.remote()))
     wait_until(lambda: moved, 10, "the result is moved")
     wait_until(lambda: not list(raylet.store.primaries()), 10, "the result is freed")
+
+
+@pytest.mark.parametrize("is_owner_there", [False, True])
+@simulated(nodes=0, driver_cpus=1)
+def test_the_result_of_a_crashed_attempt_is_not_read_on_its_node(cluster, is_owner_there):
+    @ftray.remote
+    def make():  # Its reply waits for the second copy of the put.
+        return ftray.get_runtime_context().get_node_id(), ftray.put(bytes(LARGE)), bytes(LARGE)
+
+    cluster.add_node(1)
+    first = cluster.world.cluster.home if is_owner_there else cluster.add_node(1)
+    raylet, killed = first.node.raylet, []
+
+    def kill_after_seal(object_id):
+        if object_id == ref.binary():
+            killed.extend(x.pid for x in raylet.clients.by_id.values() if object_id in x.sealed)
+            first.machine.processes[killed[0]].send_signal(signal.SIGKILL)
+
+    raylet._free_if_ownerless = kill_after_seal
+    ref = make.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(first), soft=True)).remote()
+    there = NodeAffinitySchedulingStrategy(id_of(first), soft=False)
+    read = ftray.remote(lambda value: (value[0], len(ftray.get(value[1])))).options(scheduling_strategy=there)
+    ftray.wait([ref], fetch_local=False)
+    del raylet._free_if_ownerless
+    assert ftray.get(read.remote(ref)) == (ftray.get(ref)[0], LARGE)
+    assert killed and ftray.get(ref)[0] != id_of(first)
+
+
+@pytest.mark.parametrize("is_owner_there", [False, True])
+@simulated(nodes=0, driver_cpus=1)
+def test_a_reported_result_is_not_in_doubt_after_its_worker_has_died(cluster, is_owner_there):
+    host = cluster.world.cluster.home if is_owner_there else cluster.add_node(1)
+    make = ftray.remote(num_returns=2, scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(host), soft=False))
+    pid, ref = make(lambda: (system.getpid(), bytes(LARGE))).remote()
+    raylet, pid = host.node.raylet, ftray.get(pid)
+    host.machine.processes[pid].send_signal(signal.SIGKILL)
+    wait_until(lambda: all(x.pid != pid for x in raylet.clients.by_id.values()), 5, "the worker is gone")
+    wait_until(lambda: not raylet.store.table.is_in_doubt(ref.binary()), 5, "its owner confirms it")

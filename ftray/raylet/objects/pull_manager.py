@@ -14,6 +14,8 @@ Rules
   sender dies, the transfer resumes from any node with a complete copy.
 - A node remembers which nodes fetched an object from it, and forwards the owner's free to them. So the owner need not
   track copies.
+- Until its owner confirms it, a dead worker's result is replaced when a reader names another node for it: a retry may
+  have made another value there.
 - Nothing is fetched from a dead or suspect node. A failed pull is reported with its cause; the owner decides whether
   the object is lost, reconstructed or worth waiting for.
 
@@ -214,6 +216,10 @@ class PullManager:
 
     def _wait(self, request: _Request, wanted: Mapping[bytes, RemoteLocation], urgency: int) -> bool:
         """Starts pulls for the missing objects. False if none is missing."""
+        for object_id in filter(self._store.table.is_in_doubt, wanted):
+            if self._peers.reachable((place := wanted[object_id]).node_id) is not None:
+                self._store.free(place.owner, (object_id,))
+                self.take_over({object_id: place}, lambda *_: None)  # The owner may count it as a copy.
         request.missing = {object_id: None for object_id in wanted if not self._store.has(object_id)}
         if not request.missing:
             return False

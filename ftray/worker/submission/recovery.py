@@ -109,7 +109,8 @@ class Recovery:
             self.enable()
         self._logic.on_objects_moved(message.object_ids, message.from_node, message.to_node)
         self._run_effects()
-        self._raylet.send(ObjectsMovedAck(message.from_node, message.object_ids))
+        if message.from_node:
+            self._raylet.send(ObjectsMovedAck(message.from_node, message.object_ids))
 
     def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None:
         if not self._runtime.closed:  # A borrower may report it after the session's end.
@@ -174,6 +175,8 @@ class Recovery:
             node_id = EVERYWHERE if effect.node_id is None else effect.node_id
             final = not self._logic.enabled or effect.object_id.endswith(PUT_INDEX)
             self._store.free_in_store(effect.object_id, node_id, final)
+        elif isinstance(effect, e.Confirm):
+            self._raylet.send(ObjectsMovedAck(b"", effect.object_ids, effect.node_id))
         elif isinstance(effect, e.Wake):
             self._lost.review((effect.object_id,), "objects_reconstructed")
             self._store.copies.verify(effect.object_id)
