@@ -326,35 +326,36 @@ class Reconstruction:
 
     def on_objects_moved(self, object_ids: Iterable[bytes], from_node: bytes, to_node: bytes) -> None:
         """Primary copies are on `to_node`; see `ObjectsMoved`. This may overtake the reply that reports an object."""
-        confirmed = []
+        known = []
         for object_id in object_ids:
             if self._states.location(object_id) is None and (task := self._tasks.find(object_id[:16])) is not None:
                 self.early_moves.setdefault(task.task_id, []).append((object_id, from_node, to_node))
                 self.moved.add(object_id)
-            elif self._on_moved(object_id, from_node, to_node):
-                confirmed.append(object_id)
-        if confirmed:
-            self.effects.append(e.Confirm(tuple(confirmed), to_node))
+            else:
+                known.append((object_id, from_node, to_node))
+        self._apply_moves(known)
 
     def _apply_early_moves(self, task_id: bytes) -> None:
-        for object_id, from_node, to_node in self.early_moves.pop(task_id, ()):
-            if self._on_moved(object_id, from_node, to_node):
-                self.effects.append(e.Confirm((object_id,), to_node))
+        if task_id in self.early_moves:
+            self._apply_moves(self.early_moves.pop(task_id))
 
-    def _on_moved(self, object_id: bytes, from_node: bytes, to_node: bytes) -> bool:
-        """Returns whether it is a dead worker's result that has counted."""
-        entry = self._entries.get(object_id)
-        if entry is None or entry.owner is not None:  # freed meanwhile
-            self.moved.discard(object_id)
-            self.effects.append(e.FreeCopies(object_id, to_node))
-            return False
-        location = location_of(entry)
-        if not from_node and location is not None and location.node_id == to_node:
-            return True
-        self.moved.add(object_id)
-        if location is not None and location.node_id == from_node:
-            self._states.relocate(object_id, entry, to_node)
-        return False
+    def _apply_moves(self, moves: list[tuple[bytes, bytes, bytes]]) -> None:
+        reviews: dict[tuple[bytes, bool], list[bytes]] = {}
+        for object_id, from_node, to_node in moves:
+            entry = self._entries.get(object_id)
+            if entry is None or entry.owner is not None:  # freed meanwhile
+                self.moved.discard(object_id)
+                self.effects.append(e.FreeCopies(object_id, to_node))
+                continue
+            location = location_of(entry)
+            node_id = self.lost_from(object_id) if location is None else location.node_id
+            if from_node or location is None or node_id != to_node:
+                self.moved.add(object_id)
+            if location is not None and node_id == from_node:
+                self._states.relocate(object_id, entry, to_node)
+            elif node_id and not from_node:
+                reviews.setdefault((to_node, node_id == to_node), []).append(object_id)
+        self.effects.extend(e.Review(tuple(object_ids), *verdict) for verdict, object_ids in reviews.items())
 
     def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None:
         """A reader cannot fetch an object from this node. Ignored if the object has another location by now."""
@@ -493,8 +494,8 @@ class Reconstruction:
                 self.effects.append(e.CopyToOwner((object_id,)))
 
     def _accept_copy(self, object_id: bytes, old: Location, copy: Location) -> bool:
-        """A copy may be from another attempt. That is as good as a rerun's result, except for an item of a generator
-        that has divided its data differently."""
+        """A copy may be from another attempt that has counted. That is as good as a rerun's result, except for an item
+        of a generator that has divided its data differently."""
         run = self._references.runs.get(object_id[:16])
         if run is not None and run.is_staging and copy != old:
             return False  # it may be an item of the replay, which does not count yet

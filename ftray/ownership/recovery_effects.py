@@ -46,11 +46,12 @@ class FreeCopies(Struct, frozen=True):
     node_id: bytes | None
 
 
-class Confirm(Struct, frozen=True):
-    """Tell a node that these results of its dead worker count."""
+class Review(Struct, frozen=True):
+    """Tell a node whether the objects for which its dead worker has stored values are located there."""
 
     object_ids: tuple[bytes, ...]
     node_id: bytes
+    confirmed: bool
 
 
 class Resubmit(Struct, frozen=True):
@@ -73,7 +74,7 @@ class Abandon(Struct, frozen=True):
 
 
 Effect: TypeAlias = (
-    Wake | ScheduleSearch | SearchCopies | CopyToOwner | FreeCopies | Confirm | Resubmit | RestartGenerator | Abandon
+    Wake | ScheduleSearch | SearchCopies | CopyToOwner | FreeCopies | Review | Resubmit | RestartGenerator | Abandon
 )
 
 

@@ -329,7 +329,7 @@ class Raylet:
         requests.register(n.AvoidNode, self.quarantine.on_report)
         requests.register(n.FindObjects, self.copies.on_find)
         requests.register(n.PromoteCopies, self.copies.on_keep)
-        requests.register(n.DropCopies, lambda link, message: self.store.drop_copies(message.object_ids))
+        requests.register(n.DropCopies, lambda link, message: self.pulls.drop(message))
         requests.register(n.CopiesFreed, lambda link, x: self.pulls.on_freed(x.owner, x.object_ids, x.attempt))
         requests.register(n.TakeObjects, self._on_take)
         replies.register(n.NodeLoad, self.loads.on_report)
@@ -458,8 +458,8 @@ class Raylet:
             self.store.free_if_ownerless(object_id, self.peers.dead)
 
     def _on_move_seen(self, client: Client, message: m.ObjectsMovedAck) -> None:
-        if message.confirmed_on:
-            self.copies.confirm(message.confirmed_on, message.object_ids)
+        if message.reviewed_on:
+            self.pulls.review(message)
         else:
             self.relay.on_move_seen(client, message)
 

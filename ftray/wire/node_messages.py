@@ -66,6 +66,8 @@ class DropCopies(Message, tag=141):
     """
 
     object_ids: tuple[bytes, ...]
+    unreported: bool = False
+    """Instead: these objects are located on other nodes, so what a dead worker has stored for them may go."""
 
 
 class SequencedMessage(Message, tag=142):

@@ -208,8 +208,10 @@ class ObjectsMoved(Message, tag=119):
 class ObjectsMovedAck(Message, tag=120):
     from_node: bytes
     object_ids: tuple[bytes, ...]
-    confirmed_on: bytes = b""
-    """Without a `from_node`: what the worker has stored on this node are the objects' values."""
+    reviewed_on: bytes = b""
+    """Without a `from_node`: the node of the worker that has exited."""
+    confirmed: bool = False
+    """Whether the objects are located there."""
 
 
 class PrefetchObjects(Message, tag=130):

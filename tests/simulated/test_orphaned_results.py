@@ -136,15 +136,16 @@ def test_a_result_that_is_moved_to_the_node_of_a_dead_owner_is_freed(cluster):
     wait_until(lambda: not list(raylet.store.primaries()), 10, "the result is freed")
 
 
+@pytest.mark.parametrize("then", ["the owner is late", "the retry's node dies"])
 @pytest.mark.parametrize("is_owner_there", [False, True])
 @simulated(nodes=0, driver_cpus=1)
-def test_the_result_of_a_crashed_attempt_is_not_read_on_its_node(cluster, is_owner_there):
-    @ftray.remote
+def test_the_result_of_a_crashed_attempt_is_never_read(cluster, is_owner_there, then):
+    @ftray.remote(resources={} if is_owner_there else {"maker": 1})
     def make():  # Its reply waits for the second copy of the put.
         return ftray.get_runtime_context().get_node_id(), ftray.put(bytes(LARGE)), bytes(LARGE)
 
-    cluster.add_node(1)
-    first = cluster.world.cluster.home if is_owner_there else cluster.add_node(1)
+    second = cluster.add_node(1, {"maker": 1})
+    first = cluster.world.cluster.home if is_owner_there else cluster.add_node(1, {"maker": 1})
     raylet, killed = first.node.raylet, []
 
     def kill_after_seal(object_id):
@@ -153,13 +154,17 @@ def test_the_result_of_a_crashed_attempt_is_not_read_on_its_node(cluster, is_own
             first.machine.processes[killed[0]].send_signal(signal.SIGKILL)
 
     raylet._free_if_ownerless = kill_after_seal
+    if then == "the owner is late":
+        raylet.pulls.drop = lambda message: None
     ref = make.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(first), soft=True)).remote()
     there = NodeAffinitySchedulingStrategy(id_of(first), soft=False)
     read = ftray.remote(lambda value: (value[0], len(ftray.get(value[1])))).options(scheduling_strategy=there)
     ftray.wait([ref], fetch_local=False)
     del raylet._free_if_ownerless
+    assert killed and ref.binary() in second.node.raylet.store.table
+    if then == "the retry's node dies":
+        cluster.kill_node(second)
     assert ftray.get(read.remote(ref)) == (ftray.get(ref)[0], LARGE)
-    assert killed and ftray.get(ref)[0] != id_of(first)
 
 
 @pytest.mark.parametrize("is_owner_there", [False, True])

@@ -49,7 +49,7 @@ from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
 from ftray.store.spill_io import FULL_ERRORS
 from ftray.wire import messages as m
 from ftray.wire.messages import LeaseDemand, Message
-from ftray.wire.node_messages import CopiesFreed, PromoteCopies
+from ftray.wire.node_messages import CopiesFreed, DropCopies, PromoteCopies
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.store_messages import (
     EVERYWHERE,
@@ -352,6 +352,28 @@ class PullManager:
             self._copies.find(tuple(left), searched, message.origins)
         else:
             searched({}, ())
+
+    def review(self, message: m.ObjectsMovedAck) -> None:
+        """Passes on what a local owner says about a dead worker's results."""
+        object_ids = message.object_ids
+        if message.reviewed_on != self._node_id:
+            verdict = PromoteCopies(object_ids) if message.confirmed else DropCopies(object_ids, unreported=True)
+            self._peers.send(message.reviewed_on, verdict)
+        elif message.confirmed:
+            for object_id in object_ids:
+                self._store.promote(object_id)
+        else:
+            self.drop(DropCopies(object_ids, unreported=True))
+
+    def drop(self, message: DropCopies) -> None:
+        """A result that was never sent from here is no copy of a value elsewhere, and no search must find it."""
+        if not message.unreported:
+            self._store.drop_copies(message.object_ids)
+            return
+        table = self._store.table
+        for object_id in filter(table.is_in_doubt, message.object_ids):
+            if object_id not in self._requesters and (owner := table.owner_of_primary(object_id)) is not None:
+                self._store.free(owner, (object_id,))
 
     # --- fetching ----------------------------------------------------------------------------------------------------
 

@@ -81,13 +81,6 @@ class RemoteCopies:
         for object_id in self.announce_primaries(b"", self._node_id, results):
             self._store.table.doubt(object_id)
 
-    def confirm(self, node_id: bytes, object_ids: tuple[bytes, ...]) -> None:
-        """Their owner has taken these results of a dead worker, so they are no longer in doubt."""
-        if node_id != self._node_id:
-            self._peers.send(node_id, PromoteCopies(object_ids))
-        for object_id in object_ids if node_id == self._node_id else ():
-            self._store.promote(object_id)
-
     def on_find(self, link: Link, message: FindObjects) -> None:
         here = tuple(x for x in message.object_ids if self._store.has(x))
         link.send(ObjectsFound(message.request, here, tuple(map(self._store.table.size_of, here))))

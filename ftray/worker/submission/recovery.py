@@ -175,8 +175,8 @@ class Recovery:
             node_id = EVERYWHERE if effect.node_id is None else effect.node_id
             final = not self._logic.enabled or effect.object_id.endswith(PUT_INDEX)
             self._store.free_in_store(effect.object_id, node_id, final)
-        elif isinstance(effect, e.Confirm):
-            self._raylet.send(ObjectsMovedAck(b"", effect.object_ids, effect.node_id))
+        elif isinstance(effect, e.Review):
+            self._raylet.send(ObjectsMovedAck(b"", effect.object_ids, effect.node_id, effect.confirmed))
         elif isinstance(effect, e.Wake):
             self._lost.review((effect.object_id,), "objects_reconstructed")
             self._store.copies.verify(effect.object_id)
