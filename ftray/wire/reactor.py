@@ -426,6 +426,12 @@ class Reactor:
         except ValueError as error:
             self._on_connect_failed(link, ConnectionRefusedError(str(error)))
 
+    def redirect(self, link: Link, endpoint: str, process: bytes) -> None:
+        """Gives up a dialled link's unanswered connection, if that goes elsewhere, and tries this endpoint."""
+        if link.handshake is not None and not link.closed and (link.endpoint, link.process) != (endpoint, process):
+            self._close_socket(link)
+            self.dial_again(link, endpoint, process)
+
     def _connect(self, link: Link, endpoint: str) -> None:
         """Starts to connect a link. Raises OSError, ValueError."""
         link.refused, link.endpoint = False, endpoint

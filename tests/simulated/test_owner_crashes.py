@@ -548,3 +548,16 @@ def test_a_call_stops_waiting_for_a_reference_that_is_freed_after_its_callers_de
         get(call)
     assert get(callee.where.remote())
     gate.touch()
+
+
+@simulated(nodes=2, settings={"heartbeat_timeout_protected_ms": 10_000})
+def test_a_later_process_reaches_the_successor_of_an_owner_on_a_frozen_node(cluster):
+    node, maker = maker_on_new_node(cluster)
+    box = maker.put.remote(bytes(LARGE))  # Its value names the old endpoint.
+    (ref,) = get(box)
+    wait_until_held(cluster, node, ref)
+    cluster.world.inject(Fault("freeze_node", target=cluster.nodes.index(node), duration_ms=30_000))
+    successor_of(cluster, ref)
+    cluster.add_node(1, resources={"late": 1})
+    read = ftray.remote(resources={"late": 1})(lambda refs: len(ftray.get(refs[0])))
+    assert ftray.get(read.remote(box), timeout=5) == LARGE

@@ -182,20 +182,28 @@ class Liveness:
         for worker_id in sorted(x for x in processes | at.keys() if at.get(x, node_id) == node_id):
             self.detector.on_gcs_death(worker_id, why)
         for worker_id, endpoint in successors.items():
-            self.detector.moved(worker_id, endpoint)
+            self._follow(worker_id, endpoint)
         self._run_effects()
 
     def on_successor(self, worker_id: bytes, endpoint: str, generation: int) -> bool:
         """A crashed process has a successor. Returns whether that is news, and of use."""
         if worker_id in self.dead or self.generations.get(worker_id, 0) >= generation:
             return False
-        self.generations[worker_id], self._successors[worker_id] = generation, endpoint
+        self.generations[worker_id] = generation
+        self._follow(worker_id, endpoint)
         if len(self.generations) > GENERATIONS_MAX:
             self._successors.pop(oldest := next(iter(self.generations)), None)
             del self.generations[oldest]
-        self.detector.moved(worker_id, endpoint)
         self._run_effects()
         return True
+
+    def _follow(self, worker_id: bytes, endpoint: str) -> None:
+        """A dial to the old endpoint may never fail: a stopped machine accepts connections, and answers nothing."""
+        self._successors[worker_id] = endpoint
+        self.detector.moved(worker_id, endpoint)
+        for dial in self._dials.get(worker_id, ()):
+            if dial.role != ROLE_TASK:
+                self._runtime.reactor.redirect(dial.link, *self._route(dial))
 
     # --- verdicts ----------------------------------------------------------------------------------------------------
 
@@ -203,8 +211,7 @@ class Liveness:
         """Handles this node's report about a process. Only the node where that runs reports its death, so the query
         follows it to its successor."""
         if message.endpoint:
-            self._successors[message.worker_id] = message.endpoint
-            self.detector.moved(message.worker_id, message.endpoint)
+            self._follow(message.worker_id, message.endpoint)
         self.detector.on_node_status(message.worker_id, ProcessStatus(message.state), message.why)
         self._run_effects()
 
