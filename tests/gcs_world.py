@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from zlib import crc32
 
 import pytest
 from wire_hosts import CLUSTER, Clock, RawPeer, install_clock, make_reactor, settle
@@ -157,6 +158,6 @@ class RawClient:
 def raylet(world: World, events: Events, node_id: bytes = NODE) -> GcsClient:
     """A node that is there: what connects to its endpoint is not refused."""
     client = world.client(node_id, node_id, events)
-    endpoint = client.reactor.listen(f"unix:{world.path}/{node_id.hex()}", lambda link: None)
+    endpoint = client.reactor.listen(f"unix:{world.path}/{crc32(node_id):x}", lambda link: None)
     assert world.add_node(client, node_id, endpoint=endpoint).ok
     return client
