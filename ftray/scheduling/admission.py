@@ -15,6 +15,7 @@ Measured memory (`Heap`). A lease is *hungry* if its class states a size, or its
 - A class with a size is admitted if that fits beside the memory in use and what hungry leases are expected to take.
 - If no hungry lease runs, one is admitted anyway, unless its owner has a blocked one, which keeps its memory.
 - If no hungry lease has begun or ended for long, one more is admitted: they may wait for it. That pause doubles.
+  It starts anew when a hungry lease ends, unless a worker was killed for memory since the last one was admitted so.
 - Smaller tasks overtake a refused one only while a lease runs that it would have had to wait for anyway.
 
 Rejected: a hard limit on processes (a barrier of more tasks would deadlock); the resource `memory` for measured sizes
@@ -132,14 +133,14 @@ class Crowd:
 class Heap:
     """The hungry leases of a node. `budget_bytes` is the memory that they may use together, as last measured."""
 
-    __slots__ = ("budget_bytes", "is_known", "leases", "_changed", "_forced", "_pause_ms", "_quiet_ms")
+    __slots__ = ("budget_bytes", "is_known", "leases", "_changed", "_forced", "_has_killed", "_pause_ms", "_quiet_ms")
 
     def __init__(self) -> None:
         self.budget_bytes = math.inf
         self.is_known = False
         """The node has had a hungry lease, or demand for one."""
         self.leases: dict[int, Lease] = {}
-        self._changed = self._forced = False
+        self._changed = self._forced = self._has_killed = False
         self._quiet_ms = 0.0
         self._pause_ms = FORCE_PAUSE_MS.first
 
@@ -152,15 +153,19 @@ class Heap:
 
     def on_granted(self, lease: Lease) -> None:
         if self._forced:
-            self._forced, self._pause_ms = False, FORCE_PAUSE_MS.after(self._pause_ms)
+            self._forced, self._has_killed, self._pause_ms = False, False, FORCE_PAUSE_MS.after(self._pause_ms)
         lease.shape.refused_before = 0
         self.expect(lease, lease.shape.heap_bytes)
 
     def on_ended(self, lease: Lease) -> None:
         del self.leases[lease.lease_id]
         self._changed = True
-        if not self.leases:
+        if not self.leases or not self._has_killed:
             self._pause_ms = FORCE_PAUSE_MS.first
+
+    def on_kill(self) -> None:
+        """The memory monitor has chosen a victim."""
+        self._has_killed = True
 
     def advance(self, now_ms: float, is_wanted: bool, tasks_run: bool) -> None:
         """Call it before each round of grants. `is_wanted`: a class with a size has waited since the last one."""

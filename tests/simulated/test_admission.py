@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 import pytest
@@ -24,6 +25,18 @@ def hold(megabytes, seconds):
     time.sleep(seconds)
     take(-megabytes)
     return ftray.get_runtime_context().get_node_id()
+
+
+class Gate:
+    def __init__(self):
+        self.arrivals = 0
+
+    async def arrive(self):
+        self.arrivals += 1
+
+    async def wait(self, arrivals):
+        while self.arrivals < arrivals:
+            await asyncio.sleep(0.5)
 
 
 def kills(cluster):
@@ -108,6 +121,41 @@ def test_hungry_tasks_may_wait_for_hungry_children(cluster):
         return 1 + ftray.get(nest.remote(depth - 1)) if depth else 0
 
     assert ftray.get([nest.remote(2) for _ in range(3)]) == [2, 2, 2]
+
+
+@simulated(cpus=2, settings=LIMITED)
+def test_hungry_tasks_that_a_blocked_sibling_waits_for_keep_their_pace(cluster):
+    gate = ftray.remote(num_cpus=0)(Gate).remote()
+
+    @ftray.remote
+    def work(gate, waits):
+        hold(1_200, 1.5)
+        ftray.get(gate.wait.remote(10)) if waits else gate.arrive.remote()
+
+    ftray.get(work.remote(gate, False))
+    waiting = work.remote(gate, True)
+    assert sum(seconds_for(lambda: work.remote(gate, False)) for _ in range(9)) < 40
+    ftray.get(waiting)
+    assert kills(cluster) == 0
+
+
+@simulated(cpus=2, settings=LIMITED)
+def test_hungry_tasks_beside_a_blocked_sibling_are_tried_ever_more_rarely_while_they_are_killed(cluster):
+    gate = ftray.remote(num_cpus=0)(Gate).remote()
+
+    @ftray.remote
+    def work(gate, arrivals):
+        take(1_200)
+        time.sleep(1.5)
+        ftray.get(gate.wait.remote(arrivals))
+        take(-1_200)
+
+    ftray.get(work.remote(gate, 0))
+    refs = [work.remote(gate, 1), work.remote(gate, 0)]
+    time.sleep(60)  # Virtual time, in which the first task keeps its memory.
+    gate.arrive.remote()
+    ftray.get(refs)
+    assert 1 <= kills(cluster) <= 4
 
 
 @simulated(cpus=2)

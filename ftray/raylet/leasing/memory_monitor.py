@@ -187,6 +187,7 @@ class MemoryMonitor:
         reason = explain(usage, threshold, victim, candidates)
         self._victim, self._reason = self._processes.by_id.get(victim.worker_id), reason
         self.kills += 1
+        self._leases.scheduler.heap.on_kill()
         log.warning("worker pid %d (%s): %s", victim.pid, victim.what or "idle", reason)
         client = self._clients.by_id[victim.worker_id]
         owner = self._clients.owner(self._leases.holder_of(client))
