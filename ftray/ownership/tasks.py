@@ -113,7 +113,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     key: bytes = b""
     """For a call between durable actors: see `PushActorTask.key`."""
     held: bool = False
-    """It may not be sent before its durable caller's next commit (`outgoing_calls.py`)."""
+    """It may not be sent before its durable caller's next commit (`outgoing_calls.py`), or its error's receipt."""
     state: TaskState = NEW
     """Only `TaskTable` changes it."""
     reason: str = ""

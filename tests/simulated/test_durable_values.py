@@ -335,6 +335,13 @@ class Shelf:
     def take_each(self):
         yield self.take()
 
+    def take_and_raise_once(self):
+        is_first = self.box is not None
+        yield self.take()
+        if is_first:
+            raise ValueError
+        yield "retried"
+
     def pid(self):
         return system.getpid()
 
@@ -355,3 +362,23 @@ def test_a_returned_reference_is_kept_through_crashes_until_its_receiver_has_reg
     time.sleep(0.2)  # The cut outlasts the owner's news of the crashes.
     network.heal(path)
     assert get(ref) == "kept"
+
+
+@simulated(nodes=0)
+def test_a_yielded_reference_is_kept_through_crashes_although_its_generator_is_retried(cluster):
+    far, near = cluster.add_node(resources={"far": 1}), cluster.add_node(resources={"near": 1})
+    owner = Shelf.options(resources={"far": 1}).remote()
+    shelf = Shelf.options(durable=True, resources={"near": 1}).remote()
+    get(owner.fill.remote(shelf))
+    earlier = set(near.machine.processes) - {get(shelf.pid.remote())}
+    network, path = cluster.world.cluster.network, [(cluster.world.cluster.home.machine, far.machine)]
+    network.cut(path)
+    items = shelf.take_and_raise_once.options(retry_exceptions=True).remote()
+    (ref,) = get(next(items))
+    for _ in range(2):
+        time.sleep(0.3)  # for a receipt, or a restart
+        for pid in set(near.machine.processes) - earlier:
+            near.machine.processes[pid].send_signal(signal.SIGKILL)
+    time.sleep(0.3)
+    network.heal(path)
+    assert (get(ref), get(next(items))) == ("kept", "retried")

@@ -4,6 +4,7 @@ Role: shell, part of `actor_submitter.py`, under the runtime's lock. Receipts ar
 no harm, because each new channel begins with the list of calls that still wait for a reply.
 
 The actor keeps the references in a stored reply, also across a crash. So their receipt waits until they are registered.
+The retry of a call that has raised waits for that receipt, since the stored error would answer it.
 
 A caller that is durable itself speaks as its actor, not as its process. It sends the receipt for a call only once its
 own log no longer has the call (`ownership/outgoing_calls.py`).
@@ -12,6 +13,7 @@ own log no longer has the call (`ownership/outgoing_calls.py`).
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable
 from functools import partial
 
 from ftray.ownership.calls import ActorCalls
@@ -27,8 +29,8 @@ LARGE_BYTES = 16 << 10
 
 
 class Receipts:
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime, self._reactor = runtime, runtime.reactor
+    def __init__(self, runtime: Runtime, pump: Callable[[ActorCalls], None]) -> None:
+        self._runtime, self._reactor, self._pump = runtime, runtime.reactor, pump
         self._channel_numbers = itertools.count(1)
         self._scheduled: set[bytes] = set()
         self._in_items: dict[bytes, list[bytes]] = {}
@@ -59,9 +61,11 @@ class Receipts:
         if type(reply) is TaskReturns:
             object_ids = [*(object_ids or ()), *(ref.object_id for value in reply.returns for ref in value.refs)]
         failed = type(reply) is TaskFailed
-        if not object_ids or (failed and task.retry_exceptions):  # The stored error would answer the retry.
-            self.add(calls, task.task_id, failed or size_bytes > LARGE_BYTES)
+        is_urgent = failed or size_bytes > LARGE_BYTES
+        if not object_ids:
+            self.add(calls, task.task_id, is_urgent)
             return
+        task.held = failed
         table = self._runtime.table
         has_handle = calls.handle_id in table.entries
         if has_handle:  # The channel closes with the last handle.
@@ -71,7 +75,10 @@ class Receipts:
         def acknowledge() -> None:
             if table.await_registration(object_ids, acknowledge):
                 self._registering.pop(task.task_id, None)
-                self.add(calls, task.task_id, size_bytes > LARGE_BYTES)
+                self.add(calls, task.task_id, is_urgent)
+                if task.held:
+                    task.held = False
+                    self._pump(calls)
                 if has_handle:
                     table.remove_local(calls.handle_id)
                 self._runtime.flush()

@@ -98,7 +98,7 @@ class ActorSubmitter:
         self._placement_waits = ActorWaits(runtime.reactor, gcs.nodes, tasks.costs.review_wait)
         self.unfitted = self._placement_waits.unfitted
         self.unplaced = self._placement_waits.unplaced
-        self._receipts = Receipts(runtime)
+        self._receipts = Receipts(runtime, self.pump)
         self._parked = CallsToParked(runtime, tasks)
 
     # --- handles -----------------------------------------------------------------------------------------------------
