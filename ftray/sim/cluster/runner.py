@@ -37,6 +37,7 @@ from ftray.sim.cluster.scenario import Layout, Scenario
 from ftray.sim.engine import LogHandler, Simulation
 from ftray.sim.kernel.processes import MEMORY_BYTES, Machine, Process
 from ftray.sim.kernel.scheduler import KernelThread, running
+from ftray.sim.kernel.threads import Flag
 from ftray.sim.search import CRASH, LIVENESS, SAFETY
 from ftray.worker.core import get_core
 from ftray.worker.execution.printing import MARKER
@@ -141,7 +142,7 @@ class World:
 
     def run_driver(self, driver: Callable[[], object], after_driver: Callable[[], None]) -> Report:
         """The same on the cluster that `run` has started, in a new driver."""
-        finished, may_leave = system.Event(), system.Event()
+        finished, may_leave = Flag(), Flag()
         process = self.cluster.home.machine.spawn("driver", partial(self._drive, driver, finished, may_leave))
         injector = self.injector
 
@@ -169,7 +170,7 @@ class World:
         report.cpu_s = time.process_time() - self._began_s
         return report
 
-    def _drive(self, driver: Callable[[], object], finished: Any, may_leave: Any) -> None:
+    def _drive(self, driver: Callable[[], object], finished: Flag, may_leave: Flag) -> None:
         node = self.cluster.home.node
         assert node is not None
         ready = {**node.ready(), "token": TOKEN}

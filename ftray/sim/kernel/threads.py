@@ -14,6 +14,25 @@ from typing import Any
 from ftray.sim.kernel.scheduler import KernelThread, WaitQueue, count_spin, maybe_preempt, running, wait
 
 
+class Flag:
+    """An event that the simulator's own code may set. It has no lock, which a killed or preempted thread could hold."""
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._waiters: WaitQueue = {}
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        for waiter in self._waiters:
+            waiter.wake()
+
+    def wait(self) -> None:
+        wait(self.is_set, (self._waiters,), None)
+
+
 class Lock:
     """As `threading.Lock`."""
 
@@ -31,6 +50,7 @@ class Lock:
         if thread.scheduler.preemption and self.preempts and len(thread.process.threads) > 1:
             maybe_preempt()
         if self._count:
+            assert thread is not thread.scheduler.idle or not blocking, "the simulator itself cannot wait for a lock"
             count_spin()
             if not (blocking and wait(self._is_free, (self._waiters,), None if timeout < 0 else timeout)):
                 return False
