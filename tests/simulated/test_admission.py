@@ -11,6 +11,7 @@ from simulated.harness import id_of, simulated
 import ftray
 from ftray import system
 from ftray.sim.kernel.scheduler import running
+from ftray.worker.runtime import context
 
 MIB = 1 << 20
 LIMITED = {"memory_monitor_period_ms": 250, "memory_limit_bytes": 2_000 * MIB}
@@ -77,6 +78,21 @@ def test_the_successor_of_a_victim_is_not_taken_for_it(cluster):
         time.sleep(1)  # Virtual time, in which the monitor's timer must not kill again.
         assert kills(cluster) == count and ftray.get(refs) == ["kept"] * count
     assert sum("has taken over" in line for line in cluster.world.sim.log) == 2
+
+
+@simulated(settings=LIMITED)
+def test_a_task_that_has_spent_its_retries_is_still_retried_for_memory(cluster):
+    @ftray.remote(retry_exceptions=True)
+    def work(raises):
+        attempt = context.current_task.get().attempt
+        if attempt < raises:
+            raise ValueError
+        hold(100_000 if attempt == raises else 0, 2)
+        return attempt
+
+    assert ftray.get(work.options(max_retries=1).remote(1)) == 2
+    with pytest.raises(ftray.exceptions.OutOfMemoryError):
+        ftray.get(work.options(max_retries=0).remote(0))
 
 
 @simulated(cpus=4, settings=LIMITED)

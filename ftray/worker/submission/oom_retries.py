@@ -92,7 +92,8 @@ class OomRetries:
         config = self._runtime.config
         kills = self._tasks.oom_kills.get(task.task_id, 0)
         allowed = config.task_oom_retries
-        if task.retries_left == 0 or 0 <= allowed <= kills:
+        has_reader = task.saved_retries is None
+        if not (lease.cls.retriable and has_reader) or 0 <= allowed <= kills:
             times = f" {kills + 1} times" if kills else ""
             self._tasks.fail(task, OutOfMemoryError(f"{task.function.name} was killed{times}: {lease.kill_pending}"))
             return
