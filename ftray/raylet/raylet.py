@@ -103,6 +103,7 @@ from ftray.wire.store_messages import (
     PrefetchObjects,
     ReadSlices,
     ReplicateObjects,
+    ResultsAbandoned,
     TasksThrottled,
 )
 
@@ -286,6 +287,7 @@ class Raylet:
         local.register(m.CreateObject, store.create)
         local.register(m.SealObject, self._on_seal)
         local.register(m.AbortObject, store.abort)
+        local.register(ResultsAbandoned, lambda client, message: self.copies.report_unreported(message.object_ids))
         local.register(m.ReleaseObjects, store.release)
         local.register(m.FileDamaged, lambda client, message: store.damaged(message.object_id, message.why))
         local.register(m.PinObjects, pulls.pin)

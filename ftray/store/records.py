@@ -186,7 +186,7 @@ class StoredObject(msgspec.Struct, eq=False):
     lost: str = ""
     """Why the copy was lost."""
     in_doubt: bool = False
-    """Its creator has died, perhaps before its reply. So the object's value may be that of a retry on another node."""
+    """Its creator may not have reported it. So the object's value may be that of a retry on another node."""
 
     @property
     def is_spilled(self) -> bool:

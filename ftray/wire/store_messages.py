@@ -49,6 +49,12 @@ class AbortObject(Message, tag=27):
     disk_full: bool = False
 
 
+class ResultsAbandoned(Message, tag=255):
+    """The worker has stored these results, but no reply will report them."""
+
+    object_ids: tuple[bytes, ...]
+
+
 class RemoteLocation(msgspec.Struct, array_like=True, gc=False):
     """The location of an object whose primary copy is on another node."""
 
@@ -299,7 +305,7 @@ class ResultMoved(Message, tag=251):
 StoreMessage = (
     CreateObject | SealObject | AbortObject | PinObjects | ReleaseObjects | FreeObjects | ObjectCreated
     | ObjectsPinned | StorePressure | FindCopies | CopiesFound | FileDamaged | OpenStore | ObjectsMoved
-    | ObjectsMovedAck
+    | ObjectsMovedAck | ResultsAbandoned
     | PrefetchObjects | ObjectsPrefetched | ReplicateObjects | KeepCopies | CopiesKept | CountNodes | NodesCounted
     | MoveResult | ResultMoved | TasksThrottled | ReadSlices | SlicesRead
 )  # fmt: skip

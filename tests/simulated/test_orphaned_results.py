@@ -11,7 +11,7 @@ from simulated.harness import id_of, simulated
 
 import ftray
 from ftray import system
-from ftray.exceptions import ActorDiedError, WorkerCrashedError
+from ftray.exceptions import ActorDiedError, OutOfDiskError, WorkerCrashedError
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 LARGE = 200_000
@@ -177,3 +177,24 @@ def test_a_reported_result_is_not_in_doubt_after_its_worker_has_died(cluster, is
     host.machine.processes[pid].send_signal(signal.SIGKILL)
     wait_until(lambda: all(x.pid != pid for x in raylet.clients.by_id.values()), 5, "the worker is gone")
     wait_until(lambda: not raylet.store.table.is_in_doubt(ref.binary()), 5, "its owner confirms it")
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+@simulated(nodes=0, store_bytes=1 << 20)
+def test_the_results_of_an_attempt_that_could_not_store_them_all_are_freed_and_never_read(cluster, retries):
+    @ftray.remote(num_returns=2, max_retries=retries)
+    def make():
+        return [(ftray.get_runtime_context().get_node_id(), bytes(size)) for size in (LARGE, 2 << 20)]
+
+    full, other = cluster.add_node(1), cluster.add_node(1)
+    full.machine.disk.full = True
+    first, _ = make.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(full), soft=True)).remote()
+    there = NodeAffinitySchedulingStrategy(id_of(full), soft=False)
+    read = ftray.remote(lambda value: value[0]).options(scheduling_strategy=there)
+    if retries:
+        ftray.wait([first], fetch_local=False)
+        full.machine.disk.full = False
+        assert ftray.get(read.remote(first)) == id_of(other)
+    else:
+        with pytest.raises(OutOfDiskError):
+            ftray.get(first)

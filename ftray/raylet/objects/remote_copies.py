@@ -77,8 +77,11 @@ class RemoteCopies:
 
     def on_client_gone(self, client: Client) -> None:
         """Reports the results that a dead worker stored, since their owners may not know of them."""
-        results = [x for x in client.sealed if self._store.table.owner_of_primary(x) != client.worker_id]
-        for object_id in self.announce_primaries(b"", self._node_id, results):
+        self.report_unreported(x for x in client.sealed if self._store.table.owner_of_primary(x) != client.worker_id)
+
+    def report_unreported(self, results: Iterable[bytes]) -> None:
+        """They are in doubt until their owners answer."""
+        for object_id in self.announce_primaries(b"", self._node_id, filter(self._store.has, results)):
             self._store.table.doubt(object_id)
 
     def on_find(self, link: Link, message: FindObjects) -> None:

@@ -142,10 +142,14 @@ class ResultWriter:
                 values.append(Value(INLINE, len(data), b"", refs))
             else:
                 object_id = return_id(message.task_id, index)
-                self._objects.write(
-                    object_id, serialized, link.peer.worker_id, False, message.attempt, link.peer.node_id,
-                    first=not message.attempt,
-                )  # fmt: skip
+                try:
+                    self._objects.write(
+                        object_id, serialized, link.peer.worker_id, False, message.attempt, link.peer.node_id,
+                        first=not message.attempt,
+                    )  # fmt: skip
+                except BaseException:
+                    self._abandon(message.task_id, values)
+                    raise
                 values.append(Value(IN_STORE, serialized.size, runtime.node_id, refs))
         if kept:
             with runtime.lock:
@@ -162,6 +166,10 @@ class ResultWriter:
         store_bytes = 0 if self._objects.arena is None else self._objects.arena.size_bytes
         reply = TaskReturns(message.task_id, work_us, tuple(values), exits=state.last_task, store_bytes=store_bytes)
         self._replies.send(link, message, reply, b"".join(parts), held)
+
+    def _abandon(self, task_id: bytes, values: list[Value]) -> None:
+        if written := tuple(return_id(task_id, index) for index, each in enumerate(values) if each.kind == IN_STORE):
+            self._objects.abandon(written)
 
     def fail(self, link: Link, message: Push, error: BaseException, started: float, held: bool, name: str) -> None:
         """Packs the exception and replies."""

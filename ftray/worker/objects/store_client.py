@@ -27,7 +27,16 @@ from ftray.store.ledger import LEDGER_BYTES, Ledger
 from ftray.store.spill_io import FULL_ERRORS, SpillDamagedError, read_file, write_file
 from ftray.wire import messages as m
 from ftray.wire.process_endpoints import parse_process_endpoint
-from ftray.wire.store_messages import DISK_FULL, EVERYWHERE, EXISTS, IN_FILE, REFUSED, LoanTerms, RemoteLocation
+from ftray.wire.store_messages import (
+    DISK_FULL,
+    EVERYWHERE,
+    EXISTS,
+    IN_FILE,
+    REFUSED,
+    LoanTerms,
+    RemoteLocation,
+    ResultsAbandoned,
+)
 from ftray.worker.objects.copies import ObjectCopies
 from ftray.worker.objects.reserves import (
     FREED_BYTES_MAX,
@@ -353,7 +362,11 @@ class StoreClient:
             runtime.reactor.flush_dirty()
         return True
 
-    def _abort(self, message: m.AbortObject) -> None:
+    def abandon(self, object_ids: tuple[bytes, ...]) -> None:
+        """Has the node report these written results to their owner, because their task has failed after all."""
+        self._abort(ResultsAbandoned(object_ids))
+
+    def _abort(self, message: m.AbortObject | ResultsAbandoned) -> None:
         with self.runtime.lock:
             self._raylet.send(message)
             self.runtime.flush()
