@@ -92,7 +92,8 @@ class LineageReferences:
         self.runs: dict[bytes, Rerun] = {}
         self.losses: dict[bytes, Loss] = {}
         self.on_changed: Callable[[bytes, Sequence[bytes]], None] | None = None
-        """Called with a task that has entered or left the lineage, and the arguments that are about to be released."""
+        """Called with a task that has entered or left the lineage or has new pins, and the arguments that are about to
+        be released."""
 
     # --- lineage -----------------------------------------------------------------------------------------------------
 
@@ -190,6 +191,8 @@ class LineageReferences:
         new = [x for x in object_ids if x not in consumer.pins] if consumer.pins else object_ids
         self._table.add_submitted(new)
         consumer.task.holds, consumer.pins = (*consumer.task.holds, *new), (*consumer.pins, *new)
+        if new and self.on_changed is not None:
+            self.on_changed(consumer.task_id, ())
 
     def unpin(self, consumer: LineageEntry) -> None:
         pins, consumer.pins = consumer.pins, ()

@@ -13,6 +13,8 @@ and so has all that it depends on: the objects inside it, its unfinished task or
 Rules
 - Each batch of changes leaves the records closed under these dependencies. A task that is ending may be neither
   unfinished nor in the lineage, so deletions wait for a batch that reviews the tasks.
+- A task may for a time hold an argument that can be made again, such as a protected result. The end of that hold is
+  not recorded, so the task's record may name an object that has none.
 - Reference counts are not recorded. The successor holds everything until it has heard from all processes.
 - A successor treats a pending object as lost: its task is in the lineage, and runs again if its retries allow that.
 - Attempts may have started since a task was recorded. The successor skips attempt numbers, because the ids of what
@@ -378,6 +380,9 @@ def _snapshot(
 
 def _drop_incomplete(packed: dict[bytes, PackedLineage], objects: Collection[bytes]) -> None:
     """Removes the tasks with an argument that is not recorded and cannot be made again."""
+    for task in (each.tasks[0] for each in packed.values()):
+        needs = set(task.needs)
+        task.holds = tuple(x for x in task.holds if x in objects or x not in needs)
     while broken := [
         task_id for task_id, each in packed.items()
         if any(x not in objects for x in each.tasks[0].holds) or any(x[:16] not in packed for x in each.tasks[0].needs)

@@ -263,6 +263,43 @@ def test_the_loss_of_the_stable_node_too_costs_a_recomputation(cluster, tmp_path
     assert get(owner.values.remote()) == [63, 63]
 
 
+@simulated(nodes=0)
+def test_a_successor_recomputes_a_protected_input_whose_stable_node_is_lost(cluster, tmp_path):
+    @ftray.remote(num_cpus=0, resources={"own": 1})
+    def build():
+        return system.getpid(), [step.remote(tmp_path / "runs", 1, step.remote(tmp_path / "runs", 0))]
+
+    hosts, stable = add(cluster, 1), cluster.add_node(1, labels={MARKET_LABEL: "on-demand"})
+    home = cluster.add_node(1, {"own": 1}, labels=dict(SPOT))
+    pid, refs = get(build.remote())
+    ready(refs)
+    time.sleep(3)
+    assert cluster.query(stable, "node")["store"]["objects"]
+    home.machine.processes[pid].send_signal(signal.SIGKILL)
+    time.sleep(3)
+    kill(cluster, [stable, *hosts])
+    add(cluster, 1)
+    assert get(refs)[0][0] == 2
+
+
+@simulated(nodes=0)
+def test_a_successor_stops_at_an_input_that_was_protected_after_its_consumer_had_ended(cluster, tmp_path):
+    @ftray.remote(num_cpus=0, resources={"own": 1})
+    def build():
+        return [step.remote(tmp_path / "runs", 1, step.remote(tmp_path / "runs", 0, seconds=10), seconds=0)]
+
+    hosts = [*add(cluster, 1), cluster.add_node(1, {"own": 1}, labels=dict(SPOT))]
+    refs = get(build.remote())
+    ready(refs)
+    time.sleep(3)
+    kill(cluster, hosts[1:])
+    time.sleep(3)
+    kill(cluster, hosts[:1])
+    add(cluster, 1)
+    assert get(refs)[0][0] == 2
+    assert noted(tmp_path / "runs") == ["0", "1", "1"]
+
+
 # --- progress --------------------------------------------------------------------------------------------------------
 
 
