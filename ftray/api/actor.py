@@ -9,7 +9,7 @@ twice, and the instance in the worker would not have the driver's class.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Union, overload
 
@@ -187,7 +187,8 @@ class ActorClass(Makes[T, P]):
 
             watched = export_actor(core, definition.cls, options)
         info = self._ftray_exported(core) if watched is None else watched[0]
-        packed, deps, holds, kept = pack(core, args, kwargs)
+        lasts = not facts.durable and _is_detached(core, options) and actor_facts.restart_limit(options, "max_restarts")
+        packed, deps, holds, kept = pack(core, args, kwargs, facts.class_name if lasts else "")
         context = core.runtime.context()
         while True:
             actor_id = context.prefix + context.counter().to_bytes(4, "little")
@@ -258,7 +259,7 @@ class ActorClass(Makes[T, P]):
     ) -> tuple[ActorCreation, RegisterActor]:
         options = self._ftray_options
         concurrency = options.get("max_concurrency")
-        detached = (options.get("lifetime") or default_lifetime(core.runtime.environment)) == "detached"
+        detached = _is_detached(core, options)
         max_restarts = actor_facts.restart_limit(options, "max_restarts")
         name = options.get("name") or ""
         environment = core.runtime.environment
@@ -450,6 +451,10 @@ def _keeps_actor_alive(core: Core, ref: ObjectRef[Any]) -> bool:
         return True
     entry = core.runtime.entries.get(ref._id)
     return entry is not None and entry.state is not FAILED
+
+
+def _is_detached(core: Core, options: Mapping[str, Any]) -> bool:
+    return (options.get("lifetime") or default_lifetime(core.runtime.environment)) == "detached"
 
 
 def _handle_owner(creation: ActorCreation) -> bytes:

@@ -357,7 +357,7 @@ def test_a_pending_task_that_may_not_run_twice_fails(cluster, tmp_path):
 @simulated(nodes=1)
 def test_ftray_kill_loses_everything_but_the_arguments_of_detached_actors(cluster):
     def deploy(self):
-        ftray.get(Keeper.options(name="k", lifetime="detached").remote(bytes(LARGE)).read.remote())
+        ftray.get(Keeper.options(name="k", lifetime="detached").remote(ftray.put(bytes(LARGE))).read.remote())
         return [ftray.put("returned")]
 
     plain, deployer = Maker.remote(), Maker.remote()

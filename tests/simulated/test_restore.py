@@ -5,10 +5,12 @@ from __future__ import annotations
 import io
 import os
 import signal
+import time
 
 import pytest
 from integration.harness import wait_until
 from simulated.harness import TIMEOUT_S, simulated
+from simulated.test_checkpointed_tasks import warnings_logged
 
 import ftray
 from ftray import system
@@ -82,3 +84,35 @@ def test_the_leader_dies_at_each_step(cluster, tmp_path):
         assert len(cluster.nodes[0].node.raylet.actors.hosted) == 1
     wait_until(lambda: len({head.node.hosting.replica.state.snapshot() for head in world.heads}) == 1, TIMEOUT_S)
     ftray.kill(original)
+
+
+@simulated(heads=3)
+def test_a_detached_actors_large_argument_is_in_its_backup(cluster, tmp_path):
+    options, file = {"lifetime": "detached", "max_restarts": -1}, str(tmp_path / "backup")
+    actor = Named.options(name="model", **options).remote(bytes(3 << 20))
+    ftray.get(actor.get.remote())
+    with KillsLeader(cluster.world.cluster, at=0) as connection:
+        back_up(connection, file, "test")
+        ftray.kill(actor)
+        time.sleep(1)  # Virtual time, in which its creator releases what it held for the actor.
+        restore(connection, file)
+    assert ftray.get(ftray.get_actor("model").get.remote(), timeout=TIMEOUT_S) == bytes(3 << 20)
+    ftray.kill(actor)
+
+
+@simulated()
+def test_arguments_that_are_too_large_for_the_heads_are_objects_and_give_a_warning(cluster):
+    @ftray.remote(lifetime="detached", max_restarts=-1)
+    class Model:
+        def __init__(self, *parts):
+            self.size = sum(map(len, parts))
+
+        def get(self):
+            return self.size
+
+    with warnings_logged("ftray.worker") as warnings:
+        for parts in ([bytes(5 << 20)], [bytes([n]) * (3 << 20) for n in range(2)]):
+            actor = Model.remote(*parts)
+            assert ftray.get(actor.get.remote()) == sum(map(len, parts))
+            ftray.kill(actor)
+    assert len(warnings) == 2 and "detached actor Model have more than 4,194,304 bytes" in warnings[0]
