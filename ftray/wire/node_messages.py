@@ -45,6 +45,8 @@ class NodeLoad(Message, tag=101):
     """If `asked`: its object store's capacity and free space."""
     heap_bytes: tuple[Count, Count] | None = None
     """Once it has had tasks with a measured size: its memory for them, now and when those that it runs have ended."""
+    acknowledged: int | None = None
+    """The newest `SequencedMessage` that it has got from the receiver."""
 
 
 class GetNodeLoad(Message, tag=114):

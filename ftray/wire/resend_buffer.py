@@ -2,11 +2,9 @@
 
 Role: pure. All are resent on the next link, and the receiver discards duplicates by number.
 
-Rule: nothing is dropped while there is no link. An old message on a link that is still open has arrived: the kernel
-closes a link without acknowledgements, and a node that does not read is given up.
-
-Rejected: acknowledgements (one per message; and when a node dies, messages that it received but did not forward
-matter).
+Rule: a message is dropped only when the node's load reports have acknowledged it, and it is old. When a node dies,
+the messages that it has received but not yet forwarded matter too. Nodes of 0.1.0 acknowledge nothing; for them, an old
+message on a link that is still open counts as arrived.
 """
 
 from __future__ import annotations
@@ -20,10 +18,12 @@ from ftray.wire.node_messages import SequencedMessage
 class ResendBuffer:
     """The resend buffer for one peer node."""
 
-    __slots__ = ("_sent",)
+    __slots__ = ("_sent", "acknowledged")
 
     def __init__(self) -> None:
         self._sent: deque[tuple[float, SequencedMessage]] = deque()
+        self.acknowledged: int | None = 0
+        """As in `NodeLoad`."""
 
     def __iter__(self) -> Iterator[SequencedMessage]:
         return (message for _, message in self._sent)
@@ -40,6 +40,7 @@ class ResendBuffer:
         return iter(self)
 
     def forget(self, before_ms: float) -> None:
-        """Drops older messages. The link must have been open since that time."""
-        while self._sent and self._sent[0][0] < before_ms:
-            self._sent.popleft()
+        """Drops the older messages that have arrived. The link must have been open since that time."""
+        sent, acknowledged = self._sent, self.acknowledged
+        while sent and sent[0][0] < before_ms and (acknowledged is None or sent[0][1].number <= acknowledged):
+            sent.popleft()

@@ -52,7 +52,7 @@ class LoadReports:
         self.queries.start(peers, lambda peer: peer.link.send(GetNodeLoad()) if peer.link else None, done, timeout_ms)
 
     def on_report(self, peer: Peer, message: NodeLoad) -> None:
-        peer.needs_us = message.needs_link
+        peer.needs_us, peer.recent.acknowledged = message.needs_link, message.acknowledged
         self.on_received.emit(peer.node_id, message)
         if message.asked:
             self.queries.on_reply(peer)
@@ -79,4 +79,6 @@ class LoadReports:
                 self._send(link, load)
 
     def _send(self, link: Link, load: NodeLoad) -> None:
-        link.send(load if self._peers.declare_need(link.peer) else replace(load, needs_link=False))
+        peers = self._peers
+        needs_link, acknowledged = peers.declare_need(link.peer), peers.received.get(link.peer, 0)
+        link.send(replace(load, needs_link=needs_link, acknowledged=acknowledged))

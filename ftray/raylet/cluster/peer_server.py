@@ -63,8 +63,6 @@ class PeerServer:
         self.on_client_gone: Event[[Client]] = Event()
         self.on_owner_gone: Event[[bytes]] = Event()
         """A remote process is dead, and has no successor."""
-        self._received: dict[bytes, int] = {}
-        """The newest `SequencedMessage` from each node."""
         self._fenced = 0
         """The latest incarnation of this node that was declared dead."""
         self._followed: dict[bytes, set[bytes]] = {}
@@ -110,8 +108,8 @@ class PeerServer:
         self.on_hello.emit(link, message.leases)
 
     def _on_numbered(self, link: Link, message: SequencedMessage, payload: bytes) -> None:
-        if message.number > self._received.get(link.peer, 0):
-            self._received[link.peer] = message.number
+        if message.number > self._peers.received.get(link.peer, 0):
+            self._peers.received[link.peer] = message.number
             self.router.dispatch(decode_payload(decode, message, message.header), payload, link)
 
     def release_node(self, node_id: bytes) -> None:

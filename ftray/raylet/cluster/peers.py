@@ -123,6 +123,8 @@ class PeerNodes:
         """Dead nodes, with the reason."""
         self.inbound: dict[bytes, Link] = {}
         """The newest link that each node has opened to this one."""
+        self.received: dict[bytes, int] = {}
+        """The newest `SequencedMessage` from each node."""
         self.suspicion = Suspicion(reactor.config.node_late_ms, reactor.now_ms())
         self.router: Router[Peer] = Router("another node as a reply")
         self.on_record: Event[[NodeRecord]] = Event()
