@@ -3,8 +3,8 @@
 Role: shell. Top-level references become dependencies. An argument over the inline limit is first put into the store, so
 it is written once, not once per attempt, worker or call. Each argument is pickled once.
 
-Objects do not outlive their cluster, but a detached actor may. So its constructor's arguments stay inline, in its record
-in the GCS, up to `RECORDED_BYTES_MAX` together.
+Objects do not outlive their cluster, but a detached actor may. So its constructor's arguments stay inline, in its
+record in the GCS, up to `RECORDED_BYTES_MAX` together.
 """
 
 from __future__ import annotations

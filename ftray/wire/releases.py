@@ -21,6 +21,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `LeaseDemand.priority`, `heap_bytes` | | its node ignores both, also for its clients' demand on other nodes |
 | `LeaseHeap` | no `LeaseDemand.heap_bytes` | it learns no sizes; a lease that has grown is only recalled |
 | `NodeLoad.heap_bytes` | None | it counts as having memory for any task |
+| `NodeLoad.acknowledged` | None | an old event on an open link counts as arrived |
 | `PeerPong.running` | | blocked workers start further ones sooner |
 | `CollectGarbage` | `collects_garbage` at registration | its processes collect no garbage for waiting work |
 | `HoldKey`, `ReleaseKeys` | their rejection | exported functions stay until their job ends |
