@@ -187,6 +187,7 @@ class MemoryMonitor:
         reason = explain(usage, threshold, victim, candidates)
         self._victim, self._reason = self._processes.by_id.get(victim.worker_id), reason
         self.kills += 1
+        self._leases.pool.retire(victim.worker_id)  # If its lease ends before the kill, it must not get another.
         self._leases.scheduler.heap.on_kill()
         log.warning("worker pid %d (%s): %s", victim.pid, victim.what or "idle", reason)
         client = self._clients.by_id[victim.worker_id]
@@ -203,7 +204,7 @@ class MemoryMonitor:
 
     def on_kill_acknowledged(self, client: Client, message: WorkerKillAck) -> None:
         worker = self._clients.by_id.get(message.worker_id)
-        if worker is not None and self._leases.holder_of(worker) != client.worker_id:
+        if worker is not None and self._leases.holder_of(worker) not in (client.worker_id, b""):
             log.warning("client %s acknowledges the kill of a worker that it has not leased", short(client.worker_id))
             return
         self.on_acknowledged.emit(message.worker_id)
@@ -211,7 +212,6 @@ class MemoryMonitor:
 
     def _kill(self, worker_id: bytes) -> None:
         if (process := self._victim) is not None and self._processes.by_id.get(worker_id) is process:
-            self._leases.pool.retire(worker_id)
             self._processes.kill(worker_id, self._reason, KillCause.MEMORY)
             with contextlib.suppress(OSError):  # out of descriptors
                 self._gauge.trees.kill_subprocesses(process.pid)

@@ -48,6 +48,8 @@ class OomRetries:
         self._raylet = raylet
         self._tasks = tasks
         self._submitter = submitter
+        self.unexplained: dict[int, Lease] = {}
+        """Lost leases whose nodes have yet to give the cause. A late notice precedes that answer."""
 
     @cached_property
     def _estimates(self) -> HeapEstimates:
@@ -73,7 +75,7 @@ class OomRetries:
 
     def on_kill_announced(self, message: WorkerKillNotice) -> None:
         """A worker leased here is about to be killed."""
-        for lease in list(self._submitter.dispatcher.leases.values()):
+        for lease in [*self._submitter.dispatcher.leases.values(), *self.unexplained.values()]:
             if lease.worker_id == message.worker_id:
                 lease.kill_pending = Drained(message.reason) if message.drained else message.reason
                 if message.heap_bytes or lease.cls.heap_bytes:

@@ -121,8 +121,12 @@ class WorkerFailures:
 
         # A dying node closes worker connections before it is known to be dead: ask whether worker or node died.
         def on_cause(message: Any, payload: Any) -> None:
+            del self._oom.unexplained[lease.lease_id]
             left = [task for task in tasks if self._tasks.resume(task)]
             if message is not None:
+                if lease.kill_pending and running in left:
+                    left.remove(running)
+                    self._oom.on_killed(lease, running)
                 lease.node_lost = message.node_lost
                 self._retry(lease, left, running if running in left else None, reason)
 
@@ -132,6 +136,7 @@ class WorkerFailures:
             self._retry(lease, tasks, running, reason)
             return
         self._tasks.pause(tasks, AWAITS_CAUSE)
+        self._oom.unexplained[lease.lease_id] = lease
         self._raylet.request(ask, on_cause)
         self._submitter.dispatch()
         self._runtime.flush()
