@@ -328,7 +328,9 @@ class Reconstruction:
         """Primary copies are on `to_node`; see `ObjectsMoved`. This may overtake the reply that reports an object."""
         known = []
         for object_id in object_ids:
-            if self._states.location(object_id) is None and (task := self._tasks.find(object_id[:16])) is not None:
+            location = self._states.location(object_id)
+            is_reported = location is not None and location.node_id in (from_node, to_node)  # A rerun replaces others.
+            if not is_reported and (task := self._tasks.find(object_id[:16])) is not None:
                 self.early_moves.setdefault(task.task_id, []).append((object_id, from_node, to_node))
                 self.moved.add(object_id)
             else:
