@@ -8,8 +8,25 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ftray.chaos.programs.records import Standing
+from ftray.ownership.tasks import TaskRecord
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.kernel.processes import Machine
+
+
+class Reruns:
+    """A reconstruction ends without its attempt's knowledge if the node with the earlier result comes back."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        self._cluster = cluster
+        self._seen: dict[bytes, list[tuple[dict[bytes, TaskRecord], TaskRecord]]] = {}
+        """By task: its reruns, each with its owner's unfinished tasks."""
+
+    def has_ended(self, task_id: bytes) -> bool:
+        """Whether a rerun of the task that was under way at the previous call has ended."""
+        before = self._seen.get(task_id, [])
+        tables = (core.submitter.table.by_id for _, core in self._cluster.cores())
+        self._seen[task_id] = [(x, x[task_id]) for x in tables if task_id in x and x[task_id].rerun]
+        return any(unfinished.get(task_id) is not task for unfinished, task in before)
 
 
 def standing(

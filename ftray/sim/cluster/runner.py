@@ -308,6 +308,7 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
     world = World(scenario.seed, scenario.layout, program.shape, scenario.faults, log_level)
     started: set[int] = set()
     progress: list[ProgressEvent] = []
+    reruns = attempts.Reruns(world.cluster)
     hungry = {step.id: step for step in program.steps if isinstance(step, Call) and step.heap_percent}
 
     def on_pause(step: int) -> None:
@@ -333,6 +334,8 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
         process, task, may_die = running.thread.process, current_task.get(), world.injector.may_be_declared_dead
         assert task is not None
         standing = attempts.standing(world.cluster, task.task_id, task.attempt, get_core().runtime.worker_id, may_die)
+        if reruns.has_ended(task.task_id):
+            progress.append(replace(event, what="done"))
         progress.append(replace(event, standing=standing))
         world.sim.note(f"{process}: step {event.step}, attempt {task.attempt} ({standing}): {event.what} {event.value}")
         if event.what == "saving":
