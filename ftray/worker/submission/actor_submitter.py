@@ -65,6 +65,8 @@ INDEX0 = RETURN_INDEX[0]
 _STATES = {ActorState.ALIVE: ALIVE, ActorState.RESTARTING: RESTARTING, ActorState.DEAD: DEAD}
 OUT_BYTES_MAX = 16 << 20
 """No call is added to a channel's output while more than this waits to be written."""
+LAST_REPLIES_MS = 2_000.0
+"""How long the news of an actor's exit on another node waits for the end of its channel, which it may overtake."""
 RECHECK_MS = 2_000.0
 """How long after losing a channel the actor's record is read, if the GCS has reported nothing."""
 
@@ -92,6 +94,8 @@ class ActorSubmitter:
         """Calls left unanswered by a lost channel, until the GCS reports why."""
         self._last_deaths: dict[bytes, DeathCauseRecord] = {}
         """For each restarting actor, how its last incarnation died."""
+        self._exits: dict[bytes, ActorRecord] = {}
+        """The records of actors that have exited, while their last replies may be on their way."""
         self._out_bytes_max = OUT_BYTES_MAX
         self.creation = ActorCreator(runtime, gcs, objects, self)
         self.retirement = Retirement(runtime, self, self.creation, self.unanswered)
@@ -415,7 +419,7 @@ class ActorSubmitter:
 
     # --- lifecycle ---------------------------------------------------------------------------------------------------
 
-    def _on_record(self, record: ActorRecord | None, actor_id: bytes) -> None:
+    def _on_record(self, record: ActorRecord | None, actor_id: bytes, may_wait: bool = True) -> None:
         """Handles an actor update from the GCS (None: unknown actor)."""
         calls = self.calls.get(actor_id)
         if calls is None:
@@ -434,6 +438,10 @@ class ActorSubmitter:
             # The old incarnation's channel may hold unread replies, which still count.
             self._runtime.reactor.read_rest(link)
             link = calls.link
+            if may_wait and self._may_get_replies(calls, record):
+                self._exits[actor_id] = record
+                self._runtime.reactor.call_later(LAST_REPLIES_MS, partial(self._apply_exit, actor_id))
+                return
         if state == RESTARTING and record.cause is not None:
             self._last_deaths[actor_id] = record.cause
         if record.incarnation > calls.linked >= 0:
@@ -465,6 +473,18 @@ class ActorSubmitter:
             self.creation.release_arguments(actor_id)
         if calls.unowned and actor_id not in self.creation.holds:
             self.forget(actor_id)
+
+    def _may_get_replies(self, calls: ActorCalls, record: ActorRecord) -> bool:
+        cause, link = record.cause, calls.link
+        if record.state != ActorState.DEAD or cause is None or cause.what == "node" or cause.signal is not None:
+            return False
+        is_open = link is not None and link.handshake is None
+        return is_open and bool(cause.pid and calls.inflight) and calls.node_id != self._runtime.node_id
+
+    def _apply_exit(self, actor_id: bytes) -> None:
+        if (record := self._exits.pop(actor_id, None)) is not None and not self._runtime.closed:
+            self._on_record(record, actor_id, may_wait=False)
+            self._runtime.flush()
 
     def _decline(self, results: list[tuple[bytes, int, int]], worker_id: bytes, endpoint: str) -> None:
         """These replies will not be read. Their sender, or its successor, would hold the references in them for
@@ -528,6 +548,7 @@ class ActorSubmitter:
         calls = link.tag
         if isinstance(calls, ActorCalls) and calls.link is link:
             self._on_channel_lost(calls)
+            self._apply_exit(calls.actor_id)
             if calls.state != ALIVE:
                 self._fail_unanswered(calls)
             else:
