@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import os
 import signal
-import time
 
 import pytest
 from integration.harness import wait_until
@@ -18,6 +17,7 @@ from ftray.admin import backup_file
 from ftray.admin.backup import back_up, restore
 from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.sim.cluster.nodes import TOKEN
+from ftray.worker.core import get_core
 
 
 @pytest.fixture(autouse=True)
@@ -94,7 +94,7 @@ def test_a_detached_actors_large_argument_is_in_its_backup(cluster, tmp_path):
     with KillsLeader(cluster.world.cluster, at=0) as connection:
         back_up(connection, file, "test")
         ftray.kill(actor)
-        time.sleep(1)  # Virtual time, in which its creator releases what it held for the actor.
+        wait_until(lambda: not get_core().actors.creation.holds, what="the release of the constructor's arguments")
         restore(connection, file)
     assert ftray.get(ftray.get_actor("model").get.remote(), timeout=TIMEOUT_S) == bytes(3 << 20)
     ftray.kill(actor)

@@ -20,6 +20,7 @@ from ftray.exceptions import (
     ProgressError,
     SerializationError,
 )
+from ftray.ownership.lineage_transfer import unpack
 from ftray.wire.domains import ENDS_LABEL, MARKET_LABEL
 from ftray.wire.placement import SCALE_DOWN
 from ftray.worker.core import get_core
@@ -263,6 +264,19 @@ def test_the_loss_of_the_stable_node_too_costs_a_recomputation(cluster, tmp_path
     assert get(owner.values.remote()) == [63, 63]
 
 
+def recorded_task(records, task_id):
+    return next(unpack(each.items[task_id]).tasks[0] for each in records if task_id in each.items)
+
+
+def is_pinning(records, task_id):
+    task = recorded_task(records, task_id)
+    return task.needs and task.holds
+
+
+def wait_for_successor(cluster):
+    wait_until(lambda: any("has taken over" in line for line in cluster.world.sim.log), what="the successor")
+
+
 @simulated(nodes=0)
 def test_a_successor_recomputes_a_protected_input_whose_stable_node_is_lost(cluster, tmp_path):
     @ftray.remote(num_cpus=0, resources={"own": 1})
@@ -273,10 +287,12 @@ def test_a_successor_recomputes_a_protected_input_whose_stable_node_is_lost(clus
     home = cluster.add_node(1, {"own": 1}, labels=dict(SPOT))
     pid, refs = get(build.remote())
     ready(refs)
-    time.sleep(3)
-    assert cluster.query(stable, "node")["store"]["objects"]
+    task_id, records = refs[0].binary()[:16], home.node.raylet.succession.logic.records.own.values()
+    wait_until(lambda: is_pinning(records, task_id), what="the input's protection")
+    (input_id,) = recorded_task(records, task_id).needs
+    wait_until(lambda: not any(input_id in each.items for each in records), what="the input's release")
     home.machine.processes[pid].send_signal(signal.SIGKILL)
-    time.sleep(3)
+    wait_for_successor(cluster)
     kill(cluster, [stable, *hosts])
     add(cluster, 1)
     assert get(refs)[0][0] == 2
@@ -291,9 +307,10 @@ def test_a_successor_stops_at_an_input_that_was_protected_after_its_consumer_had
     hosts = [*add(cluster, 1), cluster.add_node(1, {"own": 1}, labels=dict(SPOT))]
     refs = get(build.remote())
     ready(refs)
-    time.sleep(3)
+    (records,) = cluster.world.cluster.heads[0].node.raylet.succession.logic.replica.by_node.values()
+    wait_until(lambda: is_pinning(records.values(), refs[0].binary()[:16]), what="the record of the pin")
     kill(cluster, hosts[1:])
-    time.sleep(3)
+    wait_for_successor(cluster)
     kill(cluster, hosts[:1])
     add(cluster, 1)
     assert get(refs)[0][0] == 2
