@@ -107,14 +107,10 @@ class WorkerFailures:
                 self.interrupted[lease.node_id] += lease.node_lost
             elif task.cancelled:
                 self._tasks.fail(task, None)
-            elif index == 0 and isinstance(lease.kill_pending, TimedOut):
-                self._submitter.timeouts.on_killed(lease, task)
-            elif index == 0 and lease.kill_pending:
-                self._oom.on_killed(lease, task)
             else:
                 task.solo = attempt.solo
                 tasks.append(task)
-                running = task if index == 0 and not lease.ending else running
+                running = task if index == 0 and (lease.kill_pending or not lease.ending) else running
         if lease.node_id == self._runtime.node_id:
             self._retry(lease, tasks, running, reason)
             return
@@ -124,14 +120,11 @@ class WorkerFailures:
             del self._oom.unexplained[lease.lease_id]
             left = [task for task in tasks if self._tasks.resume(task)]
             if message is not None:
-                if lease.kill_pending and running in left:
-                    left.remove(running)
-                    self._oom.on_killed(lease, running)
                 lease.node_lost = message.node_lost
                 self._retry(lease, left, running if running in left else None, reason)
 
         ask = partial(GetDeathCause, worker_id=lease.worker_id, lease_id=lease.lease_id)
-        if running is None or lease.node_lost:
+        if running is None or lease.node_lost or lease.kill_pending:
             self._raylet.request(ask, lambda message, payload: None)  # so that the raylet replaces the lease
             self._retry(lease, tasks, running, reason)
             return
@@ -142,7 +135,12 @@ class WorkerFailures:
         self._runtime.flush()
 
     def _retry(self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None, reason: str) -> None:
-        """Retries or fails the tasks of a dead worker. `running` is the one that may have killed it."""
+        """Retries or fails the tasks of a dead worker. Only this decides what `running` is charged for: an announced
+        kill, the loss of its node, or a crash."""
+        if running is not None and lease.kill_pending:
+            killer = self._submitter.timeouts if isinstance(lease.kill_pending, TimedOut) else self._oom
+            killer.on_killed(lease, running)
+            tasks, running = [task for task in tasks if task is not running], None
         failing: list[TaskRecord] = []
         history = self._tasks.history
         if lease.node_lost and not lease.ending and not lease.kill_pending:
