@@ -42,3 +42,23 @@ def test_an_actor_releases_the_references_in_a_reply_that_was_never_read(cluster
         with pytest.raises(ftray.exceptions.ActorUnavailableError):
             ftray.get(result)
     wait_until(lambda: ftray.get(maker.owned.remote()) == 0, 30.0, "the actor releases the reference")
+
+
+@pytest.mark.parametrize("heals", [True, False])
+@simulated(nodes=1, driver_on_head=False)
+def test_the_news_of_an_exit_waits_for_the_last_replies_but_not_for_ever(cluster, heals):
+    maker = Maker.remote()
+    ftray.get(maker.owned.remote())
+    network, actors = cluster.world.cluster.network, get_core().actors
+    replies = [(cluster.nodes[0].machine, cluster.world.cluster.home.machine)]
+    network.cut(replies)
+    last = maker.owned.remote()
+    maker.__ray_terminate__.remote()
+    wait_until(lambda: actors._exits, 5.0, "the GCS reports the exit")
+    if heals:
+        network.heal(replies)
+        assert ftray.get(last) == 0
+    else:
+        with pytest.raises(ftray.exceptions.ActorDiedError):
+            ftray.get(last, timeout=3.0)
+        network.heal(replies)
