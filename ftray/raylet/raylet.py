@@ -449,15 +449,18 @@ class Raylet:
     def _on_taken_over(self, object_id: bytes, owner: bytes) -> None:
         """The owner may have died before the transfer, or its node before this one joined."""
         if (home := self.store.home_of(owner)) in self.peers.dead:
-            self.succession.when_decided(partial(self.store.free_if_ownerless, object_id, self.peers.dead), home)
+            self.succession.when_decided(partial(self._free_if_ownerless, object_id), home)
         else:
             self._free_if_ownerless(object_id)
 
     def _free_if_ownerless(self, object_id: bytes) -> None:
-        if self.succession.undecided:
-            self.succession.when_decided(partial(self.store.free_if_ownerless, object_id, self.peers.dead))
-        else:
-            self.store.free_if_ownerless(object_id, self.peers.dead)
+        """For an object that has arrived after its owner's end. The store learns of a successor once that is ready."""
+        store, succession = self.store, self.succession
+        if succession.undecided:
+            succession.when_decided(partial(self._free_if_ownerless, object_id))
+        elif (owner := store.dead_owner_of(object_id, self.peers.dead)) is not None:
+            if not succession.owners.has_moved(owner, store.home_of(owner)):
+                store.owner_gone(owner)
 
     def _on_move_seen(self, client: Client, message: m.ObjectsMovedAck) -> None:
         if message.reviewed_on:

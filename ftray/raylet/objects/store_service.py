@@ -250,11 +250,11 @@ class StoreService:
         if len(self._dead_owners) > DEAD_OWNERS_MAX:
             self._dead_owners.popitem(last=False)
 
-    def free_if_ownerless(self, object_id: bytes, dead_nodes: Container[bytes]) -> None:
-        """Frees a result that was sealed after its owner had died."""
+    def dead_owner_of(self, object_id: bytes, dead_nodes: Container[bytes]) -> bytes | None:
+        """The owner of a primary copy, if it or its node has died."""
         owner = self.table.owner_of_primary(object_id)
-        if owner is not None and (owner in self._dead_owners or self.home_of(owner) in dead_nodes):
-            self.owner_gone(owner)
+        is_dead = owner is not None and (owner in self._dead_owners or self.home_of(owner) in dead_nodes)
+        return owner if is_dead else None
 
     def owner_gone(self, owner: bytes) -> None:
         """Frees the objects of a dead remote owner."""
