@@ -186,19 +186,13 @@ class Probe:
         self.finished = True
 
     def _abort(self, error: Exception) -> None:
-        from ftray.util import remove_placement_group
-
         assert self._frame is not None
         lines = [line for frame, line in traceback.walk_tb(error.__traceback__) if frame is self._frame]
-        groups = [value for name, value in self._frame.f_locals.items() if name.startswith("pg")]
-        accounts = [value for name, value in self._frame.f_locals.items() if name.startswith("b")]
+        variables = dict(self._frame.f_locals)
         self.outcomes.append(_failure(self._source.steps.get(lines[0], 0), error, aborted=True))
-        for group in groups:
-            with contextlib.suppress(FtrayError):
-                remove_placement_group(group)
-        for account in accounts:
-            with contextlib.suppress(FtrayError):
-                ftray.kill(account)
+        for statement in self._source.endings:
+            with contextlib.suppress(FtrayError, NameError):  # Its variable may not exist yet, or any more.
+                exec(statement, self._frame.f_globals, variables)
 
 
 def run_program(program: Program, probe: Probe) -> None:

@@ -5,7 +5,7 @@ Role: logic.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import NamedTuple, assert_never
 
 from ftray.chaos.programs import accounts, library
@@ -33,6 +33,8 @@ class Source(NamedTuple):
     text: str
     steps: dict[int, int]
     """Line number -> the id of the step on that line."""
+    endings: tuple[str, ...] = ()
+    """The statements that end what outlives its variable, also for a program that an exception has ended early."""
 
 
 def source_of(program: Program) -> Source:
@@ -88,12 +90,8 @@ class _Renderer:
         steps = self._program.steps
         body = [(step.id, line) for step in steps for line in self._lines(step)]
         dropped = {step.target for step in steps if isinstance(step, s.Drop)}
-        groups = [step for step in steps if isinstance(step, s.Group) and step.defines[0] not in dropped]
-        body += [(group.id, f"remove_placement_group({group.defines[0]})") for group in groups]
-        body += [(self._makers[name].id, self._forget(name)) for name in self._cyclic if name not in dropped]
-        creators = [step for step in steps if isinstance(step, s.Actor) and step.own_group]
-        body += [(actor.id, f'retire(a{actor.id}, "a{actor.id}")') for actor in creators]
-        body += [(x.id, f"ftray.kill({x.payer})") for x in steps if isinstance(x, s.Account) and x.detached]
+        body += self._endings(dropped)
+        endings = tuple(line for _, line in self._endings(()))
         features = self._features
         blocks = [library.IMPORTS, *(text for name, text in library.DEFINITIONS.items() if name in features)]
         blocks += [self._class(name) for name in sorted(self._methods)]
@@ -106,7 +104,16 @@ class _Renderer:
         head = "\n\n\n".join([*(library.select(block, features) for block in blocks), "\n".join(start)])
         first = head.count("\n") + 2
         text = "\n".join([head, *(f"    {line}" for _, line in body)]) + "\n"
-        return Source(text, {first + offset: step for offset, (step, _) in enumerate(body)})
+        return Source(text, {first + offset: step for offset, (step, _) in enumerate(body)}, endings)
+
+    def _endings(self, dropped: Container[str]) -> list[tuple[int, str]]:
+        steps = self._program.steps
+        groups = [step for step in steps if isinstance(step, s.Group) and step.defines[0] not in dropped]
+        lines = [(group.id, f"remove_placement_group({group.defines[0]})") for group in groups]
+        lines += [(self._makers[name].id, self._forget(name)) for name in self._cyclic if name not in dropped]
+        creators = [step for step in steps if isinstance(step, s.Actor) and step.own_group]
+        lines += [(actor.id, f'retire(a{actor.id}, "a{actor.id}")') for actor in creators]
+        return lines + [(x.id, f"ftray.kill({x.payer})") for x in steps if isinstance(x, s.Account) and x.detached]
 
     def _class(self, name: str) -> str:
         loop = _LOOPS.get(name)
