@@ -37,7 +37,7 @@ travel back along it); weighted counts (a dead borrower's weight is lost, and th
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 
 from ftray.ownership.objects import INLINE
@@ -73,6 +73,8 @@ __all__ = [
 ]  # fmt: skip
 """Re-exported names."""
 
+DECLINED_MAX = 10_000
+
 
 class ReferenceTable:
     """The references of one process; all methods run under one lock and cost O(1) per reference.
@@ -82,8 +84,8 @@ class ReferenceTable:
     """
 
     __slots__ = (
-        "_borrowed_from", "_handoffs_to", "_open_at", "_tasks", "borrowed_by", "effects", "entries", "handoffs",
-        "watched", "worker_id",
+        "_borrowed_from", "_declined", "_handoffs_to", "_open_at", "_tasks", "borrowed_by", "effects", "entries",
+        "handoffs", "watched", "worker_id",
     )  # fmt: skip
 
     def __init__(self, worker_id: bytes) -> None:
@@ -94,6 +96,7 @@ class ReferenceTable:
         self._tasks: dict[Token, dict[bytes, Entry] | None] = {}  # running tasks, and the borrowed entries they cover
         self.handoffs: dict[Token, tuple[bytes, tuple[bytes, ...]]] = {}  # replies not acknowledged: receiver, objects
         self._handoffs_to: dict[bytes, set[Token]] = {}
+        self._declined: OrderedDict[Token, None] = OrderedDict()  # the latest replies that nobody will read
         self.borrowed_by: dict[bytes, set[bytes]] = {}  # borrower -> objects owned here
         self._borrowed_from: dict[bytes, set[bytes]] = {}  # owner -> objects borrowed here
         self.watched: set[bytes] = set()  # objects that the lineage shares with others; see `ReviewLineage`
@@ -272,12 +275,19 @@ class ReferenceTable:
         """
         if token in self.handoffs:
             raise ValueError(f"reply {token!r} is handed off already; each attempt needs a token of its own")
-        if not object_ids:
+        if not object_ids or token in self._declined:
             return
         for entry in [self.entries[object_id] for object_id in object_ids]:
             entry.handoffs += 1
         self.handoffs[token] = (receiver, tuple(object_ids))
         self._handoffs_to.setdefault(receiver, set()).add(token)
+
+    def decline(self, token: Token) -> None:
+        """The receiver will never read this reply, which may not have been made yet."""
+        self.handed_off(token)
+        self._declined[token] = None
+        if len(self._declined) > DECLINED_MAX:
+            self._declined.popitem(last=False)
 
     def handed_off(self, token: Token) -> None:
         """The receiver has taken over the references of the reply (or will never get it)."""

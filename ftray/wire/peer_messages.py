@@ -46,6 +46,8 @@ class ReturnsHeld(Message, tag=13):
     attempt: int
     index: int
     """The return index."""
+    declined: bool = False
+    """Instead: its channel is closed, and the reply is unread. This may overtake the call."""
 
 
 class ResolveObjects(Message, tag=14):

@@ -16,6 +16,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `StopActor.killed` | | while it leads, the objects of a killed actor get a successor |
 | `RollCallProgress` | `RollCall.wants_progress` | a silent process of any job delays the readers of a lost put |
 | `SuccessorLocation.moves` | -1 | its announcements always count; its roll calls name `dead_nodes` |
+| `ReturnsHeld.declined` | | its actors keep the references in a reply that is made after it was declined |
 | `PushActorTask.key` | | calls between durable actors have no guarantees across the caller's crash |
 | `ReportMetrics`, `ReportTasks` | `Registered.takes_reports` | a node keeps neither from the other release's driver |
 | `LeaseDemand.priority`, `heap_bytes` | | its node ignores both, also for its clients' demand on other nodes |

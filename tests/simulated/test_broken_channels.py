@@ -62,3 +62,36 @@ def test_the_news_of_an_exit_waits_for_the_last_replies_but_not_for_ever(cluster
         with pytest.raises(ftray.exceptions.ActorDiedError):
             ftray.get(last, timeout=3.0)
         network.heal(replies)
+
+
+@simulated(nodes=1)
+def test_an_actor_releases_the_references_in_a_reply_that_was_declined_before_it_was_made(cluster):
+    @ftray.remote(num_cpus=1, max_concurrency=2)
+    class Gated:
+        def __init__(self):
+            self.gate = self.started = False
+
+        def make(self):
+            box, self.started = [ftray.put("value")], True
+            wait_until(lambda: self.gate, 30.0, "the gate opens")
+            return box
+
+        def has_started(self):
+            return self.started
+
+        def open(self):
+            self.gate = True
+
+    actor, core = Gated.remote(), get_core()
+    result = actor.make.remote()
+    wait_until(lambda: ftray.get(actor.has_started.remote()), 5.0, "the call starts")
+    (calls,) = core.actors.calls.values()
+    (runtime,) = (x.runtime for _, x in cluster.world.cluster.cores() if x.runtime.worker_id == calls.worker_id)
+    with core.runtime.lock:
+        calls.link.sock.endpoint.send_end = lambda _: None  # The actor does not see the end of the channel.
+        core.runtime.reactor.drop(calls.link, "a test broke it")
+    with pytest.raises(ftray.exceptions.ActorUnavailableError):
+        ftray.get(result)
+    wait_until(lambda: runtime.table._declined, 5.0, "the reply is declined")
+    ftray.get(actor.open.remote())
+    wait_until(lambda: not runtime.entries, 5.0, "the actor releases the reference")

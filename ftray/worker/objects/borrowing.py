@@ -122,7 +122,8 @@ class Borrowing:
             self._objects.recovery.on_unreadable(object_id, message.node_id, message.why)
 
     def _on_returns_held(self, link: Link, message: m.ReturnsHeld) -> None:
-        self._table.handed_off((message.task_id, message.attempt, message.index))
+        release = self._table.decline if message.declined else self._table.handed_off
+        release((message.task_id, message.attempt, message.index))
 
     def _on_pin_forever(self, link: Link, message: m.PinForever) -> None:
         for object_id in message.object_ids:

@@ -492,7 +492,7 @@ class ActorSubmitter:
         line = self._peers.link_to(worker_id, endpoint) if results else None
         if line is not None:
             for result in results:
-                line.send(ReturnsHeld(*result))
+                line.send(ReturnsHeld(*result, declined=True))
 
     def _on_unknown(self, calls: ActorCalls) -> None:
         """The GCS has no record of the actor: it is not registered yet, never will be, or ended long ago. Its creator
