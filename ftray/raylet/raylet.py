@@ -166,7 +166,7 @@ class Raylet:
         demand = ClusterDemand(reactor, info, status, clients, traces, peers, store, leases, gcs, self.far)
         self.leases, self.actors, self.groups, self.demand = leases, actors, groups, demand
         self.replicas = Replicas(reactor, info, clients, peers, store, pulls, copies, demand.view.staying)
-        self.result_moves = ResultMoves(reactor, node_id, peers, store)
+        self.result_moves = ResultMoves(reactor, node_id, peers, store, pulls, copies)
         self.dispatcher = Dispatcher(reactor, status, clients, processes, leases, actors, groups, demand)
         self.supervisor = WorkerSupervisor(reactor, status, gcs, clients, processes, exits, leases, actors)
         self.worker_faults = WorkerFaults(node_id, status, exits, self.history)
@@ -438,13 +438,13 @@ class Raylet:
             log.warning("the GCS sent an unexpected %s", type(message).__name__)
 
     def _on_take(self, link: Link, message: n.TakeObjects) -> None:
-        (self.replicas if message.value else self.migration).on_take(link, message)
+        self._mover_of(message.value).on_take(link, message)
 
     def _on_taken(self, peer: Peer, message: n.ObjectsTaken) -> None:
-        if message.value < 0:
-            self.result_moves.on_taken(peer.node_id, message)
-        else:
-            (self.replicas if message.value else self.migration).on_taken(peer, message)
+        self._mover_of(message.value).on_taken(peer, message)
+
+    def _mover_of(self, value: int) -> ResultMoves | Replicas | ObjectMigration:
+        return self.result_moves if value < 0 else self.replicas if value else self.migration
 
     def _on_taken_over(self, object_id: bytes, owner: bytes) -> None:
         """The owner may have died before the transfer, or its node before this one joined."""

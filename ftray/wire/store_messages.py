@@ -204,7 +204,7 @@ class CopiesFound(Message, tag=111):
 
 class ObjectsMoved(Message, tag=119):
     """To their owner: primary copies have moved off a draining node. Answered by `ObjectsMovedAck`. Without a
-    `from_node`, a worker stored them and exited, and may not have reported them."""
+    `from_node`, a worker stored or moved them there, and may never report them."""
 
     from_node: bytes
     to_node: bytes

@@ -2,6 +2,9 @@
 
 Role: shell, under the reactor's lock. The actor waits for the answer, so a move has a time limit. Either way the value
 is gone from this node afterwards, and after a failure from the other too.
+
+Rule: the receiving node reports a result that stays to its owner. An incarnation that has been replaced sends no reply,
+and its result may arrive after the owner has freed the object.
 """
 
 from __future__ import annotations
@@ -9,21 +12,29 @@ from __future__ import annotations
 from functools import partial
 
 from ftray.raylet.base.clients import Client
-from ftray.raylet.cluster.peers import PeerNodes
+from ftray.raylet.cluster.peers import Peer, PeerNodes
+from ftray.raylet.objects.pull_manager import PullManager
+from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
 from ftray.wire.node_messages import CopiesFreed, ObjectsTaken, TakeObjects
 from ftray.wire.pending import PendingRequests
-from ftray.wire.reactor import Reactor
+from ftray.wire.reactor import Link, Reactor
 from ftray.wire.store_messages import MoveResult, RemoteLocation, ResultMoved
 
 WAIT_MS = 1_000.0
 BYTES_PER_MS = 10_000
 """The slowest transfer that is waited for."""
+REPORT_AFTER_MS = 1_000.0
+"""By then the owner usually has the reply, or has freed the result."""
 
 
 class ResultMoves:
-    def __init__(self, reactor: Reactor, node_id: bytes, peers: PeerNodes, store: StoreService) -> None:
+    def __init__(
+        self, reactor: Reactor, node_id: bytes, peers: PeerNodes, store: StoreService, pulls: PullManager,
+        copies: RemoteCopies,
+    ) -> None:  # fmt: skip
         self._reactor, self._node_id, self._peers, self._store = reactor, node_id, peers, store
+        self._pulls, self._copies = pulls, copies
         self._pending: PendingRequests[bool] = PendingRequests()
 
     def on_move(self, client: Client, message: MoveResult) -> None:
@@ -42,5 +53,18 @@ class ResultMoves:
             place = RemoteLocation(self._node_id, message.size, message.owner, node_id)
             self._peers.send(node_id, TakeObjects({message.object_id: place}, -number))
 
-    def on_taken(self, node_id: bytes, message: ObjectsTaken) -> None:
-        self._pending.answer(node_id, -message.value, bool(message.object_ids))
+    def on_take(self, link: Link, message: TakeObjects) -> None:
+        def on_fetched(object_id: bytes, error: str) -> None:
+            if error:
+                link.send(ObjectsTaken((), {object_id: error}, message.value))
+                return
+            link.send(ObjectsTaken((object_id,), {}, message.value))
+            self._reactor.call_later(REPORT_AFTER_MS, partial(self._report, object_id))
+
+        self._pulls.take_over(message.objects, on_fetched)
+
+    def _report(self, object_id: bytes) -> None:
+        self._copies.announce_primaries(b"", self._node_id, (object_id,))
+
+    def on_taken(self, peer: Peer, message: ObjectsTaken) -> None:
+        self._pending.answer(peer.node_id, -message.value, bool(message.object_ids))
