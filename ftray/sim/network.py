@@ -19,7 +19,7 @@ Model
 from __future__ import annotations
 
 import random
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -63,7 +63,7 @@ class SimLink:
 
     __slots__ = (
         "arrives_ms", "closed", "error", "handler", "held", "incoming", "number", "on_drained", "on_open", "other",
-        "out", "peer", "process", "reached", "reactor", "refused", "remote", "role", "tag",
+        "out", "peer", "process", "reached", "reactor", "refused", "remote", "role", "tag", "undelivered",
     )  # fmt: skip
 
     decoder = FrameDecoder(0)
@@ -93,8 +93,10 @@ class SimLink:
         self.other: SimLink | None = None
         self.arrives_ms = 0.0
         """When the last message to this end arrives."""
-        self.held: list[Callable[[], None]] = []
-        """Deliveries to this end that wait for a cut to end."""
+        self.undelivered: deque[Callable[[], None]] = deque()
+        """What was sent to this end, oldest first. Each arrival delivers the oldest, so no fault changes the order."""
+        self.held = 0
+        """How many arrivals at this end wait for a cut to end."""
 
     def __hash__(self) -> int:
         return self.number
@@ -260,22 +262,24 @@ class Network:
         self, source: str, target: str, end: SimLink | None, arrive: Callable[[], None], delay_ms: float = 0.0
     ) -> None:
         """Delivers from one machine to another, in order per receiving end."""
-        if (source, target) in self.cuts:
-            if end is not None:
-                end.held.append(arrive)
-            return  # a connection request is retried
-        when_ms = self.sim.now_ms + delay_ms + self._latency(source, target)
         if end is not None:
-            when_ms = end.arrives_ms = max(when_ms, end.arrives_ms)
-            self.sim.at(when_ms, lambda: self._unless_cut(source, target, end, arrive))
-        else:
-            self.sim.at(when_ms, arrive)
+            end.undelivered.append(arrive)
+            self._schedule_arrival(source, target, end, delay_ms)
+        elif (source, target) not in self.cuts:  # a connection request is retried
+            self.sim.at(self.sim.now_ms + delay_ms + self._latency(source, target), arrive)
 
-    def _unless_cut(self, source: str, target: str, end: SimLink, arrive: Callable[[], None]) -> None:
-        if (source, target) in self.cuts or end.held:
-            end.held.append(arrive)
+    def _schedule_arrival(self, source: str, target: str, end: SimLink, delay_ms: float = 0.0) -> None:
+        if (source, target) in self.cuts:
+            end.held += 1
         else:
-            arrive()
+            end.arrives_ms = max(self.sim.now_ms + delay_ms + self._latency(source, target), end.arrives_ms)
+            self.sim.at(end.arrives_ms, lambda: self._unless_cut(source, target, end))
+
+    def _unless_cut(self, source: str, target: str, end: SimLink) -> None:
+        if (source, target) in self.cuts or end.held:
+            end.held += 1
+        else:
+            end.undelivered.popleft()()
 
     def _latency(self, source: str, target: str) -> float:
         low, high = self.latency_ms
@@ -311,12 +315,12 @@ class Network:
             del self.cuts[direction]
             source, target = direction
             for link in self._ends(target, source):
-                held, link.held = link.held, []
+                held, link.held = link.held, 0
                 if held and broken:
                     self._break(link)
                     continue
-                for arrive in held:
-                    self._cross(source, target, link, arrive)
+                for _ in range(held):
+                    self._schedule_arrival(source, target, link)
 
     def break_between(self, a: str, b: str) -> None:
         """All connections between two machines break."""
@@ -326,7 +330,7 @@ class Network:
     def _break(self, link: SimLink) -> None:
         for end in (link, link.other):
             if end is not None:
-                end.held.clear()
+                end.held = 0
                 self._drop_later(end, "connection reset", 0.0)
 
     def _ends(self, machine: str, remote: str) -> list[SimLink]:
@@ -343,7 +347,7 @@ class Network:
             if other is None or other.closed:
                 continue
             if silently:
-                other.held.clear()
+                other.held = 0
                 self._drop_later(other, "the peer does not answer any more", DEAD_PEER_MS)
                 link.process.half_open.append(other)
             else:

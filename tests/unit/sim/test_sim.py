@@ -233,6 +233,21 @@ def test_messages_held_by_a_cut_arrive_late_and_in_order_or_the_connection_break
         assert a.seen[1:] == (["connection reset"] if broken else [])
 
 
+@pytest.mark.parametrize("cut_ms", [30, 300])
+def test_a_cut_keeps_the_order_of_messages_that_are_under_way(cut_ms: float) -> None:
+    sim, a, b, link = pair()
+    a.network.slow["a", "b"] = [100.0]
+    a.say(link, b"1")
+    wait(sim, 90)
+    a.say(link, b"2")
+    a.network.cut([("a", "b")])
+    a.say(link, b"3")
+    wait(sim, cut_ms)
+    a.network.heal([("a", "b")], False)
+    wait(sim)
+    assert b.seen == [b"1", b"2", b"3"]
+
+
 def test_a_killed_process_is_noticed_at_once_and_a_lost_machine_when_it_is_back() -> None:
     sim, a, b, _ = pair()
     b.crash()
