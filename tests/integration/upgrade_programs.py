@@ -228,7 +228,7 @@ def streams_of(driver, folder):
             assert not _internal_kv_put(f"{caller} {number}", "set", overwrite=False), "the write was doubled"
             assert _internal_kv_get(f"{caller} {max(1, number - CALLS_AT_ONCE)}") == b"set"
         passing = placement_group([{"CPU": 0.05}])
-        assert passing.wait(TIMEOUT_S)
+        get(passing.ready())
         remove_placement_group(passing)
         assert get(ftray.get_actor("echo").read.remote()) == "text"
 
