@@ -248,8 +248,9 @@ def test_a_cluster_is_upgraded_under_traffic_and_keeps_its_state(stack: ExitStac
     operator.wait_for_exit("worker2")
     old_end = old.ask()
     assert old_end["errors"].keys() == old_end["answered"].keys()
-    for error in old_end["errors"].values():  # The heads may remove its pending group before it notices the loss.
-        assert re.search("LocalRayletDiedError|drained: by ftray drain|TaskPlacementGroupRemoved", error), error
+    for stream, error in old_end["errors"].items():
+        removed = stream == "writes" and "TaskPlacementGroupRemoved" in error  # A pending group ends with its creator.
+        assert removed or "LocalRayletDiedError" in error or "drained: by ftray drain" in error, error
     old.finish()
     new.check()
     operator.start(ROOT, "worker2")
