@@ -219,7 +219,8 @@ class PullManager:
         for object_id in filter(self._store.table.is_in_doubt, wanted):
             if self._peers.reachable((place := wanted[object_id]).node_id) is not None:
                 self._store.free(place.owner, (object_id,))
-                self.take_over({object_id: place}, lambda *_: None)  # The owner may count it as a copy.
+                if not self._store.table.is_in_doubt(object_id):  # else the request names the wrong owner
+                    self.take_over({object_id: place}, lambda *_: None)  # The owner may count it as a copy.
         request.missing = {object_id: None for object_id in wanted if not self._store.has(object_id)}
         if not request.missing:
             return False
