@@ -146,7 +146,7 @@ def run(
     `ftray sim programs` tests whole clusters.
 
     The seed and options determine the whole run: faults, message delays and client requests. A failing seed fails again
-    on any machine with this version. A seed takes about 0.1 s.
+    on any machine with this version. A seed takes about 0.3 s.
 
     A failure is shown at once, then shrunk while it still fails the same way: faults are removed, and hypothesis (pip
     install 'ftray[sim]') makes the rest earlier, shorter and rounder. The report has the replay command, with --only,
