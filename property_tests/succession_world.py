@@ -8,11 +8,13 @@ The model assumes what the logic alone does not ensure; docs/internals/successio
 - A node that was declared dead does not replace its named replica.
 - A node starts owners, and after a fencing also successors, only once all others know that it has joined.
 - A node is asked only about owners that started after it had joined.
+- A draining node's host does not die between that node's death and its own claim.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import pickle
 import random
 from collections import defaultdict, deque
@@ -28,6 +30,7 @@ from ftray.ownership.objects import INLINE, ObjectTable
 from ftray.ownership.references import ReferenceTable
 from ftray.succession import effects as e
 from ftray.succession.escape_log import ObjectRecord, read_records
+from ftray.succession.generations import after_takeover
 from ftray.succession.node import NodeSuccession
 from ftray.succession.owners import STARTS_MAX, Start
 from ftray.succession.phases import DELEGATED, HERE, REMOTE, SERVING, STARTING
@@ -35,7 +38,7 @@ from ftray.succession.rebuilding import AWAITING_VALUES, REBUILT, Rebuilding
 from ftray.succession.records import life_key
 from ftray.succession.replication import LATE, NONE, REPLICAS
 from ftray.succession.snapshot import OwnerSnapshot, export_references, release_own_references, restore_objects
-from ftray.succession.takeover import KEEP_MS
+from ftray.succession.takeover import CLAIMS, KEEP_MS, Claim
 from ftray.wire.messages import BecomeSuccessor, SuccessorReady, TransferOwnership, decode, encode
 from ftray.wire.node_messages import ClientDied, SuccessorStarted
 from ftray.wire.owner_messages import BorrowersKnown, RecordObjects, RecordsHeld, RollCall, RollCallAnswer
@@ -70,6 +73,8 @@ class Identity:
     """The owners whose objects it borrows."""
     out_of_contact: set[Node] = field(default_factory=set)
     lost_home: Node | None = None
+    claimant: tuple[bytes, int] | None = None
+    """The node that has won a claim to take it over, with its incarnation, until it has begun to."""
     escaped: bool = False
     has_served: bool = True
     """It has had a ready process on its home."""
@@ -150,7 +155,7 @@ class Link:
     def is_welcome(self):
         source, target = self.source, self.target
         is_current = source.alive.get(target.node_id) == target.incarnation
-        return is_current and target.running and source.node_id not in target.dead
+        return is_current and target.running and target.accepts(source.node_id, source.incarnation, target.incarnation)
 
     def send(self, message, payload=b""):
         if self.number and not self.broken:
@@ -237,6 +242,16 @@ class Node:
     def is_suspect(self, node_id):
         return node_id in self.suspects
 
+    def silence_max_ms(self):
+        """There is no clock. The time is over when no member lags behind the GCS, or has yet to write its claim."""
+        world = self.world
+        for node in world.members():
+            if node.seen < len(world.log) or any(
+                world.kv.get((REPLICAS, x)) == node.node_id for x in node.logic.undecided
+            ):
+                return math.inf
+        return 0
+
     def knows_us(self, node_id):
         return node_id in self.acquainted
 
@@ -315,8 +330,11 @@ class Node:
     def confirm(self):
         for barrier in [x for x in self.barriers if not x.waiting]:
             self.barriers.remove(barrier)
-            if self.owners.may_confirm(barrier.confirm.worker_id, barrier.confirm.requester):
-                self.reply(barrier.confirm.requester, encode(SuccessorStarted(barrier.confirm.worker_id)))
+            if self.owners.may_confirm(barrier.confirm):
+                self.reply(
+                    barrier.confirm.requester,
+                    encode(SuccessorStarted(barrier.confirm.worker_id, barrier.confirm.moves)),
+                )
 
     def declare_dead(self, worker_id):
         self.world.judge_death(self, worker_id)
@@ -328,7 +346,7 @@ class Node:
         link.number = next(self.world.numbers)
         greeting = [encode(self.owners.announcement(x)) for x in self.owners.announced()]
         barriers = [x for x in self.barriers if link.target.node_id in x.waiting]
-        link.send(HELLO, self.alive[link.target.node_id])
+        link.send(HELLO, (self.incarnation, self.alive[link.target.node_id]))
         for message in (*greeting, *link.undelivered, *barriers):
             link.send(message)
         self.handle(self.logic.on_connected, link.target.node_id)
@@ -342,9 +360,14 @@ class Node:
         if link is not None and self.inbound.pop(node_id, None) == link.number:
             link.cut()
 
+    def accepts(self, sender, incarnation, expected):
+        """As `PeerServer._on_hello`."""
+        is_known = self.alive.get(sender, incarnation) == incarnation
+        return is_known and sender not in self.dead and expected >= self.incarnation
+
     def receive(self, link):
         (number, message, payload), sender = link.out.popleft(), link.source.node_id
-        if message is HELLO and (sender in self.dead or payload < self.incarnation):
+        if message is HELLO and not self.accepts(sender, *payload):
             link.broken = link.broken or link.number == number
         elif message is HELLO:
             self.acquainted.add(sender)
@@ -431,6 +454,9 @@ class Node:
         for node_id in list(self.inbound):
             self.close_inbound(node_id)
         self.incarnation += 1
+        for link in [x for x in self.links.values() if x.number]:
+            link.cut(len(link.out))
+            self.notice_break(link)
         self.requests.append(ALIVE)
 
     def ask_gcs(self, refused=False):
@@ -514,6 +540,11 @@ class World:
             if key in self.kv and not command.overwrite:
                 return False
             self.kv[key] = command.value
+            if command.namespace == CLAIMS:
+                claim = msgspec.msgpack.decode(command.value, type=Claim)
+                for worker_id, moves in claim.moves.items():
+                    if moves == after_takeover(moves - 1):
+                        self.identities[worker_id].claimant = claim.node_id, claim.incarnation
         elif isinstance(command, KvDelete):
             self.kv.pop((command.namespace, command.key), None)
         return True
@@ -698,6 +729,9 @@ class World:
                 requesters = (x for x in self.members() if x.delegate_of(each.worker_id) == node.node_id)
                 each.home, each.lost_home = None if each.has_served else next(requesters, None), node
             each.may_end |= each.home is None and not each.guards
+            for other in self.nodes.values():  # a requester and its replica both die, before the replica's claim
+                if other.delegate_of(each.worker_id) == node.node_id and not other.is_listed:
+                    each.may_end |= (CLAIMS, life_key(other.node_id, other.incarnation)) not in self.kv
 
     def note_lost_contact(self, identity):
         """Also allowed: a draining node loses contact with the node that it has asked, and then dies."""
@@ -715,6 +749,10 @@ class World:
             assert len(running) <= 1, f"{name(worker_id)} has two successors: on {running}"
             if each.may_end:
                 continue
+            if each.claimant is not None and any(x.node_id == each.claimant[0] for x in hosts):
+                each.claimant = None
+            if each.claimant is not None and self.listed.get(each.claimant[0]) != each.claimant[1] and not hosts:
+                each.may_end = True  # its node and that node's replica have both died
             if hosts and each.home not in hosts:
                 each.home, each.guards, each.has_served = hosts[0], set(), False
             if each.home is not None and not hosts and each.home.owners.phase_of(worker_id) is REMOTE:
@@ -800,6 +838,9 @@ class World:
 
     def heal(self):
         self.held.clear()
+        for process in self.processes():
+            if process.node.draining and not process.ready:  # its requester would poll for another replica for ever
+                process.stopped = False
         for node in self.nodes.values():
             for node_id in sorted(node.suspects) if node.running else ():
                 self.suspect(node, node_id, False)
@@ -917,6 +958,40 @@ def busy_world(seed):
         if world.random.random() < 0.7:
             world.borrow(*pair)
     return world
+
+
+def chase(world, seed, steps=14):
+    """One run whose faults follow the owners from node to node, and come just after a successor changes its phase."""
+    chooser = world.random
+    chooser.seed(seed)
+
+    def phases():
+        return [x.owners.phase_of(worker_id) for x in world.nodes.values() for worker_id in world.identities]
+
+    def run_until_a_change():
+        before = phases()
+        world.run(60, until=lambda: phases() != before)
+
+    for _ in range(steps):
+        members = world.members()
+        if len([x for x in members if not x.draining]) < 3 and len(members) <= NODES_MAX:
+            world.join()
+        homes = [x.home for x in world.identities.values() if x.home in members and not x.may_end]
+        node, kind = chooser.choice(3 * homes + members), chooser.randrange(10)
+        world.trace.append((f"FAULT {kind}", node))
+        if kind < 3 and not node.draining and any(map(node.stays, node.alive)):
+            world.drain(node)
+        elif kind in (3, 4, 5) and len(members) > 1:
+            (world.stop if kind == 5 else world.declare_dead)(node)
+        elif kind > 5:
+            act(world, chooser.choice(("hold node", "hold link", "break link", "crash", "suspect")), chooser.random())
+        world.judge()
+        for _ in range(chooser.choice((1, 2, 4, 8, 16))):
+            run_until_a_change()
+        world.run(chooser.randrange(10))
+        if all(x.may_end for x in world.identities.values()):
+            break
+    world.settle()
 
 
 def explore(world, seed, steps=16):

@@ -7,6 +7,8 @@ nothing may stay pending.
 
 from __future__ import annotations
 
+import math
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -14,7 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from ftray.succession import machine, owners, phases, rebuilding, replication, roll_calls, takeover
 from ftray.succession.node import NodeSuccession
-from property_tests.succession_world import ACTIONS, JOBS, World, act, busy_world, explore
+from property_tests.succession_world import ACTIONS, JOBS, World, act, busy_world, chase, explore
 
 seeds = st.integers(0, 2**32)
 
@@ -54,6 +56,11 @@ class Cluster(RuleBasedStateMachine):
 
 TestCluster = Cluster.TestCase
 TestCluster.settings = settings(max_examples=2 * settings().max_examples, stateful_step_count=20)
+
+
+@given(seeds)
+def test_owners_survive_faults_that_follow_them_from_node_to_node(seed):
+    chase(busy_world(seed), seed)
 
 
 @given(seeds, st.lists(st.booleans(), min_size=8, max_size=8))
@@ -135,7 +142,7 @@ def nothing(*args):
 
 
 MISTAKES = {
-    "a live replica is not waited for": (takeover, "POLLS_MAX", 0, "reports .* dead|two successors"),
+    "a live replica is not waited for": (takeover, "CLAIM_MS", -math.inf, "reports .* dead|two successors"),
     "any host will do": (owners.Owners, "_host_for", lambda self, _: b"".join(self._view.hosts()[-1:]), "two|dead"),
     "answers precede naming": (replication.Replication, "_answer", answer_before_naming, "is answered before"),
     "successors are not asked": (roll_calls.LocalRollCalls, "on_successor_ready", nothing, "has missed"),

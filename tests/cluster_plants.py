@@ -29,6 +29,7 @@ from ftray.scheduling.copy_placement import Domains
 from ftray.sim.cluster.runner import Report, run_scenario
 from ftray.sim.cluster.scenario import Choices, draw_scenario
 from ftray.succession.node import NodeSuccession
+from ftray.succession.records import life_key
 from ftray.wire.owner_messages import CopyRecords
 from ftray.worker.actor_host.durable.commits import Committer
 from ftray.worker.submission.escapes import Escapes
@@ -229,8 +230,10 @@ def record_replica_starts_a_second_successor():
     @wrap(NodeSuccession, "on_message")
     def on_message(original, node, sender, message, payload):
         original(node, sender, message, payload)
-        if type(message) is CopyRecords and message.generation and (held := node.replica.copy_of(message.worker_id)):
-            node.owners.take_over(message.worker_id, held)
+        if type(message) is CopyRecords and message.generation:
+            held = node.replica.copy_of(life_key(sender, message.incarnation), message.worker_id)
+            if held and node.owners.is_latest(message.worker_id, held.moves):
+                node.owners.take_over(message.worker_id, held)
 
 
 @defect("raised OwnerDiedError", 100, "crash", durable=True, calls=10)

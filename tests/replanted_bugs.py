@@ -82,7 +82,7 @@ def replaced_durable_actor_holds_its_unread_replies():
 
 @fixed_by("f2bd9402")
 def node_waits_for_a_claim_that_is_never_written():
-    wrap(Takeovers, "_on_claim")(lambda original, self, *args: (self._polls.clear(), original(self, *args)))
+    wrap(Takeovers, "_on_claim")(lambda original, self, *args: (self._waited_ms.clear(), original(self, *args)))
 
 
 @fixed_by("ff96ae04")

@@ -243,7 +243,7 @@ class Raylet:
         leases = dict.fromkeys(sorted(owners.pending()), ()) | self.demand.leases_at(node_id)
         successors = map(owners.announcement, owners.announced())
         hello = n.NodeHello(self.info.node_id, leases, node_id, checks_owners=True, keeps_records=True)
-        hello.to_incarnation = self.peers.alive[node_id].incarnation
+        hello.incarnation, hello.to_incarnation = self.peers.incarnation, self.peers.alive[node_id].incarnation
         return [hello, *successors]
 
     def _needed(self) -> list[bytes]:
@@ -666,7 +666,8 @@ class Raylet:
         for client in list(self.clients.by_id.values()):
             self.processes.kill(client.worker_id, f"its node was fenced: {reason}")
             self.reactor.drop(client.link, f"the node was fenced: {reason}")
-        self.peer_server.on_fenced(incarnation)
+        self.peer_server.on_fenced()
+        self.peers.on_fenced(incarnation)
         self.groups.on_fenced("the node was declared dead")
 
     def tidy(self) -> None:

@@ -41,6 +41,9 @@ class NodeView(Protocol):
     def is_linked(self, node_id: bytes) -> bool: ...
     def is_suspect(self, node_id: bytes) -> bool: ...
 
+    def silence_max_ms(self) -> float:
+        """The longest time for which a node may be silent and still not be declared dead."""
+
     def knows_us(self, node_id: bytes) -> bool:
         """Whether the peer has dialled this node, and so knows that it is a member."""
 
@@ -147,6 +150,8 @@ class Confirm(Struct):
 
     worker_id: bytes
     requester: bytes
+    moves: int
+    """Tells the request from a later one."""
 
 
 class Disown(Struct):

@@ -9,15 +9,15 @@ from collections import deque
 
 from ftray.succession.effects import Connect, Effect, NodeView, Reply
 from ftray.succession.owners import Owners
-from ftray.succession.records import RecordReplica, life_key
+from ftray.succession.records import RecordReplica, Records, life_key
 from ftray.succession.replication import Replication
 from ftray.succession.roll_calls import Call, LocalRollCalls, RollCalls
 from ftray.succession.takeover import Claim, Takeovers
 from ftray.wire.messages import Message
-from ftray.wire.node_messages import StartSuccessor, SuccessorLocation, SuccessorStarted
+from ftray.wire.node_messages import OwnerReleased, StartSuccessor, SuccessorLocation, SuccessorStarted
 from ftray.wire.owner_messages import CopyRecords, KeepRecords, RecordsHeld, RollCall, RollCallAnswer, RollCallProgress
 
-REQUESTS = (CopyRecords, KeepRecords, RollCall, StartSuccessor, SuccessorLocation)
+REQUESTS = (CopyRecords, KeepRecords, OwnerReleased, RollCall, StartSuccessor, SuccessorLocation)
 REPLIES = (RecordsHeld, RollCallAnswer, RollCallProgress, SuccessorStarted)
 
 
@@ -26,11 +26,13 @@ class NodeSuccession:
         self._view = view
         self._effects: deque[Effect] = deque()
         emit = self._emit = self._effects.append
-        self.records = Replication(view, emit)
+        self.records = Replication(view, emit, lambda worker_id: self.owners.moves_of(worker_id))
         self.replica = RecordReplica(emit)
         self.owners = Owners(view, emit, self.records)
-        self.takeovers = Takeovers(view, emit, self._claim_of, self._on_decided, self.owners.has_lost_delegate)
+        self.takeovers = Takeovers(view, emit, self._claim_of, self._on_decided)
         self.undecided = self.takeovers.undecided
+        self._requests_of_dead: dict[bytes, dict[bytes, int]] = {}
+        """By `life_key` of an undecided death: as `Owners.requested`."""
         self.local_calls = LocalRollCalls(view, emit, self.owners, self.undecided, self._answer)
         self.roll_calls = RollCalls(view, emit, self.undecided, lambda x: self.local_calls.on_question(view.node_id, x))
 
@@ -74,8 +76,6 @@ class NodeSuccession:
         """One of `REQUESTS` or `REPLIES`."""
         view = self._view
         match message:
-            case CopyRecords() if node_id in view.peers() and message.incarnation < view.incarnation_of(node_id):
-                pass  # It was sent before that node was fenced, and nothing would ever drop it.
             case CopyRecords():
                 self.replica.on_copy(node_id, message)
             case RecordsHeld():
@@ -83,9 +83,12 @@ class NodeSuccession:
             case KeepRecords():
                 self.replica.on_keep(node_id, message)
             case StartSuccessor():
-                self.owners.on_request(node_id, message, payload, self.replica.copy_of(message.worker_id))
+                key = life_key(node_id, view.incarnation_of(node_id) if node_id in view.peers() else 0)
+                self.owners.on_request(node_id, message, payload, self.replica.copy_of(key, message.worker_id))
             case SuccessorStarted():
-                self.owners.on_hosted(node_id, message.worker_id)
+                self.owners.on_hosted(node_id, message)
+            case OwnerReleased():
+                self.owners.on_released(message)
             case SuccessorLocation() if self.owners.on_announcement(node_id, message):
                 self.roll_calls.on_moved(node_id)
             case RollCall():
@@ -119,17 +122,17 @@ class NodeSuccession:
 
     def on_node_death(self, node_id: bytes, incarnation: int, has_records: bool = True) -> None:
         """Without `has_records`, the cluster's owners share the fate of their processes."""
+        key, requested = life_key(node_id, incarnation), self.owners.requested.pop(node_id, {})
         if has_records:
+            self._requests_of_dead.setdefault(key, requested)
             self.takeovers.begin(node_id, incarnation)
-        else:
-            self.owners.requested.pop(node_id, None)
         self.replica.on_link_replaced(node_id)
-        self.records.on_link_changed(node_id)
+        self.records.on_node_death(node_id)
         self.owners.on_node_death(node_id)
         if not self.undecided:
             self.owners.on_all_decided()
         self.local_calls.on_node_death(node_id)
-        self.roll_calls.on_node_death(node_id, life_key(node_id, incarnation))
+        self.roll_calls.on_node_death(node_id)
 
     def on_earlier_death(self, node_id: bytes, incarnation: int) -> None:
         """A node has died that never was a peer. It may have announced a successor all the same."""
@@ -141,16 +144,27 @@ class NodeSuccession:
     def on_fenced(self, incarnation: int) -> None:
         """This node's own owners are now those of a dead node."""
         self.replica.clear()
+        self._requests_of_dead.clear()
         self.owners.on_fenced()
         self.takeovers.begin(self._view.node_id, incarnation)
 
+    def _orphans_of(self, key: bytes) -> dict[bytes, Records]:
+        """The owners that were last on a dead node, as far as this node knows, and need successors."""
+        requested = self._requests_of_dead.get(key, {})
+        return {
+            x: records
+            for x, records in self.replica.by_node.get(key, {}).items()
+            if records.needs_successor
+            and (x not in requested or records.moves > requested[x])
+            and self.owners.is_latest(x, records.moves)
+        }
+
     def _claim_of(self, key: bytes) -> Claim:
         """Those that came in its drain are listed too, since some nodes may not know of them yet."""
-        requested = self.owners.requested.get(key[:-8], {})
-        held = (x for x, records in self.replica.by_node.get(key, {}).items() if records.needs_successor)
-        new = [x for x in held if self.owners.is_claimable(x) and x not in requested]
-        taken = new + [x for x in requested if x in self.owners.by_id]
-        return Claim(self._view.node_id, {x: self._view.endpoint_for(x) for x in taken}, self.records.incarnation)
+        moves = {x: number for x, number in self._requests_of_dead.get(key, {}).items() if x in self.owners.by_id}
+        moves |= {x: records.takeover_number for x, records in self._orphans_of(key).items()}
+        endpoints = {x: self._view.endpoint_for(x) for x in moves}
+        return Claim(self._view.node_id, endpoints, self.records.incarnation, moves)
 
     def _is_writer_alive(self, claim: Claim) -> bool:
         """A node that was fenced and has joined again has lost what it had claimed."""
@@ -160,18 +174,19 @@ class NodeSuccession:
         return claim.node_id in peers and not 0 < claim.incarnation < self._view.incarnation_of(claim.node_id)
 
     def _on_decided(self, key: bytes, claim: Claim) -> None:
-        held = self.replica.by_node.pop(key, {})
-        requested = self.owners.requested.pop(key[:-8], {})
+        held = self._orphans_of(key)
+        self.replica.by_node.pop(key, None)
+        self._requests_of_dead.pop(key, None)
         is_alive = self._is_writer_alive(claim)
         for worker_id, endpoint in claim.successors.items():
+            location = SuccessorLocation(worker_id, endpoint, claim.moves.get(worker_id, -1))
             if not is_alive:
                 self.takeovers.ask_about(claim.node_id)
+                self.owners.on_claimed(b"", location)
             elif claim.node_id != self._view.node_id:
-                has_moved = any(worker_id in self.replica.by_node.get(x, ()) for x in self.undecided)
-                if not has_moved or self.owners.is_pending(worker_id):  # A pending one would be started again here.
-                    self.owners.expect(worker_id, claim.node_id, endpoint)
-            elif worker_id in held and worker_id not in requested:
+                self.owners.on_claimed(claim.node_id, location)
+            elif worker_id in held:
                 self.owners.take_over(worker_id, held[worker_id])
-        self.roll_calls.on_decided(key, claim.node_id if claim.successors else b"", is_alive)
+        self.roll_calls.on_decided(claim.node_id if claim.successors else b"", is_alive)
         if not self.undecided:
             self.owners.on_all_decided()

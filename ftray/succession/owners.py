@@ -11,6 +11,8 @@ Rules
   are not started if no borrower remains.
 - A draining node keeps asking for a successor while any other node lives, even if all are suspect or their links break.
   It asks a second node only when the first has died, and no claim lists the owner: there would be two successors.
+- An owner makes one move at a time. A host that drains too passes it on only when its requester has released it.
+- Each move raises the owner's number of moves. Of all announcements, claims and records, the highest number counts.
 - For the same reason it asks only its named record replica about an owner that has records. Any other node's successor
   could be unknown to the replica when this node dies.
 - The draining node gets its reply when all nodes know of the successor. Otherwise they would consider the owner dead
@@ -31,7 +33,7 @@ import msgspec
 
 from ftray.gcs.state.commands import OwnerMoved
 from ftray.succession import effects as e
-from ftray.succession.generations import after_crash, after_takeover
+from ftray.succession.generations import after_crash
 from ftray.succession.machine import step
 from ftray.succession.phases import (
     DELEGATED,
@@ -51,7 +53,7 @@ from ftray.succession.phases import (
 from ftray.succession.records import Records
 from ftray.succession.replication import Replication
 from ftray.wire.lease_messages import TransferOwnership
-from ftray.wire.node_messages import StartSuccessor, SuccessorLocation
+from ftray.wire.node_messages import OwnerReleased, StartSuccessor, SuccessorLocation, SuccessorStarted
 
 WAIT_MS = 100.0
 STARTS_MAX = 5
@@ -84,12 +86,18 @@ class Owner(msgspec.Struct):
     """These two are those of its latest successor."""
     moves: int = 0
     """As in `SuccessorLocation`."""
+    former: tuple[bytes, SuccessorLocation] | None = None
+    """The node that had it before, and its location there."""
     delegate: bytes = b""
+    delegated_moves: int = 0
+    """`moves` when it was delegated."""
     delegate_died: bool = False
     moved_here: bool = False
     """It has come from another node."""
-    was_requested: bool = False
-    """While fenced: a draining node may start it again, so this one must not declare it dead."""
+    held_by: bytes = b""
+    """The draining node from which it has come, while that may still start it again."""
+    is_taken: bool = False
+    """While fenced or delegated: another node has taken it over, or its requester may. It does not start here."""
 
 
 class Need(enum.IntEnum):
@@ -123,17 +131,23 @@ class Owners:
         self.by_id: dict[bytes, Owner] = {}
         """All that are neither ORIGINAL nor GONE."""
         self._gone: dict[bytes, None] = {}
-        self.requested: dict[bytes, dict[bytes, None]] = {}
-        """By draining node: the owners that it has asked this one to host."""
+        self.requested: dict[bytes, dict[bytes, int]] = {}
+        """By live draining node: the owners that it has asked this one to host, and their moves here."""
+        self.heirs: set[bytes] = set()
+        """The nodes that have taken this draining node's owners over from dead hosts. Others may not know that yet."""
 
     def _move(self, worker_id: bytes, phase: OwnerPhase, start: Start | None = None) -> Owner:
         step(TRANSITIONS, self.phase_of(worker_id), phase)
         owner = self.by_id.setdefault(worker_id, Owner())
-        owner.phase, owner.start, owner.delegate, owner.delegate_died = phase, start, b"", False
+        if phase is GONE and owner.start is not None and owner.start.requester:  # the news of its death may get lost
+            self._emit(e.Confirm(worker_id, owner.start.requester, owner.moves))
+        owner.phase, owner.start, owner.delegate = phase, start, b""
+        owner.delegate_died = owner.is_taken = False
+        owner.held_by = owner.held_by if phase in HERE else b""
         self._gone.pop(worker_id, None)
         if phase in (ORIGINAL, GONE):
             del self.by_id[worker_id]
-        if phase in (REMOTE, GONE):
+        if phase in (ORIGINAL, REMOTE, GONE):
             self._records.forget(worker_id)
         if phase is GONE:
             self._gone[worker_id] = None
@@ -160,12 +174,15 @@ class Owners:
     def is_pending(self, worker_id: bytes) -> bool:
         return self.phase_of(worker_id) in PENDING
 
-    def is_claimable(self, worker_id: bytes) -> bool:
-        """Whether no live node is known to answer for it."""
+    def moves_of(self, worker_id: bytes) -> int:
+        return owner.moves if (owner := self.by_id.get(worker_id)) is not None else 0
+
+    def is_latest(self, worker_id: bytes, moves: int) -> bool:
+        """Whether nothing later is known here than where the owner was after so many moves, which may be unknown."""
         owner = self.by_id.get(worker_id)
         if owner is None:
-            return worker_id not in self._gone
-        return owner.delegate_died or (owner.phase is FENCED and not owner.endpoint)
+            return worker_id not in self._gone and not self._view.is_connected(worker_id)
+        return owner.phase not in HERE and (owner.moves <= moves if moves >= 0 else not owner.node_id)
 
     def pending(self) -> set[bytes]:
         return {x for x, owner in self.by_id.items() if owner.phase in PENDING}
@@ -185,15 +202,18 @@ class Owners:
 
     def announced(self) -> list[bytes]:
         """Those that a new link's greeting announces: the serving ones, and those here that are pending again."""
-        return [x for x, owner in self.by_id.items() if owner.node_id == self._view.node_id and not self.owes(x)]
+        return [x for x, owner in self.by_id.items() if owner.node_id == self._view.node_id and not self.owed_to(x)]
 
-    def owes(self, worker_id: bytes) -> bool:
-        """Whether a draining node has asked for its successor, and none has been ready since."""
-        return (start := self.start_of(worker_id)) is not None and bool(start.requester)
+    def owed_to(self, worker_id: bytes) -> bytes:
+        """The draining node that has asked for its successor, if none has been ready since."""
+        return start.requester if (start := self.start_of(worker_id)) is not None else b""
 
-    def may_confirm(self, worker_id: bytes, requester: bytes) -> bool:
+    def may_confirm(self, confirm: e.Confirm) -> bool:
         """False if this node was fenced after that request, even if it has been asked again."""
-        return worker_id in self.requested.get(requester, ()) and not self.owes(worker_id)
+        worker_id, requester = confirm.worker_id, confirm.requester
+        return (
+            self.requested.get(requester, {}).get(worker_id) == confirm.moves and self.owed_to(worker_id) != requester
+        )
 
     def announcement(self, worker_id: bytes) -> SuccessorLocation:
         return SuccessorLocation(worker_id, self.by_id[worker_id].endpoint, self.by_id[worker_id].moves)
@@ -205,9 +225,6 @@ class Owners:
 
     def has_moved_here(self) -> bool:
         return any(owner.moved_here and owner.phase is not REMOTE for owner in self.by_id.values())
-
-    def has_lost_delegate(self) -> bool:
-        return any(owner.delegate_died for owner in self.by_id.values())
 
     def needed_nodes(self) -> Iterable[bytes]:
         return self._view.peers() if self.has_moved_here() else [x.delegate for x in self.by_id.values() if x.delegate]
@@ -265,10 +282,10 @@ class Owners:
         self._begin_later(worker_id)
         return owner
 
-    def _host(self, worker_id: bytes, start: Start, moves: int) -> None:
+    def _host(self, worker_id: bytes, start: Start, moves: int, held_by: bytes = b"") -> None:
         owner = self._wait(worker_id, start)
         owner.node_id, owner.endpoint = self._view.node_id, self._view.endpoint_for(worker_id)
-        owner.moves, owner.moved_here = moves, True
+        owner.moves, owner.moved_here, owner.held_by = moves, True, held_by
 
     def _begin_later(self, worker_id: bytes, pause: bool = False) -> None:
         start = self.start_of(worker_id)
@@ -289,8 +306,11 @@ class Owners:
         elif need is Need.SURE and not has_heir:
             self._move(worker_id, STARTING, start)
             self._emit(e.Fork(worker_id))
+        elif self.by_id[worker_id].held_by:
+            pass  # until `_release`
         elif need is Need.SURE and (host := self._host_for(worker_id)):
-            self._move(worker_id, DELEGATED, start).delegate = host
+            owner = self._move(worker_id, DELEGATED, start)
+            owner.delegate, owner.delegated_moves = host, owner.moves
             self._request(worker_id)
         else:
             self._begin_later(worker_id, pause=True)
@@ -315,7 +335,7 @@ class Owners:
         self._emit(e.Located(worker_id, own))
         self._emit(e.Broadcast(self.announcement(worker_id)))
         if start.requester:
-            confirm = e.Confirm(worker_id, start.requester)
+            confirm = e.Confirm(worker_id, start.requester, owner.moves)
             self._emit(e.Commit(OwnerMoved(worker_id, own), lambda accepted: self._emit(confirm)))
         self._emit(e.Ready(worker_id, endpoint))
         return start
@@ -337,7 +357,8 @@ class Owners:
     def _request(self, worker_id: bytes) -> None:
         owner, start = self.by_id[worker_id], self.start_of(worker_id)
         assert start is not None
-        request = StartSuccessor(worker_id, start.job_id, start.generation, start.crashed, start.killed, owner.moves)
+        moves = owner.delegated_moves
+        request = StartSuccessor(worker_id, start.job_id, start.generation, start.crashed, start.killed, moves)
         self._emit(e.Send(owner.delegate, request, start.payload))
 
     def on_connected(self, node_id: bytes) -> None:
@@ -348,26 +369,39 @@ class Owners:
 
     def on_request(self, node_id: bytes, message: StartSuccessor, payload: bytes, records: Records | None) -> None:
         """Starts a successor for a draining node, once. `records` serve the next one if it dies at its start."""
-        worker_id = message.worker_id
-        if worker_id in self.requested.get(node_id, ()):
-            if not self.owes(worker_id):
-                self._emit(e.Confirm(worker_id, node_id))
+        worker_id, moves = message.worker_id, max(message.moves, 0) + 1
+        if moves <= self.requested.get(node_id, {}).get(worker_id, 0):
+            if self.owed_to(worker_id) != node_id:
+                self._emit(e.Confirm(worker_id, node_id, moves))
             return
-        self.on_hosted(node_id, worker_id)  # if it has gone there from here
-        if self.phase_of(worker_id) not in (*HERE, DELEGATED) and not self._view.is_connected(worker_id):
-            self.requested.setdefault(node_id, {})[worker_id] = None
+        if self.phase_of(worker_id) is DELEGATED:  # a host of the previous release passes it back at once
+            self._move(worker_id, REMOTE)
+        if self.phase_of(worker_id) not in HERE and not self._view.is_connected(worker_id):
+            self.requested.setdefault(node_id, {})[worker_id] = moves
             start = Start(payload, message.generation, message.crashed, message.killed, message.job_id, None, node_id)
-            self._host(worker_id, start, message.moves + 1)
+            self._host(worker_id, start, moves, node_id if message.moves >= 0 else b"")
             if records is not None:
                 self._records.put(worker_id, records)
 
-    def on_hosted(self, node_id: bytes, worker_id: bytes) -> None:
+    def on_hosted(self, node_id: bytes, message: SuccessorStarted) -> None:
         """A delegated successor is ready, and all nodes know."""
-        owner = self.by_id.get(worker_id)
-        if owner is not None and owner.delegate == node_id:
-            self._move(worker_id, REMOTE)
-            if owner.node_id in (b"", self._view.node_id):  # the announcement is still on its way
-                owner.node_id, owner.endpoint = node_id, ""
+        worker_id, owner = message.worker_id, self.by_id.get(message.worker_id)
+        if owner is None or owner.delegate != node_id or 0 <= message.moves <= owner.delegated_moves:
+            return
+        self._move(worker_id, REMOTE)
+        if owner.node_id in (b"", self._view.node_id):  # the announcement is still on its way
+            owner.node_id, owner.endpoint = node_id, ""
+        if message.moves >= 0:
+            self._emit(e.Deliver(node_id, OwnerReleased(worker_id, message.moves)))
+
+    def on_released(self, message: OwnerReleased) -> None:
+        if (owner := self.by_id.get(message.worker_id)) is not None and owner.moves == message.moves:
+            self._release(message.worker_id)
+
+    def _release(self, worker_id: bytes) -> None:
+        self.by_id[worker_id].held_by = b""
+        if self.phase_of(worker_id) is WAITING:
+            self._begin_later(worker_id)
 
     # --- other nodes -------------------------------------------------------------------------------------------------
 
@@ -377,17 +411,26 @@ class Owners:
         if owner.phase in HERE or self._view.is_connected(worker_id) or 0 <= message.moves < owner.moves:
             return False
         has_moved = message.moves < 0 or message.moves > owner.moves
-        if owner.phase is DELEGATED and node_id != owner.delegate and not has_moved:
-            return False  # from the node that had it before this one
-        self._locate(worker_id, node_id, message.endpoint).moves = max(message.moves, 0)
+        self._locate(node_id, message)
         self._emit(e.Ready(worker_id, message.endpoint))
         return has_moved
 
-    def _locate(self, worker_id: bytes, node_id: bytes, endpoint: str) -> Owner:
+    def on_claimed(self, node_id: bytes, location: SuccessorLocation) -> None:
+        """Another node has won a claim that lists the owner. `node_id` is empty if it has died since."""
+        if self.is_latest(location.worker_id, location.moves):
+            if node_id:
+                self._locate(node_id, location)
+            elif (owner := self.by_id.get(location.worker_id)) is not None:
+                owner.is_taken = True
+
+    def _locate(self, node_id: bytes, location: SuccessorLocation) -> None:
+        worker_id, moves = location.worker_id, location.moves
         owner = self.by_id.get(worker_id) or self._move(worker_id, REMOTE)
-        owner.node_id, owner.endpoint = node_id, endpoint
+        owner.is_taken |= node_id != owner.delegate
+        if owner.node_id not in (b"", node_id):
+            owner.former = owner.node_id, self.announcement(worker_id)
+        owner.node_id, owner.endpoint, owner.moves = node_id, location.endpoint, max(moves, 0)
         self._emit(e.Located(worker_id, node_id))
-        return owner
 
     def on_reported_dead(self, worker_id: bytes) -> None:
         """Its node has no successor for it."""
@@ -398,27 +441,27 @@ class Owners:
                 self._emit(e.Abandoned(worker_id))
 
     def on_node_death(self, node_id: bytes) -> None:
-        """Forgets the dead node's successors. Those that it was asked for wait for `on_all_decided`."""
+        """Forgets the dead node's successors. Those that it was asked for wait for `on_all_decided`. One that another
+        node has asked for counts as that node's again, which may not have had its reply."""
+        view = self._view
         for worker_id, owner in list(self.by_id.items()):
             if owner.node_id == node_id:
-                owner.node_id, owner.endpoint = b"", ""
-                if owner.phase is REMOTE:
+                owner.node_id, owner.endpoint, former, owner.former = b"", "", owner.former, None
+                if owner.phase is REMOTE and former and former[0] in view.peers() and not view.stays(former[0]):
+                    self._locate(*former)
+                elif owner.phase is REMOTE:
                     self._move(worker_id, ORIGINAL)
             if owner.delegate == node_id:
                 owner.delegate_died = True
+            if owner.held_by == node_id:
+                self._release(worker_id)
 
     def take_over(self, worker_id: bytes, records: Records) -> None:
         """This node has won the claim for an owner of a dead node."""
-        if self.is_claimable(worker_id):
-            records.generation = after_takeover(records.generation)
-            self._records.put(worker_id, records)
-            self._host(worker_id, _start_from(records), records.generation)
-            self._emit(e.Located(worker_id, self._view.node_id))
-
-    def expect(self, worker_id: bytes, node_id: bytes, endpoint: str) -> None:
-        """Another node has won the claim. Anything that it has reported since is newer."""
-        if self.is_claimable(worker_id) or (self.phase_of(worker_id) is DELEGATED and not self.endpoint_of(worker_id)):
-            self._locate(worker_id, node_id, endpoint)
+        records.generation = records.takeover_number
+        self._host(worker_id, _start_from(records), records.generation)
+        self._records.put(worker_id, records)
+        self._emit(e.Located(worker_id, self._view.node_id))
 
     def on_fenced(self) -> None:
         """This node was declared dead, so the owners with records, and the requested ones, get no successors here."""
@@ -428,7 +471,7 @@ class Owners:
             if FENCED in TRANSITIONS[self.phase_of(worker_id)]:
                 owner = self._move(worker_id, FENCED)
                 owner.node_id, owner.endpoint, owner.moved_here = b"", "", False
-                owner.was_requested = worker_id in requested
+                owner.is_taken = worker_id in requested
                 self._emit(e.Disown(worker_id))
 
     def on_all_decided(self) -> None:
@@ -437,15 +480,17 @@ class Owners:
             if endpoint := self.endpoint_of(worker_id):
                 self._move(worker_id, REMOTE)
                 self._emit(e.Ready(worker_id, endpoint))
-            elif self.by_id[worker_id].was_requested:
+            elif self.by_id[worker_id].is_taken:
                 self._move(worker_id, ORIGINAL)
             else:
                 self._give_up(worker_id)
         for worker_id, owner in [each for each in self.by_id.items() if each[1].delegate_died]:
             if owner.node_id not in (b"", self._view.node_id):
-                self._move(worker_id, REMOTE)
+                self.heirs.add(self._move(worker_id, REMOTE).node_id)
+            elif owner.is_taken:
+                self._give_up(worker_id)
             else:
-                self._wait(worker_id, owner.start)
+                self._wait(worker_id, owner.start).moves += 1
                 if (records := self._records.own.get(worker_id)) is not None:
                     self._records.put(worker_id, records)
 

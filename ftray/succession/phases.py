@@ -47,9 +47,9 @@ TRANSITIONS: Final[dict[OwnerPhase, dict[OwnerPhase, str]]] = {
     WAITING: {STARTING: "forked", DELEGATED: "draining", GONE: "not needed, or no node left", **_FENCE},
     STARTING: {SERVING: "ready", WAITING: "died", GONE: "keeps dying", **_FENCE},
     SERVING: {EXITING: "snapshot", WAITING: "crash", GONE: "ended, with nothing held", **_FENCE},
-    DELEGATED: {REMOTE: "confirmed or claimed", WAITING: "its host died", GONE: "reported dead", **_FENCE},
+    DELEGATED: {REMOTE: "confirmed or claimed", WAITING: "its host died", GONE: "reported dead, or lost", **_FENCE},
     REMOTE: {WAITING: "request", ORIGINAL: "its node died", GONE: "reported dead"},
-    FENCED: {REMOTE: "taken over", WAITING: "request", ORIGINAL: "left to its requester", GONE: "not taken over"},
+    FENCED: {REMOTE: "taken over", WAITING: "request", ORIGINAL: "left to another node", GONE: "not taken over"},
     GONE: {REMOTE: "announced", WAITING: "request"},
 }
 """From each phase: the next ones, and what leads there."""

@@ -10,6 +10,7 @@ from copy import deepcopy
 from msgspec import Struct
 
 from ftray.succession.effects import Emit, ReadIncarnation, Reply
+from ftray.succession.generations import after_takeover
 from ftray.wire.owner_messages import CopyRecords, KeepRecords, RecordObjects, RecordsHeld
 
 
@@ -28,6 +29,8 @@ class Records(Struct):
     kept: bool = False
     killed: bool = False
     """A user has killed the owner, so only what it kept for actors survives."""
+    moves: int = -1
+    """In a replica's copy: as in `SuccessorLocation`, on the node that has sent it."""
 
     def apply(self, update: RecordObjects) -> None:
         if update.reset:
@@ -43,6 +46,11 @@ class Records(Struct):
     @property
     def needs_successor(self) -> bool:
         return self.objects > 0 and (self.kept or not self.killed)
+
+    @property
+    def takeover_number(self) -> int:
+        """Both the generation and the moves of a successor that takes over from this copy."""
+        return after_takeover(max(self.generation, self.moves))
 
 
 class RecordReplica:
@@ -67,7 +75,7 @@ class RecordReplica:
                 update.changes = parts | update.changes
             records = owners.get(message.worker_id) or owners.setdefault(message.worker_id, Records(message.job_id, 0))
             records.apply(update)
-            records.generation, records.killed = message.generation, message.killed
+            records.generation, records.killed, records.moves = message.generation, message.killed, message.moves
         self._emit(Reply(node_id, RecordsHeld(message.number)))
 
     def on_keep(self, node_id: bytes, message: KeepRecords) -> None:
@@ -88,8 +96,8 @@ class RecordReplica:
     def has(self, worker_id: bytes) -> bool:
         return any(worker_id in owners for owners in self.by_node.values())
 
-    def copy_of(self, worker_id: bytes) -> Records | None:
-        return next((deepcopy(owners[worker_id]) for owners in self.by_node.values() if worker_id in owners), None)
+    def copy_of(self, key: bytes, worker_id: bytes) -> Records | None:
+        return deepcopy(self.by_node.get(key, {}).get(worker_id))
 
     def count_needed(self) -> int:
         return sum(each.needs_successor for owners in self.by_node.values() for each in owners.values())

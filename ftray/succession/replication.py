@@ -9,9 +9,11 @@ Rules
 - A replica that dies, drains or falls silent is replaced, and so is one that is not stable when a stable one is wanted.
   The new one gets all records, then it is named, and only then does the old one drop its copy. Owners wait meanwhile.
 - A naming counts only if the GCS still lists this node afterwards. Else the old replica may be taking over already.
+- A node writes an empty name before its first one, so a node that was declared dead cannot begin to have a replica.
 - Programs never stop for lack of a replica: with no usable node, or no GCS leader for `NAMING_MS`, owners are answered
   at once, and the copy follows when it can. But they wait on while the replica reaches the GCS: then it is this node
-  that is cut off. It is about to be declared dead, and only the named replica would take over.
+  that is cut off. It is about to be declared dead, and only the named replica would take over. So they also wait when
+  the others then stop answering, until the GCS replies.
 - The records of an owner whose successor was requested from the replica go to no other node, which could start a
   second one. So a replica that drains is kept until that successor is confirmed: only its claim would list the owner.
 
@@ -22,7 +24,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -63,23 +65,32 @@ TRANSITIONS: Final[dict[ReplicaPhase, dict[ReplicaPhase, str]]] = {
 
 
 class Replication:
-    def __init__(self, view: NodeView, emit: Emit) -> None:
-        self._view, self._emit = view, emit
+    """`moves_of(worker_id)` returns the number of an owner's moves (`owners.py`)."""
+
+    def __init__(self, view: NodeView, emit: Emit, moves_of: Callable[[bytes], int]) -> None:
+        self._view, self._emit, self._moves_of = view, emit, moves_of
         self.own: dict[bytes, Records] = {}
         self.replica = b""
         self.phase = NONE
         self.incarnation = 0
         """0 until the GCS lists this node."""
+        self._has_entry = False
+        """The GCS got this node's empty name while it listed the node."""
         self._choices = 0
         """Counts the changes of the replica, to recognize late events of an earlier one."""
         self._former: list[bytes] = []
         self._only_at: dict[bytes, bytes] = {}
+        """By owner: the only node that may have its records. Empty once that has died."""
         self._is_open = False
         """The replica's present link has been given everything."""
         self._complete_at = 0
         """The message whose acknowledgement shows that the replica has everything."""
         self._is_cut_off = False
-        """Since it was last asked, the replica has reached the GCS."""
+        """A replica has reached the GCS, and this node has not since."""
+        self._tested_at = 0
+        """The message that has last asked the replica to reach the GCS; 0 if it may be lost."""
+        self._has_reached = False
+        """The replica has done so since."""
         self._outbox: deque[tuple[CopyRecords | KeepRecords, int]] = deque()
         self._in_flight: deque[tuple[int, int]] = deque()
         self._in_flight_bytes = self._sent = self._acknowledged = 0
@@ -105,7 +116,7 @@ class Replication:
         assert self._only_at.keys() <= self.own.keys()
         assert self._in_flight_bytes == sum(size for _, size in self._in_flight)
         assert self._in_flight or not self._outbox, "no acknowledgement will resume the sending"
-        assert self._is_open or not self._waiting
+        assert self._is_open or self._is_cut_off or not self._waiting
 
     # --- this node's owners ------------------------------------------------------------------------------------------
 
@@ -146,14 +157,14 @@ class Replication:
         owners = [worker_id for worker_id, records in self.own.items() if records.needs_successor]
         for table in (self.own, self._only_at, self._former, self._waiting):
             table.clear()
-        self.replica, self.incarnation = b"", 0
+        self.replica, self.incarnation, self._has_entry, self._is_cut_off = b"", 0, False, False
         if self.phase is not NONE:
             self._change_to(b"")
         return owners
 
     def _answer(self) -> None:
         unprotected = not self._is_open or self._view.is_suspect(self.replica)
-        if unprotected or self.phase in (NAMED, LATE):
+        if (unprotected and not self._is_cut_off) or (not unprotected and self.phase in (NAMED, LATE)):
             while self._waiting and (unprotected or self._waiting[0][0] <= self._acknowledged):
                 _, worker_id, number = self._waiting.popleft()
                 self._emit(ToProcess(worker_id, RecordsHeld(number)))
@@ -165,6 +176,10 @@ class Replication:
         if node_id == self.replica:
             self._close()
         self.review()
+
+    def on_node_death(self, node_id: bytes) -> None:
+        self._only_at = {x: b"" if host == node_id else host for x, host in self._only_at.items()}
+        self.on_link_changed(node_id)
 
     def review(self) -> None:
         """Chooses the replica, and sends it everything if its link is new. Any change among the peers may call this."""
@@ -210,13 +225,14 @@ class Replication:
             self._release_former()
 
     def _close(self) -> None:
-        self._is_open, self._in_flight_bytes = False, 0
+        self._is_open, self._in_flight_bytes, self._tested_at = False, 0, 0
         self._outbox.clear()
         self._in_flight.clear()
 
     def _name(self, choice: int) -> None:
         if choice == self._choices:
-            command = KvPut(REPLICAS, life_key(self._view.node_id, self.incarnation), self.replica)
+            name = self.replica if self._has_entry else b""
+            command = KvPut(REPLICAS, life_key(self._view.node_id, self.incarnation), name)
             self._emit(Commit(command, partial(self._on_written, choice)))
 
     def _on_written(self, choice: int, accepted: bool) -> None:
@@ -227,23 +243,40 @@ class Replication:
             again()
 
     def _on_named(self, choice: int, incarnation: int) -> None:
-        if choice == self._choices and incarnation == self.incarnation:
+        if choice != self._choices or incarnation != self.incarnation:
+            return
+        if not self._has_entry:
+            self._has_entry = True
+            self._name(choice)
+        else:
             self.phase = step(TRANSITIONS, self.phase, NAMED)
             self._release_former()
             self._answer()
 
     def _test_gcs(self, choice: int, wait_ms: float) -> None:
         if choice == self._choices and self.phase is NAMING:
-            self._is_cut_off = False
+            self._has_reached = False
             if self._is_open:
                 self._queue(KeepRecords(0, self.incarnation, tuple(self.own), tests_gcs=True))
+                self._tested_at = self._sent
             self._emit(After(wait_ms, partial(self._on_late, choice)))
 
     def _on_late(self, choice: int) -> None:
-        if self._is_cut_off:
+        if self._has_reached or (self._is_cut_off and not 0 < self._tested_at <= self._acknowledged):
             self._test_gcs(choice, NAMING_MS)
         elif choice == self._choices and self.phase is NAMING:
-            self.phase = step(TRANSITIONS, self.phase, LATE)
+            self.phase, self._is_cut_off = step(TRANSITIONS, self.phase, LATE), False
+            self._answer()
+
+    def _on_replica_reaches_gcs(self) -> None:
+        self._has_reached = True
+        if self.phase is NAMING and not self._is_cut_off:
+            self._is_cut_off = True
+            self._emit(ReadIncarnation(self._on_gcs_reply, lambda: self._on_gcs_reply(self.incarnation)))
+
+    def _on_gcs_reply(self, incarnation: int) -> None:
+        if incarnation == self.incarnation:
+            self._is_cut_off = False
             self._answer()
 
     def _release_former(self) -> None:
@@ -262,7 +295,7 @@ class Replication:
             for part, part_size in _split(update.changes):
                 self._queue(CopyRecords(0, *header, replace(update, changes=part), more=True), part_size)
             update, size = replace(update, changes={}), 0
-        self._queue(CopyRecords(0, *header, update), size)
+        self._queue(CopyRecords(0, *header, update, moves=self._moves_of(worker_id)), size)
 
     def _queue(self, message: CopyRecords | KeepRecords, size: int = 0) -> None:
         message.number = self._sent = self._sent + 1
@@ -280,7 +313,7 @@ class Replication:
         if node_id != self.replica or not self._is_open:
             return
         if message.reaches_gcs:
-            self._is_cut_off = True
+            self._on_replica_reaches_gcs()
             return
         self._acknowledged = message.number
         while self._in_flight and self._in_flight[0][0] <= message.number:

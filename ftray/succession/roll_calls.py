@@ -4,8 +4,8 @@ Role: pure. The successor's node asks all nodes (`RollCalls`), and each asks its
 
 Rules
 - A borrower may itself be between two processes. So a node answers only when its pending successors have started and
-  answered. A node is asked again if a successor moves to it, or if it takes over from one that died without answering.
-  Nothing else repeats a question, so a roll call ends although nodes and owners keep failing.
+  answered, and no roll call ends while a death is undecided. A node is asked again if a successor moves to it. Nothing
+  else repeats a question, so a roll call ends although nodes and owners keep failing.
 - An answer counts for all earlier questions too.
 - A silent process or node delays the freeing of objects. Only one of the owner's job also delays readers, since it may
   have the value of a small put (`batches.py`). After `PROGRESS_MS`, a node reports the jobs that it still waits for.
@@ -57,8 +57,8 @@ class Call(Struct):
     """The nodes that owe an answer -> the first question whose answer counts."""
     job_nodes: set[bytes] = set()
     """Those on which processes of its job may be silent."""
-    deaths: set[bytes] = set()
-    """The undecided deaths, by `life_key`, of nodes that had not answered."""
+    heirs: set[tuple[bytes, bytes]] = set()
+    """The nodes that have named heirs in their answers, with each heir. Two nodes may name each other."""
 
 
 class RollCalls:
@@ -74,8 +74,8 @@ class RollCalls:
 
     def check(self) -> None:
         for call in self.calls.values():
-            assert call.nodes or call.deaths, "nothing will end this roll call"
-            assert call.job_nodes <= call.nodes.keys() and all(key in self._undecided for key in call.deaths)
+            assert call.nodes or self._undecided, "nothing will end this roll call"
+            assert call.job_nodes <= call.nodes.keys()
 
     def awaited(self) -> list[bytes]:
         return [node_id for call in self.calls.values() for node_id in call.nodes]
@@ -93,27 +93,23 @@ class RollCalls:
         for call in self.calls.values():
             self._await(call, (node_id,))
 
-    def on_node_death(self, node_id: bytes, key: bytes) -> None:
+    def on_node_death(self, node_id: bytes) -> None:
         for call in self.calls.values():
             call.job_nodes.discard(node_id)
-            if call.nodes.pop(node_id, None) is not None and key in self._undecided:
-                call.deaths.add(key)
+            call.nodes.pop(node_id, None)
         self._end_complete()
 
-    def on_decided(self, key: bytes, heir: bytes, is_alive: bool) -> None:
-        """`heir` takes over the dead node's owners, if any node does."""
-        for call in self.calls.values():
-            if key in call.deaths:
-                call.deaths.remove(key)
-                if heir and is_alive:
-                    self._await(call, (heir,))
-                elif heir:  # it is dead too, and its own heir is not known here
-                    self._await_all(call)
+    def on_decided(self, heir: bytes, is_alive: bool) -> None:
+        """`heir` takes over a dead node's owners, if any node does."""
+        if heir and is_alive:
+            self.on_moved(heir)
+        elif heir:  # it is dead too, and its own heir is not known here
+            for call in self.calls.values():
+                self._await_all(call)
         self._end_complete()
 
     def _await_all(self, call: Call) -> None:
         self._await(call, (self._view.node_id, *self._view.peers()))
-        call.deaths.update(self._undecided)
 
     def _await(self, call: Call, nodes: Iterable[bytes]) -> None:
         if not self._unasked:  # one question serves all successors that start together
@@ -146,13 +142,20 @@ class RollCalls:
             if node_id in call.nodes and call.nodes[node_id] <= message.number:
                 if isinstance(message, RollCallAnswer):
                     del call.nodes[node_id]
+                    self._await_heirs(call, node_id, message.heirs)
                 if isinstance(message, RollCallAnswer) or call.job_id not in message.silent_jobs:
                     call.job_nodes.discard(node_id)
         self._end_complete()
 
+    def _await_heirs(self, call: Call, node_id: bytes, heirs: Iterable[bytes]) -> None:
+        for heir in heirs:
+            if heir in self._view.peers() and (node_id, heir) not in call.heirs:
+                call.heirs.add((node_id, heir))
+                self._await(call, (heir,))
+
     def _end_complete(self) -> None:
         for worker_id, call in list(self.calls.items()):
-            if not call.nodes and not call.deaths:
+            if not call.nodes and not self._undecided:
                 step(TRANSITIONS, self.calls.pop(worker_id).phase, ENDED)
                 self._emit(ToProcess(worker_id, BorrowersKnown()))
             elif not call.job_nodes and call.phase is ASKING:
@@ -227,6 +230,6 @@ class LocalRollCalls:
             if is_settled and not question.silent and not unseen:
                 del self.questions[number]
                 self._emit(ReportObjects(question.asked.owners.keys()))
-                self._answer(question.caller, RollCallAnswer(question.asked.number))
+                self._answer(question.caller, RollCallAnswer(question.asked.number, tuple(sorted(self._owners.heirs))))
             elif question.reported and question.reported != set(question.silent.values()):
                 self._report(number)

@@ -8,15 +8,14 @@ Rules
 - Until a node has read the claim, it neither frees the objects of the dead node's owners nor reports them dead. Tasks
   and actors do not wait for this.
 - That applies while *any* death is undecided, since an owner may have moved from one dead node to another.
-- A dead node that still runs may name its first replica late. So a node that would start one of its owners again does
-  not rely on a missing name, and writes an empty claim.
+- A missing name is final: a node that has none when it dies never gets one. Its death needs no claim.
 - A node that joins later asks when one of its processes first names the dead node.
 """
 
 from __future__ import annotations
 
 import enum
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -32,9 +31,10 @@ from ftray.succession.replication import REPLICAS
 CLAIMS = "ftray.claims.1"
 """The key-value namespace of the claims, by `life_key` of the dead node."""
 POLL_MS = 25.0
-POLLS_MAX = 600
-"""After so many reads without a claim, a live replica is not waited for. It writes none if the dead node's naming of it
-reached the GCS only after it had looked."""
+POLL_MAX_MS = 1_000.0
+CLAIM_MS = 15_000.0
+"""How long a live replica is waited for, beyond the time for which it may be silent. It writes no claim if a dead node
+of the previous release has named it only after it had looked."""
 KEEP_MS = 600_000.0
 """After this time both keys of a dead node are deleted. The successors' own node announces them by then."""
 UNASKED_MAX = 10_000
@@ -69,21 +69,22 @@ class Claim(msgspec.Struct, array_like=True):
     """Their endpoints."""
     incarnation: int = 0
     """That of the claiming node. 0 if unknown."""
+    moves: dict[bytes, int] = {}
+    """Those of the successors, as in `SuccessorLocation`."""
 
 
 class Takeovers:
     """`claim_of(key)` returns what this node, as a dead node's replica, would take over.
-    `on_decided(key, claim)` is called once for each death. `needs_claim()`: a missing name is not enough."""
+    `on_decided(key, claim)` is called once for each death."""
 
     def __init__(
         self, view: NodeView, emit: Emit, claim_of: Callable[[bytes], Claim],
-        on_decided: Callable[[bytes, Claim], None], needs_claim: Callable[[], bool],
+        on_decided: Callable[[bytes, Claim], None],
     ) -> None:  # fmt: skip
         self._view, self._emit, self._claim_of, self._on_decided = view, emit, claim_of, on_decided
-        self._needs_claim = needs_claim
         self.undecided: dict[bytes, TakeoverPhase] = {}
         """By `life_key`."""
-        self._polls: Counter[bytes] = Counter()
+        self._waited_ms: dict[bytes, float] = {}
         self._unasked: OrderedDict[bytes, int] = OrderedDict()
         """Nodes that died before this one knew them, and their incarnations."""
 
@@ -109,9 +110,9 @@ class Takeovers:
     def _read(self, namespace: str, key: bytes, then: Callable[[bytes, bytes | None], None]) -> None:
         self._emit(Read(namespace, key, partial(then, key), partial(self._pause, key)))
 
-    def _pause(self, key: bytes) -> None:
+    def _pause(self, key: bytes, delay_ms: float = POLL_MS) -> None:
         self._move(key, PAUSED)
-        self._emit(After(POLL_MS, partial(self._resume, key)))
+        self._emit(After(delay_ms, partial(self._resume, key)))
 
     def _resume(self, key: bytes) -> None:
         self._move(key, FINDING_REPLICA)
@@ -119,9 +120,9 @@ class Takeovers:
 
     def _on_replica(self, key: bytes, replica: bytes | None) -> None:
         view = self._view
-        if replica is None and not self._needs_claim():
+        if replica is None:
             self._decide(key, Claim(b"", {}))
-        elif replica in view.peers() and self._polls[key] < POLLS_MAX:
+        elif replica in view.peers() and self._waited_ms.get(key, 0) < view.silence_max_ms() + CLAIM_MS:
             self._read_claim(key)
         else:
             self._move(key, CLAIMING)
@@ -134,8 +135,10 @@ class Takeovers:
 
     def _on_claim(self, key: bytes, value: bytes | None) -> None:
         if value is None:
-            self._polls[key] += 1
-            self._pause(key)
+            waited_ms = self._waited_ms.get(key, 0)
+            delay_ms = min(max(POLL_MS, waited_ms / 40), POLL_MAX_MS)
+            self._waited_ms[key] = waited_ms + delay_ms
+            self._pause(key, delay_ms)
             return
         try:
             claim = msgspec.msgpack.decode(value, type=Claim)
@@ -146,7 +149,7 @@ class Takeovers:
 
     def _decide(self, key: bytes, claim: Claim) -> None:
         step(TRANSITIONS, self.undecided.pop(key), DECIDED)
-        self._polls.pop(key, None)
+        self._waited_ms.pop(key, None)
         self._on_decided(key, claim)
 
     def _expire(self, key: bytes, writer: bytes) -> None:

@@ -24,6 +24,8 @@ class NodeHello(Message, tag=100):
     """Both always true, see `releases.py`."""
     to_incarnation: int = 0
     """That of `to_node`, as the sender knows it. 0 if unknown."""
+    incarnation: int = 0
+    """The sender's. 0 if unknown."""
 
 
 class NodeLoad(Message, tag=101):
@@ -163,12 +165,21 @@ class StartSuccessor(Message, tag=125):
     crashed: bool = False
     killed: bool = False
     """These three are as in `BecomeSuccessor`."""
-    moves: int = 0
+    moves: int = -1
     """As in `SuccessorLocation`, before this move."""
 
 
 class SuccessorStarted(Message, tag=126):
     worker_id: bytes
+    moves: int = -1
+    """As in `SuccessorLocation`. Unless it is unknown, the sender waits for `OwnerReleased`."""
+
+
+class OwnerReleased(Message, tag=129):
+    """The draining node has read `SuccessorStarted`, and will never start that owner again."""
+
+    worker_id: bytes
+    moves: int
 
 
 class SuccessorLocation(Message, tag=127):
@@ -224,5 +235,6 @@ NodeMessage = (
     NodeHello | NodeLoad | GetNodeLoad | CopiesFreed | ClientDied | FromRemoteClient | ToRemoteClient
     | LeasesEnded | FindObjects
     | ObjectsFound | PromoteCopies | NodeRemoved | TakeObjects | ObjectsTaken | StartSuccessor | SuccessorStarted
+    | OwnerReleased
     | SuccessorLocation | DropCopies | SequencedMessage | LeaseUnreachable | PeerStates | AvoidNode | CheckOwners
 )  # fmt: skip

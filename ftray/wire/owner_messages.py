@@ -42,6 +42,8 @@ class CopyRecords(Message, tag=202):
     """None deletes the owner."""
     more: bool = False
     """The next message continues this one. They apply together."""
+    moves: int = -1
+    """As in `SuccessorLocation`."""
 
 
 class KeepRecords(Message, tag=203):
@@ -69,6 +71,8 @@ class RollCall(Message, tag=204):
 
 class RollCallAnswer(Message, tag=205):
     number: int
+    heirs: tuple[bytes, ...] = ()
+    """From a draining node: the nodes that have taken its owners over from dead hosts. They must be asked again."""
 
 
 class RollCallProgress(Message, tag=209):

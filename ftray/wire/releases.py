@@ -16,6 +16,10 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `StopActor.killed` | | while it leads, the objects of a killed actor get a successor |
 | `RollCallProgress` | `RollCall.wants_progress` | a silent process of any job delays the readers of a lost put |
 | `SuccessorLocation.moves` | -1 | its announcements always count; its roll calls name `dead_nodes` |
+| `OwnerReleased` | `moves` is -1 in its request or reply | a host passes an owner on at once |
+| `CopyRecords.moves`, `Claim.moves` | -1, or absent | they count only if no other node is known to have the owner |
+| `NodeHello.incarnation` | 0 | its links are accepted from any incarnation |
+| the empty name of a record replica | | it may name its first replica after its death (`CLAIM_MS`) |
 | `ReturnsHeld.declined` | | its actors keep the references in a reply that is made after it was declined |
 | `PushActorTask.key` | | calls between durable actors have no guarantees across the caller's crash |
 | `ReportMetrics`, `ReportTasks` | `Registered.takes_reports` | a node keeps neither from the other release's driver |

@@ -21,7 +21,9 @@ from simulated.harness import TIMEOUT_S, id_of, simulated
 from unit.worker import test_worker_liveness as liveness
 
 import ftray
+from ftray.config import Config
 from ftray.sim.cluster.isolation import RunAbortedError, isolated
+from ftray.succession.takeover import CLAIM_MS
 from ftray.util import prefetch
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -112,11 +114,12 @@ def test_a_death_is_decided_although_the_record_replica_never_claims(cluster):
     owners.wait_until_held(cluster, node, ftray.get(maker.put.remote(b"small"))[0])
     (replica,) = map(takeovers_of, owners.replica_of(cluster, node))
     on_replica = replica._on_replica
-    replica._on_replica = lambda key, named: on_replica(key, None)  # It reads before its naming is committed.
+    replica._on_replica = lambda key, named: on_replica(key, None)  # as with a node of the previous release
     cluster.kill_node(node)
     other = takeovers_of(cluster.world.cluster.home)
     wait_until(lambda: other.undecided, TIMEOUT_S, "the death is known")
-    wait_until(lambda: not other.undecided, 30.0, "the death is decided")
+    limit_s = (Config().node_timeout_max_ms + CLAIM_MS) / 1000
+    wait_until(lambda: not other.undecided, limit_s + 5, "the death is decided")
 
 
 REGRESSION_TESTS = {

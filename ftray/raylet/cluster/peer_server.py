@@ -9,7 +9,8 @@ Rules
 - A node that stores an owner's objects stays linked with the owner's node, to hear of its death. It asks about an owner
   that `NodeHello` did not list, which has either died while the nodes were not linked, or started since.
 - A broken link releases nothing, since the node may reconnect. Only the GCS declaring it dead does.
-- A node that was fenced refuses peers that do not know this yet. They would take its answers for the dead one's.
+- A link joins two incarnations. It is refused if either node knows another incarnation of its peer than the present
+  one, since it would take that one's messages for those of the other.
 - A remote client's invalid message is logged, and does not affect its node.
 """
 
@@ -63,8 +64,6 @@ class PeerServer:
         self.on_client_gone: Event[[Client]] = Event()
         self.on_owner_gone: Event[[bytes]] = Event()
         """A remote process is dead, and has no successor."""
-        self._fenced = 0
-        """The latest incarnation of this node that was declared dead."""
         self._followed: dict[bytes, set[bytes]] = {}
         """By node: the processes whose deaths it will report on its current link."""
         self.router.register_with_payload(SequencedMessage, self._on_numbered)
@@ -87,11 +86,13 @@ class PeerServer:
         if not message.keeps_records:
             raise ProtocolError(too_old(f"node {short(message.node_id)}"))
         node_id, links = message.node_id, self._peers.inbound
-        why = self._peers.dead.get(node_id)
+        why, peer = self._peers.dead.get(node_id), self._peers.alive.get(node_id)
         if message.to_node not in (b"", self._node_id):
             why = "it expects the node that had this address before"
-        elif 0 < message.to_incarnation <= self._fenced:
+        elif 0 < message.to_incarnation < self._peers.incarnation:
             why = "it expects an incarnation that was fenced"
+        elif peer is not None and message.incarnation not in (0, peer.incarnation):
+            why = "this node knows another incarnation of it"
         if why is not None or node_id == self._node_id:
             self._reactor.drop(link, why or "it uses this node's id")
             return
@@ -132,9 +133,8 @@ class PeerServer:
         for worker_id in self._clients.on_node(peer.node_id):
             self._forget_client(worker_id)
 
-    def on_fenced(self, incarnation: int) -> None:
+    def on_fenced(self) -> None:
         """Releases everything held for other nodes, which consider this one dead."""
-        self._fenced = incarnation
         nodes = {client.node_id for client in self._clients.remote.values()}
         for node_id in sorted(nodes | self._peers.inbound.keys() | self._owners.owner_nodes()):
             for worker_id in self._clients.on_node(node_id):  # they are not dead

@@ -110,6 +110,8 @@ class PeerNodes:
         self._reactor, self._node_id, self._status = reactor, node_id, status
         self._greeting, self._take_senders, self._needed = greeting, take_senders, needed
         self.started = False
+        self.incarnation = 1
+        """This node's."""
         self.alive: dict[bytes, Peer] = {}
         self.domains = Domains()
         """Also has this node's."""
@@ -170,13 +172,17 @@ class PeerNodes:
             return False
         return all(self.alive[x].link is not None and x in self.inbound for x in self._neighbours)
 
+    @property
+    def silence_max_ms(self) -> int:
+        return self._reactor.config.node_timeout_max_ms
+
     def reachable(self, node_id: bytes) -> Peer | None:
         """The peer, unless it is suspect, dead or unknown."""
         return None if node_id in self.suspicion.suspects else self.alive.get(node_id)
 
     def is_timed_out(self, node_id: bytes) -> bool:
         """Whether the leader would have declared the node dead, had it received as little from it as this raylet."""
-        return node_id in self.linked and self.suspicion.silent_ms(node_id) > self._reactor.config.node_timeout_max_ms
+        return node_id in self.linked and self.suspicion.silent_ms(node_id) > self.silence_max_ms
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
@@ -284,6 +290,14 @@ class PeerNodes:
         self.on_unlinked.emit(peer)
 
     # --- membership --------------------------------------------------------------------------------------------------
+
+    def on_fenced(self, incarnation: int) -> None:
+        """This incarnation's links end with it. The next one dials again."""
+        self.incarnation, reason = incarnation + 1, "this node was fenced"
+        for peer in list(self.linked.values()):
+            if (link := peer.link) is not None:
+                link.close(reason)
+                self.on_closed(link, reason)
 
     def _on_change(self, change: Change) -> None:
         node_id, record = change.key, change.record if isinstance(change.record, NodeRecord) else None

@@ -88,6 +88,9 @@ class View:
     def is_suspect(self, node_id: bytes) -> bool:
         return node_id in self._peers.suspicion.suspects
 
+    def silence_max_ms(self) -> float:
+        return self._peers.silence_max_ms
+
     def knows_us(self, node_id: bytes) -> bool:
         return node_id in self._peers.acquainted
 
@@ -238,8 +241,8 @@ class Succession:
                 store.owner_at(worker_id, b"" if node_id == own else node_id)
             case e.Ready(worker_id, endpoint):
                 self.on_ready.emit(worker_id, endpoint)
-            case e.Confirm(worker_id, requester):  # A load report in reply shows that a node has read earlier messages.
-                self._loads.request_all(partial(self._confirm, worker_id, requester), d.OWNERS_STUCK_MS)
+            case e.Confirm():  # A load report in reply shows that a node has read earlier messages.
+                self._loads.request_all(partial(self._confirm, effect), d.OWNERS_STUCK_MS)
             case e.Disown(worker_id):
                 if worker_id not in self._clients.by_id:
                     self._processes.kill(worker_id, "its node was fenced")
@@ -256,9 +259,9 @@ class Succession:
             case _:
                 assert_never(effect)
 
-    def _confirm(self, worker_id: bytes, requester: bytes) -> None:
-        if self.owners.may_confirm(worker_id, requester):
-            self._peers.reply(requester, SuccessorStarted(worker_id))
+    def _confirm(self, confirm: e.Confirm) -> None:
+        if self.owners.may_confirm(confirm):
+            self._peers.reply(confirm.requester, SuccessorStarted(confirm.worker_id, confirm.moves))
 
     def _read(self, read: e.Read | e.ReadIncarnation) -> None:
         def on_read(record: Record | None) -> None:

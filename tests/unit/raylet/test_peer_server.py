@@ -103,12 +103,19 @@ def test_what_a_client_says_wrong_costs_its_node_nothing(node: NodeProcess, peer
     driver.close()
 
 
-@pytest.mark.parametrize(("expected", "accepted"), [(0, True), (2, False), (3, True)])
-def test_a_fenced_node_refuses_a_peer_that_expects_the_dead_incarnation(expected: int, accepted: bool) -> None:
-    """That peer would take the node's answer to a roll call for that of the processes which it had before."""
+@pytest.mark.parametrize(
+    ("sender", "expected", "accepted"),
+    [(0, 0, True), (5, 3, True), (5, 2, False), (4, 3, False), (6, 3, False)],
+)
+def test_a_link_is_refused_unless_each_node_knows_the_others_incarnation(
+    sender: int, expected: int, accepted: bool
+) -> None:
+    """A dead incarnation's announcements would count as those of a live one, and the reverse."""
     own, reactor, link = b"h" * 16, MagicMock(), MagicMock(peer=None)
-    peers, store = MagicMock(inbound={}, dead={}), MagicMock(owner_nodes=set)
+    peers, store = MagicMock(inbound={}, dead={}, incarnation=3), MagicMock(owner_nodes=set)
+    peers.alive = {OTHER: MagicMock(incarnation=5)}
     server = PeerServer(reactor, own, MagicMock(), peers, MagicMock(), store, MagicMock(), MagicMock())
-    server.on_fenced(2)
-    server.on_message(link, n.NodeHello(OTHER, {}, own, keeps_records=True, to_incarnation=expected), b"")
+    server.on_message(
+        link, n.NodeHello(OTHER, {}, own, keeps_records=True, to_incarnation=expected, incarnation=sender), b""
+    )
     assert (OTHER in peers.inbound, reactor.drop.called) == (accepted, not accepted)

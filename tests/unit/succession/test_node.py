@@ -8,9 +8,13 @@ from __future__ import annotations
 import pytest
 
 from ftray.succession import effects as e
-from ftray.succession.phases import DELEGATED, REMOTE, SERVING, WAITING
-from ftray.succession.replication import LATE, NAMING, PART_BYTES, WINDOW_BYTES
-from ftray.wire.node_messages import SuccessorStarted
+from ftray.succession import owners
+from ftray.succession.generations import after_takeover
+from ftray.succession.phases import DELEGATED, GONE, REMOTE, SERVING, STARTING, WAITING
+from ftray.succession.records import Records, life_key
+from ftray.succession.replication import LATE, NAMING, PART_BYTES, REPLICAS, WINDOW_BYTES
+from ftray.succession.takeover import CLAIM_MS, CLAIMS
+from ftray.wire.node_messages import StartSuccessor, SuccessorStarted
 from ftray.wire.owner_messages import RecordObjects
 from property_tests.succession_world import World
 
@@ -70,7 +74,7 @@ def test_records_that_exceed_the_window_are_copied_by_acknowledgements_alone():
         world.b.receive(link)
         world.a.receive_reply(link)
     assert world.a.logic.records.is_protected
-    assert world.b.logic.replica.copy_of(world.worker_id).items.keys() >= changes.keys()
+    assert world.b.logic.replica.copy_of(life_key(world.a.node_id, 1), world.worker_id).items.keys() >= changes.keys()
 
 
 def test_a_refused_naming_is_repeated_and_the_owner_does_not_wait_for_that(world):
@@ -99,6 +103,23 @@ def test_owners_wait_while_their_node_alone_is_cut_off_from_the_gcs(world):
     world.hold("gcs", world.d)
     world.run()
     assert records.phase is LATE and process.identity.escaped
+
+
+def test_owners_wait_on_when_the_others_refuse_their_node_because_it_was_declared_dead(world):
+    process = world.start(world.c)
+    for what in ("gcs", "watch", "timers"):
+        world.hold(what, world.c)
+    process.record()
+    world.run()
+    world.c.fire()
+    world.run()
+    world.declare_dead(world.c)
+    for _ in range(10):
+        world.run()
+        if world.c.timers:
+            world.c.fire()
+    assert not world.c.is_linked(world.d.node_id) and not process.identity.escaped
+    world.settle()
 
 
 # --- draining --------------------------------------------------------------------------------------------------------
@@ -152,20 +173,81 @@ def test_a_draining_node_leaves_an_owner_to_the_replica_of_its_dead_host(world):
     world.settle_on(world.c)
 
 
-def test_a_draining_node_stays_until_all_know_although_its_host_has_passed_the_owner_on(world):
+def test_a_host_passes_an_owner_on_only_when_its_requester_has_released_it(world):
     world.move_unconfirmed()
-    world.hold("link", world.c, world.d)
     world.drain(world.b)
     world.run()
-    assert world.phase_at(world.c) is SERVING and world.a.running
+    assert (world.phase_at(world.a), world.phase_at(world.b)) == (DELEGATED, WAITING)
     world.settle_on(world.c)
 
 
-@pytest.mark.parametrize("passed_on", [False, True])
-def test_a_draining_host_remains_the_replica_and_its_claim_lists_the_owner(world, passed_on):
+def test_a_former_host_takes_over_an_owner_that_has_gone_back_to_its_requester(world):
+    world.hold("drain", world.a)
+    world.hold("watch", world.b)  # so it does not know that `a` drains
+    for other in (world.c, world.d):
+        world.suspect(world.b, other.node_id)
+        world.suspect(world.a, other.node_id)
+    world.drain(world.a)
+    world.exit(world.owner)
+    world.run()
+    world.hold("drain", world.b)
+    world.drain(world.b)
+    world.hold("watch", world.a)
+    world.exit(world.serving(world.worker_id))
+    world.run_until(world.a, SERVING)
+    world.run()
+    world.stop(world.a)
+    world.settle()
+    assert world.serving(world.worker_id)
+
+
+def test_a_host_does_not_wait_for_a_requester_of_the_previous_release(world, monkeypatch):
+    monkeypatch.setattr(owners, "StartSuccessor", lambda *fields: StartSuccessor(*fields[:-1]))
+    world.move_unconfirmed()
+    monkeypatch.undo()
+    world.drain(world.b)
+    world.run_until(world.c, SERVING)
+    world.settle_on(world.c)
+
+
+def test_a_requester_learns_that_its_host_has_given_up_although_the_report_is_lost(world):
+    world.hold("link", world.b, world.a)
+    world.drain(world.a)
+    for _ in range(owners.STARTS_MAX):
+        world.run_until(world.b, STARTING)
+        world.crash(world.b.procs[world.worker_id])
+        world.b.reap(world.b.procs[world.worker_id])
+    assert world.phase_at(world.b) is GONE
+    world.b.links[world.a.node_id].cut()
+    world.settle()
+    assert not world.a.running
+
+
+def test_an_owner_counts_as_its_requesters_again_when_the_host_dies_unconfirmed(world):
+    world.stop(world.a)
+    world.run()
+    world.hold("watch", world.b)
+    world.hold("link", world.c, world.b)
+    world.drain(world.b)
+    world.run_until(world.c, STARTING)
+    world.declare_dead(world.c)
+    for what in ("watch", "gcs"):
+        world.hold(what, world.c)
+    world.hold("watch", world.d)
+    world.run(300)
+    assert world.d.owners.endpoint_of(world.worker_id) == world.c.endpoint_for(world.worker_id)
+    while world.c.node_id in world.d.alive:
+        world.d.learn()
+    assert world.d.owners.endpoint_of(world.worker_id) == world.b.endpoint_for(world.worker_id)
+    world.settle()
+    assert world.serving(world.worker_id)
+
+
+@pytest.mark.parametrize("has_exited", [False, True])
+def test_a_draining_host_remains_the_replica_and_its_claim_lists_the_owner(world, has_exited):
     world.move_unconfirmed()
     world.hold("link", world.c, world.d)
-    if not passed_on:
+    if not has_exited:
         world.hold("drain", world.b)
     world.drain(world.b)
     world.run()
@@ -320,3 +402,143 @@ def test_a_late_claim_does_not_keep_the_replica_of_a_later_host_from_taking_over
         world.held.remove((what, world.c.node_id))
         world.run(200)
     world.settle_on(world.c)
+
+
+def test_a_late_decision_on_a_fenced_node_leaves_the_requests_of_its_next_incarnation(world):
+    world.hold("gcs", world.d)
+    world.declare_dead(world.c)
+    world.run()
+    owner = world.start(world.c)
+    owner.record()
+    world.run()
+    world.borrow(world.borrower, owner)
+    world.hold("workers", world.d)
+    world.drain(world.c)
+    world.run(until=lambda: world.d.owners.phase_of(owner.worker_id) is STARTING)
+    assert world.d.logic.undecided
+    world.held.remove(("gcs", world.d.node_id))
+    world.run()
+    world.settle()
+    assert not world.c.running and world.serving(owner.worker_id).node is world.d
+
+
+def test_a_requested_successor_has_its_requesters_records_and_not_those_of_a_dead_node(world):
+    stale = world.b.logic.replica.copy_of(life_key(world.a.node_id, 1), world.worker_id)
+    world.c.logic.replica.by_node[life_key(world.a.node_id, 1)] = {world.worker_id: stale}  # as a former replica
+    world.hold("watch", world.c)
+    world.declare_dead(world.a)
+    world.run_until(world.b, SERVING)
+    world.run()
+    generation = world.serving(world.worker_id).generation
+    world.drain(world.b)
+    world.run_until(world.c, STARTING)
+    assert world.c.logic.records.own[world.worker_id].generation >= generation > stale.generation
+    world.settle_on(world.c)
+
+
+def test_the_next_incarnation_of_a_fenced_host_does_not_get_the_records_again(world):
+    world.move_unconfirmed()
+    for other in (world.c, world.d):
+        world.suspect(world.a, other.node_id)
+    world.hold("gcs", world.c)
+    world.declare_dead(world.b)
+    world.run(1_000)
+    assert world.a.logic.records.replica == world.b.node_id and world.a.alive[world.b.node_id] == 2
+    assert not world.b.logic.replica.has(world.worker_id)
+    world.settle_on(world.c)
+
+
+def test_a_node_that_was_declared_dead_names_no_first_replica(world):
+    process = world.start(world.c)
+    world.hold("watch", world.c)
+    world.declare_dead(world.c)
+    process.record()
+    world.hold("watch", world.d)
+    world.run(1_000)
+    assert world.kv[REPLICAS, life_key(world.c.node_id, 1)] == b""
+    world.settle()
+
+
+def test_a_silent_replica_is_waited_for_until_it_could_have_been_declared_dead(world):
+    world.d.silence_max_ms = lambda: 60_000
+    for node in (world.b, world.c):
+        world.hold("watch", node)
+    world.stop(world.a)
+    world.trace = []
+    world.run(until=lambda: world.d.requests and isinstance(world.d.requests[-1], e.Commit))
+    waited_ms = sum(x[1].delay_ms for x in world.trace if x[0] is world.d and isinstance(x[1], e.After))
+    assert waited_ms == pytest.approx(60_000 + CLAIM_MS, abs=1_000)
+    assert world.d.requests[-1].command.namespace == CLAIMS
+
+
+@pytest.mark.parametrize("caller_lags", ["watch", "gcs"])
+def test_a_roll_call_finds_a_borrower_whose_host_has_died_before_announcing_it(world, caller_lags):
+    """The borrower moves from `b` to `c`, and `d` takes it over. Both have answered before."""
+    borrower = world.start(world.b)
+    borrower.record()
+    world.run()
+    world.borrow(borrower, world.owner)
+    world.borrow(world.borrower, borrower)
+    world.hold("link", world.b, world.c)
+    world.drain(world.b)
+    world.run()
+    world.crash(world.owner)
+    world.run()
+    assert world.a.logic.roll_calls.awaited() == [world.b.node_id]
+    for what, *nodes in (("workers", world.c), ("workers", world.d), (caller_lags, world.a), ("drain", world.b)):
+        world.hold(what, *nodes)
+    world.held.remove(("link", world.b.node_id, world.c.node_id))
+    world.run()
+    world.hold("link", world.d, world.a)
+    world.stop(world.c)
+    world.run(1_000)
+    assert world.b.owners.phase_of(borrower.worker_id) is REMOTE and world.a.logic.roll_calls.calls
+    world.settle()
+    assert borrower.worker_id in world.serving(world.worker_id).table.borrowers()
+
+
+def test_a_roll_call_does_not_end_while_a_death_is_undecided(world):
+    world.hold("link", world.a, world.c)
+    world.crash(world.owner)
+    world.run()
+    world.hold("gcs", world.a)
+    world.stop(world.c)
+    world.run()
+    assert world.a.logic.roll_calls.calls and not world.a.logic.roll_calls.awaited()
+    world.settle_on(world.a)
+
+
+def test_a_draining_node_does_not_start_an_owner_again_that_a_dead_node_has_claimed(world):
+    """That node may have passed it on."""
+    world.move_unconfirmed()
+    world.hold("gcs", world.a)
+    world.hold("link", world.c, world.a)
+    world.stop(world.b)
+    world.run_until(world.c, WAITING)
+    world.stop(world.c)
+    world.run(1_000)
+    world.settle()
+    assert sum(isinstance(x[-1], StartSuccessor) for x in world.trace) == 1 and not world.a.running
+
+
+def test_a_host_that_is_asked_again_after_its_fencing_does_not_confirm_for_the_first_request(world):
+    world.hold("gcs", world.b)  # so it names no replica
+    world.hold("link", world.b, world.d)
+    for other in (world.c, world.d):
+        world.suspect(world.a, other.node_id)
+    world.drain(world.a)
+    world.run_until(world.b, SERVING)
+    first = e.Confirm(world.worker_id, world.a.node_id, 1)
+    assert world.b.owners.may_confirm(first)
+    world.b.requests.clear()
+    world.declare_dead(world.b)
+    world.held.remove(("gcs", world.b.node_id))
+    world.run(until=lambda: world.b.incarnation == 2 and world.phase_at(world.b) is SERVING)
+    assert world.phase_at(world.b) is SERVING and not world.b.owners.may_confirm(first)
+    world.settle_on(world.b)
+
+
+def test_a_takeover_counts_as_later_than_all_moves_even_from_an_early_generation():
+    """A draining node asks again with its old records, after it has heard of a takeover."""
+    moves = after_takeover(0) + 2
+    assert Records(b"job", generation=0, moves=moves).takeover_number > moves
