@@ -6,6 +6,7 @@ Role: pure. After each event the shell (`raylet/drain/succession.py`) carries ou
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 
 from ftray.succession.effects import Connect, Effect, NodeView, Reply
 from ftray.succession.owners import Owners
@@ -34,7 +35,8 @@ class NodeSuccession:
         self._requests_of_dead: dict[bytes, dict[bytes, int]] = {}
         """By `life_key` of an undecided death: as `Owners.requested`."""
         self.local_calls = LocalRollCalls(view, emit, self.owners, self.undecided, self._answer)
-        self.roll_calls = RollCalls(view, emit, self.undecided, lambda x: self.local_calls.on_question(view.node_id, x))
+        ask_own = partial(self.local_calls.on_question, view.node_id)
+        self.roll_calls = RollCalls(view, emit, self.owners, self.undecided, ask_own)
 
     def take_effect(self) -> Effect | None:
         if not self._effects and self.local_calls.questions:
@@ -136,7 +138,7 @@ class NodeSuccession:
 
     def on_earlier_death(self, node_id: bytes, incarnation: int) -> None:
         """A node has died that never was a peer. It may have announced a successor all the same."""
-        if node_id in self.roll_calls.awaited() or any(x.node_id == node_id for x in self.owners.by_id.values()):
+        if node_id in self.roll_calls.awaited() or node_id in self.owners.nodes():
             self.on_node_death(node_id, incarnation)
         else:
             self.takeovers.on_earlier_death(node_id, incarnation)

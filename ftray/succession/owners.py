@@ -197,6 +197,10 @@ class Owners:
     def endpoints(self) -> dict[bytes, str]:
         return {x: owner.endpoint for x, owner in self.by_id.items() if owner.endpoint}
 
+    def nodes(self) -> list[bytes]:
+        """Those of the known successors."""
+        return [owner.node_id for owner in self.by_id.values() if owner.node_id]
+
     def serving(self) -> list[bytes]:
         return [x for x, owner in self.by_id.items() if owner.phase is SERVING]
 

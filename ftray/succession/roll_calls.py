@@ -65,9 +65,10 @@ class RollCalls:
     """The roll calls of this node's successors. `undecided` is a live view of the deaths whose claims are unread."""
 
     def __init__(
-        self, view: NodeView, emit: Emit, undecided: Collection[bytes], ask_own: Callable[[RollCall], None]
-    ) -> None:
-        self._view, self._emit, self._undecided, self._ask_own = view, emit, undecided, ask_own
+        self, view: NodeView, emit: Emit, owners: Owners, undecided: Collection[bytes],
+        ask_own: Callable[[RollCall], None],
+    ) -> None:  # fmt: skip
+        self._view, self._emit, self._owners, self._undecided, self._ask_own = view, emit, owners, undecided, ask_own
         self.calls: dict[bytes, Call] = {}
         self._number = 0
         self._unasked: dict[bytes, None] = {}
@@ -109,7 +110,8 @@ class RollCalls:
         self._end_complete()
 
     def _await_all(self, call: Call) -> None:
-        self._await(call, (self._view.node_id, *self._view.peers()))
+        """A node may announce a successor before this one has learned that it has joined."""
+        self._await(call, (self._view.node_id, *self._view.peers(), *self._owners.nodes()))
 
     def _await(self, call: Call, nodes: Iterable[bytes]) -> None:
         if not self._unasked:  # one question serves all successors that start together

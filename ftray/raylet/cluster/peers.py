@@ -353,6 +353,8 @@ class PeerNodes:
         self.on_listed_dead.emit(node_id, why)
         peer = self.alive.pop(node_id, None)
         if peer is None:
+            if (link := self.inbound.pop(node_id, None)) is not None:  # it may still run, and announce successors
+                link.close("its node was declared dead")
             return
         for table in (self.linked, self.rejoined, self._held):
             table.pop(node_id, None)

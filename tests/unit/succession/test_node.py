@@ -542,3 +542,23 @@ def test_a_takeover_counts_as_later_than_all_moves_even_from_an_early_generation
     """A draining node asks again with its old records, after it has heard of a takeover."""
     moves = after_takeover(0) + 2
     assert Records(b"job", generation=0, moves=moves).takeover_number > moves
+
+
+def test_a_roll_call_asks_a_node_that_is_known_only_by_its_announcement(world):
+    world.borrower.record()
+    world.run()
+    world.borrow(world.owner, world.borrower)
+    world.hold("watch", world.a)
+    new = world.join()
+    world.run()
+    for other in (world.a, world.b, world.c):
+        world.suspect(world.d, other.node_id)
+    world.hold("drain", world.d)
+    world.drain(world.d)
+    world.exit(world.borrower)
+    world.run(1_000)
+    assert world.serving(world.borrower.worker_id).node is new and new.node_id not in world.a.alive
+    world.crash(world.owner)
+    world.run(1_000)
+    assert world.a.logic.roll_calls.awaited() == [new.node_id]
+    world.settle_on(world.a)
