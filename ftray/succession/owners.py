@@ -11,12 +11,12 @@ Rules
   are not started if no borrower remains.
 - A draining node keeps asking for a successor while any other node lives, even if all are suspect or their links break.
   It asks a second node only when the first has died, and no claim lists the owner: there would be two successors.
-- An owner makes one move at a time. A host that drains too passes it on only when its requester has released it.
-- Each move raises the owner's number of moves. Of all announcements, claims and records, the highest number counts.
 - For the same reason it asks only its named record replica about an owner that has records. Any other node's successor
   could be unknown to the replica when this node dies.
 - The draining node gets its reply when all nodes know of the successor. Otherwise they would consider the owner dead
   with its node. Its host stays linked with all nodes, so that those which join later learn of it too.
+- An owner makes one move at a time. A host that drains too passes it on only when its requester has released it.
+- Each move raises the owner's number of moves. Of all announcements, claims and records, the highest number counts.
 - A successor that dies counts as a crashed owner. After `STARTS_MAX` in a row that never became ready, it is given up.
 
 Rejected: keeping the process itself alive (drivers and nodes need to exit).
@@ -147,7 +147,7 @@ class Owners:
         self._gone.pop(worker_id, None)
         if phase in (ORIGINAL, GONE):
             del self.by_id[worker_id]
-        if phase in (ORIGINAL, REMOTE, GONE):
+        if phase in (REMOTE, GONE):
             self._records.forget(worker_id)
         if phase is GONE:
             self._gone[worker_id] = None
