@@ -77,6 +77,7 @@ from ftray.raylet.objects.result_moves import ResultMoves
 from ftray.raylet.objects.slice_reads import SliceReads
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.objects.transfers import Fetched, Requested, Sent, Transfers
+from ftray.raylet.objects.unreported_results import UnreportedResults
 from ftray.raylet.runtime_envs.environments import Environments
 from ftray.raylet.workers.exit_records import ExitRecords
 from ftray.raylet.workers.fork_client import ForkServerProcess, ForkServerSpec
@@ -178,6 +179,7 @@ class Raylet:
         )  # fmt: skip
         owners, when_decided = succession.owners, succession.when_decided
         self.peer_server = PeerServer(reactor, node_id, clients, peers, jobs, store, succession.logic, when_decided)
+        self.unreported = UnreportedResults(node_id, peers, store, copies, pulls, succession.logic, when_decided)
         self.eviction = WorkerEviction(
             reactor, status, clients, processes, setups, leases, actors, groups, owners, demand.view
         )
@@ -287,7 +289,7 @@ class Raylet:
         local.register(m.CreateObject, store.create)
         local.register(m.SealObject, self._on_seal)
         local.register(m.AbortObject, store.abort)
-        local.register(ResultsAbandoned, lambda client, message: self.copies.report_unreported(message.object_ids))
+        local.register(ResultsAbandoned, lambda client, message: self.unreported.report(client, message.object_ids))
         local.register(m.ReleaseObjects, store.release)
         local.register(m.FileDamaged, lambda client, message: store.damaged(message.object_id, message.why))
         local.register(m.PinObjects, pulls.pin)
@@ -331,7 +333,7 @@ class Raylet:
         requests.register(n.AvoidNode, self.quarantine.on_report)
         requests.register(n.FindObjects, self.copies.on_find)
         requests.register(n.PromoteCopies, self.copies.on_keep)
-        requests.register(n.DropCopies, lambda link, message: self.pulls.drop(message))
+        requests.register(n.DropCopies, self._on_drop)
         requests.register(n.CopiesFreed, lambda link, x: self.pulls.on_freed(x.owner, x.object_ids, x.attempt))
         requests.register(n.TakeObjects, self._on_take)
         replies.register(n.NodeLoad, self.loads.on_report)
@@ -447,24 +449,17 @@ class Raylet:
         return self.result_moves if value < 0 else self.replicas if value else self.migration
 
     def _on_taken_over(self, object_id: bytes, owner: bytes) -> None:
-        """The owner may have died before the transfer, or its node before this one joined."""
-        if (home := self.store.home_of(owner)) in self.peers.dead:
-            self.succession.when_decided(partial(self._free_if_ownerless, object_id), home)
-        else:
-            self._free_if_ownerless(object_id)
+        self.unreported.on_taken_over(object_id, owner)
 
-    def _free_if_ownerless(self, object_id: bytes) -> None:
-        """For an object that has arrived after its owner's end. The store learns of a successor once that is ready."""
-        store, succession = self.store, self.succession
-        if succession.undecided:
-            succession.when_decided(partial(self._free_if_ownerless, object_id))
-        elif (owner := store.dead_owner_of(object_id, self.peers.dead)) is not None:
-            if not succession.owners.has_moved(owner, store.home_of(owner)):
-                store.owner_gone(owner)
+    def _on_drop(self, link: Link, message: n.DropCopies) -> None:
+        if message.unreported:
+            self.unreported.on_verdict(message.object_ids, confirmed=False)
+        else:
+            self.store.drop_copies(message.object_ids)
 
     def _on_move_seen(self, client: Client, message: m.ObjectsMovedAck) -> None:
         if message.reviewed_on:
-            self.pulls.review(message)
+            self.unreported.pass_verdict(message)
         else:
             self.relay.on_move_seen(client, message)
 
@@ -474,7 +469,7 @@ class Raylet:
 
     def _on_sealed(self, client: Client, object_id: bytes) -> None:
         client.sealed.append(object_id)
-        self._free_if_ownerless(object_id)
+        self.unreported.free_if_ownerless(object_id)
         if self.traces.jobs:
             self.traces.holds(client.job_id, object_id)
 
@@ -632,7 +627,7 @@ class Raylet:
         self.prefetches.on_client_gone(client)
         self.replicas.on_client_gone(client)
         self.store.on_client_gone(client, has_successor)
-        self.copies.on_client_gone(client)
+        self.unreported.report(client, client.sealed)
         self.metrics.on_client_gone(client)
 
     def _on_quarantine(self, reason: str) -> None:

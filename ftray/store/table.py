@@ -157,9 +157,10 @@ class ObjectTable:
             self._queue_unpinned(entry)
         return True
 
-    def doubt(self, object_id: bytes) -> None:
-        """Marks a result of a dead worker, until it is promoted."""
-        self._objects[object_id].in_doubt = True
+    def doubt(self, object_id: bytes, creator: bytes) -> None:
+        """Marks a result until it is promoted, unless another client's value has taken its place."""
+        entry = self._objects[object_id]
+        entry.in_doubt |= entry.creator == creator
 
     def is_in_doubt(self, object_id: bytes) -> bool:
         entry = self._objects.get(object_id)

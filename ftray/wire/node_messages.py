@@ -119,6 +119,8 @@ class FindObjects(Message, tag=107):
 
     request: int
     object_ids: tuple[bytes, ...]
+    is_origin: bool = True
+    """The owner has located one of them on the receiver, so its results in doubt count too."""
 
 
 class ObjectsFound(Message, tag=108):

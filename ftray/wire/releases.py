@@ -21,6 +21,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `NodeHello.incarnation` | 0 | its links are accepted from any incarnation |
 | the empty name of a record replica | | it may name its first replica after its death (`CLAIM_MS`) |
 | `ReturnsHeld.declined` | | its actors keep the references in a reply that is made after it was declined |
+| `FindObjects.is_origin` | | its searches also find the result of an attempt that did not count |
 | `PushActorTask.key` | | calls between durable actors have no guarantees across the caller's crash |
 | `ReportMetrics`, `ReportTasks` | `Registered.takes_reports` | a node keeps neither from the other release's driver |
 | `LeaseDemand.priority`, `heap_bytes` | | its node ignores both, also for its clients' demand on other nodes |

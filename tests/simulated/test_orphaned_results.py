@@ -136,13 +136,24 @@ def test_a_result_that_is_moved_to_the_node_of_a_dead_owner_is_freed(cluster):
     wait_until(lambda: not list(raylet.store.primaries()), 10, "the result is freed")
 
 
-@pytest.mark.parametrize("then", ["the owner is late", "the retry's node dies"])
+@pytest.mark.parametrize(
+    "then", ["the owner is late", "the retry's node dies", "the owner is late, and that node dies"]
+)
 @pytest.mark.parametrize("is_owner_there", [False, True])
 @simulated(nodes=0, driver_cpus=1)
 def test_the_result_of_a_crashed_attempt_is_never_read(cluster, is_owner_there, then):
     @ftray.remote(resources={} if is_owner_there else {"maker": 1})
     def make():  # Its reply waits for the second copy of the put.
         return ftray.get_runtime_context().get_node_id(), ftray.put(bytes(LARGE)), bytes(LARGE)
+
+    @ftray.remote(num_cpus=0)
+    class Borrower:
+        def locate(self, box):
+            (self.ref,), _ = ftray.wait(box, fetch_local=False)
+
+        def read(self):
+            node_id, inner, _ = ftray.get(self.ref)
+            return node_id, len(ftray.get(inner))
 
     second = cluster.add_node(1, {"maker": 1})
     first = cluster.world.cluster.home if is_owner_there else cluster.add_node(1, {"maker": 1})
@@ -153,18 +164,21 @@ def test_the_result_of_a_crashed_attempt_is_never_read(cluster, is_owner_there, 
             killed.extend(x.pid for x in raylet.clients.by_id.values() if object_id in x.sealed)
             first.machine.processes[killed[0]].send_signal(signal.SIGKILL)
 
-    raylet._free_if_ownerless = kill_after_seal
-    if then == "the owner is late":
-        raylet.pulls.drop = lambda message: None
+    raylet.unreported.free_if_ownerless = kill_after_seal
+    if "the owner is late" in then:
+        raylet.unreported.on_verdict = lambda object_ids, confirmed: None
     ref = make.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(first), soft=True)).remote()
     there = NodeAffinitySchedulingStrategy(id_of(first), soft=False)
     read = ftray.remote(lambda value: (value[0], len(ftray.get(value[1])))).options(scheduling_strategy=there)
     ftray.wait([ref], fetch_local=False)
-    del raylet._free_if_ownerless
+    del raylet.unreported.free_if_ownerless
     assert killed and ref.binary() in second.node.raylet.store.table
-    if then == "the retry's node dies":
+    borrower = Borrower.options(scheduling_strategy=there).remote()
+    ftray.get(borrower.locate.remote([ref]))
+    if "node dies" in then:
         cluster.kill_node(second)
-    assert ftray.get(read.remote(ref)) == (ftray.get(ref)[0], LARGE)
+    reading = [borrower.read.remote(), read.remote(ref)]
+    assert ftray.get(reading) == [(ftray.get(ref)[0], LARGE)] * 2
 
 
 @pytest.mark.parametrize("is_owner_there", [False, True])
@@ -177,6 +191,25 @@ def test_a_reported_result_is_not_in_doubt_after_its_worker_has_died(cluster, is
     host.machine.processes[pid].send_signal(signal.SIGKILL)
     wait_until(lambda: all(x.pid != pid for x in raylet.clients.by_id.values()), 5, "the worker is gone")
     wait_until(lambda: not raylet.store.table.is_in_doubt(ref.binary()), 5, "its owner confirms it")
+
+
+@simulated(nodes=0, driver_cpus=1)
+def test_a_search_finds_a_result_in_doubt_on_the_node_where_its_owner_has_located_it(cluster):
+    host = cluster.add_node(1, {"maker": 1})
+    make = ftray.remote(num_returns=2, max_retries=0, resources={"maker": 1})
+    pid, ref = make(lambda: (system.getpid(), bytes(LARGE))).remote()
+    raylet, refused = host.node.raylet, []
+
+    def refuse_once(request):
+        refused.append(request.object_id)
+        del raylet.pulls._on_requested
+        raylet.transfers.send(request.number, None)
+
+    raylet.pulls._on_requested = refuse_once
+    raylet.store.promote = lambda object_id: False  # The verdict is late.
+    host.machine.processes[ftray.get(pid)].send_signal(signal.SIGKILL)
+    wait_until(lambda: raylet.store.table.is_in_doubt(ref.binary()), 5, "the worker is gone")
+    assert ftray.get(ref) == bytes(LARGE) and refused == [ref.binary()]
 
 
 @pytest.mark.parametrize("retries", [0, 1])

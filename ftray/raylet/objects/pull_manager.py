@@ -14,8 +14,6 @@ Rules
   sender dies, the transfer resumes from any node with a complete copy.
 - A node remembers which nodes fetched an object from it, and forwards the owner's free to them. So the owner need not
   track copies.
-- Until its owner confirms it, a dead worker's result is replaced when a reader names another node for it: a retry may
-  have made another value there.
 - Nothing is fetched from a dead or suspect node. A failed pull is reported with its cause; the owner decides whether
   the object is lost, reconstructed or worth waiting for.
 
@@ -49,7 +47,7 @@ from ftray.store.pull_queue import AHEAD, ARGUMENT, GET, Pull, PullQueue
 from ftray.store.spill_io import FULL_ERRORS
 from ftray.wire import messages as m
 from ftray.wire.messages import LeaseDemand, Message
-from ftray.wire.node_messages import CopiesFreed, DropCopies, PromoteCopies
+from ftray.wire.node_messages import CopiesFreed, PromoteCopies
 from ftray.wire.reactor import Handler, Link, Reactor
 from ftray.wire.store_messages import (
     EVERYWHERE,
@@ -216,12 +214,7 @@ class PullManager:
 
     def _wait(self, request: _Request, wanted: Mapping[bytes, RemoteLocation], urgency: int) -> bool:
         """Starts pulls for the missing objects. False if none is missing."""
-        for object_id in filter(self._store.table.is_in_doubt, wanted):
-            if self._peers.reachable((place := wanted[object_id]).node_id) is not None:
-                self._store.free(place.owner, (object_id,))
-                if not self._store.table.is_in_doubt(object_id):  # else the request names the wrong owner
-                    self.take_over({object_id: place}, lambda *_: None)  # The owner may count it as a copy.
-        request.missing = {object_id: None for object_id in wanted if not self._store.has(object_id)}
+        request.missing = {object_id: None for object_id, place in wanted.items() if not self._has(object_id, place)}
         if not request.missing:
             return False
         self._requests.setdefault(request.client.worker_id, []).append(request)
@@ -231,6 +224,9 @@ class PullManager:
             self._queue.want(object_id, place.size, urgency, request)
         self._reactor.call_later(0, self._start_pulls)  # not before the caller knows that it waits
         return True
+
+    def _has(self, object_id: bytes, place: RemoteLocation) -> bool:
+        return self._store.has_copy(object_id, is_named=place.node_id == self._node_id)
 
     def take_over(self, objects: Mapping[bytes, RemoteLocation], done: Callable[[bytes, str], None]) -> None:
         """Fetches objects and makes their copies here primary, unless they are freed meanwhile. `done` gets each id
@@ -335,9 +331,10 @@ class PullManager:
 
     def find(self, client: Client, message: m.FindCopies) -> None:
         """Finds any copy of objects that their owner cannot read at the known location, and makes it primary."""
-        own = self._node_id
-        found = {position: own for position, x in enumerate(message.object_ids) if self._store.promote(x)}
-        sizes = {position: self._store.table.size_of(message.object_ids[position]) for position in found}
+        own, store = self._node_id, self._store
+        is_named = own in message.origins
+        found = {i: own for i, x in enumerate(message.object_ids) if store.has_copy(x, is_named) and store.promote(x)}
+        sizes = {position: store.table.size_of(message.object_ids[position]) for position in found}
         left = {x: position for position, x in enumerate(message.object_ids) if position not in found}
 
         def searched(where: dict[bytes, Copy], unanswered: tuple[bytes, ...]) -> None:
@@ -353,28 +350,6 @@ class PullManager:
             self._copies.find(tuple(left), searched, message.origins)
         else:
             searched({}, ())
-
-    def review(self, message: m.ObjectsMovedAck) -> None:
-        """Passes on what a local owner says about a dead worker's results."""
-        object_ids = message.object_ids
-        if message.reviewed_on != self._node_id:
-            verdict = PromoteCopies(object_ids) if message.confirmed else DropCopies(object_ids, unreported=True)
-            self._peers.send(message.reviewed_on, verdict)
-        elif message.confirmed:
-            for object_id in object_ids:
-                self._store.promote(object_id)
-        else:
-            self.drop(DropCopies(object_ids, unreported=True))
-
-    def drop(self, message: DropCopies) -> None:
-        """A result that was never sent from here is no copy of a value elsewhere, and no search must find it."""
-        if not message.unreported:
-            self._store.drop_copies(message.object_ids)
-            return
-        table = self._store.table
-        for object_id in filter(table.is_in_doubt, message.object_ids):
-            if object_id not in self._requesters and (owner := table.owner_of_primary(object_id)) is not None:
-                self._store.free(owner, (object_id,))
 
     # --- fetching ----------------------------------------------------------------------------------------------------
 
@@ -396,8 +371,11 @@ class PullManager:
         self._fetching[self._number] = object_id
         self._numbers[object_id] = self._number
         if self._peers.reachable(place.node_id) is None:  # nothing is evicted or spilled for it
-            self._end(self._number, None if self._store.has(object_id) else self._unreachable(place.node_id))
+            self._end(self._number, None if self._has(object_id, place) else self._unreachable(place.node_id))
             return
+        if self._store.table.is_in_doubt(object_id):
+            self.take_over({object_id: place}, lambda *_: None)  # The owner may count it as a copy.
+            self._store.discard(object_id)
         self._store.create(
             self._fetcher,
             m.CreateObject(self._number, object_id, place.size, place.owner, 0, waited_ms, place.owner_node),

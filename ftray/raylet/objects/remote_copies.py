@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.events import Debounced
 from ftray.raylet.cluster.peers import Peer, PeerNodes, ProxyLink
 from ftray.raylet.objects.copy_search import Copy, CopySearches
@@ -49,7 +49,7 @@ class RemoteCopies:
             done(found, tuple(sorted(nodes - answered - {self._node_id})))
 
         links = {x: peer.link for x, peer in peers.linked.items() if (peer.link or peer.opening) and peers.reachable(x)}
-        self._searches.start(object_ids, links, finished)
+        self._searches.start(object_ids, links, origins, finished)
 
     def drop(self, object_ids: list[bytes]) -> None:
         """Drops all copies of freed objects whose locations are unknown."""
@@ -75,17 +75,8 @@ class RemoteCopies:
             link.send(ObjectsMoved(from_node, to_node, tuple(owned)))
         return [object_id for owned in by_owner.values() for object_id in owned]
 
-    def on_client_gone(self, client: Client) -> None:
-        """Reports the results that a dead worker stored, since their owners may not know of them."""
-        self.report_unreported(x for x in client.sealed if self._store.table.owner_of_primary(x) != client.worker_id)
-
-    def report_unreported(self, results: Iterable[bytes]) -> None:
-        """They are in doubt until their owners answer."""
-        for object_id in self.announce_primaries(b"", self._node_id, filter(self._store.has, results)):
-            self._store.table.doubt(object_id)
-
     def on_find(self, link: Link, message: FindObjects) -> None:
-        here = tuple(x for x in message.object_ids if self._store.has(x))
+        here = tuple(x for x in message.object_ids if self._store.has_copy(x, message.is_origin))
         link.send(ObjectsFound(message.request, here, tuple(map(self._store.table.size_of, here))))
 
     def on_found(self, peer: Peer, message: ObjectsFound) -> None:

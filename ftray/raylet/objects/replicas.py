@@ -175,7 +175,7 @@ class Replicas:
                 self._clients.send(effect.owner, CopiesKept(*astuple(effect)[1:]))
             elif isinstance(effect, Clear):
                 self._clear(effect)
-            elif self._store.has(effect.object_id):
+            elif self._store.has_copy(effect.object_id, is_named=False):
                 self._logic.on_searched(effect, self._node_id)
                 self._plan_soon()
             else:

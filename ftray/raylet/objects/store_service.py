@@ -143,6 +143,11 @@ class StoreService:
                 log.warning("client %s: %s", short(owner), error)
         self._run_effects()
 
+    def discard(self, object_id: bytes) -> None:
+        """Frees a result in doubt, in its owner's place."""
+        self._store.free(object_id)
+        self._run_effects()
+
     def drop_copies(self, object_ids: Iterable[bytes]) -> None:
         """Frees those objects that are non-primary copies here."""
         self._read_ledgers()
@@ -202,7 +207,10 @@ class StoreService:
         self._clients[client.worker_id] = client
         ahead = self._store.pin_ahead(message.ahead, client.worker_id) if message.ahead else {}
         token = (client, message.request, message.object_ids, lost, tuple(ahead.items()))
-        self._store.pin(token, message.object_ids, client.worker_id, message.in_place)
+        object_ids = message.object_ids
+        if lost:  # A result in doubt does not stand in for a value that could not be fetched.
+            object_ids = tuple(b"" if x in lost and self.table.is_in_doubt(x) else x for x in object_ids)
+        self._store.pin(token, object_ids, client.worker_id, message.in_place)
         self._run_effects()
 
     def hold_copy(self, client: Client, object_id: bytes) -> bool:
@@ -465,6 +473,10 @@ class StoreService:
             return True
         self._catch_up()
         return object_id in self.table
+
+    def has_copy(self, object_id: bytes, is_named: bool) -> bool:
+        """As `has`, but a result in doubt counts only for a request that names this node (`unreported_results.py`)."""
+        return self.has(object_id) and (is_named or not self.table.is_in_doubt(object_id))
 
     @property
     def used_share(self) -> float:
