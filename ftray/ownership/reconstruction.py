@@ -357,6 +357,8 @@ class Reconstruction:
                 self._states.relocate(object_id, entry, to_node)
             elif node_id and not from_node:
                 reviews.setdefault((to_node, node_id == to_node), []).append(object_id)
+                if node_id == to_node and node_id not in self.suspects:
+                    self.stranded.pop(object_id, None)
         self.effects.extend(e.Review(tuple(object_ids), *verdict) for verdict, object_ids in reviews.items())
 
     def on_unreadable(self, object_id: bytes, node_id: bytes, why: str) -> None:
@@ -433,6 +435,14 @@ class Reconstruction:
         if count:
             self._precaution_until_ms = now_ms + PRECAUTION_MS
         return count
+
+    def on_inherited(self, intact_nodes: Collection[bytes], now_ms: float) -> None:
+        """A successor has restored its objects. Those on all other nodes are stranded, until their node reports them.
+        Otherwise each would be found lost on its own, and its task would run again for each."""
+        own = (entry for x, entry in self._entries.items() if entry.owner is None and x not in self.stranded)
+        for node_id in sorted({entry.value.node_id for entry in own if entry.state is IN_STORE}):
+            if node_id not in intact_nodes:
+                self.on_node_dead(node_id, "its node is dead, or was fenced", now_ms)
 
     def on_suspects(self, suspects: frozenset[bytes]) -> bool:
         """The set of suspect nodes has changed. Returns whether owned objects have become unreachable."""

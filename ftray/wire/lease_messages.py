@@ -117,6 +117,8 @@ class BecomeSuccessor(Message, tag=123):
     """The payload is the records of a crashed owner instead."""
     killed: bool = False
     """A user has killed that owner."""
+    intact_nodes: tuple[bytes, ...] = ()
+    """The nodes that still have what that owner has stored there. It may not have heard of the others' deaths."""
 
 
 class SuccessorReady(Message, tag=124):

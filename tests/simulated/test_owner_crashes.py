@@ -561,3 +561,64 @@ def test_a_later_process_reaches_the_successor_of_an_owner_on_a_frozen_node(clus
     cluster.add_node(1, resources={"late": 1})
     read = ftray.remote(resources={"late": 1})(lambda refs: len(ftray.get(refs[0])))
     assert ftray.get(read.remote(box), timeout=5) == LARGE
+
+
+@ftray.remote(num_cpus=0, num_returns=4)
+def parts(runs):
+    """Each result says which run has made it."""
+    runs.write_text(runs.read_text() + "x")
+    return [(len(runs.read_text()), bytes(LARGE))] * 4
+
+
+def fence(cluster, node):
+    cluster.world.inject(Fault("freeze_node", target=cluster.nodes.index(node), duration_ms=12_000))
+    wait_until(lambda: node.node.raylet.peers.incarnation == 2, TIMEOUT_S, "the node is fenced")
+    home = cluster.world.cluster.home.node.raylet
+    wait_until(lambda: home.peers.rejoined, TIMEOUT_S, "it joins again")
+
+
+@pytest.mark.parametrize("loss", ["with the owner", "before the owner's crash", "fenced before the owner's crash"])
+@simulated(nodes=2, settings={"heartbeat_timeout_protected_ms": 10_000})
+def test_a_successor_runs_a_task_once_for_all_results_that_were_lost_before_its_start(cluster, tmp_path, loss):
+    (runs := tmp_path / "runs").touch()
+    node, maker = maker_on_new_node(cluster)
+    host, needs = (node, {"far": 1}) if loss == "with the owner" else (cluster.add_node(1, {"near": 1}), {"near": 1})
+
+    def submit(_):
+        return ftray.wait(parts.options(resources=needs).remote(runs), num_returns=4, fetch_local=False)[0]
+
+    refs = get(maker.run.remote(submit))
+    wait_until_held(cluster, node, refs[0])
+    if loss.startswith("fenced"):
+        fence(cluster, host)
+        occupant = Maker.options(resources=needs).remote()  # So the task runs again on another node.
+        get(occupant.where.remote())
+    else:
+        cluster.kill_node(host)
+    cluster.add_node(1, needs)
+    if host is not node:
+        crash(cluster, maker)
+    assert [get(ref)[0] for ref in refs] == [2] * 4
+
+
+@simulated(nodes=2, settings={"heartbeat_timeout_protected_ms": 10_000})
+def test_a_successor_keeps_the_results_that_a_node_has_made_since_it_was_fenced(cluster, tmp_path):
+    (runs := tmp_path / "runs").touch()
+    _, maker = maker_on_new_node(cluster)
+    host, reader = cluster.add_node(1, {"near": 1}), cluster.add_node(1, {"reader": 1})
+    fence(cluster, host)
+
+    def submit(_):
+        kept, freed, *_ = parts.options(resources={"near": 1}).remote(runs)
+        lost = same.options(resources={"reader": 1}).remote(freed)
+        ftray.wait([lost], fetch_local=False)
+        return kept, lost
+
+    kept, lost = get(maker.run.remote(submit))
+    crash(cluster, maker)
+    successor_of(cluster, kept)
+    occupant = Maker.options(resources={"near": 1}).remote()  # So the task runs again on another node.
+    get(occupant.where.remote())
+    cluster.kill_node(reader)
+    cluster.add_node(1, {"near": 1, "reader": 1})
+    assert get(lost)[0] == 2 and get(kept)[0] == 1

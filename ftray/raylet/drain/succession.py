@@ -169,8 +169,14 @@ class Succession:
         if (start := self.owners.start_of(client.worker_id)) is not None:
             client.job_id, client.generation = start.job_id, start.generation
             self._pool.keep(client.worker_id, self._reactor.now_ms(), False)
-            message = BecomeSuccessor(start.generation, start.crashed, start.killed)
-            self._jobs.with_job(start.job_id, partial(client.link.send, message, start.payload))
+            self._jobs.with_job(start.job_id, partial(self._send_state, client, start))
+
+    def _send_state(self, client: Client, start: Start) -> None:
+        """Records do not say whether a node was fenced before or after it got an object. The roll call settles that."""
+        peers = self._peers
+        incarnations = {x: peer.incarnation for x, peer in peers.alive.items()} | {self._node_id: peers.incarnation}
+        intact = tuple(x for x, incarnation in incarnations.items() if incarnation == 1 or not start.crashed)
+        client.link.send(BecomeSuccessor(start.generation, start.crashed, start.killed, intact), start.payload)
 
     def on_successor_ready(self, client: Client, message: SuccessorReady) -> None:
         log.info("a successor has taken over the objects of process %s", short(client.worker_id))

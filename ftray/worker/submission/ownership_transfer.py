@@ -152,7 +152,7 @@ class OwnershipTransfer:
         ids = {found.task.function.function_id for found in self._reconstruction.lineage.tasks.values()}
         return {x: data for x in ids if (data := self._functions.recent.get(x)) is not None}
 
-    def _restore_lineage(self, packed: PackedLineage) -> None:
+    def _restore_lineage(self, packed: PackedLineage, intact_nodes: frozenset[bytes]) -> None:
         classes = make_classes(packed, self._dispatcher)
         for cls in classes.values():
             if cls.group:
@@ -162,6 +162,7 @@ class OwnershipTransfer:
         self._reconstruction.lineage.note_evicted(packed.evicted)
         for node_id, why in packed.lost_nodes.items():
             self._recovery.on_node_dead(node_id, why)
+        self._reconstruction.on_inherited(intact_nodes, self._runtime.reactor.now_ms())
         for object_id, state in packed.copies.items():
             self._copies.adopt(object_id, *state)
 
@@ -188,7 +189,7 @@ class OwnershipTransfer:
         self._recovery.enable()
         own = (x for x, entry in runtime.entries.items() if entry.owner is None and entry.state in (PENDING, IN_STORE))
         self._reconstruction.moved.update(own)  # their copies may be anywhere
-        self._restore_lineage(lineage)
+        self._restore_lineage(lineage, frozenset(message.intact_nodes))
         self._restore_actors(snapshot)
         self._reconnect(snapshot)
         self._escapes.record_all((x, name, holds) for x, (name, owned, holds) in snapshot.actors.items() if not owned)
