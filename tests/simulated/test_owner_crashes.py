@@ -622,3 +622,26 @@ def test_a_successor_keeps_the_results_that_a_node_has_made_since_it_was_fenced(
     cluster.kill_node(reader)
     cluster.add_node(1, {"near": 1, "reader": 1})
     assert get(lost)[0] == 2 and get(kept)[0] == 1
+
+
+@pytest.mark.parametrize("loss", ["dead", "suspect"])
+@simulated(nodes=2)
+def test_a_successor_makes_the_shared_input_of_results_that_were_lost_before_its_start_once(cluster, tmp_path, loss):
+    (runs := tmp_path / "runs").touch()
+    node, maker = maker_on_new_node(cluster)
+    host = cluster.add_node(1, {"near": 1})
+
+    def submit(_):
+        refs = [same.options(resources={"near": 1}).remote(x) for x in parts.remote(runs)]
+        return ftray.wait(refs, num_returns=4, fetch_local=False)[0]
+
+    refs = get(maker.run.remote(submit))
+    wait_until_held(cluster, node, refs[0])
+    cluster.add_node(1, {"near": 1})
+    if loss == "dead":
+        cluster.kill_node(host)
+    else:
+        cluster.world.inject(Fault("freeze_node", target=cluster.nodes.index(host), duration_ms=8_000))
+        wait_until(lambda: node.node.raylet.peers.suspicion.suspects, TIMEOUT_S, "the node is suspect")
+    crash(cluster, maker)
+    assert [get(ref)[0] for ref in refs] == [2] * 4
