@@ -146,7 +146,7 @@ class _Case:
                 each = self._call_limit(Call(step.id, actor=step.handle)) if step.children else None
                 if each is not None and step.kind == "task_box":  # a successor of its owner submits it again
                     each += self._expectations.own_kills() + self._restarts(step.actor)
-                    each += self._is_killed_with_successor(step.actor)
+                    each += self._ends_with_successor(step.actor)
                     if self._expectations.is_durable(step.actor):  # and so may the actor's next incarnation
                         each += faults.worker_kills + faults.node_deaths + self._restarts(step.actor)
                 limits += [(child, None if each is None else each * self._counts[step.id]) for child in step.children]
@@ -167,8 +167,11 @@ class _Case:
     def _restarts(self, actor: str) -> int:
         return sum(isinstance(step, Kill) and step.target == actor and step.restart for step in self._program.steps)
 
-    def _is_killed_with_successor(self, actor: str) -> bool:
-        """The references in a durable actor's state and replies survive even its last kill."""
+    def _ends_with_successor(self, actor: str) -> bool:
+        """`exit_actor` does not wait for the actor's tasks. The references in a durable actor's state and replies
+        survive even its last kill."""
+        if any(isinstance(x, Exit) and x.target == actor for x in self._program.steps):
+            return True
         kills = (x for x in self._program.steps if isinstance(x, Kill) and x.target == actor and not x.restart)
         return self._expectations.is_durable(actor) and any(kills)
 

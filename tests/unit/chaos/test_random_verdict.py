@@ -149,11 +149,14 @@ def test_a_cancellation_excuses_neither_earlier_reads_nor_a_task_that_had_ended(
         ([Actor(1, restarts=-1), Call(5, actor="a1")], MANY, 1),
         ([Actor(5, restarts=1)], FaultSummary(worker_kills=9), 2),
         ([Call(4, "nested", count=1)], NONE, 1),
+        ([Actor(1), Call(4, "task_box", actor="a1")], NONE, 1),
+        ([Actor(1), Call(4, "task_box", actor="a1"), Exit(6, "a1")], NONE, 2),
+        ([Actor(1), Actor(2), Call(4, "task_box", actor="a1"), Exit(6, "a2")], NONE, 1),
     ],
 )
 def test_run_counts_are_limited(steps, faults, most):
     def runs(count):
-        return [Run(4), *(Run(5, incarnation=n, sequence=0) for n in range(count))]
+        return [Run(4, sequence=0), *(Run(5, incarnation=n, sequence=0) for n in range(count))]
 
     assert kinds(steps, [], runs(most), faults) == []
     assert kinds(steps, [], runs(most + 1), faults) == [("runs", 5)]
