@@ -92,8 +92,8 @@ class LineageReferences:
         self.runs: dict[bytes, Rerun] = {}
         self.losses: dict[bytes, Loss] = {}
         self.on_changed: Callable[[bytes, Sequence[bytes]], None] | None = None
-        """Called with a task that has entered or left the lineage or has new pins, and the arguments that are about to
-        be released."""
+        """Called with a task that has entered or left the lineage or holds further arguments, and the arguments that
+        are about to be released."""
 
     # --- lineage -----------------------------------------------------------------------------------------------------
 
@@ -280,13 +280,25 @@ class LineageReferences:
             self._hold(object_ids)
             consumer.task.holds = (*consumer.task.holds, *object_ids)
             loss.retained.setdefault(consumer, []).extend(object_ids)
+            if self.on_changed is not None:
+                self.on_changed(consumer.task_id, ())
 
     def on_reachable(self, node_id: bytes) -> None:
         """A suspect node is back: releases the inputs that were held for its objects."""
         for consumer, inputs in self.losses.pop(node_id, Loss()).retained.items():
-            if self._is_current(consumer):
-                consumer.task.holds = tuple((Counter(consumer.task.holds) - Counter(inputs)).elements())
-                self._table.remove_submitted(inputs)
+            self._release(consumer, inputs)
+
+    def hand_over(self) -> None:
+        """The owner exits. Its successor gets the inputs that are stored, as arguments that their consumers hold."""
+        entries = self._table.entries
+        while self.losses:
+            for consumer, inputs in self.losses.popitem()[1].retained.items():
+                self._release(consumer, [x for x in inputs if x in entries and entries[x].state is not IN_STORE])
+
+    def _release(self, consumer: LineageEntry, inputs: Sequence[bytes]) -> None:
+        if self._is_current(consumer):
+            consumer.task.holds = tuple((Counter(consumer.task.holds) - Counter(inputs)).elements())
+            self._table.remove_submitted(inputs)
 
     def _is_current(self, found: LineageEntry) -> bool:
         return self._lineage.tasks.get(found.task_id) is found

@@ -91,8 +91,7 @@ class Reconstruction:
         lost = {**self.stranded, **{x: each for x, each in self._missing.items() if self.is_lost(x)}}
         for run in list(self._references.runs.values()):
             self._undo(run)
-        for node_id in list(self._references.losses):
-            self._references.on_reachable(node_id)
+        self._references.hand_over()
         for object_id in filter(self.is_lost, lost):
             self._states.resolve(object_id, self._entries[object_id], lost[object_id].location, wake=False)
         self.awaited.clear()

@@ -13,7 +13,7 @@ from simulated.harness import TIMEOUT_S, id_of, simulated
 import ftray
 from ftray import system
 from ftray.api import joining
-from ftray.exceptions import ActorDiedError, ObjectReconstructionFailedError, OwnerDiedError
+from ftray.exceptions import ActorDiedError, ObjectReconstructionFailedError, OwnerDiedError, TaskCancelledError
 from ftray.gcs.state.commands import KillActor
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.scenario import Fault
@@ -645,3 +645,80 @@ def test_a_successor_makes_the_shared_input_of_results_that_were_lost_before_its
         wait_until(lambda: node.node.raylet.peers.suspicion.suspects, TIMEOUT_S, "the node is suspect")
     crash(cluster, maker)
     assert [get(ref)[0] for ref in refs] == [2] * 4
+
+
+def replace_owner(cluster, node, maker, how):
+    if how == "crash":
+        crash(cluster, maker)
+    elif how == "exit":
+        ftray.wait([maker.run.remote(lambda _: ftray.exit_actor())])
+    else:
+        cluster.drain(node, deadline_s=1.0)
+
+
+@pytest.mark.parametrize("how", ["crash", "exit", "drain"])
+@simulated(nodes=2, settings={"lineage_bytes_max": LARGE})
+def test_a_successor_gets_the_inputs_that_were_made_again_for_lost_results(cluster, tmp_path, how):
+    (runs := tmp_path / "runs").touch()
+    node, maker = maker_on_new_node(cluster)
+    host = cluster.add_node(1, {"near": 1})
+
+    def submit(_):
+        refs = [same.options(resources={"near": 1}).remote(x) for x in parts.remote(runs)]
+        return ftray.wait(refs, num_returns=4, fetch_local=False)[0]
+
+    refs = get(maker.run.remote(submit))
+    cluster.add_node(1, {"near": 1})
+    cluster.kill_node(host)
+    get(refs[0])
+    wait_until_held(cluster, node, refs[0])
+    replace_owner(cluster, node, maker, how)
+    assert [get(ref)[0] for ref in refs] == [2] * 4
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+@simulated(nodes=2)
+def test_a_borrower_cancels_a_task_whose_owner_crashes_meanwhile(cluster, tmp_path, when):
+    maker, gate = Maker.remote(), tmp_path / "gate"
+    process = cluster.process(*get(maker.where.remote()))
+    (ref,) = get(maker.run.remote(lambda _: [make.remote(b"p", 1, gate)]))
+    if when == "before":
+        process.freeze()
+        ftray.cancel(ref)
+    process.send_signal(signal.SIGKILL)
+    if when == "after":
+        ftray.cancel(ref)
+    with pytest.raises(TaskCancelledError):
+        ftray.get(ref, timeout=10)
+
+
+@pytest.mark.parametrize("how", ["exit", "drain"])
+@pytest.mark.parametrize("crashing_run", [1, 2])
+@simulated(nodes=2)
+def test_a_task_spends_no_retry_when_its_owner_leaves(cluster, tmp_path, how, crashing_run):
+    (runs := tmp_path / "runs").touch()
+
+    @ftray.remote(max_retries=1, resources={"near": 1})
+    def work():
+        runs.write_text(runs.read_text() + "x")
+        if (run := len(runs.read_text())) == crashing_run:
+            system.exit_now(1)
+        if run < 3:
+            wait_until(lambda: False, 10 * TIMEOUT_S, "its owner leaves")
+        return run
+
+    node, maker = maker_on_new_node(cluster)
+    cluster.add_node(1, {"near": 1})
+    (ref,) = get(maker.run.remote(lambda _: [work.remote()]))
+    wait_until(lambda: len(runs.read_text()) == 3 - crashing_run, TIMEOUT_S, "the task runs")
+    replace_owner(cluster, node, maker, how)
+    assert get(ref) == 3
+
+
+@simulated(nodes=1)
+def test_a_task_without_retries_does_not_run_again_when_its_owner_exits(cluster, tmp_path):
+    maker, gate = Maker.remote(), tmp_path / "gate"
+    (ref,) = get(maker.run.remote(lambda _: [make.options(max_retries=0).remote(b"p", 1, gate)]))
+    replace_owner(cluster, None, maker, "exit")
+    with pytest.raises(ObjectReconstructionFailedError, match="may not run twice"):
+        get(ref)

@@ -9,6 +9,8 @@ Rejected: a set of children per task (every task would pay for a rare operation)
 
 from __future__ import annotations
 
+from functools import partial
+
 from ftray.ids import GROUP_READY_SUFFIX, PUT_INDEX, RETURN_INDEX, children_prefix
 from ftray.ownership.calls import ActorCalls
 from ftray.ownership.objects import PENDING
@@ -80,6 +82,9 @@ class TaskCanceller:
 
     def on_cancel_object(self, message: CancelObject) -> None:
         """Handles a borrower's request to cancel the task of an object owned here."""
+        successor = self._runtime.successor
+        if successor is not None and successor.postpone(partial(self.on_cancel_object, message)):
+            return
         entry = self._runtime.entries.get(message.object_id)
         if entry is None or entry.owner is not None or message.object_id[16:] == PUT_INDEX:
             return

@@ -150,6 +150,13 @@ class Escapes:
             self.batches.send(self._log.take())
             self._send()
 
+    def record_tasks(self, task_ids: Iterable[bytes]) -> None:
+        """Sends their records again at once, because this process is about to exit."""
+        for task_id in task_ids:
+            self._log.on_task_changed(task_id)
+        self.batches.send(self._log.take())
+        self._send()
+
     def on_rebuilt(self) -> None:
         self.batches.on_rebuilt()
         self._review_later()

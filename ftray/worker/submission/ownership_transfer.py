@@ -6,7 +6,7 @@ crashed owners in the same way, and stays until none of its objects is held (`wo
 Rules:
 - Unfinished tasks are not transferred. Workers wait for them first. Actors wait for those that others hold, unless
   they exit voluntarily. An interrupted owner waits only briefly. If results are still pending then, the node treats the
-  exit as a crash. They fail instead if that would end actors, or if the job has ended.
+  exit as a crash, but they spend no retry. They fail instead if that would end actors, or if the job has ended.
 - A peer that is not connected at the time learns the successor's address from its node.
 - The successor ignores peers until it has the full state: it would report the objects missing.
 
@@ -97,6 +97,7 @@ class OwnershipTransfer:
         }
         lineage = self._reconstruction.lineage
         functions = self._lineage_functions()
+        self._refund_unfinished_tasks()
         lost_nodes = self._recovery.prepare_transfer(
             lambda x: x.actor is not None or x.function.function_id in functions
         )
@@ -146,6 +147,16 @@ class OwnershipTransfer:
             return []
         own = (x for x, entry in self._runtime.entries.items() if entry.owner is None and entry.state is PENDING)
         return list(dict.fromkeys(x[:16] for x in own if x in self._escapes.recorded))
+
+    def _refund_unfinished_tasks(self) -> None:
+        """Gives each the retry that the successor will take. None of them has failed."""
+        found = (self._escapes.unfinished(task_id) for task_id in self._unfinished_tasks())
+        first_runs = (x for x in found if x is not None and not x.rerun)
+        tasks = [x for x in first_runs if x.has_node_retry or (x.actor is None and x.cls.retriable)]
+        for task in tasks:
+            task.refund_node_retry()
+        if tasks:
+            self._escapes.record_tasks(task.task_id for task in tasks)
 
     def _lineage_functions(self) -> dict[bytes, bytes]:
         """The serialized functions of the lineage, as far as this process still has them."""
