@@ -69,6 +69,27 @@ def test_a_machine_is_launched_once_and_found_only_by_its_cluster(root: str, wai
     wait_until(lambda: not is_running(process.pid), TIMEOUT_S)
 
 
+@pytest.mark.parametrize("call", ["listdir", "mkdir"])
+def test_the_last_machine_may_be_removed_during_a_listing_or_a_launch(
+    root: str, waiting: Launch, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    folder, provider, original = Path(root, "machines", "c1"), provider_at(root), getattr(os, call)
+    folder.mkdir(parents=True)
+
+    def remove_the_folder_first(path, *arguments):
+        if Path(path).is_relative_to(folder):
+            monkeypatch.undo()
+            folder.rmdir()
+        return original(path, *arguments)
+
+    monkeypatch.setattr(os, call, remove_the_folder_first)
+    if call == "listdir":
+        assert provider.machines() == []
+    else:
+        provider.launch(waiting)
+        wait_for(provider, MachineState.RUNNING)
+
+
 def test_an_ended_machine_says_why(root: str, waiting: Launch) -> None:
     provider = provider_at(root)
     provider.launch(launch_of(*waiting.arguments, "--wait=0"))

@@ -63,6 +63,8 @@ class LocalProvider:
         folder = os.path.join(self._folder, launch.launch_id)
         try:
             checked_root(self._root)
+            with contextlib.suppress(FileNotFoundError):  # The last machine's end may remove the parent just now.
+                os.makedirs(folder, 0o700, exist_ok=True)
             os.makedirs(folder, 0o700, exist_ok=True)
             with open(os.path.join(folder, _LOCK), "xb") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
@@ -97,8 +99,9 @@ class LocalProvider:
 
     def machines(self) -> list[Machine]:
         try:
-            names = sorted(os.listdir(self._folder)) if os.path.exists(self._folder) else []
-            return [self._machine(name) for name in names]
+            return [self._machine(name) for name in sorted(os.listdir(self._folder))]
+        except FileNotFoundError:  # The folder ends with its last machine.
+            return []
         except OSError as error:
             raise ProviderError(f"cannot list the machines in {self._folder}: {error.strerror}") from None
 
