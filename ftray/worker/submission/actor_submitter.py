@@ -336,7 +336,7 @@ class ActorSubmitter:
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         calls: ActorCalls | None = link.tag
-        if calls is None:
+        if calls is None or self._runtime.close_reason:  # The session's end has failed all results.
             return
         kind = type(message)
         if kind is TaskYield:

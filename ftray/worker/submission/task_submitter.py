@@ -466,6 +466,8 @@ class TaskSubmitter:
     # --- replies -----------------------------------------------------------------------------------------------------
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray, was_held: bool = False) -> None:
+        if self._runtime.close_reason:  # The session's end has failed all results.
+            return
         lease: Lease = link.tag
         if type(message) is not TaskDone or self._held:
             if not was_held and self._must_wait(lease, message):
