@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 import trio
+from integration.harness import wait_until
 from service_thread import ServiceThread
 from xxhash import xxh3_64_intdigest
 
@@ -415,6 +416,7 @@ def test_a_partial_object_is_forwarded(here: Node, there: Node, scripted: Script
     there.fetch(scripted.node)
     sock, _ = scripted.answer()
     sock.sendall(chunk(scripted.value[:HALF]))
+    wait_until(lambda: there.transfers.component._arriving[1].plan.have, 20, "the part has arrived")
     origin = Node()
     here.addresses[there.node_id] = there.address
     here.fetch(origin)
