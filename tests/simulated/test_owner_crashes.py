@@ -624,18 +624,19 @@ def test_a_successor_keeps_the_results_that_a_node_has_made_since_it_was_fenced(
     assert get(lost)[0] == 2 and get(kept)[0] == 1
 
 
+def fan_out(maker, runs):
+    """Finished results on the node `near`, whose inputs come from one task and are freed."""
+    refs = [same.options(resources={"near": 1}).remote(x) for x in parts.remote(runs)]
+    return ftray.wait(refs, num_returns=4, fetch_local=False)[0]
+
+
 @pytest.mark.parametrize("loss", ["dead", "suspect"])
 @simulated(nodes=2)
 def test_a_successor_makes_the_shared_input_of_results_that_were_lost_before_its_start_once(cluster, tmp_path, loss):
     (runs := tmp_path / "runs").touch()
     node, maker = maker_on_new_node(cluster)
     host = cluster.add_node(1, {"near": 1})
-
-    def submit(_):
-        refs = [same.options(resources={"near": 1}).remote(x) for x in parts.remote(runs)]
-        return ftray.wait(refs, num_returns=4, fetch_local=False)[0]
-
-    refs = get(maker.run.remote(submit))
+    refs = get(maker.run.remote(fan_out, runs))
     wait_until_held(cluster, node, refs[0])
     cluster.add_node(1, {"near": 1})
     if loss == "dead":
@@ -662,12 +663,7 @@ def test_a_successor_gets_the_inputs_that_were_made_again_for_lost_results(clust
     (runs := tmp_path / "runs").touch()
     node, maker = maker_on_new_node(cluster)
     host = cluster.add_node(1, {"near": 1})
-
-    def submit(_):
-        refs = [same.options(resources={"near": 1}).remote(x) for x in parts.remote(runs)]
-        return ftray.wait(refs, num_returns=4, fetch_local=False)[0]
-
-    refs = get(maker.run.remote(submit))
+    refs = get(maker.run.remote(fan_out, runs))
     cluster.add_node(1, {"near": 1})
     cluster.kill_node(host)
     get(refs[0])
