@@ -435,13 +435,13 @@ class Reconstruction:
             self._precaution_until_ms = now_ms + PRECAUTION_MS
         return count
 
-    def on_inherited(self, intact_nodes: Collection[bytes], now_ms: float) -> None:
+    def on_inherited(self, intact_nodes: Collection[bytes], dead_nodes: Mapping[bytes, str], now_ms: float) -> None:
         """A successor has restored its objects. Strands those on suspect nodes, and on all that are not intact.
         Otherwise each would be found lost on its own, and its task and inputs would run again for each."""
         own = (entry for x, entry in self._entries.items() if entry.owner is None and x not in self.stranded)
         for node_id in sorted({entry.value.node_id for entry in own if entry.state is IN_STORE}):
             if node_id not in intact_nodes:
-                self.on_node_dead(node_id, "its node is dead, or was fenced", now_ms)
+                self.on_node_dead(node_id, dead_nodes.get(node_id, "its node was declared dead"), now_ms)
             elif node_id in self.suspects:
                 self._strand(node_id, f"node {short(node_id)} is unreachable")
 

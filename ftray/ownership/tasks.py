@@ -125,6 +125,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """As in `PushTask`."""
     work_us: int = 0
     """How long it ran, once it has returned stored results."""
+    has_spent_retry: bool = False
 
     @property
     def result_count(self) -> int:
@@ -147,6 +148,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
             return False
         if self.retries_left > 0:
             self.retries_left -= 1
+            self.has_spent_retry = True
             self.solo = self.solo or not self.retries_left
         self.next_attempt()
         return True
@@ -156,6 +158,11 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
         """Whether it may run again after the loss of a node."""
         left = self.retries_left if self.node_retries_left is None else self.node_retries_left
         return left != 0 and not self.cancelled
+
+    @property
+    def may_run_twice(self) -> bool:
+        """Whether its retry limit is above 0, even if no retry is left."""
+        return self.has_node_retry or (self.has_spent_retry if self.actor is not None else self.cls.retriable)
 
     def spend_node_retry(self) -> bool:
         """Takes one retry for the loss of a node; False when there is none left."""

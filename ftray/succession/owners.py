@@ -25,8 +25,9 @@ Rejected: keeping the process itself alive (drivers and nodes need to exit).
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Reversible
 from functools import partial
+from itertools import islice
 from typing import NamedTuple
 
 import msgspec
@@ -52,13 +53,14 @@ from ftray.succession.phases import (
 )
 from ftray.succession.records import Records
 from ftray.succession.replication import Replication
-from ftray.wire.lease_messages import TransferOwnership
+from ftray.wire.lease_messages import BecomeSuccessor, TransferOwnership
 from ftray.wire.node_messages import OwnerReleased, StartSuccessor, SuccessorLocation, SuccessorStarted
 
 WAIT_MS = 100.0
 STARTS_MAX = 5
 GONE_MAX = 10_000
 """How many deaths are remembered."""
+DEAD_NODES_SENT_MAX = 256
 
 
 class Start(NamedTuple):
@@ -75,6 +77,13 @@ class Start(NamedTuple):
     """The draining node that has asked for it."""
     failures: int = 0
     """How many successors have failed to start."""
+
+    def to_message(self, incarnations: Mapping[bytes, int], dead: Reversible[tuple[bytes, str]]) -> BecomeSuccessor:
+        """`incarnations` has all live nodes, and `dead` the others in the order of their deaths. Records do not say
+        whether a node was fenced before or after it got an object. The roll call settles that."""
+        intact = tuple(x for x, incarnation in incarnations.items() if incarnation == 1 or not self.crashed)
+        latest = dict(islice(reversed(dead), DEAD_NODES_SENT_MAX))
+        return BecomeSuccessor(self.generation, self.crashed, self.killed, intact, latest)
 
 
 class Owner(msgspec.Struct):

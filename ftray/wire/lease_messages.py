@@ -119,6 +119,8 @@ class BecomeSuccessor(Message, tag=123):
     """A user has killed that owner."""
     intact_nodes: tuple[bytes, ...] = ()
     """The nodes that still have what that owner has stored there. It may not have heard of the others' deaths."""
+    dead_nodes: dict[bytes, str] = {}
+    """The latest deaths of nodes, with the reasons for errors."""
 
 
 class SuccessorReady(Message, tag=124):

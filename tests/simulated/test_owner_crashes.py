@@ -690,31 +690,57 @@ def test_a_borrower_cancels_a_task_whose_owner_crashes_meanwhile(cluster, tmp_pa
 
 @pytest.mark.parametrize("how", ["exit", "drain"])
 @pytest.mark.parametrize("crashing_run", [1, 2])
+@pytest.mark.parametrize("kind", ["task", "call"])
 @simulated(nodes=2)
-def test_a_task_spends_no_retry_when_its_owner_leaves(cluster, tmp_path, how, crashing_run):
+def test_a_task_spends_no_retry_when_its_owner_leaves(cluster, tmp_path, kind, how, crashing_run):
     (runs := tmp_path / "runs").touch()
 
-    @ftray.remote(max_retries=1, resources={"near": 1})
-    def work():
+    def work(_=None):
         runs.write_text(runs.read_text() + "x")
         if (run := len(runs.read_text())) == crashing_run:
             system.exit_now(1)
         if run < 3:
-            wait_until(lambda: False, 10 * TIMEOUT_S, "its owner leaves")
+            wait_until(lambda: len(runs.read_text()) == 3, 10 * TIMEOUT_S, "its owner leaves")
         return run
 
     node, maker = maker_on_new_node(cluster)
     cluster.add_node(1, {"near": 1})
-    (ref,) = get(maker.run.remote(lambda _: [work.remote()]))
+    if kind == "task":
+        task = ftray.remote(max_retries=1, resources={"near": 1})(work)
+        (ref,) = get(maker.run.remote(lambda _: [task.remote()]))
+    else:
+        actor = Maker.options(max_restarts=1, max_task_retries=1, max_concurrency=2, resources={"near": 1}).remote()
+        (ref,) = get(maker.run.remote(lambda _, callee: [callee.run.remote(work)], actor))
     wait_until(lambda: len(runs.read_text()) == 3 - crashing_run, TIMEOUT_S, "the task runs")
     replace_owner(cluster, node, maker, how)
     assert get(ref) == 3
 
 
+@pytest.mark.parametrize("kind", ["task", "call"])
 @simulated(nodes=1)
-def test_a_task_without_retries_does_not_run_again_when_its_owner_exits(cluster, tmp_path):
-    maker, gate = Maker.remote(), tmp_path / "gate"
-    (ref,) = get(maker.run.remote(lambda _: [make.options(max_retries=0).remote(b"p", 1, gate)]))
+def test_a_task_without_retries_does_not_run_again_when_its_owner_exits(cluster, tmp_path, kind):
+    maker, keeper, gate = Maker.remote(), Keeper.options(max_task_retries=0).remote(), tmp_path / "gate"
+    if kind == "task":
+        (ref,) = get(maker.run.remote(lambda _: [make.options(max_retries=0).remote(b"p", 1, gate)]))
+    else:
+        (ref,) = get(maker.run.remote(lambda _, callee: [callee.wait.remote(gate)], keeper))
     replace_owner(cluster, None, maker, "exit")
     with pytest.raises(ObjectReconstructionFailedError, match="may not run twice"):
         get(ref)
+
+
+@simulated(nodes=2)
+def test_a_successor_says_why_the_node_of_a_lost_argument_has_died(cluster):
+    node, maker = maker_on_new_node(cluster)
+
+    def submit(_):
+        argument = make.options(max_retries=0, resources={"far": 1}).remote(b"r", LARGE)
+        result = same.options(resources={"far": 1}).remote(argument)
+        return [*ftray.wait([result], fetch_local=False)[0], argument]
+
+    refs = get(maker.run.remote(submit))
+    wait_until_held(cluster, node, refs[0])
+    cluster.kill_node(node)
+    cluster.add_node(1, {"far": 1})
+    with pytest.raises(ObjectReconstructionFailedError, match="its node is dead: "):
+        get(refs[0])

@@ -33,7 +33,7 @@ from ftray.scheduling.cluster import ClusterView
 from ftray.succession import effects as e
 from ftray.succession.node import NodeSuccession
 from ftray.succession.owners import Start
-from ftray.wire.messages import BecomeSuccessor, Message, SuccessorReady, TransferOwnership
+from ftray.wire.messages import Message, SuccessorReady, TransferOwnership
 from ftray.wire.node_messages import ClientDied, SuccessorStarted
 from ftray.wire.owner_messages import RecordObjects, RollCallAnswer
 from ftray.wire.process_endpoints import ProcessEndpoint, format_process_endpoint, worker_socket
@@ -172,11 +172,9 @@ class Succession:
             self._jobs.with_job(start.job_id, partial(self._send_state, client, start))
 
     def _send_state(self, client: Client, start: Start) -> None:
-        """Records do not say whether a node was fenced before or after it got an object. The roll call settles that."""
         peers = self._peers
         incarnations = {x: peer.incarnation for x, peer in peers.alive.items()} | {self._node_id: peers.incarnation}
-        intact = tuple(x for x, incarnation in incarnations.items() if incarnation == 1 or not start.crashed)
-        client.link.send(BecomeSuccessor(start.generation, start.crashed, start.killed, intact), start.payload)
+        client.link.send(start.to_message(incarnations, peers.dead.items()), start.payload)
 
     def on_successor_ready(self, client: Client, message: SuccessorReady) -> None:
         log.info("a successor has taken over the objects of process %s", short(client.worker_id))

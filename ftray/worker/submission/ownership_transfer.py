@@ -151,8 +151,7 @@ class OwnershipTransfer:
     def _refund_unfinished_tasks(self) -> None:
         """Gives each the retry that the successor will take. None of them has failed."""
         found = (self._escapes.unfinished(task_id) for task_id in self._unfinished_tasks())
-        first_runs = (x for x in found if x is not None and not x.rerun)
-        tasks = [x for x in first_runs if x.has_node_retry or (x.actor is None and x.cls.retriable)]
+        tasks = [x for x in found if x is not None and not x.rerun and x.may_run_twice]
         for task in tasks:
             task.refund_node_retry()
         if tasks:
@@ -163,7 +162,7 @@ class OwnershipTransfer:
         ids = {found.task.function.function_id for found in self._reconstruction.lineage.tasks.values()}
         return {x: data for x in ids if (data := self._functions.recent.get(x)) is not None}
 
-    def _restore_lineage(self, packed: PackedLineage, intact_nodes: frozenset[bytes]) -> None:
+    def _restore_lineage(self, packed: PackedLineage, start: BecomeSuccessor) -> None:
         classes = make_classes(packed, self._dispatcher)
         for cls in classes.values():
             if cls.group:
@@ -173,7 +172,9 @@ class OwnershipTransfer:
         self._reconstruction.lineage.note_evicted(packed.evicted)
         for node_id, why in packed.lost_nodes.items():
             self._recovery.on_node_dead(node_id, why)
-        self._reconstruction.on_inherited(intact_nodes, self._runtime.reactor.now_ms())
+        self._reconstruction.on_inherited(
+            frozenset(start.intact_nodes), start.dead_nodes, self._runtime.reactor.now_ms()
+        )
         for object_id, state in packed.copies.items():
             self._copies.adopt(object_id, *state)
 
@@ -200,7 +201,7 @@ class OwnershipTransfer:
         self._recovery.enable()
         own = (x for x, entry in runtime.entries.items() if entry.owner is None and entry.state in (PENDING, IN_STORE))
         self._reconstruction.moved.update(own)  # their copies may be anywhere
-        self._restore_lineage(lineage, frozenset(message.intact_nodes))
+        self._restore_lineage(lineage, message)
         self._restore_actors(snapshot)
         self._reconnect(snapshot)
         self._escapes.record_all((x, name, holds) for x, (name, owned, holds) in snapshot.actors.items() if not owned)
