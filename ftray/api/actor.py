@@ -24,6 +24,7 @@ from ftray.api.actor_handles import _load_handle as _load_handle  # pickled hand
 from ftray.api.adoption import have_adopted
 from ftray.api.arguments import pack
 from ftray.api.entry import OWN_THREADS, get_core, running_core
+from ftray.api.exports import serialize_code
 from ftray.api.fallbacks import with_fallback
 from ftray.api.gcs_queries import ask_gcs
 from ftray.api.job_config import default_lifetime
@@ -37,7 +38,6 @@ from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import GROUP_ID_BYTES
 from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.tasks import FunctionInfo
-from ftray.serialization.codec import serialize_function
 from ftray.wire.messages import ActorCreation
 from ftray.wire.placement import Where
 from ftray.worker.core import Core, core_or_none
@@ -189,6 +189,7 @@ class ActorClass(Makes[T, P]):
         info = self._ftray_exported(core) if watched is None else watched[0]
         lasts = not facts.durable and _is_detached(core, options) and actor_facts.restart_limit(options, "max_restarts")
         packed, deps, holds, kept = pack(core, args, kwargs, facts.class_name if lasts else "")
+        holds += info.holds
         context = core.runtime.context()
         while True:
             actor_id = context.prefix + context.counter().to_bytes(4, "little")
@@ -247,8 +248,7 @@ class ActorClass(Makes[T, P]):
         definition = self._ftray_definition
         info: FunctionInfo | None = definition.exported.get(core.runtime.worker_id)
         if info is None:
-            data, class_id = serialize_function(definition.cls)
-            info = FunctionInfo(class_id, definition.cls.__name__)
+            info, data = serialize_code(core, definition.cls, definition.cls.__name__)
             core.functions.export(info, data, droppable=True)
             definition.exported.clear()
             definition.exported[core.runtime.worker_id] = info

@@ -20,6 +20,7 @@ import msgspec
 from ftray import system
 from ftray.api.checkpoint_evidence import caller_of, examine, probe, site_of, source_of, substitute, witness_of
 from ftray.api.checkpoint_keys import Code, first_hasher, hash_arguments
+from ftray.api.exports import serialize_code
 from ftray.api.gcs_queries import ask_gcs
 from ftray.api.options import PLACING_OPTIONS, RESOURCE_OPTIONS, return_count
 from ftray.checkpoints import class_ids, results
@@ -40,7 +41,7 @@ from ftray.checkpoints.witness import Source, Witness
 from ftray.exceptions import SerializationError
 from ftray.gcs.state.commands import JobKvPut
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
-from ftray.serialization.codec import Serialized, serialize, serialize_function
+from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.libraries import Call as LoadsAs
 from ftray.worker.core import Core, core_or_none, get_core
 from ftray.worker.objects.refs import ObjectRef
@@ -305,11 +306,11 @@ def export_actor(core: Core, kind: type, options: Mapping[str, Any]) -> tuple[Fu
     if caller is not None:
         checkpoints.tell_call(caller, source.name)
     runner = Runner(kind, kind.__name__, kind.__qualname__, job, ACTOR_COUNT, source)
-    data, class_id = serialize_function(LoadsAs(getattr, runner, "_function") if core.runtime.endpoint else kind)
-    info = FunctionInfo(class_id, kind.__name__)
-    if class_id not in checkpoints.exported:
+    code = LoadsAs(getattr, runner, "_function") if core.runtime.endpoint else kind
+    info, data = serialize_code(core, code, kind.__name__)
+    if info.function_id not in checkpoints.exported:
         core.functions.export(info, data)
-        checkpoints.exported.add(class_id)
+        checkpoints.exported.add(info.function_id)
     return info, source.name
 
 

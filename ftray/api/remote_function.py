@@ -15,6 +15,7 @@ from ftray import system
 from ftray.api.arguments import NOTHING, pack
 from ftray.api.copies import check_nodes
 from ftray.api.entry import get_core
+from ftray.api.exports import serialize_code
 from ftray.api.fallbacks import with_fallback
 from ftray.api.generators import generator_result
 from ftray.api.options import (
@@ -36,7 +37,6 @@ from ftray.exceptions import UsageTypeError, also
 from ftray.ids import GROUP_ID_BYTES, return_ids
 from ftray.ownership.dispatch import ClassQueue
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
-from ftray.serialization.codec import serialize_function
 from ftray.wire.messages import STREAMING
 from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN
 from ftray.worker.core import Core, core_or_none
@@ -149,8 +149,8 @@ class RemoteFunction(Runs[F]):
         variant = checkpointing and checkpointing.variant
         info: FunctionInfo | None = exported.get(variant)
         if info is None:
-            data, function_id = serialize_function(checkpointing.runner if checkpointing else self._function)
-            info = FunctionInfo(function_id, self._function.__name__)
+            code = checkpointing.runner if checkpointing else self._function
+            info, data = serialize_code(core, code, self._function.__name__)
             core.functions.export(info, data, droppable=True)
             exported[variant] = info
         name = self._options.get("name")
@@ -164,7 +164,7 @@ class RemoteFunction(Runs[F]):
         if self._max_calls or name or placing.group or speculative or timeout_s or self._copies > 1 or labels:
             # Not shared with the function's other option sets: the name in errors, and the call limit.
             info = FunctionInfo(info.function_id, info.name, name or "")
-            info.export = exported[variant].export
+            info.export, info.holds = exported[variant].export, exported[variant].holds
             info.max_calls, info.place, info.speculative = self._max_calls, placing.group, bool(speculative)
             info.copies, info.timeout_s, info.labels = self._copies, timeout_s, labels
         self._ftray_info = info
@@ -233,10 +233,12 @@ class RemoteFunction(Runs[F]):
         if self._checkpointing is not None:
             args, submit = self._checkpointing.prepare(context, args, kwargs)
         data, deps, holds, kept = pack(core, args, kwargs) if args or kwargs else NOTHING
-        count = self._num_returns
+        count, info = self._num_returns, self._ftray_info
+        if info.holds:
+            holds += info.holds
         task_id = context.prefix + context.counter().to_bytes(4, "little")
         task = TaskRecord(
-            task_id, self._ftray_info, count, self._max_retries, self._retry_exceptions, holds, b"", deps,
+            task_id, info, count, self._max_retries, self._retry_exceptions, holds, b"", deps,
             self._ftray_class,
             self._solo, self._node_retries, 0, context.task_id, system.wall_time(), self._priority,
         )  # fmt: skip

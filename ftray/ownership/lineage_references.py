@@ -242,6 +242,12 @@ class LineageReferences:
         holds, task.holds = task.holds, ()
         self._table.remove_submitted(holds)
 
+    def waive_reruns(self) -> list[bytes]:
+        """The owner is about to exit, which costs no retry: all reruns count as not sent. Returns their tasks."""
+        for run in self.runs.values():
+            run.task.pushed = False
+        return list(self.runs)
+
     def _hold(self, object_ids: Sequence[bytes]) -> None:
         for object_id in object_ids:
             if object_id not in self._table.entries:

@@ -24,7 +24,7 @@ class FunctionInfo:
 
     __slots__ = (
         "copies", "function_id", "given", "labels", "max_calls", "mean_us", "name", "own_name", "place",
-        "speculative", "timeout_s", "heap_bytes", "output_bytes", "export",
+        "speculative", "timeout_s", "heap_bytes", "output_bytes", "export", "holds",
     )  # fmt: skip
 
     def __init__(self, function_id: bytes, name: str, given: str = "") -> None:
@@ -47,6 +47,8 @@ class FunctionInfo:
         """From the option `_labels`. They stay with the owner."""
         self.export: Any = None
         """Keeps its code in the GCS (`function_table.Export`); None if that stays until the job ends."""
+        self.holds: tuple[bytes, ...] = ()
+        """What each task holds besides its arguments: the bundle of captured objects (`api/exports.py`), if any."""
         self.mean_us = -1.0
         """Running mean of its measured time; negative until it has been measured."""
         self.output_bytes = 0

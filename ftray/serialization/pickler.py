@@ -14,7 +14,8 @@ from __future__ import annotations
 import copyreg
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pickle import PickleBuffer
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
@@ -37,6 +38,8 @@ PROTOCOL = 5
 class _Context(threading.local):
     refs: dict[Any, None] | None = None
     """References found by this thread's current serialisation; None outside one."""
+    pinned: dict[Any, None] | None = None
+    """References that this thread has pickled out of band; None outside `noting_pinned`."""
     loader: Callable[..., Any] | None = None
     """Creates the references of the value this thread is deserialising."""
 
@@ -64,9 +67,21 @@ def note_ref(ref: Any) -> bool:
     """
     refs = context.refs
     if refs is None:
+        if context.pinned is not None:
+            context.pinned[ref] = None
         return False
     refs[ref] = None
     return True
+
+
+@contextmanager
+def noting_pinned() -> Iterator[dict[Any, None]]:
+    """Collects the references that this thread pickles out of band."""
+    outer, context.pinned = context.pinned, {}
+    try:
+        yield context.pinned
+    finally:
+        context.pinned = outer
 
 
 @stable_name

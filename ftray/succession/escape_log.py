@@ -17,6 +17,7 @@ Rules
   not recorded, so the task's record may name an object that has none.
 - Reference counts are not recorded. The successor holds everything until it has heard from all processes.
 - A successor treats a pending object as lost: its task is in the lineage, and runs again if its retries allow that.
+- A cancelled task has no record, and its pending results are recorded as failed.
 - Attempts may have started since a task was recorded. The successor skips attempt numbers, because the ids of what
   a task makes depend on them, and an id must never get a second meaning.
 - Records only grow by trailing fields with defaults: a successor may be of the next release.
@@ -130,11 +131,11 @@ class EscapeLog:
             if object_id not in self.objects:
                 self._write_object(object_id, left)
 
-    def update(self, object_id: bytes) -> None:
-        """Records an object again, if it is recorded."""
+    def update(self, object_id: bytes, error: object = None) -> None:
+        """Records an object again, if it is recorded. `error`: it is pending, and certain to fail with that."""
         if object_id in self.objects:
             left: list[bytes] = []
-            self._write_object(object_id, left)
+            self._write_object(object_id, left, error)
             self.add(left)
 
     def on_freed(self, object_id: bytes) -> None:
@@ -148,7 +149,7 @@ class EscapeLog:
                 self._drop_result(object_id)
 
     def on_task_changed(self, task_id: bytes) -> bool:
-        """A task was retried, or has entered or left the lineage. Returns whether that concerns the records."""
+        """A task was retried or cancelled, or has entered or left the lineage. Returns whether it is recorded."""
         if task_id in self._tasks or task_id in self._results:
             self._stale[task_id] = None
             return True
@@ -189,7 +190,7 @@ class EscapeLog:
     def _delete(self, key: bytes) -> None:
         self._deleted[key] = b""
 
-    def _write_object(self, object_id: bytes, left: list[bytes]) -> None:
+    def _write_object(self, object_id: bytes, left: list[bytes], error: object = None) -> None:
         """Appends the objects that it depends on to `left`."""
         entry, owner = self._entries.get(object_id), self._owner
         if entry is None or (entry.owner is None and owner.is_handle(object_id)):
@@ -201,7 +202,8 @@ class EscapeLog:
         elif entry.state is IN_STORE:
             record = ObjectRecord(_IN_STORE, entry.value.node_id, (), entry.value.size, owner.copies_of(object_id))
         else:
-            record = ObjectRecord(_FAILED, owner.packed_error(entry.value)) if entry.state is FAILED else ObjectRecord()
+            error = entry.value if entry.state is FAILED else error
+            record = ObjectRecord() if error is None else ObjectRecord(_FAILED, owner.packed_error(error))
         if entry.owner is None:
             record.evicted = self._lineage.was_evicted(object_id)
             if entry.contains:
@@ -241,6 +243,7 @@ class EscapeLog:
             each = tasks.pop()
             if each is not found and each.task_id in self._tasks:
                 continue
+            each = self._with_rerun(each) if each.runs else each
             task: TaskRecord = each.task
             function_id = task.function.function_id if task.actor is None else b""
             if function_id and function_id not in self._functions and (code := self._owner.function(function_id)):
@@ -253,6 +256,17 @@ class EscapeLog:
             left += task.holds
             tasks += [self._lineage.tasks[x[:16]] for x in each.needs]
         return found is not None
+
+    def _with_rerun(self, found: LineageEntry) -> LineageEntry:
+        """The lineage takes over a rerun's budgets only at its end. It has cost nothing until it is pushed."""
+        task = self._owner.unfinished(found.task_id)
+        if task is None or not task.rerun:
+            return found
+        task = task.original or task
+        record = task.for_lineage(found.task.holds)
+        if not task.pushed:
+            record.refund_node_retry()
+        return msgspec.structs.replace(found, task=record)
 
     def _is_own_handle(self, object_id: bytes) -> bool:
         return self._owner.is_handle(object_id) and self._entries[object_id].owner is None

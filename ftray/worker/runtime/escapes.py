@@ -58,6 +58,9 @@ class EscapeRecorder(Protocol):
 
     def on_task_changed(self, task_id: bytes) -> None: ...
 
+    def on_cancelled(self, task_id: bytes, error: object) -> None:
+        """Records at once that the task's results are to fail with `error`, and that it must not run again."""
+
     def before_release(self, task_id: bytes, holds: Collection[bytes]) -> None:
         """A task has ended, and its arguments are about to be released. Keeps them while a successor would run it."""
 

@@ -128,10 +128,14 @@ class TaskCanceller:
             self._runtime.outbox.on_cancelled(task.task_id)
         if task.state is RACING:
             self._tasks.backups.keep_one(task, force, recursive)
-        calls: ActorCalls | None = task.actor
         if task.state is SENT:
-            self._cancel_attempt(task, calls, force, recursive)
-            return
+            self._cancel_attempt(task, task.actor, force, recursive)
+        else:
+            self._cancel_unsent(task, task.actor)
+        if (escapes := self._runtime.escapes) is not None and escapes.recorded:
+            escapes.on_cancelled(task.task_id, self._tasks.cancellation_error(task, has_replied=False))
+
+    def _cancel_unsent(self, task: TaskRecord, calls: ActorCalls | None) -> None:
         if calls is not None:
             calls.take_out(task)
         elif task.state in (QUEUED, THROTTLED):

@@ -152,8 +152,9 @@ class DependencyResolver:
         if task.frame and task.attempt == 0:
             return task.frame
         task.pushed = True
-        if task.attempt and not task.rerun:
-            recorder.count(RETRIES)
+        if task.attempt:
+            if not task.rerun:
+                recorder.count(RETRIES)
             if self._runtime.escapes is not None:
                 self._runtime.escapes.on_task_changed(task.task_id)
         if task.frame:

@@ -151,7 +151,7 @@ class Escapes:
             self._send()
 
     def record_tasks(self, task_ids: Iterable[bytes]) -> None:
-        """Sends their records again at once, because this process is about to exit."""
+        """Sends their records again at once, with all other changes."""
         for task_id in task_ids:
             self._log.on_task_changed(task_id)
         self.batches.send(self._log.take())
@@ -212,6 +212,12 @@ class Escapes:
     def on_task_changed(self, task_id: bytes) -> None:
         if self._log.on_task_changed(task_id):
             self._review_later(0)
+
+    def on_cancelled(self, task_id: bytes, error: object) -> None:
+        if self._log.on_task_changed(task_id):
+            for object_id in filter(self._pending.__contains__, self._log.results_of(task_id)):
+                self._log.update(object_id, error)
+            self.record_tasks(())
 
     def before_release(self, task_id: bytes, holds: Collection[bytes]) -> None:
         if self._log.has_task(task_id) and self.batches.has_unheld:

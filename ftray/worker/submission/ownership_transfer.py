@@ -149,13 +149,13 @@ class OwnershipTransfer:
         return list(dict.fromkeys(x[:16] for x in own if x in self._escapes.recorded))
 
     def _refund_unfinished_tasks(self) -> None:
-        """Gives each the retry that the successor will take. None of them has failed."""
+        """Gives each the retry that the successor will take, and each rerun its own back. None of them has failed."""
         found = (self._escapes.unfinished(task_id) for task_id in self._unfinished_tasks())
         tasks = [x for x in found if x is not None and not x.rerun and x.may_run_twice]
         for task in tasks:
             task.refund_node_retry()
-        if tasks:
-            self._escapes.record_tasks(task.task_id for task in tasks)
+        if changed := [*(task.task_id for task in tasks), *self._reconstruction.references.waive_reruns()]:
+            self._escapes.record_tasks(changed)
 
     def _lineage_functions(self) -> dict[bytes, bytes]:
         """The serialized functions of the lineage, as far as this process still has them."""
