@@ -270,8 +270,10 @@ def test_the_retries_that_successors_spend_add_up(cluster, tmp_path, reason):
 def test_the_drain_of_a_successor_spends_no_retry(cluster, tmp_path, reason):
     (runs := tmp_path / "runs").touch()
     ref, read = start_second_run(cluster, runs, gate := tmp_path / "gate", reason)
+    started_s = system.monotonic()
     cluster.drain(successor_of(cluster, ref)[0], deadline_s=1.0)
     wait_for_run(runs, 3)
+    assert system.monotonic() - started_s < 33  # It waits for its task until 30 s after the deadline.
     crash_successor(cluster, ref)
     wait_for_run(runs, 4)
     gate.touch()

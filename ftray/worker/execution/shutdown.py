@@ -122,7 +122,7 @@ class Shutdown:
     def exit(self) -> NoReturn:
         """Sends the last replies, unregisters and exits the process. In the main thread."""
         runtime, state = self._runtime, self._state
-        if state.lingers and state.actor is None:
+        if state.lingers and state.actor is None and not self._forced:
             self._owned.linger(self._replies.deferred, self._functions.loaded.clear)  # functions may keep much memory
         self._replies.wait_for_deferred()
         with runtime.lock:
