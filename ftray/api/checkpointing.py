@@ -281,17 +281,17 @@ class Submitter:
             return None
         incarnation = place.creation.task_id + b"%d" % place.incarnation
         if incarnation not in self._checkpoints.scopes:
-            self._checkpoints.scopes.setdefault(incarnation, self._actor_scope(place.creation, incarnation))
+            self._checkpoints.scopes.setdefault(incarnation, self._actor_scope(place.creation, place.incarnation))
         return self._checkpoints.scopes[incarnation]
 
-    def _actor_scope(self, creation: Any, incarnation: bytes) -> Scope | None:
+    def _actor_scope(self, creation: Any, incarnation: int) -> Scope | None:
         """The driver numbers its equal actors. A task's actors have no name: the next run may skip that task."""
         if creation.owner != self._job.driver.worker_id:
             return None
         arguments = b"" if b"ftray" in creation.args else bytes(creation.args)
         description = combine(ascii((creation.class_name, creation.name)).encode(), arguments)
-        name = self._checkpoints.requests.ask(self._job.driver, "name_actor", incarnation, description)
-        return None if name is None else Scope(name)
+        name = self._checkpoints.requests.ask(self._job.driver, "name_actor", creation.task_id, description)
+        return None if name is None else Scope(combine(name, b"%d" % incarnation) if incarnation else name, name)
 
 
 def export_actor(core: Core, kind: type, options: Mapping[str, Any]) -> tuple[FunctionInfo, bytes] | None:

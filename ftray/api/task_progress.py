@@ -2,6 +2,7 @@
 
 Role: shell, in the task's worker. `wire/progress_queries.py` has the protocol. The saved bytes are a line of JSON
 that names the classes which the value has by value, so that a later run can substitute its own, and then its pickle.
+The keeper gets a line before them, with the basis of a checkpointed task (`progress_evidence.py`) in hex.
 """
 
 from __future__ import annotations
@@ -130,9 +131,16 @@ def _save(core: Core, context: TaskContext, data: bytes) -> bool:
     keeper, turn = _turn(core, context, saves=True)
     if turn is None:
         return True
+    basis = b""
+    if turn.checkpoint is not None:
+        from ftray.api.progress_evidence import commit_basis  # Only jobs with checkpoints import their modules.
+
+        basis = commit_basis(core, turn.checkpoint[0])
     rank, count = (*turn.rank, next(_process.serials)), -(-len(data) // PART_BYTES)
     for index in range(count):
         part = data[index * PART_BYTES : (index + 1) * PART_BYTES]
+        if not index:
+            part = b"%s\n%s" % (basis.hex().encode(), part)
         answer = _ask(
             core, keeper, SaveProgress(context.task_id, _owner(core), rank, index, count, part, turn.checkpoint)
         )
@@ -161,6 +169,14 @@ def _load(core: Core, context: TaskContext) -> bytearray | None:
         if (part.rank, part.count) != (first.rank, first.count):
             return None
         data += part.data
+    if not data:
+        return data
+    basis = bytes.fromhex(data[: (end := data.index(b"\n"))].decode())
+    del data[: end + 1]
+    if not first.rank and turn is not None and turn.checkpoint is not None:  # It is from the file of an earlier run.
+        from ftray.api.progress_evidence import holds
+
+        return data if holds(core, turn.checkpoint[0], basis) else bytearray()
     return data
 
 

@@ -45,6 +45,8 @@ class Bookkeeper:
         elif operation == "commit_result":
             function, key, content, source = arguments
             self.commit(function, key, formats.decode_record(content), source, reply)
+        elif operation == "commit_basis":
+            self._commit_basis(arguments[0], arguments[1], reply)
         else:
             self._service.request(operation, arguments, reply)
 
@@ -62,15 +64,29 @@ class Bookkeeper:
             self._service.request("lookup", (function, profile_key(function)), found)
 
     def commit(self, function: str, key: bytes, record: Record, source: bytes, reply: Reply) -> None:
-        if not source or not system.owns_interpreter:
-            record.evidence = NOTHING if system.owns_interpreter else SIMULATED
+        record.evidence, records = self._basis_of(function, source)
+        self._commit_all(function, [*records, (key, record)], reply)
+
+    def _commit_basis(self, function: str, source: bytes, reply: Reply) -> None:
+        """Answers with the basis of what the source has done so far, once its records are durable."""
+        basis, records = self._basis_of(function, source)
+        if records:
+            self._commit_all(function, records, lambda result: reply(basis))
         else:
-            record.evidence, records, doubt = self._ledger.basis_of(function, source)
-            for name, auxiliary in records:
-                self._service.request("commit", (function, name, auxiliary), lambda result: None)
-            if doubt:
-                self._service.store.warn(function, "doubt", f"{function} will run again in a later run: {doubt}")
-        self._service.request("commit", (function, key, record), reply)
+            reply(basis)
+
+    def _basis_of(self, function: str, source: bytes) -> tuple[bytes, list[tuple[bytes, Record]]]:
+        if not source or not system.owns_interpreter:
+            return NOTHING if system.owns_interpreter else SIMULATED, []
+        basis, records, doubt = self._ledger.basis_of(function, source)
+        if doubt:
+            self._service.store.warn(function, "doubt", f"{function} will run again in a later run: {doubt}")
+        return basis, records
+
+    def _commit_all(self, function: str, records: list[tuple[bytes, Record]], reply: Reply) -> None:
+        for each in records[:-1]:
+            self._service.request("commit", (function, *each), lambda result: None)
+        self._service.request("commit", (function, *records[-1]), reply)
 
     def count(self, function: str, outcome: str, earlier: bool) -> None:
         self._tally.add(function, outcome, earlier)

@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
+import msgspec
+
 from ftray.checkpoints import formats, results
 from ftray.checkpoints.bookkeeper import Bookkeeper
 from ftray.checkpoints.fingerprint import combine
@@ -169,8 +171,8 @@ class CheckpointedCalls:
                 if runtime.table.effects:
                     runtime.run_effects()
 
-    def _name(self, call: Call, identities: list[Identity]) -> None:
-        """Sets the key, if the call can have one."""
+    def _name(self, call: Call, identities: list[Identity], numbered: bytes | None = None) -> None:
+        """Sets the key, if the call can have one. `numbered` is the driver's answer for an actor's call."""
         function = call.function
         hashes = [each for each in identities if isinstance(each, bytes)] if identities else ()
         if len(hashes) < len(identities):
@@ -178,7 +180,10 @@ class CheckpointedCalls:
                 self.warn(function.name, "arguments", why)
             return
         try:
-            name, call.number = call.scope.number_call(function.key.label, call.arguments, *hashes)
+            if numbered is None:
+                name, call.number = call.scope.number_call(function.key.label, call.arguments, *hashes)
+            else:
+                name, call.number = msgspec.msgpack.decode(numbered)
         except OSError as error:
             self.warn(function.name, "write", str(error))
             return
@@ -186,8 +191,16 @@ class CheckpointedCalls:
         call.payload = replace_ticket(call.payload, call.ticket, ticket_of(name, stores=True))
 
     def _look_up(self, call: Call, identities: list[Identity]) -> None:
+        has_numbers = call.scope.actor and call.function.source is not None  # An earlier release's driver has none.
+        if has_numbers and self._is_deferred(call) and all(isinstance(each, bytes) for each in identities):
+            parts = call.scope.actor, call.function.key.label, call.arguments, *identities
+            self._requests.send(self._job.driver, "number_call", parts, partial(self._on_numbered, call, identities))
+        else:
+            self._on_numbered(call, identities, None)
+
+    def _on_numbered(self, call: Call, identities: list[Identity], numbered: bytes | None) -> None:
         if self._is_deferred(call):
-            self._name(call, identities)
+            self._name(call, identities, numbered)
         if call.key:
             self._fetch(call, call.key, partial(self._on_record, call))
         else:  # not at once: a failure would recurse through a chain of calls
@@ -264,9 +277,11 @@ class CheckpointedCalls:
         self._submitter.start(call.task, call.payload)
 
     def key_of(self, task: TaskRecord) -> tuple[str, bytes] | None:
-        """The function and key of a running call."""
-        call = self._running.get(task.task_id)
-        return None if call is None else (call.function.name, call.key)
+        """The function and key of a running call, whose progress may be the function's first use of its logs."""
+        if (call := self._running.get(task.task_id)) is None:
+            return None
+        self._send_profile(call.function)
+        return call.function.name, call.key
 
     def _resolve(self, call: Call, record: Record, ran: bool) -> None:
         task_id, count = call.task.task_id, call.task.num_returns
@@ -347,15 +362,18 @@ class CheckpointedCalls:
         if function.source is None:
             self._requests.send(driver, "commit", (function.name, call.key, formats.encode_record(record)), reply)
             return
-        if function.history.profile is not None and function.name not in self._profiled:
-            self._profiled.add(function.name)
-            profile = function.name, profile_key(function.name), formats.encode_record(function.history.profile)
-            self._requests.send(driver, "commit", profile, lambda result: None)
+        self._send_profile(function)
         if self._bookkeeper is not None:
             self._bookkeeper.commit(function.name, call.key, record, function.source, reply)
         else:
             arguments = function.name, call.key, formats.encode_record(record), function.source
             self._requests.send(driver, "commit_result", arguments, reply)
+
+    def _send_profile(self, function: Function) -> None:
+        if function.history.profile is not None and function.name not in self._profiled:
+            self._profiled.add(function.name)
+            profile = function.name, profile_key(function.name), formats.encode_record(function.history.profile)
+            self._requests.send(self._job.driver, "commit", profile, lambda result: None)
 
     # --- local mode ---------------------------------------------------------------------------------------------------
 

@@ -28,12 +28,13 @@ _LEADING_BIT = 1 << (_NAME_BITS + 1)
 
 
 class Scope:
-    """Numbers the equal calls of one driver, task or actor."""
+    """Numbers the equal calls of one driver, task or actor. `actor` is the name that an actor's incarnations share.
+    The driver numbers their checkpointed calls under it, because their own counts end with their processes."""
 
-    __slots__ = ("_counts", "name")
+    __slots__ = ("_counts", "actor", "name")
 
-    def __init__(self, name: bytes) -> None:
-        self.name = name
+    def __init__(self, name: bytes, actor: bytes = b"") -> None:
+        self.name, self.actor = name, actor
         self._counts = SpillingMap()
 
     def name_call(self, *parts: bytes) -> bytes:
@@ -42,7 +43,11 @@ class Scope:
 
     def number_call(self, *parts: bytes) -> tuple[bytes, bytes]:
         """Its name, and how many equal calls there were before it."""
-        call = combine(self.name, *parts)
+        return self.number_in(self.name, *parts)
+
+    def number_in(self, scope: bytes, *parts: bytes) -> tuple[bytes, bytes]:
+        """Like `number_call`, for the scope with that name."""
+        call = combine(scope, *parts)
         number = self._counts.get(call) or b"0"
         self._counts.set(call, b"%d" % (int(number) + 1))
         return combine(call, number), number

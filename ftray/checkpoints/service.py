@@ -16,6 +16,8 @@ from functools import partial
 from queue import Empty
 from typing import Any
 
+import msgspec
+
 from ftray import system
 from ftray.checkpoints import formats
 from ftray.checkpoints.commits import Commits
@@ -102,10 +104,14 @@ class CheckpointService:
         self.store.warn(function, topic, text)
         return b""
 
-    def _on_name_actor(self, incarnation: bytes, description: bytes) -> bytes:
-        if incarnation not in self._actor_names:
-            self._actor_names[incarnation] = self._actors.name_call(description)
-        return self._actor_names[incarnation]
+    def _on_name_actor(self, actor: bytes, description: bytes) -> bytes:
+        if actor not in self._actor_names:
+            self._actor_names[actor] = self._actors.name_call(description)
+        return self._actor_names[actor]
+
+    def _on_number_call(self, actor_name: bytes, *parts: bytes) -> bytes:
+        """A request that arrives twice skips a number, which at worst costs a run."""
+        return msgspec.msgpack.encode(self._actors.number_in(actor_name, *parts))
 
     def _on_own_log(self, function: str) -> bytes | None:
         name = self.store.writer.own_log(function)

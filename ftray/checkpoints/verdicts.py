@@ -38,7 +38,7 @@ class Verdicts:
         self._requests = requests
         self._handoff = handoff
         self._probe = probe
-        self.known = _obvious()
+        self.known = obvious_verdicts()
         self._variables: object = None
         self._of_reports: dict[tuple[bytes, Site | None], str] = {}
         self._waiting: dict[bytes, list[Callable[[], None]]] = {}
@@ -66,9 +66,9 @@ class Verdicts:
             done()
 
     def check_here(self, basis: bytes) -> str:
-        """In local mode, where the program may change its variables between calls. Not under the lock."""
+        """Blocks. In local mode the program may change its variables between calls. Not under the lock."""
         if self._variables != (variables := dict(os.environ)):
-            self._variables, self._of_reports, self.known = variables, {}, _obvious()
+            self._variables, self._of_reports, self.known = variables, {}, obvious_verdicts()
         if basis not in self.known:
             self.known.update(self._check_all([basis]))
         return self.known[basis]
@@ -104,7 +104,7 @@ class Verdicts:
         return values[0]
 
 
-def _obvious() -> dict[bytes, str]:
+def obvious_verdicts() -> dict[bytes, str]:
     """A result without evidence is from a worker of an earlier release."""
     return {b"": "", NOTHING: "", SIMULATED: "its result is from a simulation" if system.owns_interpreter else ""}
 

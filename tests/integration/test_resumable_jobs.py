@@ -178,11 +178,12 @@ def train():
         state.weights += 1
         ftray.save_progress(state)
         if state.step == 2:
-            os.kill(int(os.environ["DRIVER"]), signal.SIGKILL)
+            os.kill(int(open(PID_FILE).read()), signal.SIGKILL)
             time.sleep(60)
     return first, float(state.weights[-1])
 
-os.environ["DRIVER"] = str(os.getpid())
+with open(PID_FILE, "w") as file:
+    file.write(str(os.getpid()))
 ftray.init(num_cpus=1)
 assert ftray.get(ftray.remote(lambda: ftray.get(train.remote())).remote()) == (2, 4.0)
 """
@@ -190,13 +191,54 @@ assert ftray.get(ftray.remote(lambda: ftray.get(train.remote())).remote()) == (2
 
 @pytest.mark.heavy
 def test_the_next_run_goes_on_from_a_tasks_progress(tmp_path):
-    env = {"FTRAY_CHECKPOINT_DIR": str(tmp_path)}
-    with Driver(WITH_PROGRESS, env) as driver:
+    env, script = {"FTRAY_CHECKPOINT_DIR": str(tmp_path)}, f"PID_FILE = {str(tmp_path / 'pid')!r}\n{WITH_PROGRESS}"
+    with Driver(script, env) as driver:
         assert driver.finish(50) == -signal.SIGKILL, driver.dump()
     assert len(list(tmp_path.glob("*.progress"))) == 1
-    with Driver(WITH_PROGRESS, env) as driver:
+    with Driver(script, env) as driver:
         assert driver.finish(50) == 0, driver.dump()
     assert not list(tmp_path.glob("*.progress"))
+
+
+WITH_A_HELPER = """
+import os, sys
+import ftray
+
+@ftray.remote(checkpoint=True)
+def steps():
+    done = ftray.load_progress([])
+    if not done:
+        import helper
+
+        done = [helper.first(), os.environ["RATE"]]
+        ftray.save_progress(done)
+    if os.path.exists(FAILS):
+        raise ValueError
+    return done
+
+sys.path.insert(0, os.path.dirname(FAILS))
+ftray.init(num_cpus=1)
+try:
+    print(*ftray.get(steps.remote()))
+except ValueError:
+    pass
+"""
+
+
+@pytest.mark.heavy
+def test_progress_and_the_results_that_come_from_it_are_used_only_while_their_evidence_holds(tmp_path):
+    def run(word, rate, fails):
+        (tmp_path / "helper.py").write_text(f"def first(): return {word!r}")
+        (tmp_path / "fails").touch() if fails else (tmp_path / "fails").unlink(missing_ok=True)
+        env = {"FTRAY_CHECKPOINT_DIR": str(tmp_path / "checkpoints"), "RATE": rate, "PYTHONDONTWRITEBYTECODE": "1"}
+        with run_driver(f"FAILS = {str(tmp_path / 'fails')!r}\n{WITH_A_HELPER}", 50, env) as driver:
+            return driver.out.strip(), driver.err
+
+    run("old", "1", fails=True)
+    assert "not from its saved progress, because helper.first changed" in run("newer", "1", fails=True)[1]
+    out, err = run("newer", "1", fails=False)
+    assert out == "newer 1" and "saved progress" not in err
+    assert run("newer", "2", fails=False)[0] == "newer 2"
 
 
 def test_a_retry_in_local_mode_gets_the_progress():

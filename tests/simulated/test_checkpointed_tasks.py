@@ -294,3 +294,24 @@ def test_a_long_job_says_early_why_calls_run_again(cluster):
     assert warnings == [
         "so far, ftray reused 0 of 1 checkpointed results\n  same: 1 ran because checkpoint_version changed"
     ]
+
+
+@pytest.mark.parametrize("restarts_in", [0, 1])
+@simulated(nodes=1)
+def test_a_restarted_actor_goes_on_with_its_checkpointed_calls(cluster, tmp_path, restarts_in):
+    @ftray.remote(durable=True)
+    class Coordinator:
+        def step(self, path):
+            return ftray.get(draw.remote(path))
+
+    def run(job):
+        restart(cluster)
+        actor = Coordinator.remote()
+        first = ftray.get(actor.step.remote(tmp_path))
+        if job == restarts_in:
+            ftray.kill(actor, no_restart=False)
+        return first, ftray.get(actor.step.remote(tmp_path))
+
+    first, second = run(0)
+    assert first != second and ran(tmp_path) == ["draw"] * 2
+    assert run(1) == (first, second) and not ran(tmp_path)
