@@ -189,7 +189,6 @@ class ActorClass(Makes[T, P]):
         info = self._ftray_exported(core) if watched is None else watched[0]
         lasts = not facts.durable and _is_detached(core, options) and actor_facts.restart_limit(options, "max_restarts")
         packed, deps, holds, kept = pack(core, args, kwargs, facts.class_name if lasts else "")
-        holds += info.holds
         context = core.runtime.context()
         while True:
             actor_id = context.prefix + context.counter().to_bytes(4, "little")
@@ -207,7 +206,9 @@ class ActorClass(Makes[T, P]):
                     describe_actor(core, actor_id, watched[1], definition.cls, (args, kwargs))
             if register.detached or creation.adopted or creation.durable:  # it may start without this process
                 core.functions.keep(info.function_id)
-            made = core.actors.creation.create(creation, register, deps, holds, bool(register.name), info.export)
+            made = core.actors.creation.create(
+                creation, register, deps, holds, bool(register.name), info.export, info.holds
+            )
             handle_ref: ObjectRef[Any] = ObjectRef(actor_id + INDEX0, core.objects)
             if made == actor_id:
                 break

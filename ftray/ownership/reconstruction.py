@@ -29,7 +29,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from ftray.exceptions import FtrayError
+from ftray.exceptions import FtrayError, TaskCancelledError
 from ftray.ids import short
 from ftray.ownership import recovery_effects as e
 from ftray.ownership.lineage import ALL_RETURNS, Lineage, Yielded
@@ -381,6 +381,17 @@ class Reconstruction:
         """Nothing is making this pending object, because its task was running for a crashed owner."""
         if (error := self._reconstruct(object_id, b"", why)) is not None:
             self._fail(object_id, error)
+
+    def on_cancelled(self, object_id: bytes) -> TaskRecord | None:
+        """A borrower cancels a task that does not run here. Ends and returns it if a crashed owner had not ended it."""
+        found = self.lineage.of(object_id)
+        if found is None or found.runs or not self._states.is_pending(object_id) or self.is_lost(object_id):
+            return None
+        task: TaskRecord = found.task
+        for result in filter(self._states.is_pending, sorted({object_id, *found.held})):
+            self._fail(result, TaskCancelledError(task.task_id.hex(), task.function.name))
+        self._references.forget(self.lineage.evict(found))
+        return task
 
     def _recover(self, object_id: bytes) -> None:
         """Starts the recovery of a pending object. A revived one has no copies to search for."""

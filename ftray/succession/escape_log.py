@@ -105,6 +105,7 @@ class EscapeLog:
         self._functions: set[bytes] = set()
         self._actors: set[bytes] = set()
         self._kept: set[bytes] = set()
+        self._errors: dict[bytes, object] = {}
 
     @property
     def count(self) -> int:
@@ -131,11 +132,16 @@ class EscapeLog:
             if object_id not in self.objects:
                 self._write_object(object_id, left)
 
-    def update(self, object_id: bytes, error: object = None) -> None:
-        """Records an object again, if it is recorded. `error`: it is pending, and certain to fail with that."""
+    def will_fail(self, object_id: bytes, error: object) -> None:
+        """Records a pending, recorded object with the error that it is certain to get."""
+        self._errors[object_id] = error
+        self.update(object_id)
+
+    def update(self, object_id: bytes) -> None:
+        """Records an object again, if it is recorded."""
         if object_id in self.objects:
             left: list[bytes] = []
-            self._write_object(object_id, left, error)
+            self._write_object(object_id, left)
             self.add(left)
 
     def on_freed(self, object_id: bytes) -> None:
@@ -190,7 +196,7 @@ class EscapeLog:
     def _delete(self, key: bytes) -> None:
         self._deleted[key] = b""
 
-    def _write_object(self, object_id: bytes, left: list[bytes], error: object = None) -> None:
+    def _write_object(self, object_id: bytes, left: list[bytes]) -> None:
         """Appends the objects that it depends on to `left`."""
         entry, owner = self._entries.get(object_id), self._owner
         if entry is None or (entry.owner is None and owner.is_handle(object_id)):
@@ -202,7 +208,7 @@ class EscapeLog:
         elif entry.state is IN_STORE:
             record = ObjectRecord(_IN_STORE, entry.value.node_id, (), entry.value.size, owner.copies_of(object_id))
         else:
-            error = entry.value if entry.state is FAILED else error
+            error = entry.value if entry.state is FAILED else self._errors.get(object_id)
             record = ObjectRecord() if error is None else ObjectRecord(_FAILED, owner.packed_error(error))
         if entry.owner is None:
             record.evicted = self._lineage.was_evicted(object_id)
@@ -228,6 +234,7 @@ class EscapeLog:
             self._drop_result(object_id)
 
     def _drop_result(self, object_id: bytes) -> None:
+        self._errors.pop(object_id, None)
         results = self._results.get(task_id := object_id[:16])
         if results is not None:
             results.pop(object_id, None)

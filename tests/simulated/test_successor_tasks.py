@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
+import time
 
 import pytest
 from integration.harness import wait_until
@@ -356,8 +358,9 @@ def test_a_successor_keeps_the_objects_that_a_function_has_captured(cluster, tmp
 
 
 @pytest.mark.parametrize("how", ["crash", "exit"])
+@pytest.mark.parametrize("durable", [False, True])
 @simulated(nodes=2)
-def test_a_detached_actor_restarts_with_the_objects_that_its_class_has_captured(cluster, how):
+def test_a_detached_actor_restarts_with_the_objects_that_its_class_has_captured(cluster, durable, how):
     def create(_):
         table = ftray.put(41)
 
@@ -366,7 +369,7 @@ def test_a_detached_actor_restarts_with_the_objects_that_its_class_has_captured(
             def read(self):
                 return ftray.get(table)
 
-        get(Reader.remote().read.remote())
+        get(Reader.options(durable=durable).remote().read.remote())
 
     maker = Maker.remote()
     get(maker.run.remote(create))
@@ -376,3 +379,57 @@ def test_a_detached_actor_restarts_with_the_objects_that_its_class_has_captured(
         ftray.kill(reader, no_restart=False)
         assert get(reader.read.remote()) == 41
     ftray.kill(reader)
+
+
+@pytest.mark.parametrize("callee_dies", [False, True])
+@simulated(nodes=1)
+def test_a_call_that_is_cancelled_after_its_owners_crash_does_not_run_again(cluster, tmp_path, callee_dies):
+    (runs := tmp_path / "runs").touch()
+    gate = tmp_path / "gate"
+
+    def work(_):
+        count_run(runs)
+        wait_until(gate.exists, 10 * TIMEOUT_S, "the gate opens")
+
+    maker, callee = Maker.remote(), Maker.options(max_restarts=-1, max_task_retries=-1).remote()
+    refs = get(maker.run.remote(lambda _, actor: [actor.run.remote(work) for _ in ("running", "queued")], callee))
+    wait_for_run(runs, 1)
+    crash(cluster, maker)
+    successor_of(cluster, refs[0])
+    ftray.cancel(refs)
+    time.sleep(1)
+    if callee_dies:
+        ftray.kill(callee, no_restart=False)
+    gate.touch()
+    time.sleep(1)
+    get(callee.where.remote())
+    for ref in refs:
+        with pytest.raises(TaskCancelledError):
+            get(ref)
+    assert runs.read_text() == "x"
+
+
+@simulated(nodes=2)
+def test_a_durable_actors_task_stays_cancelled_if_the_actor_crashes_before_its_end(cluster, tmp_path):
+    (runs := tmp_path / "runs").touch()
+
+    @ftray.remote(resources={"near": 1})
+    def stubborn():
+        count_run(runs)
+        while True:
+            with contextlib.suppress(KeyboardInterrupt):
+                time.sleep(0.1)
+
+    def start(maker):
+        maker.refs = [stubborn.remote()]
+        return maker.refs
+
+    maker = Maker.options(durable=True).remote()
+    cluster.add_node(1, {"near": 1})
+    (ref,) = get(maker.run.remote(start))
+    wait_for_run(runs, 1)
+    ftray.cancel(ref)
+    time.sleep(0.5)
+    cluster.process(*get(maker.where.remote())).send_signal(signal.SIGKILL)
+    with pytest.raises(TaskCancelledError):
+        get(ref)

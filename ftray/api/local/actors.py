@@ -325,7 +325,7 @@ class LocalCreator(ActorCreator):
 
     def create(
         self, creation: ActorCreation, register: RegisterActor, deps: Deps, holds: tuple[bytes, ...], wait: bool,
-        export: object = None,
+        export: object = None, captured: tuple[bytes, ...] = (),
     ) -> bytes:  # fmt: skip
         actors = self._actors
         actors.core.functions.keep(creation.class_id)

@@ -16,9 +16,6 @@ class SuccessorHooks(Protocol):
     def on_named(self, object_ids: Collection[bytes], waits: bool) -> None:
         """A borrower registers for these objects or, with `waits`, asks for their values."""
 
-    def postpone(self, then: Callable[[], None]) -> bool:
-        """True if the predecessor's unfinished tasks have yet to be submitted again. `then` follows that."""
-
 
 class EscapeRecorder(Protocol):
     received: dict[bytes, bytes]

@@ -93,16 +93,18 @@ class ActorCreator:
         """Actors waiting for arguments, not yet known to the GCS."""
         self._exports: dict[bytes, object] = {}
         """What keeps the class of each owned actor in the GCS."""
+        self._captured: dict[bytes, tuple[bytes, ...]] = {}
+        """Durable actors -> those of their `holds` that their classes have captured."""
 
     def create(
         self, creation: ActorCreation, register: RegisterActor, deps: Deps, holds: tuple[bytes, ...], wait: bool,
-        export: object = None,
+        export: object = None, captured: tuple[bytes, ...] = (),
     ) -> bytes:  # fmt: skip
         """Registers an actor and returns its id (an existing one with `get_if_exists`). Not under the lock.
 
         With `wait` (named actors), waits for the GCS's reply. Raises ValueError if the name is taken.
         """
-        actor_id = creation.task_id
+        actor_id, holds = creation.task_id, holds + captured
         self._runtime.check_entry()
         if holds and (register.detached or creation.adopted) and self._runtime.escapes is not None:
             self._runtime.escapes.keep_arguments(actor_id, creation.class_name, holds)
@@ -113,6 +115,8 @@ class ActorCreator:
             if holds:
                 self._runtime.table.add_submitted(holds)
                 self.holds[actor_id] = holds
+            if captured and creation.durable:
+                self._captured[actor_id] = captured
             calls = self._actors.watch(actor_id, creation.class_name)
             calls.name_kept = bool(register.name)
             if creation.adopted:
@@ -231,8 +235,19 @@ class ActorCreator:
         """Whether detached actors may restart from arguments held here."""
         return not self.holds.keys() <= self.owned
 
+    def on_durable(self, actor_id: bytes) -> None:
+        """A durable actor is alive. Its constructor will not run again, but its class may be loaded again."""
+        if (captured := self._captured.get(actor_id)) is None:
+            self.release_arguments(actor_id)
+            return
+        self.recipes.pop(actor_id, None)
+        holds, self.holds[actor_id] = self.holds[actor_id], captured
+        self._runtime.table.remove_submitted([x for x in holds if x not in captured])
+        self._runtime.run_effects()
+
     def release_arguments(self, actor_id: bytes) -> None:
         """Releases the arguments: the constructor will not run again."""
+        self._captured.pop(actor_id, None)
         self.waiting.discard(actor_id)
         self.recipes.pop(actor_id, None)
         holds = self.holds.pop(actor_id, None)

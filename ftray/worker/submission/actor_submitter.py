@@ -125,7 +125,7 @@ class ActorSubmitter:
             if calls.link is not None:
                 self._receipts.open(calls)
             if calls.state == ALIVE:
-                self.creation.release_arguments(calls.actor_id)
+                self.creation.on_durable(calls.actor_id)
 
     def open_channels(self) -> None:
         """The durable actor in this process may tell its durable callees which replies it needs."""
@@ -467,9 +467,9 @@ class ActorSubmitter:
                 # It has no owner to do this. All watchers send it; the command is idempotent.
                 self._gcs.command(KvDelete(HANDLES, actor_id), lambda result: None)
             self._on_dead(calls)
-        elif record.state == ActorState.ALIVE and (
-            0 <= record.max_restarts <= record.restarts or calls.durable is not None
-        ):
+        elif record.state == ActorState.ALIVE and calls.durable is not None:
+            self.creation.on_durable(actor_id)
+        elif record.state == ActorState.ALIVE and 0 <= record.max_restarts <= record.restarts:
             self.creation.release_arguments(actor_id)
         if calls.unowned and actor_id not in self.creation.holds:
             self.forget(actor_id)

@@ -128,7 +128,7 @@ class Submission:
         self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver)
         self.unfinished_tasks = UnfinishedTasks(runtime, submitter, actors, log)
         self.garbage = GarbageCollector(runtime, raylet, objects, dispatcher, actors, groups, streams)
-        self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors)
+        self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors, recovery, gcs)
         self.progress_keeper = ProgressKeeper(runtime, peers, objects, callbacks)
         ProgressTurns(runtime, peers, tasks, self.progress_keeper)
         escapes = Escapes(runtime, raylet, functions, objects, logic, resubmitter, actors, keepers)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import GROUP_READY_SUFFIX, PUT_INDEX, RETURN_INDEX, children_prefix
 from ftray.ownership.calls import ActorCalls
 from ftray.ownership.objects import PENDING
@@ -18,10 +19,12 @@ from ftray.ownership.references import Entry
 from ftray.ownership.task_states import QUEUED, RACING, SENT, THROTTLED
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.messages import CancelObject, CancelTask
+from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
+from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
@@ -31,7 +34,7 @@ _AT_WORKERS = (SENT, RACING)
 class TaskCanceller:
     def __init__(
         self, runtime: Runtime, peers: Peers, tasks: TaskManager, attempts: AttemptCanceller, submitter: TaskSubmitter,
-        actors: ActorSubmitter,
+        actors: ActorSubmitter, recovery: Recovery, gcs: GcsAccess,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._peers = peers
@@ -39,6 +42,8 @@ class TaskCanceller:
         self._attempts = attempts
         self._submitter = submitter
         self._actors = actors
+        self._recovery = recovery
+        self._gcs = gcs
 
     # --- entry points ------------------------------------------------------------------------------------------------
 
@@ -82,9 +87,6 @@ class TaskCanceller:
 
     def on_cancel_object(self, message: CancelObject) -> None:
         """Handles a borrower's request to cancel the task of an object owned here."""
-        successor = self._runtime.successor
-        if successor is not None and successor.postpone(partial(self.on_cancel_object, message)):
-            return
         entry = self._runtime.entries.get(message.object_id)
         if entry is None or entry.owner is not None or message.object_id[16:] == PUT_INDEX:
             return
@@ -93,6 +95,15 @@ class TaskCanceller:
             # Only the owner knows whether it is an actor call, which cannot be forced.
             self._cancel(task, message.force and task.actor is None, message.recursive)
             self._submitter.dispatch()
+        elif (task := self._recovery.on_cancelled(message.object_id)) is not None and task.actor is not None:
+            cancel = CancelTask(task.task_id, False, message.recursive, task.attempt)
+            self._gcs.actor(task.actor.actor_id, partial(self._cancel_at_actor, cancel))
+        self._runtime.flush()
+
+    def _cancel_at_actor(self, message: CancelTask, record: ActorRecord | None) -> None:
+        """For a call that a crashed owner may have sent. Its successor may have no channel to the actor yet."""
+        if record is not None and record.state == ActorState.ALIVE:
+            self._attempts.send(record.worker_id, record.endpoint, message)
             self._runtime.flush()
 
     def cancel_children(self, parent_id: bytes, attempt: int, force: bool) -> None:

@@ -216,7 +216,7 @@ class Escapes:
     def on_cancelled(self, task_id: bytes, error: object) -> None:
         if self._log.on_task_changed(task_id):
             for object_id in filter(self._pending.__contains__, self._log.results_of(task_id)):
-                self._log.update(object_id, error)
+                self._log.will_fail(object_id, error)
             self.record_tasks(())
 
     def before_release(self, task_id: bytes, holds: Collection[bytes]) -> None:

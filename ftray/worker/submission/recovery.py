@@ -121,6 +121,12 @@ class Recovery:
         self._logic.on_result_lost(object_id, why)
         self._run_effects()
 
+    def on_cancelled(self, object_id: bytes) -> TaskRecord | None:
+        task = self._logic.on_cancelled(object_id)
+        self._run_effects()
+        self._runtime.run_effects()
+        return task
+
     def on_node_dead(self, node_id: bytes, why: str) -> int:
         count = self._logic.on_node_dead(node_id, why, self._runtime.reactor.now_ms())
         self._lost.on_node_dead(node_id)

@@ -5,7 +5,7 @@ Role: shell, under the runtime's lock. The tasks run only once their new attempt
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from functools import partial
 
 from ftray.exceptions import OwnerDiedError
@@ -35,7 +35,6 @@ class Successor:
         self._reconstruction = reconstruction
         self._logic = Rebuilding(runtime.table, runtime.states, start.crashed, start.killed)
         self._reports: list[tuple[PeerHello, LenderReport]] = []
-        self._postponed: list[Callable[[], None]] = []
         reconstruction.lineage.has_unfinished = self._logic.has_unfinished
         escapes.batches.rebuilding = start.crashed
         raylet.router.register(BorrowersKnown, self._on_answers)
@@ -45,11 +44,6 @@ class Successor:
         self._logic.on_named(object_ids)
         if waits:
             self._run_unfinished()
-
-    def postpone(self, then: Callable[[], None]) -> bool:
-        if self._reconstruction.lineage.has_unfinished:
-            self._postponed.append(then)
-        return self._reconstruction.lineage.has_unfinished
 
     def _on_report(self, link: Link, message: LenderReport) -> None:
         self._reports.append((link.peer, message))
@@ -99,7 +93,5 @@ class Successor:
                 error = OwnerDiedError(object_id.hex(), why, owner=runtime.worker_id.hex())
                 runtime.states.fail(object_id, runtime.entries[object_id], error)
         self._reconstruction.lineage.has_unfinished = False
-        while self._postponed:
-            self._postponed.pop()()
         runtime.table.effects.append(ReviewLineage())
         runtime.flush()
