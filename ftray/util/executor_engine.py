@@ -95,7 +95,7 @@ _spare: weakref.WeakKeyDictionary[Core, dict[Any, list[ClassQueue]]] = weakref.W
 
 def _take_class(core: Core, like: ClassQueue, max_workers: int) -> tuple[Any, ClassQueue]:
     """Returns the kind of `like`, and a scheduling class of that kind that no other executor uses."""
-    kind = (max_workers, like.retriable, like.environment, *sorted(like.resources.items()))
+    kind = (max_workers, like.retriable, like.environment, like.spread, like.where, *sorted(like.resources.items()))
     with _spare_lock:
         kinds = _spare.setdefault(core, {})
         spare = kinds.setdefault(kind, [])
@@ -105,7 +105,10 @@ def _take_class(core: Core, like: ClassQueue, max_workers: int) -> tuple[Any, Cl
         key = ("executor", os.urandom(8), kind)
         made = core.submitter.dispatcher.class_for(key, like.resources, like.name, like.retriable)
         made.want_max, made.workers_max = min(made.want_max, max_workers), max_workers
-        made.environment = like.environment
+        made.environment, made.spread, made.where = like.environment, like.spread, like.where
+        made.group, made.group_removed = like.group, like.group_removed
+        if made.group:
+            core.groups.use(made)
     return kind, made
 
 

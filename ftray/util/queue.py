@@ -7,7 +7,8 @@ Rules:
 - An item is in exactly one place: the queue, or the reply to one `get`. A waiting getter receives the item directly.
   Its timeout runs on the same thread in the actor, so it cannot race with an item.
 - A blocked call is a coroutine, so it uses no thread and blocks no other call.
-- A caller that stops waiting (Ctrl-C, a cancelled coroutine) withdraws its `get` (`_QueueActor.give_back`).
+- A caller that stops waiting (Ctrl-C, a cancelled coroutine) withdraws its `get` (`_QueueActor.give_back`). Its next
+  `get` waits for that, and so does not overtake the item. A getter whose channel has closed gets no item.
 - Replies are plain values, because exceptions cost more to send: `(item,)` or True on success, None for empty or full,
   False after shutdown.
 
@@ -19,6 +20,7 @@ from __future__ import annotations
 import queue
 from collections import deque
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from ftray.api.actor import ActorClass, exit_actor, kill
@@ -26,9 +28,10 @@ from ftray.api.context import get_runtime_context
 from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get, wait
 from ftray.api.options import check_integer
-from ftray.exceptions import ActorDiedError
+from ftray.exceptions import ActorDiedError, FtrayError
 from ftray.ids import TASK_ID_BYTES
 from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.runtime.context import current_task
 
 GRACE_PERIOD_S = 5.0
 CHECKPOINT_EVERY = 1_000
@@ -55,6 +58,7 @@ class Queue:
     """
 
     durable = False
+    _giving_back: tuple[ObjectRef[Any], ...] = ()
 
     def __init__(self, maxsize: int = 0, actor_options: dict[str, Any] | None = None, *, durable: bool = False) -> None:
         if isinstance(maxsize, bool) or not isinstance(maxsize, int):
@@ -81,6 +85,9 @@ class Queue:
 
     def _lift_limit(self) -> None:
         self.actor._ftray_calls.inflight_max = WAITERS_MAX
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in self.__dict__.items() if name != "_giving_back"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
@@ -155,12 +162,17 @@ class Queue:
         Raises Empty, ValueError for a negative timeout.
         """
         check_timeout(timeout if block else None)
+        self._wait_for_give_backs()
         ref = self._calls().get.remote(timeout if block else 0.0)
         return _item(self._wait(ref, "give_back"))
 
     async def get_async(self, block: bool = True, timeout: float | None = None) -> Any:
         """Like `get`, without blocking the event loop. Cancelling the coroutine loses no item."""
         check_timeout(timeout if block else None)
+        for given in (awaited := self._giving_back):
+            with suppress(FtrayError):  # The call below says why.
+                await given
+        self._forget_give_backs(awaited)
         ref = self._calls().get.remote(timeout if block else 0.0)
         return _item(await self._wait_async(ref, "give_back"))
 
@@ -172,6 +184,7 @@ class Queue:
         """Removes and returns the first `num_items` items. Raises Empty and removes none if there are fewer; TypeError,
         ValueError for a negative number."""
         check_integer("num_items", num_items, "get_nowait_batch", 0)
+        self._wait_for_give_backs()
         answer = get(self._calls().get_batch.remote(num_items))
         if answer is False:
             raise _shut_down()
@@ -204,12 +217,23 @@ class Queue:
     def _take_back(self, ref: ObjectRef[Any], method: str) -> None:
         if self.actor is None:
             return
-        if not self.durable:
-            getattr(self.actor, method).remote(ref.task_id(), [ref])
-            return
-        self.actor.withdraw.remote(ref.binary()[:TASK_ID_BYTES])
+        if self.durable:
+            self.actor.withdraw.remote(ref.binary()[:TASK_ID_BYTES])
+        elif method == "withdraw":
+            self.actor.withdraw.remote(ref.task_id(), [ref])
         if method == "give_back":
-            self.actor.give_back.remote(ref)
+            arguments = (ref,) if self.durable else (ref.task_id(), [ref])
+            self._giving_back += (self.actor.give_back.remote(*arguments),)
+
+    def _wait_for_give_backs(self) -> None:
+        if awaited := self._giving_back:
+            wait(list(awaited), num_returns=len(awaited))
+            self._forget_give_backs(awaited)
+
+    def _forget_give_backs(self, done: tuple[ObjectRef[Any], ...]) -> None:
+        if done:
+            ended = set(done)
+            self._giving_back = tuple(ref for ref in self._giving_back if ref not in ended)
 
     # --- the end -----------------------------------------------------------------------------------------------------
 
@@ -268,8 +292,8 @@ class _QueueActor:
         self._sleep = asyncio.sleep
         self._maxsize = maxsize
         self._items: deque[Any] = deque()
-        self._getters: dict[str, Any] = {}
-        """Blocked getters: call id -> reply future."""
+        self._getters: dict[str, tuple[Any, Any]] = {}
+        """Blocked getters: call id -> (reply future, channel). Local mode has no channels."""
         self._putters: dict[str, tuple[Any, Any]] = {}
         """Blocked putters: call id -> (reply future, item)."""
         self._stopped = False
@@ -288,8 +312,10 @@ class _QueueActor:
     def _hand_over(self, item: Any) -> bool:
         getters = self._getters
         while getters:
-            future = getters.pop(next(iter(getters)))
-            if not future.done():
+            future, link = getters.pop(next(iter(getters)))
+            if link is not None and link.closed:
+                _expire(future)
+            elif not future.done():
                 future.set_result((item,))
                 return True
         return False
@@ -338,7 +364,7 @@ class _QueueActor:
             return None
         future = self._expiring(timeout)
         call = get_runtime_context().get_task_id() or ""
-        self._getters[call] = future
+        self._getters[call] = future, getattr(current_task.get(), "link", None)
         try:
             return await future
         except BaseException:
@@ -354,9 +380,9 @@ class _QueueActor:
 
     async def give_back(self, call: str, refs: list[Any]) -> None:
         """Withdraws a `get`, and puts back any item that it received."""
-        future = self._getters.pop(call, None)
-        if future is not None:
-            _expire(future)
+        waiting = self._getters.pop(call, None)
+        if waiting is not None:
+            _expire(waiting[0])
             return
         answer = await refs[0]
         if answer:
@@ -389,7 +415,7 @@ class _QueueActor:
 
     async def stop(self) -> None:
         self._stopped = True
-        waiting = [*self._getters.values(), *(future for future, _ in self._putters.values())]
+        waiting = [future for future, _ in (*self._getters.values(), *self._putters.values())]
         for future in waiting:
             if not future.done():
                 future.set_result(False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import queue
 import threading
 from typing import Any
@@ -188,3 +189,34 @@ def test_wrong_arguments() -> None:
         with pytest.raises(error):
             call()
     assert q.empty()
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_get_that_was_cancelled_keeps_the_order(durable) -> None:
+    q = Queue(durable=durable)
+
+    async def read() -> list[int]:
+        waiting = asyncio.ensure_future(q.get_async())
+        await asyncio.sleep(0)
+        q.put_nowait_batch([0, 1, 2])
+        waiting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await waiting
+        return [await q.get_async() for _ in range(3)]
+
+    assert asyncio.run(read()) == [0, 1, 2]
+
+
+def test_a_consumer_that_has_died_takes_no_item() -> None:
+    @ftray.remote(max_retries=0)
+    def consume(q):
+        q.actor.get.remote(None)
+        q.qsize()
+        os._exit(1)
+
+    q = Queue()
+    with pytest.raises(exceptions.WorkerCrashedError):
+        ftray.get(consume.remote(q))
+    q.qsize()
+    q.put("item")
+    assert q.get(timeout=10) == "item"

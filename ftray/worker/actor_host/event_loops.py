@@ -120,6 +120,7 @@ class Lane:
             if _borrowed is None:
                 return
         context = TaskContext(b"", message.task_id, message.attempt, mode.name(message.method), message.actor_id)
+        context.link = link
         if message.name:
             context.rename(message.name)
         if host.detached:
