@@ -252,7 +252,7 @@ class ActorCalls:
 
     def returned(self, begun: Collection[bytes]) -> list[TaskRecord]:
         """The actor migrates and sends no more replies. Unstarted and retriable calls wait for its next incarnation,
-        without spending a retry. The others are returned to fail.
+        without spending a retry, unless they are cancelled. The others are returned to fail.
         """
         failed = [task for task in self.inflight.values() if task.task_id in begun and task.retries_left == 0]
         for task in failed:
@@ -260,15 +260,18 @@ class ActorCalls:
         for task_id in begun:
             if task_id in self.inflight:
                 self.inflight[task_id].next_attempt()
-        self.unsent()
-        return failed
+        return failed + self.unsent()
 
-    def unsent(self) -> None:
-        """The link closed before it opened: the pushed calls were never sent, and wait for the next link."""
+    def unsent(self) -> list[TaskRecord]:
+        """The link closed before it opened: the pushed calls were never sent, and wait for the next link. Cancelled
+        ones are returned to fail, because the process at that link would not know of it."""
         self.link = None
         self.live = False
-        for task in reversed(self._take_inflight(TAKEN)):
-            self.requeue(task)
+        tasks = self._take_inflight(TAKEN)
+        for task in reversed(tasks):
+            if not task.cancelled:
+                self.requeue(task)
+        return [task for task in tasks if task.cancelled]
 
     def update(self, state: str, incarnation: int, worker_id: bytes, node_id: bytes, endpoint: str, cause: Any) -> bool:
         """Applies the actor's state from the GCS, unless it is stale. Returns whether to connect to `endpoint`."""

@@ -222,3 +222,27 @@ def test_an_actor_that_exits_while_it_is_asked_to_move_is_not_restarted(cluster,
     cluster.drain(a)
     with pytest.raises(ActorDiedError, match="exit_actor"):
         ftray.get(actor.ping.remote())
+
+
+@pytest.mark.parametrize("deadline_s", [1.0, 60.0])
+@simulated(nodes=0)
+def test_cancelled_calls_do_not_follow_an_actor_that_moves(cluster, tmp_path, deadline_s):
+    @ftray.remote(resources={"place": 1}, max_restarts=1, max_task_retries=1, max_concurrency=2)
+    class Slow:
+        def run(self, name):
+            with (tmp_path / "runs").open("a") as file:
+                file.write(name)
+            time.sleep(5)
+
+    host, actor = cluster.add_node(2, {"place": 1}), Slow.remote()
+    refs = [actor.run.remote(name) for name in "rrq"]
+    wait_until(lambda: (tmp_path / "runs").exists(), TIMEOUT_S, "the calls start")
+    cluster.add_node(2, {"place": 1})
+    cluster.begin_drain(host, deadline_s)
+    time.sleep(0.5)
+    ftray.cancel(refs)
+    cluster.wait_for_exit(host)
+    for ref in refs:
+        with pytest.raises(ftray.exceptions.TaskCancelledError):
+            ftray.get(ref)
+    assert (tmp_path / "runs").read_text() == "rr"

@@ -604,7 +604,8 @@ class ActorSubmitter:
 
     def _on_channel_lost(self, calls: ActorCalls) -> None:
         if calls.link is not None and calls.link.handshake is not None:
-            calls.unsent()
+            for task in calls.unsent():
+                self._tasks.fail(task, None)
             return
         self._tasks.history.on_calls_cut(calls)
         self._fail_later(calls, calls.lost())
