@@ -183,7 +183,7 @@ class ActorClass(Makes[T, P]):
         known.arity.check(facts.class_name, args, kwargs)
         watched = None
         if core.checkpoints is not None:
-            from ftray.api.checkpointing import export_actor
+            from ftray.api.checkpointing import export_actor, number_actor
 
             watched = export_actor(core, definition.cls, options)
         info = self._ftray_exported(core) if watched is None else watched[0]
@@ -193,6 +193,8 @@ class ActorClass(Makes[T, P]):
         while True:
             actor_id = context.prefix + context.counter().to_bytes(4, "little")
             creation, register = self._ftray_specs(core, actor_id, info, packed, facts, known.asynchronous)
+            if core.checkpoints is not None:
+                number_actor(core, creation)
             worker = core.worker_state
             if worker is not None and worker.creation is not None and worker.creation.durable and not register.detached:
                 register = have_adopted(core, worker.actor_id, creation, register)

@@ -288,10 +288,23 @@ class Submitter:
         """The driver numbers its equal actors. A task's actors have no name: the next run may skip that task."""
         if creation.owner != self._job.driver.worker_id:
             return None
-        arguments = b"" if b"ftray" in creation.args else bytes(creation.args)
-        description = combine(ascii((creation.class_name, creation.name)).encode(), arguments)
-        name = self._checkpoints.requests.ask(self._job.driver, "name_actor", creation.task_id, description)
+        name = self._checkpoints.requests.ask(self._job.driver, "name_actor", creation.task_id, _description(creation))
         return None if name is None else Scope(combine(name, b"%d" % incarnation) if incarnation else name, name)
+
+
+def _description(creation: Any) -> bytes:
+    """What equal actors have in common."""
+    arguments = b"" if b"ftray" in creation.args else bytes(creation.args)
+    return combine(ascii((creation.class_name, creation.name)).encode(), arguments)
+
+
+def number_actor(core: Core, creation: Any) -> None:
+    """A driver names its actors in the order of their creation. That of their first calls may differ between runs."""
+    checkpoints = checkpoints_of(core)
+    if checkpoints.job is not None and checkpoints.job.driver.worker_id == core.runtime.worker_id:
+        arguments = creation.task_id, _description(creation)
+        with core.runtime.lock:
+            checkpoints.requests.send(checkpoints.job.driver, "name_actor", arguments, lambda name: None)
 
 
 def export_actor(core: Core, kind: type, options: Mapping[str, Any]) -> tuple[FunctionInfo, bytes] | None:

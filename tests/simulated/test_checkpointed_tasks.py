@@ -315,3 +315,18 @@ def test_a_restarted_actor_goes_on_with_its_checkpointed_calls(cluster, tmp_path
     first, second = run(0)
     assert first != second and ran(tmp_path) == ["draw"] * 2
     assert run(1) == (first, second) and not ran(tmp_path)
+
+
+@simulated(nodes=1)
+def test_equal_actors_find_their_calls_in_any_order(cluster, tmp_path):
+    @ftray.remote(num_cpus=0)
+    class Shard:
+        def step(self, path, size):
+            return ftray.get(draw.remote(path, size))
+
+    def run(order):
+        restart(cluster)
+        actors = [Shard.remote(), Shard.remote()]
+        return {x: ftray.get(actors[x].step.remote(tmp_path, 8 + x)) for x in order}
+
+    assert run((0, 1)) == run((1, 0)) and ran(tmp_path) == ["draw"] * 2
