@@ -22,9 +22,8 @@ from ftray.api.actor_handles import ActorHandle as ActorHandle
 from ftray.api.actor_handles import ActorMethod as ActorMethod
 from ftray.api.actor_handles import _load_handle as _load_handle  # pickled handles use this path
 from ftray.api.adoption import have_adopted
-from ftray.api.arguments import pack
+from ftray.api.arguments import pack, serialize_code
 from ftray.api.entry import OWN_THREADS, get_core, running_core
-from ftray.api.exports import serialize_code
 from ftray.api.fallbacks import with_fallback
 from ftray.api.gcs_queries import ask_gcs
 from ftray.api.job_config import default_lifetime

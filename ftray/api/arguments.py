@@ -1,10 +1,15 @@
-"""Serializes the arguments of tasks, actor calls and constructors.
+"""Serializes the arguments of tasks, actor calls and constructors, including those that their code has captured.
 
 Role: shell. Top-level references become dependencies. An argument over the inline limit is first put into the store, so
 it is written once, not once per attempt, worker or call. Each argument is pickled once.
 
 Objects do not outlive their cluster, but a detached actor may. So its constructor's arguments stay inline, in its
 record in the GCS, up to `RECORDED_BYTES_MAX` together.
+
+References that a function or class has captured are pickled out of band, so their owner pins them until it exits. A
+successor keeps only what tasks and constructors hold. So these hold one *bundle*: a small put that contains them all.
+
+Rejected: a hold on each captured object (there may be thousands, and each call would pay for all).
 """
 
 from __future__ import annotations
@@ -12,7 +17,11 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from ftray.serialization.codec import EMPTY_ARGS, ArgsPayload, serialize_args
+from msgspec.structs import replace
+
+from ftray.ownership.tasks import FunctionInfo
+from ftray.serialization.codec import EMPTY_ARGS, ArgsPayload, serialize, serialize_args, serialize_function
+from ftray.serialization.pickler import noting_pinned
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef, check_current
 
@@ -77,3 +86,28 @@ def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any], lasting_clas
     if not core.runtime.is_driver:
         core.escapes.before_call(payload.refs, deps)
     return data, tuple(deps), tuple(ids), kept
+
+
+def serialize_code(core: Core, code: Any, name: str) -> tuple[FunctionInfo, bytes]:
+    """Serializes a function or class, and bundles what it captures. Not under the lock. Raises SerializationError."""
+    with noting_pinned() as captured:
+        data, function_id = serialize_function(code)
+    info = FunctionInfo(function_id, name)
+    if captured and core.runtime.escapes is not None:
+        info.holds = _bundle(core, list(captured))
+    return info, data
+
+
+def _bundle(core: Core, captured: list[ObjectRef[Any]]) -> tuple[bytes, ...]:
+    """Leaves out handles, whose actors end with this process, and borrowed objects, which their owners pin."""
+    runtime = core.runtime
+    with runtime.lock:
+        owned = [x for x in captured if (entry := runtime.entries.get(x._id)) is not None and entry.owner is None]
+        owned = [x for x in owned if not core.escapes.is_handle(x._id)]
+    if not owned:
+        return ()
+    contents = replace(serialize(None), refs=owned)
+    bundle: ObjectRef[Any] = ObjectRef(core.objects.put(contents), core.objects)
+    with runtime.lock:
+        runtime.table.pin_forever(bundle._id)
+    return (bundle._id,)

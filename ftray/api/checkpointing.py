@@ -18,9 +18,9 @@ from typing import Any, Self
 import msgspec
 
 from ftray import system
+from ftray.api.arguments import serialize_code
 from ftray.api.checkpoint_evidence import caller_of, examine, probe, site_of, source_of, substitute, witness_of
 from ftray.api.checkpoint_keys import Code, first_hasher, hash_arguments
-from ftray.api.exports import serialize_code
 from ftray.api.gcs_queries import ask_gcs
 from ftray.api.options import PLACING_OPTIONS, RESOURCE_OPTIONS, return_count
 from ftray.checkpoints import class_ids, results

@@ -12,10 +12,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from ftray import system
-from ftray.api.arguments import NOTHING, pack
+from ftray.api.arguments import NOTHING, pack, serialize_code
 from ftray.api.copies import check_nodes
 from ftray.api.entry import get_core
-from ftray.api.exports import serialize_code
 from ftray.api.fallbacks import with_fallback
 from ftray.api.generators import generator_result
 from ftray.api.options import (
