@@ -16,7 +16,7 @@ import dask.array as da
 from dask.callbacks import Callback
 
 from ftray.util.dask import ftray_dask_get
-from ftray.util.dask.annotations import Annotations
+from ftray.util.dask.annotations import Annotations, _most
 from ftray.util.dask.fusion import Fused, fuse, may_fuse
 from ftray.util.dask.graph import nodes_of, order_of
 from ftray.util.dask.scheduler import _needed, run_fused, run_node
@@ -131,3 +131,12 @@ def test_a_rechunked_array_is_unchanged():
     values = np.arange(640.0 * 640).reshape(640, 640)
     array = (da.from_array(values, chunks=(64, 640)) + 1).rechunk((640, 64), threshold=64)
     assert np.array_equal(array.compute(scheduler=ftray_dask_get), values + 1)
+
+
+def test_fused_steps_get_the_fewest_retries_and_one_environment():
+    merged = _most({"max_retries": 0, "num_cpus": 1}, {"max_retries": -1, "num_cpus": 2})
+    assert merged == {"max_retries": 0, "num_cpus": 2}
+    first, second = ({"runtime_env": {"env_vars": {"RATE": rate}}} for rate in "12")
+    assert _most(first, first) == first
+    with pytest.raises(ValueError, match="runtime_env: compute them with optimize_graph=False"):
+        _most(first, second)

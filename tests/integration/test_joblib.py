@@ -65,7 +65,7 @@ def test_all_cpus_of_the_cluster_by_default(tmp_path: Path) -> None:
     assert len(set(pids)) == 3
     assert os.getpid() not in pids
     with parallel_config(backend="ftray", remote_args={"num_cpus": 2}):
-        assert joblib.effective_n_jobs(-1) == 1
+        assert joblib.Parallel()([joblib.delayed(os.getpid)()]) != [os.getpid()]
     with pytest.raises(ValueError, match="n_jobs == 0"), parallel_config(backend="ftray"):
         Parallel(n_jobs=0)(delayed(abs)(i) for i in range(3))
 

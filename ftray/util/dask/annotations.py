@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
-from math import isfinite
+from math import inf, isfinite
 from numbers import Real
 from typing import Any
 
@@ -18,6 +18,7 @@ from dask.highlevelgraph import HighLevelGraph
 from ftray.util.dask.graph import Key, Node, calls_in
 
 NAMES = ("ray_remote_args", "remote_args")
+INDIVISIBLE = ("runtime_env", "scheduling_strategy", "label_selector", "accelerator_type")
 
 log = logging.getLogger("ftray")
 
@@ -78,12 +79,20 @@ def _options(annotations: Mapping[str, Any], key: Key) -> dict[str, Any]:
 
 
 def _most(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any]:
-    """The options for two tasks that run as one: the larger of each amount, and otherwise the second's."""
+    """The options for two tasks that run as one: the larger of each amount, the fewer retries, and otherwise the
+    second's. Raises ValueError if they are to run in different places or environments."""
     merged = {**first, **second}
     for name in first.keys() & second.keys():
         one, other = first[name], second[name]
         if name == "resources" and isinstance(one, Mapping) and isinstance(other, Mapping):
             merged[name] = _most(one, other)
+        elif name in INDIVISIBLE and one != other and repr(one) != repr(other):
+            raise ValueError(
+                f"Dask has fused steps into one task although their annotations have different values of {name}: "
+                "compute them with optimize_graph=False"
+            )
+        elif name == "max_retries" and isinstance(one, int) and isinstance(other, int):
+            merged[name] = min(one, other, key=lambda limit: inf if limit < 0 else limit)
         elif isinstance(one, Real) and isinstance(other, Real):
             merged[name] = other if one < other else one
     return merged

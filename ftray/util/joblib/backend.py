@@ -130,7 +130,8 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         get_core()
         cpus = reachable_cpus() or 1.0
         needs = self._remote_args.get("num_cpus") or 1.0
-        return max(int(cpus / needs) + 1 + n_jobs, 1)
+        least = 2 if self._remote_args else 1  # joblib runs a single job in this process, without the options.
+        return max(int(cpus / needs) + 1 + n_jobs, least)
 
     def configure(
         self, n_jobs: int = 1, parallel: Any = None, prefer: Any = None, require: Any = None, **others: Any
