@@ -317,3 +317,16 @@ def test_a_task_returned_for_a_lost_argument_does_not_count_towards_max_calls(cl
     ftray.kill(counter)
     cluster.world.cluster.network.heal(both_ways)
     assert get(size) == SIZE
+
+
+@simulated(nodes=0)
+def test_cancel_all_leaves_the_reconstruction_of_a_finished_task(cluster):
+    host = cluster.add_node(1, {"place": 1})
+    ref = ftray.remote(resources={"place": 1})(lambda: bytes(300_000)).remote()
+    ftray.wait([ref], fetch_local=False)
+    cluster.kill_node(host)
+    with pytest.raises(ftray.exceptions.GetTimeoutError):
+        ftray.get(ref, timeout=1)
+    ftray.cancel_all()
+    cluster.add_node(1, {"place": 1})
+    assert ftray.get(ref) == bytes(300_000)

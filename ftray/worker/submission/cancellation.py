@@ -124,8 +124,9 @@ class TaskCanceller:
 
     def _find_under(self, prefixes: tuple[bytes, ...]) -> list[TaskRecord]:
         """Unfinished tasks with one of these id prefixes. Those that may be running come first. Of the others the
-        newest do, so that no cancellation lets a later task start, or fails it for its argument."""
-        tasks = [task for task_id, task in self._tasks.table.by_id.items() if task_id.startswith(prefixes)]
+        newest do, so that no cancellation lets a later task start, or fails it for its argument. A rerun is left
+        out: its task has finished, and keeps its value."""
+        tasks = [task for x, task in self._tasks.table.by_id.items() if x.startswith(prefixes) and not task.rerun]
         running = [task for task in tasks if task.state in _AT_WORKERS]
         return running + [task for task in reversed(tasks) if task.state not in _AT_WORKERS]
 
