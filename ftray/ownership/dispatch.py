@@ -47,7 +47,7 @@ from ftray.ownership.siblings import ASKING_MAX, HELD_TASKS_MAX, Siblings, cover
 from ftray.ownership.task_queue import TaskQueue
 from ftray.ownership.task_states import QUEUED, SENT, SETTLING, TAKEN, THROTTLED
 from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.ownership.tasks import MEAN_WEIGHT, FunctionInfo, TaskRecord
 from ftray.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
 
 OVERHEAD_US = 10.0
@@ -682,9 +682,9 @@ class TaskDispatcher:
         self.tasks.move(task, SETTLING)
         cls = lease.cls
         if work_us >= 0:
-            function = task.function
+            function = task.function  # `add_time`, inlined
             mean = function.mean_us
-            function.mean_us = work_us if mean < 0 else mean + (work_us - mean) * 0.125
+            function.mean_us = work_us if mean < 0 else mean + (work_us - mean) * MEAN_WEIGHT
         if lease.inflight:
             lease.load_us -= task.expect_us
         else:
@@ -859,14 +859,17 @@ class TaskDispatcher:
             task.solo = task.solo or not lease.ending
         return tasks
 
-    def leaving(self, lease: Lease, task_id: bytes) -> TaskRecord | None:
+    def leaving(self, lease: Lease, task_id: bytes, work_us: int = -1) -> TaskRecord | None:
         """The worker exits by itself after this task, so its unstarted tasks are requeued.
 
         The lease is not returned: it ends with the worker, which must not be leased again meanwhile.
+        A function with `max_calls=1` is timed only here. It never counts as short, since no task can wait behind it.
         """
         task = lease.inflight.pop(task_id, None)
         if task is not None:
             self.tasks.move(task, SETTLING)
+            if work_us >= 0 and task.function.max_calls == 1:
+                task.function.add_time(max(work_us, self.pipeline_work_us))
         unstarted = self._taken(list(lease.inflight.values()))
         lease.inflight.clear()
         self._remove(lease)

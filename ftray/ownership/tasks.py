@@ -17,6 +17,8 @@ from ftray.ownership.task_states import NEW, TaskState
 
 Position: TypeAlias = int | str | tuple[int | str, int, int]
 """An argument's index or keyword. For a container: that, and the index and size of the argument's slice."""
+MEAN_WEIGHT = 0.125
+"""Of the latest time in a function's running mean."""
 
 
 class FunctionInfo:
@@ -55,6 +57,9 @@ class FunctionInfo:
         """The expected size of a task's stored results; 0 if it has none."""
         self.heap_bytes = 0
         """The memory that its tasks are admitted by; 0 if they need too little to matter."""
+
+    def add_time(self, work_us: float) -> None:
+        self.mean_us = work_us if self.mean_us < 0 else self.mean_us + (work_us - self.mean_us) * MEAN_WEIGHT
 
 
 class TaskRecord(msgspec.Struct, gc=False, eq=False):

@@ -520,7 +520,7 @@ class TaskSubmitter:
 
     def _on_returns(self, lease: Lease, message: TaskReturns, payload: bytes | bytearray) -> None:
         if message.exits:
-            task = self._on_exiting(lease, message.task_id)
+            task = self._on_exiting(lease, message.task_id, message.work_us)
         else:
             task = self.dispatcher.done(lease, message.task_id, message.work_us, refills=False)
             self.dispatcher.prefer(lease)
@@ -548,10 +548,10 @@ class TaskSubmitter:
             self._on_raised(lease, task, message, payload)
         self.dispatch()
 
-    def _on_exiting(self, lease: Lease, task_id: bytes) -> TaskRecord | None:
+    def _on_exiting(self, lease: Lease, task_id: bytes, work_us: int = -1) -> TaskRecord | None:
         """The worker exits after its reply to this task."""
         self.channels.pop(lease.worker_id, None)
-        return self.dispatcher.leaving(lease, task_id)
+        return self.dispatcher.leaving(lease, task_id, work_us)
 
     def _on_unstarted(self, lease: Lease, message: TasksReturned) -> None:
         if message.owns:
