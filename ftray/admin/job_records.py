@@ -123,6 +123,10 @@ class Job:
         limit = self.submission.request.max_restarts
         return limit < 0 or len(self.attempts) <= limit
 
+    def has_used(self, incarnation: int) -> bool:
+        """Whether a start would replace an earlier one's records. On a restored cluster, incarnations begin again."""
+        return any(each.incarnation >= incarnation for each in self.attempts)
+
     def resumes(self, incarnation: int) -> bool:
         """Whether the entrypoint starts again after it was killed: a rerun then skips what is done."""
         return self.may_start and any(each.resumable and each.incarnation == incarnation for each in self.drivers)
@@ -168,7 +172,7 @@ def oldest_beyond(jobs: Iterable[Job], count_max: int, bytes_max: int) -> list[J
 
 def loss_of(supervisor: ActorRecord | None) -> str:
     """Why the supervisor's last incarnation ended, as a clause."""
-    if supervisor is None or supervisor.cause is None:
+    if supervisor is None or supervisor.cause is None or not supervisor.cause.reason:
         return "its supervisor has ended"
     cause = supervisor.cause
     if supervisor.kind is DeathKind.NODE_DIED:

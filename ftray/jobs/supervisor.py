@@ -126,6 +126,8 @@ class _Supervision:
             return
         if job.stop_requested or not job.may_start:
             outcome = records.outcome_without(job, self._actor, now_ms())
+        elif job.has_used(self._incarnation):
+            os._exit(1)  # The next incarnation has a higher number.
         else:
             outcome = self._attempt(job)
         self._patiently(partial(self._table.finish, submission, outcome))

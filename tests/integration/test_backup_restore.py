@@ -143,6 +143,7 @@ def test_submitted_jobs_are_restored_and_later_ones_stopped(tmp_path, monkeypatc
         wait_for(client, done="SUCCEEDED", once="FAILED", again="SUCCEEDED")
         assert "finished" in client.get_job_logs("done")
         assert "packaged" in client.get_job_logs("again")
+        assert client.get_job_info("again").restarts == 1
 
 
 @pytest.mark.slow
