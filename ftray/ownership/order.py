@@ -9,6 +9,8 @@ Rules:
   this consumer depends on join the wave. Each waiting task is expanded once, so the cost is linear in the graph.
 - A task whose stored arguments were ready when it was submitted is in wave 1. So are the inputs of the next calls of an
   actor that reads stored results, since it runs them in order.
+- Tasks for which other processes' workers block, and their unstarted inputs, go before all waves, oldest first. A node
+  admits few tasks beside blocked ones, and the oldest is the least likely to block as well.
 - While a program keeps submitting, a task that later waves overtake joins the newest one after about a second.
 
 Rejected: ordering the whole graph in advance, as Dask does (the owner cannot know when it is complete, nor which
@@ -25,7 +27,7 @@ from ftray.ids import PUT_INDEX
 from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
 from ftray.ownership.objects import IN_STORE
 from ftray.ownership.references import Entry
-from ftray.ownership.task_states import WAITING
+from ftray.ownership.task_states import QUEUED, THROTTLED, WAITING
 from ftray.ownership.tasks import TaskRecord
 
 FIRST_WAVE: Final = 1
@@ -33,6 +35,11 @@ BARRIER_ARGUMENTS: Final = 16
 """A task that lacks more is a barrier: its arguments will not be freed soon, whatever else reads them."""
 CALLS_AHEAD: Final = 32
 OVERTAKEN_US: Final = 1e6
+AWAITED_WAVES: Final = range(1 << 64, 1 << 96)
+"""Each awaited task has its own, by its time of submission and its number."""
+AWAITED_MAX: Final = 64
+"""Bounds the search for an awaited task's inputs. One that blocks for a further input starts another."""
+_UNSTARTED: Final = (WAITING, QUEUED, THROTTLED)
 
 
 class TaskOrder:
@@ -79,8 +86,24 @@ class TaskOrder:
             self._pressure.on_readable(task, share, largest[1])
         if reads and task.actor is not None:
             self.lacking[task.actor.actor_id] = task
-        if reads or task.pursued:
+        if (reads or task.pursued) and task.wave < AWAITED_WAVES.start:
             task.wave = self._wave if has_waited else FIRST_WAVE
+
+    def on_awaited(self, task: TaskRecord) -> None:
+        """A worker blocks until this task has ended."""
+        if task.actor is not None or task.state not in _UNSTARTED:
+            return
+        tasks, found = self._dispatcher.tasks.by_id, [task]
+        for each in found:
+            for object_id in islice(each.holds, AWAITED_MAX - len(found)):
+                producer = tasks.get(object_id[:16])
+                if producer is not None and producer.state in _UNSTARTED and producer not in found:
+                    found.append(producer)
+        for each in found:
+            if each.wave < AWAITED_WAVES.start:
+                age = int(each.created_s * 1e6) << 32 | int.from_bytes(each.task_id[12:], "little")
+                each.wave = AWAITED_WAVES.stop - age
+                self._dispatcher.promote(each, each.wave)
 
     def on_freed(self, object_id: bytes) -> None:
         self._at_barrier.discard(object_id)

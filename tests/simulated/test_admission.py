@@ -256,3 +256,17 @@ def test_recursion_goes_down_instead_of_across(cluster):
     started = time.monotonic()
     assert len(ftray.get(tree.remote(7))) < 46
     assert time.monotonic() - started < 6  # The sleeps take 3.8 s.
+
+
+@pytest.mark.heavy
+@simulated(cpus=2, settings=LIMITED)
+def test_the_task_for_which_hungry_tasks_block_goes_before_further_ones(cluster):
+    @ftray.remote
+    def step(refs=(), after=None, megabytes=0):
+        ftray.get(list(refs))
+        hold(megabytes, 1 if megabytes else 0)
+
+    ftray.get(step.remote(megabytes=1_200))
+    time.sleep(1)
+    first = step.remote(after=ftray.remote(num_cpus=0)(time.sleep).remote(0.5))
+    assert seconds_for(lambda: [step.remote([first]) for _ in range(8)]) < 10

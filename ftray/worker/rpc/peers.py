@@ -91,6 +91,8 @@ class Peers:
         self.is_successor = False
         self.tasks: Mapping[bytes, TaskRecord] = {}
         """The unfinished tasks that this process owns."""
+        self.on_awaited: Callable[[TaskRecord], None] = lambda task: None
+        """Another process is about to block for one of them."""
         self._pending: PendingRequests[bytes | None] = PendingRequests()
         self._served: dict[str, tuple[type[PeerQuery], Callable[[m.PeerHello, Any, Reply], object]]] = {}
         self.router = router = Router[Link]("a peer")
@@ -105,6 +107,8 @@ class Peers:
         running = task is not None and task.state is SENT
         if task is not None and running and task.actor is None:
             running = not any(lease.blocked and task.task_id in lease.inflight for lease in task.cls.leases.values())
+        if task is not None and not running:
+            self.on_awaited(task)
         link.send(m.PeerPong(ping.number, running))
 
     def hello(self) -> m.PeerHello:

@@ -136,7 +136,7 @@ class Submission:
         RollCallAnswers(runtime, raylet, liveness, peers, channels_to, callers, escapes.received)
         self.ownership_transfer: Callable[[], OwnershipTransfer] = ownership_transfer
 
-        peers.tasks = dispatcher.tasks.by_id
+        peers.tasks, peers.on_awaited = dispatcher.tasks.by_id, self.order.on_awaited
         resubmitter.connect(streams, tasks, submitter, failures, actors)
         objects.recovery, objects.reconstruction = recovery, logic
         costs.lacks_machines = lambda: bool(actors.unfitted or groups.unfitted) or leases.lacks_machines()
