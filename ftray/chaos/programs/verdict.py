@@ -147,6 +147,7 @@ class _Case:
                 if each is not None and step.kind == "task_box":  # a successor of its owner submits it again
                     each += self._expectations.own_kills() + self._restarts(step.actor)
                     each += self._ends_with_successor(step.actor)
+                    each += faults.drains  # A drain may end its first run, and a second later replace its owner.
                     if self._expectations.is_durable(step.actor):  # and so may the actor's next incarnation
                         each += faults.worker_kills + faults.node_deaths + self._restarts(step.actor)
                 limits += [(child, None if each is None else each * self._counts[step.id]) for child in step.children]

@@ -151,6 +151,7 @@ def test_a_cancellation_excuses_neither_earlier_reads_nor_a_task_that_had_ended(
         ([Call(4, "nested", count=1)], NONE, 1),
         ([Actor(1), Call(4, "task_box", actor="a1")], NONE, 1),
         ([Actor(1), Call(4, "task_box", actor="a1"), Exit(6, "a1")], NONE, 2),
+        ([Actor(1), Call(4, "task_box", actor="a1")], FaultSummary(drains=1), 3),
         ([Actor(1), Actor(2), Call(4, "task_box", actor="a1"), Exit(6, "a2")], NONE, 1),
     ],
 )
