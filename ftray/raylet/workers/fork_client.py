@@ -32,6 +32,7 @@ log = logging.getLogger("ftray.raylet")
 RESEND_S = 0.002
 RESTART_S = Backoff(0.1, 10.0)
 CLOSE_MS = END_MS + 1_000
+CLOSE_STEP_MS = 250
 
 
 class ForkServerSpec(NamedTuple):
@@ -223,16 +224,21 @@ class ForkClient:
         self._process.sock.close()
 
     def _wait_for_end_of_file(self) -> bool:
-        """Sends end-of-file and waits for the fork server's. False on timeout."""
+        """Sends end-of-file and waits for the fork server's. False on timeout.
+
+        A freeze of the machine counts as one step at most: the fork server could not end its workers in that time.
+        """
         sock = self._process.sock
         poll = system.poll()
         poll.register(sock, select.POLLIN)
-        until_ms = self._reactor.now_ms() + CLOSE_MS
+        left_ms: float = CLOSE_MS
         try:
             sock.shutdown(socket.SHUT_WR)
-            while (left_ms := until_ms - self._reactor.now_ms()) > 0:
-                if poll.poll(left_ms) and not sock.recv(MESSAGE_BYTES_MAX):
+            while left_ms > 0:
+                began_ms = self._reactor.now_ms()
+                if poll.poll(CLOSE_STEP_MS) and not sock.recv(MESSAGE_BYTES_MAX):
                     return True
+                left_ms -= min(self._reactor.now_ms() - began_ms, CLOSE_STEP_MS)
         except OSError:  # it has died, with requests unread
             return True
         return False
