@@ -29,9 +29,9 @@ def begin_stop(cluster):
 def test_a_freeze_of_the_machine_does_not_count_against_the_fork_server(cluster):
     host, fork_server = begin_stop(cluster)
     host.process.freeze()
-    time.sleep(3 * CLOSE_MS / 1000)
+    time.sleep(3 * CLOSE_MS / 1000)  # The length of the freeze, in virtual time.
     host.process.thaw()
-    time.sleep(END_MS / 1000)
+    time.sleep(END_MS / 1000)  # The fork server may still take its whole time for the workers.
     fork_server.thaw()
     assert cluster.wait_for_exit(host) == 0
     assert fork_server.status == 0
