@@ -241,7 +241,7 @@ class RuntimeContext:
 
 def get_runtime_context() -> RuntimeContext:
     """Returns the caller's runtime context. Raises NotInitializedError."""
-    return RuntimeContext(get_core())
+    return RuntimeContext(core_or_none() or get_core())  # It describes this process: no use of the cluster.
 
 
 class _ToolLink:

@@ -22,6 +22,7 @@ REPLACEMENT_POLL_S = 0.25
 
 def check_nodes(core: Core, count: int, what: str) -> None:
     """Raises CopiesUnavailableError. Local mode accepts any number, so that a program can be debugged unchanged."""
+    core.runtime.cluster_used = True
     copies = core.objects.copies
     if count <= copies.nodes or not copies.is_supported:
         return

@@ -31,12 +31,17 @@ def get_core(given: Any = None) -> Core:
     may start automatically, and the errors of `init`.
     """
     core = core_or_none()
-    return core if core is not None else _begin(given)
+    if core is None:
+        return _begin(given)
+    core.runtime.cluster_used = True
+    return core
 
 
 def running_core() -> Core:
     """Returns this process's core. Raises NotInitializedError if no session is running."""
-    return core_module.get_core()
+    core = core_module.get_core()
+    core.runtime.cluster_used = True
+    return core
 
 
 def _begin(given: Any) -> Core:

@@ -189,6 +189,7 @@ def wait(
         # Fast path for a loop that waits for one result and passes the rest back in.
         found: tuple[list[Any], list[Any]] | None = session.objects.next_of_remainder(refs)
         if found is not None:
+            session.runtime.cluster_used = True
             return found
     core = get_core(refs)
     check_timeout(timeout)

@@ -175,6 +175,7 @@ class ObjectRef(Generic[R_co]):
         objects = self._objects
         check_current(self)
         objects.runtime.check_entry()
+        objects.runtime.cluster_used = True
         future = ObjectFuture(partial(objects.get, (self,), None), objects.callbacks)
         entry = objects.runtime.entries.get(self._id)
         if entry is not None and entry.state in (INLINE, FAILED) and not _is_stored(entry):
@@ -196,6 +197,7 @@ class ObjectRef(Generic[R_co]):
     async def _wait(self) -> R_co:
         objects = self._objects
         check_current(self)
+        objects.runtime.cluster_used = True
         entry = objects.runtime.entries.get(self._id)
         waited = False
         while entry is not None and entry.state is PENDING:  # repeats if it is lost before this coroutine resumes

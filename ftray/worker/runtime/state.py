@@ -99,6 +99,8 @@ class Runtime:
         """Set in a process that has replaced an owner."""
         self.outbox: CallRecorder | None = None
         """Set in a durable actor."""
+        self.cluster_used = False
+        """Set by each call of the API that reads or changes the cluster. A durable actor clears it before a method."""
         self.generation = 0
         """Above 0 if a process with this id has crashed."""
         self.detached = False

@@ -4,7 +4,8 @@ Role: shell, in the actor's main thread. A coroutine method runs to its end befo
 which background tasks exist may have changed the state in any way, like `run_in_background`.
 
 With `checkpoint_every`, a call is logged only if its arguments alone repeat it. One that takes or returns references,
-submits tasks, calls `put` or is cancelled is followed by a snapshot instead, so a replay never repeats those effects.
+uses the cluster in any way or is cancelled is followed by a snapshot instead. So a replay repeats no effect on the
+cluster, and does not depend on what the cluster would answer then.
 """
 
 from __future__ import annotations
@@ -102,6 +103,7 @@ class CallRunner:
             if self.logged is not None and not reads and not self._log_read(message, method):
                 ran, data = True, _loggable_arguments(call, args, kwargs, held)
                 call.digests = [] if self._checks_replay else None
+            self._runtime.cluster_used = False
             request = self._invoke(call, method, args, kwargs)
         except ArgumentsPendingError:
             raise
@@ -186,9 +188,9 @@ class CallRunner:
 
     def _log(self, call: Call, data: bytes | None, context: TaskContext) -> None:
         message, reply = call.message, call.reply
-        has_children = context.counter() > 0
+        used_cluster = self._runtime.cluster_used or context.counter() > 0  # A submission only takes an id.
         exits = isinstance(reply, Reply) and reply.exits
-        if self.logged is None or data is None or call.refs or has_children or context.cancelled or exits:
+        if self.logged is None or data is None or call.refs or used_cluster or context.cancelled or exits:
             self.logged = None
         else:
             self.logged.append(LoggedCall(message.task_id, message.method, message.num_returns, data, _digest(call)))
