@@ -62,6 +62,9 @@ WIDENED_FROM = 256
 STALL_US, STALL_STEPS = 1e6, 16
 """The first pause before a limit yields. It grows by as much with every so many leases beyond `want_max`."""
 RECLAIMED_EARLY_MAX = 4096
+UNNEEDED_MAX = 16
+"""So many unneeded leases in a row are returned at once. Later ones linger like any idle lease. The raylet replaces a
+lease that has ended before its owner knows, and until then would replace each returned one again, in a busy loop."""
 LONG_US = 1e6
 """Only longer tasks are kept from a node that will end before them."""
 RUN_STEP = 1.1
@@ -134,8 +137,8 @@ class ClassQueue(TaskQueue):
     __slots__ = (
         "__weakref__", "base", "class_id", "declared", "environment", "failed_on", "full_nodes", "group",
         "group_removed", "heap_bytes", "leases", "name", "paused", "prefer", "priority", "resources", "retriable",
-        "room", "run_ms", "sent_want", "siblings", "speculative", "spread", "want", "want_extra", "want_max", "where",
-        "workers_max",
+        "room", "run_ms", "sent_want", "siblings", "speculative", "spread", "unneeded", "want", "want_extra",
+        "want_max", "where", "workers_max",
     )  # fmt: skip
 
     def __init__(self, class_id: int, resources: Mapping[str, float], name: str, retriable: bool = True) -> None:
@@ -184,6 +187,8 @@ class ClassQueue(TaskQueue):
         self.want = 0
         self.sent_want = 0
         """The last `want` sent to the raylet."""
+        self.unneeded = 0
+        """How many leases in a row were granted beyond `want`, with nothing queued."""
         self.declared = False
         self.siblings: Siblings[ClassQueue] | None = None
 
@@ -777,7 +782,9 @@ class TaskDispatcher:
         if early:
             self.reclaimed_early.pop(lease.lease_id, None)
             lease.closing = lease.solo = True
-        if not cls.queue and (early or len(cls.leases) > cls.want):
+        cls.unneeded = cls.unneeded + 1 if not cls.queue and len(cls.leases) > cls.want else 0
+        is_replaced = cls.unneeded > UNNEEDED_MAX and cls.want > 0
+        if not cls.queue and (early or (cls.unneeded and not is_replaced)):
             self.give_back(lease)
             return
         lease.has_free_slot = True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
+from ftray.ownership.dispatch import UNNEEDED_MAX, ClassQueue, Lease, TaskDispatcher
 from ftray.ownership.task_states import QUEUED
 from ftray.ownership.task_table import TaskTable
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
@@ -45,6 +45,29 @@ class Setup:
         pushes = [(lease.lease_id, task.task_id) for lease, task in self.dispatcher.pushes]
         self.dispatcher.pushes.clear()
         return pushes
+
+
+def test_the_replacement_of_a_lease_that_has_ended_unnoticed_is_not_returned_in_a_busy_loop() -> None:
+    setup = Setup(leases=1)
+    dispatcher = setup.dispatcher
+    setup.submit()
+    while setup.grant().lease_id in dispatcher.returns:  # The raylet counts no lease, and sees a demand of one.
+        assert len(dispatcher.returns) <= UNNEEDED_MAX
+    assert len(dispatcher.returns) == UNNEEDED_MAX
+    for _ in range(3):
+        kept = setup.leases[-1].lease_id
+        dispatcher.tick(1)
+        assert kept not in dispatcher.returns
+        dispatcher.tick(1)
+        assert (dispatcher.returns[-1], setup.cls.want) == (kept, 1)
+        setup.grant()
+    dispatcher.reclaim(0)
+    assert dispatcher.returns[-1] == setup.leases[-1].lease_id
+
+
+def test_a_class_without_demand_keeps_no_lease() -> None:
+    setup = Setup()
+    assert [setup.grant().lease_id for _ in range(2 * UNNEEDED_MAX)] == setup.dispatcher.returns
 
 
 def test_demand_is_declared_with_the_queue_and_doubles() -> None:
