@@ -7,7 +7,8 @@ records themselves never reach the GCS.
 
 Rules
 - A replica that dies, drains or falls silent is replaced, and so is one that is not stable when a stable one is wanted.
-  The new one gets all records, then it is named, and only then does the old one drop its copy. Owners wait meanwhile.
+  The new one gets all records, then it is named, and only then does the old one drop its copy. Owners wait meanwhile,
+  and for `DIAL_MS` while the wanted stable node is dialled: a mass loss would take any other replica with this node.
 - A naming counts only if the GCS still lists this node afterwards. Else the old replica may be taking over already.
 - A node writes an empty name before its first one, so a node that was declared dead cannot begin to have a replica.
 - Programs never stop for lack of a replica: with no usable node, or no GCS leader for `NAMING_MS`, owners are answered
@@ -39,6 +40,7 @@ from ftray.wire.owner_messages import CopyRecords, KeepRecords, RecordObjects, R
 REPLICAS = "ftray.holders.1"
 """The key-value namespace that names each node's replica, by `life_key`."""
 NAMING_MS = 2_000.0
+DIAL_MS = 1_000.0
 PART_BYTES = 1 << 20
 WINDOW_BYTES = 4 << 20
 """How much may be unacknowledged, since the link also carries heartbeats."""
@@ -79,6 +81,10 @@ class Replication:
         self._choices = 0
         """Counts the changes of the replica, to recognize late events of an earlier one."""
         self._former: list[bytes] = []
+        self._dialled = b""
+        """The stable node that is wanted as the replica, while it has no link."""
+        self._awaited_dial: object | None = None
+        """Stands for that dial, while owners wait for it."""
         self._only_at: dict[bytes, bytes] = {}
         """By owner: the only node that may have its records. Empty once that has died."""
         self._is_open = False
@@ -116,7 +122,7 @@ class Replication:
         assert self._only_at.keys() <= self.own.keys()
         assert self._in_flight_bytes == sum(size for _, size in self._in_flight)
         assert self._in_flight or not self._outbox, "no acknowledgement will resume the sending"
-        assert self._is_open or self._is_cut_off or not self._waiting
+        assert self._is_open or self._is_cut_off or self._awaited_dial or not self._waiting
 
     # --- this node's owners ------------------------------------------------------------------------------------------
 
@@ -158,11 +164,14 @@ class Replication:
         for table in (self.own, self._only_at, self._former, self._waiting):
             table.clear()
         self.replica, self.incarnation, self._has_entry, self._is_cut_off = b"", 0, False, False
+        self._await_dial(b"")
         if self.phase is not NONE:
             self._change_to(b"")
         return owners
 
     def _answer(self) -> None:
+        if self._awaited_dial:
+            return
         unprotected = not self._is_open or self._view.is_suspect(self.replica)
         if (unprotected and not self._is_cut_off) or (not unprotected and self.phase in (NAMED, LATE)):
             while self._waiting and (unprotected or self._waiting[0][0] <= self._acknowledged):
@@ -183,11 +192,11 @@ class Replication:
 
     def review(self) -> None:
         """Chooses the replica, and sends it everything if its link is new. Any change among the peers may call this."""
-        if not self.own and not self.replica:
-            return
-        replica = self._choose()
-        if self.own and self._view.is_exposed(replica) and (stable := self._view.stable_peer()):
+        replica = self._choose() if self.own or self.replica else b""
+        stable = self._view.stable_peer() if self.own and self._view.is_exposed(replica) else b""
+        if stable:
             self._emit(Connect(stable))
+        self._await_dial(b"" if stable and self._view.is_linked(stable) and self._view.knows_us(stable) else stable)
         if replica != self.replica:
             self._change_to(replica)
         if replica and not self._is_open and self._view.is_linked(replica):
@@ -199,6 +208,17 @@ class Replication:
             self._complete_at = self._sent
             self._waiting = deque((self._sent, worker_id, number) for _, worker_id, number in self._waiting)
         self._answer()
+
+    def _await_dial(self, node_id: bytes) -> None:
+        if node_id != self._dialled:
+            self._dialled, self._awaited_dial = node_id, object() if node_id else None
+            if node_id:
+                self._emit(After(DIAL_MS, partial(self._on_dial_late, self._awaited_dial)))
+
+    def _on_dial_late(self, dial: object) -> None:
+        if dial is self._awaited_dial:
+            self._awaited_dial = None
+            self._answer()
 
     def _is_usable(self, node_id: bytes) -> bool:
         view = self._view

@@ -77,6 +77,23 @@ def test_records_that_exceed_the_window_are_copied_by_acknowledgements_alone():
     assert world.b.logic.replica.copy_of(life_key(world.a.node_id, 1), world.worker_id).items.keys() >= changes.keys()
 
 
+@pytest.mark.parametrize("is_reached", [True, False])
+def test_owners_wait_for_a_link_to_the_stable_node_but_not_for_ever(world, is_reached):
+    node, stable, process = world.c, world.a, world.start(world.c)
+    records, link = node.logic.records, node.links[stable.node_id]
+    world.stable = stable.node_id
+    world.hold("link", node, stable)
+    world.hold("timers", node)
+    link.cut()
+    node.notice_break(link)
+    process.record()
+    world.run()
+    assert records.is_protected and records.is_exposed and not process.identity.escaped
+    world.held.remove(("link", node.node_id, stable.node_id) if is_reached else ("timers", node.node_id))
+    world.run(until=lambda: process.identity.escaped)
+    assert process.identity.escaped and records.is_protected and records.is_exposed != is_reached
+
+
 def test_a_refused_naming_is_repeated_and_the_owner_does_not_wait_for_that(world):
     records, process = world.c.logic.records, world.start(world.c)
     process.record()
