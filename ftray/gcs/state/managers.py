@@ -141,7 +141,13 @@ class ActorManager:
         self._lost.launchable, self._capacity_freed = types, True
 
     def on_result(self, command: AnyCommand, result: Result) -> None:
-        """The result of a submitted command. A rejected one is reconsidered in the next plan."""
+        """The result of a submitted command. A rejected one is reconsidered in the next plan.
+
+        An incarnation that the leader has given up before it was alive is stopped: it may never reach the fence.
+        """
+        if isinstance(command, ActorDied) and result.ok and not command.cause.worker_id:
+            stop = StopActor(command.actor_id, command.incarnation, False, command.cause.reason)
+            self._queued.append(ToNode(bytes.fromhex(command.cause.node_id), stop))
         if isinstance(command, ActorPlacing) and not result.ok:
             tracked = self._tracked.get(command.actor_id)
             if tracked is not None and tracked.proposed == command.incarnation:

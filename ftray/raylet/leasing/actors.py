@@ -120,8 +120,9 @@ class Actors:
         return actor.owner if (actor := self._in_worker.get(worker_id)) is not None else None
 
     def held(self) -> tuple[tuple[bytes, int], ...]:
-        """The incarnations that the GCS must not take for lost. It would otherwise record the wrong cause of death."""
-        return (*self.hosted, *self._ending)
+        """The incarnations that the GCS must stop if it has given them up, and must not take for lost. It would
+        otherwise record the wrong cause of death."""
+        return (*self.hosted, *self._ending, *sorted(self._expected))
 
     # --- from the GCS ------------------------------------------------------------------------------------------------
 

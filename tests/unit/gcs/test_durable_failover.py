@@ -11,6 +11,7 @@ from ftray.gcs.state import commands as c
 from ftray.gcs.state import replica_records as records
 from ftray.gcs.state.durable_actors import DurableActors
 from ftray.gcs.state.state import GcsState
+from ftray.wire.messages import StopActor
 from ftray.wire.values import ActorCreation
 
 CREATION = msgspec.msgpack.encode(ActorCreation(A, b"", "Counter", b"", (), (), 1, -1, "", b"", "", durable=True))
@@ -55,6 +56,21 @@ def test_it_fails_over_on_suspicion_only_if_that_costs_nothing(obstacle):
     most = 2 * len(suspects) > 3
     effects = DurableActors(leader.state).fail_over(leader.state, suspects, most, leader.actors.placement, bool)
     assert [type(each.command) for each in effects] == ([] if obstacle else [c.ActorDied])
+
+
+@pytest.mark.parametrize("is_alive", [False, True])
+def test_an_incarnation_that_fails_over_before_it_is_alive_is_stopped(is_alive):
+    leader = Leader(1, 8, 0)
+    register(leader)
+    if is_alive:
+        leader.start()
+    record(leader, 0, N2, N1)
+    leader.actors.placement.silence(N2)
+    (effect,) = DurableActors(leader.state).fail_over(leader.state, [N2], False, leader.actors.placement, bool)
+    leader.actors.on_result(effect.command, leader.do(effect.command))
+    stops = [(x.node_id, x.message.incarnation) for x in leader.plan() if isinstance(x.message, StopActor)]
+    assert stops == ([] if is_alive else [(N2, 0)])
+    assert leader.node_of() == N1
 
 
 def test_records_go_when_they_are_outranked_and_when_the_last_process_has_gone():
