@@ -658,6 +658,7 @@ class Raylet:
         """Ends all work here, since other nodes have taken it over."""
         self.history.on_fenced(incarnation)
         self.succession.on_fenced(incarnation)
+        self.actors.on_fenced(f"its node was fenced: {reason}")
         for client in list(self.clients.by_id.values()):
             self.processes.kill(client.worker_id, f"its node was fenced: {reason}")
             self.reactor.drop(client.link, f"the node was fenced: {reason}")

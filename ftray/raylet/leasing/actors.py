@@ -207,6 +207,12 @@ class Actors:
             return
         self._kill(actor, message.reason or "it was stopped", KillCause.USER if message.killed else KillCause.ROUTINE)
 
+    def on_fenced(self, reason: str) -> None:
+        """Gives up the incarnations that have no worker yet: the GCS has ended them with this node."""
+        self._expected.clear()
+        for actor in [each for each in self.hosted.values() if not each.worker_id]:
+            self._kill(actor, reason)
+
     def _kill_if_hosted(self, actor: HostedActor) -> None:
         if self.hosted.get(actor.token) is actor:
             self._kill(actor, actor.stopping)
