@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import random
 import select
 import socket
 from collections.abc import Iterator
@@ -225,7 +226,7 @@ def test_a_client_of_another_version_learns_it(world: World, version: int, words
     world.expect_good_link_alive()
 
 
-@pytest.mark.parametrize("data", [b"GET / HTTP/1.1\r\n\r\n", b"\0" * 56, os.urandom(4096).replace(b"F", b"G")])
+@pytest.mark.parametrize("data", [b"GET / HTTP/1.1\r\n\r\n", b"\0" * 56, random.Random(0).randbytes(4096)])
 def test_garbage_before_the_handshake(world: World, data: bytes) -> None:
     peer = world.raw()
     peer.send(data)
