@@ -220,6 +220,8 @@ class World:
         match effect:
             case effects.ScheduleSearch():
                 self.logic.start_search()
+            case effects.SearchLater(object_ids):
+                self.logic.search_again(object_ids)
             case effects.SearchCopies():
                 self.searches.append(effect)
             case effects.FreeCopies(object_id, node_id):

@@ -8,7 +8,8 @@ Rules
 - No lineage is recorded until the cluster has another node: the owner's own node fails only with the owner.
 - A resubmitted task is a new attempt, and spends a node retry. Its results keep their ids, and those that are not lost
   keep their values.
-- An object fails only when no node that may have it is alive. Until then it keeps its location, and readers retry.
+- An object fails only when every live node has denied having it. While its own node is silent, it keeps its location,
+  and readers retry. While another node is, it stays pending and is searched for again.
 - An object on a suspect node is reconstructed *provisionally*: if the node comes back first, or the task fails, the
   object returns to its old location. Actor calls are not repeated for that.
 - An object on a dead node is *stranded*. It is reconstructed when a `get` or a task needs it.
@@ -504,6 +505,7 @@ class Reconstruction:
         self, search: SearchCopies, nodes: Mapping[int, bytes], sizes: Mapping[int, int], unanswered: Collection[bytes]
     ) -> None:
         """`nodes` and `sizes` describe copies by position in the search; `unanswered` nodes live, but did not reply."""
+        undecided = []
         for position, object_id in enumerate(search.object_ids):
             missing = self._missing.get(object_id)
             if missing is None or not self._states.is_pending(object_id):
@@ -511,11 +513,18 @@ class Reconstruction:
             old = missing.location
             copy = Location(nodes[position], sizes.get(position, old.size)) if position in nodes else None
             if copy is None or not self._accept_copy(object_id, old, copy):
-                self._on_no_copy(object_id, old.node_id, missing.why, unanswered, rejected=copy is not None)
+                if not self._do_without_copy(object_id, missing, unanswered, rejected=copy is not None):
+                    undecided.append(object_id)
                 continue
             self._resolve(object_id, copy)
             if copy.node_id == old.node_id:  # the reader cannot reach that node, but may reach the owner's
                 self.effects.append(e.CopyToOwner((object_id,)))
+        if undecided:
+            self.effects.append(e.SearchLater(tuple(undecided)))
+
+    def search_again(self, object_ids: Iterable[bytes]) -> None:
+        for object_id in filter(self.is_lost, object_ids):
+            self._recover(object_id)
 
     def _accept_copy(self, object_id: bytes, old: Location, copy: Location) -> bool:
         """A copy may be from another attempt that has counted. That is as good as a rerun's result, except for an item
@@ -532,18 +541,23 @@ class Reconstruction:
                 return False
         return True
 
-    def _on_no_copy(
-        self, object_id: bytes, node_id: bytes, why: str, unanswered: Collection[bytes], rejected: bool
-    ) -> None:
-        """A search reports one copy of an object, so a `rejected` one may hide the right one from it."""
+    def _do_without_copy(
+        self, object_id: bytes, missing: Missing, unanswered: Collection[bytes], rejected: bool
+    ) -> bool:
+        """False if only a later search can decide. A search reports one copy of an object, so a `rejected` one may hide
+        the right one from it."""
+        node_id, why = missing.location.node_id, missing.why
         if node_id in unanswered:
             if not self._reconstruct_provisionally(object_id, node_id, why):
                 self._restore(object_id)
         elif (error := self._reconstruct(object_id, node_id, why)) is not None:
-            if unanswered or rejected:
+            if rejected:
                 self._restore(object_id)
+            elif unanswered:
+                return False
             else:
                 self._fail(object_id, error)
+        return True
 
     # --- running tasks again -----------------------------------------------------------------------------------------
 

@@ -24,6 +24,12 @@ class ScheduleSearch(Struct, frozen=True):
     """Call `Reconstruction.start_search` soon. The delay lets one search cover many objects."""
 
 
+class SearchLater(Struct, frozen=True):
+    """Pass these objects to `Reconstruction.search_again` after a pause. A silent node may have their last copies."""
+
+    object_ids: tuple[bytes, ...]
+
+
 class SearchCopies(Struct, frozen=True):
     """Ask all nodes for copies, and pass the answer to `Reconstruction.on_searched`."""
 
@@ -74,8 +80,9 @@ class Abandon(Struct, frozen=True):
 
 
 Effect: TypeAlias = (
-    Wake | ScheduleSearch | SearchCopies | CopyToOwner | FreeCopies | Review | Resubmit | RestartGenerator | Abandon
-)
+    Wake | ScheduleSearch | SearchLater | SearchCopies | CopyToOwner | FreeCopies | Review | Resubmit
+    | RestartGenerator | Abandon
+)  # fmt: skip
 
 
 class TaskResubmitter(Protocol):

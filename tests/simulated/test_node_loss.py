@@ -15,6 +15,7 @@ from simulated.harness import id_of, simulated
 import ftray
 from ftray import exceptions as errors
 from ftray.api.context import ask_raylet
+from ftray.chaos.faults import Fault
 from ftray.worker.core import get_core
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
@@ -445,3 +446,21 @@ def test_an_item_that_a_running_generator_has_got_past_comes_back(cluster, of_ac
     assert [ftray.get(each, timeout=LIMIT_S)[0] for each in stream] == [1, 2, 3, 4, 5]
     del first, stream
     wait_until(lambda: not cluster.query(doomed.node, "memory")["objects"], LIMIT_S, "an empty store")
+
+
+@pytest.mark.parametrize("has_copy", [True, False])
+@simulated(nodes=0)
+def test_an_object_whose_node_has_rejoined_without_it_waits_for_the_answer_of_a_silent_node(cluster, has_copy):
+    origin, _ = cluster.add_node(resources={"origin": 1}), cluster.add_node(resources={"other": 1})
+    ref = ftray.remote(lambda: bytes(200_000)).options(resources={"origin": 1}, max_retries=0).remote()
+    ftray.wait([ref], fetch_local=False)
+    ftray.get(ftray.remote(len).options(resources={"other": 1}).remote(ref if has_copy else ""))
+    cluster.world.inject(Fault("outage", target=0, duration_ms=14_000.0))
+    wait_until(lambda: origin.node.membership.incarnation > 1, LIMIT_S, "the node rejoins")
+    cluster.world.inject(Fault("outage", target=1, duration_ms=8_500.0))
+    wait_until(lambda: get_core().objects.reconstruction.suspects, LIMIT_S, "the other node is suspect")
+    if has_copy:
+        assert ftray.get(ref) == bytes(200_000)
+    else:
+        with pytest.raises(errors.ObjectReconstructionFailedError, match="max_retries"):
+            ftray.get(ref)

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ftray.worker")
 
+SEARCH_PAUSE_MS = 250.0
+
 
 class Recovery:
     """Each `on_` method is the event of that name in `Reconstruction`."""
@@ -155,6 +157,10 @@ class Recovery:
         self._run_effects()
         self._runtime.flush()
 
+    def _search_again(self, object_ids: tuple[bytes, ...]) -> None:
+        self._logic.search_again(object_ids)
+        self._run_effects()
+
     def _on_searched(self, search: e.SearchCopies, message: Any, payload: Any) -> None:
         if message is not None:
             self._logic.on_searched(search, message.nodes, message.sizes, message.unanswered)
@@ -189,6 +195,8 @@ class Recovery:
             self._runtime.states.wake(effect.object_id, effect.entry)
         elif isinstance(effect, e.ScheduleSearch):
             self._runtime.reactor.call_later(0, self._start_search)
+        elif isinstance(effect, e.SearchLater):
+            self._runtime.reactor.call_later(SEARCH_PAUSE_MS, partial(self._search_again, effect.object_ids))
         elif isinstance(effect, e.SearchCopies):
             self._search(effect)
         elif isinstance(effect, e.CopyToOwner):
