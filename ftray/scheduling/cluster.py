@@ -22,7 +22,8 @@ Rules:
   other node is feasible.
 - An excluded node is used only if no other node could run the class. A node where the task has failed is used only
   while the others are full.
-- For tasks with a measured size, a node that reports too little free memory is full.
+- For tasks with a measured size, a node that reports too little free memory is full. If all are full, `SPREAD` waits on
+  those that lack only memory: it may be reserved for tasks that are blocked on this one, which only that node knows.
 
 Rejected: forwarding a request from node to node (each hop trusts an older view than the last); queueing on one node
 (long tasks there would delay work that others could run now).
@@ -371,7 +372,9 @@ class ClusterView:
             known += self._guesses(order, max(count, 0), turns or failed_on)
         open_ = {x: able[x] for x in known if not able[x].silent and x not in self._leaving}
         if heap_bytes:
-            open_ = {x: node for x, node in open_.items() if node.heap is None or node.heap.free_bytes >= heap_bytes}
+            fit = {x: node for x, node in open_.items() if node.heap is None or node.heap.free_bytes >= heap_bytes}
+            if turns is None or any(node.has_room(request) for node in fit.values()):
+                open_ = fit
         promised: dict[bytes, int] = {}
         hoped: dict[bytes, int] = {}
         if turns is not None:

@@ -11,6 +11,7 @@ from simulated.harness import id_of, simulated
 import ftray
 from ftray import system
 from ftray.sim.kernel.scheduler import running
+from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.worker.runtime import context
 
 MIB = 1 << 20
@@ -270,3 +271,17 @@ def test_the_task_for_which_hungry_tasks_block_goes_before_further_ones(cluster)
     time.sleep(1)
     first = step.remote(after=ftray.remote(num_cpus=0)(time.sleep).remote(0.5))
     assert seconds_for(lambda: [step.remote([first]) for _ in range(8)]) < 10
+
+
+@simulated(nodes=2, cpus=2, settings=LIMITED)
+def test_a_spread_task_waits_where_a_blocked_task_has_the_memory_and_not_where_a_group_has_the_cpus(cluster):
+    @ftray.remote
+    def hungry(refs=()):
+        hold(1_200, 1)
+        ftray.get(list(refs))
+
+    group = placement_group([{"CPU": 2}])
+    ftray.get([group.ready(), hungry.remote()])
+    late = hungry.options(scheduling_strategy="SPREAD").remote(ftray.remote(lambda: time.sleep(3) or ()).remote())
+    ftray.get(hungry.remote([late]), timeout=60)
+    remove_placement_group(group)
