@@ -189,6 +189,8 @@ class _Case:
         explicit = call.actor or call.retries is not None
         budget = self._expectations.retries_of(call) if explicit else -1
         planned = self._expectations.planned_retries(call) + self._restarts(call.actor)
+        if call.recut:  # A retry's items cannot replace lost ones that it has skipped, so each may cost another run.
+            planned += call.count * self._faults.node_deaths
         limit = self._limit(budget, planned)
         return limit and limit * (2 if call.kind == "straggler" else 1)  # each attempt may have a backup
 
