@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import threading
+from contextlib import suppress
 
+import pytest
 import trio
 from simulated.harness import simulated
 
 import ftray
+from ftray.exceptions import ActorDiedError
 from ftray.util import prefetch
 
 
@@ -40,3 +43,26 @@ def test_a_call_into_a_trio_run_that_is_ending_runs_or_is_refused(cluster):
     for _ in range(100):
         trio.run(main, outcomes).join()
     assert set(outcomes) == {trio.RunFinishedError}
+
+
+@pytest.mark.parametrize("streams", [False, True])
+@simulated(nodes=2, seeds=range(2), preemption=0.5)
+def test_a_reference_that_a_call_returns_while_its_actor_exits_is_readable(cluster, streams):
+    @ftray.remote(max_concurrency=2)
+    class Leaver:
+        def box(self):
+            return [ftray.put("kept")]
+
+        def boxes(self):
+            yield self.box()
+
+        def leave(self):
+            ftray.exit_actor()
+
+    for _ in range(40):
+        actor = Leaver.remote()
+        ftray.get(actor.__ray_ready__.remote())
+        call = actor.boxes.remote() if streams else actor.box.remote()
+        actor.leave.remote()
+        with suppress(ActorDiedError):
+            assert ftray.get(ftray.get(next(call) if streams else call)) == ["kept"]

@@ -294,18 +294,22 @@ class GeneratorRunner:
                 rest = runtime.escapes.carry(refs, link.peer)
             if rest:
                 runtime.escapes.wait(rest)
+        yielded, reactor = TaskYield(message.task_id, message.attempt, index, value), self._receiver.reactor
+        window.yielded(size)
         if refs:  # after every step that can fail or be interrupted, or they would leak
             token = (message.task_id, message.attempt, index)
             with runtime.lock:
                 runtime.process_releases()
-                if not link.closed and link.peer.worker_id not in self._liveness.dead:
+                if not (link.closed or self._state.muted) and link.peer.worker_id not in self._liveness.dead:
                     runtime.table.hand_off(token, [ref.object_id for ref in refs], link.peer.worker_id)
                     run.handed_off = True
                 runtime.flush()
-        window.yielded(size)
-        reactor = self._receiver.reactor
+                with reactor.lock:  # Before the exit can see the hand-off (`ReplySender.mute`).
+                    if not self._state.muted:
+                        link.send(yielded, data)
         with reactor.lock:
-            link.send(TaskYield(message.task_id, message.attempt, index, value), data)
+            if not refs and not self._state.muted:
+                link.send(yielded, data)
             now = system.perf_counter()
             flushes = now - self._flushed_s > FLUSH_AFTER_S or len(link.out) > FLUSH_BYTES or not data
             if flushes:

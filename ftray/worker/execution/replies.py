@@ -2,11 +2,14 @@
 
 Role: shell, in workers. A reply is held (`ownership/held_results.py`) until the references that its task keeps are
 registered, and those that it returns are recorded.
+
+Rule: when the exit decides what a successor takes over, the references of exactly those replies are handed off that
+have been sent. It would keep those of an unsent reply for ever, and not know those of a later one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -14,7 +17,7 @@ from msgspec.structs import replace
 
 from ftray import system
 from ftray.ownership.held_results import Holds
-from ftray.wire.messages import Message, PeerHello, Ref, TaskFailed, TaskReturns, TasksReturned
+from ftray.wire.messages import Message, PeerHello, Ref, TaskFailed, TasksReturned
 from ftray.wire.reactor import Link, Reactor
 from ftray.worker.execution.owned_state import OwnedState
 from ftray.worker.execution.state import Push, WorkerState
@@ -43,13 +46,21 @@ class ReplySender:
         self.deferred: dict[Any, tuple[Link, Message, Any]] = {}
         """By task and attempt; under the runtime's lock."""
         self._holds: dict[Any, Holds] = {}
+        self._unsent: dict[Any, tuple[int, ...]] = {}
+        """By task and attempt: the returns whose references are handed off, until the reply is sent."""
         self.awaited: dict[Any, Callable[[], None]] = {}
         """What to call when the references that a task has kept are registered."""
 
-    def record_first(self, message: Push, refs: list[Ref], receiver: PeerHello) -> None:
-        """Makes the next reply wait until these objects would survive this worker. Under the runtime's lock."""
+    def hand_off(self, message: Push, refs: Mapping[int, Sequence[Ref]], receiver: PeerHello) -> None:
+        """Holds the references of these returns for the receiver, and makes the next reply wait until their objects
+        would survive this worker. Under the runtime's lock."""
+        if self._state.muted:
+            return
         escapes, token = self._runtime.escapes, (message.task_id, message.attempt)
-        if escapes is not None and (rest := escapes.carry(refs, receiver)):
+        for index, inner in refs.items():
+            self._runtime.table.hand_off((*token, index), [ref.object_id for ref in inner], receiver.worker_id)
+        self._unsent[token] = tuple(refs)
+        if escapes is not None and (rest := escapes.carry([x for inner in refs.values() for x in inner], receiver)):
             release = self._holds_of(token).add()
             if escapes.escape(rest, partial(self._release_late, release)):
                 release()
@@ -86,11 +97,25 @@ class ReplySender:
             with self._runtime.lock:
                 owned.report()
         with self._channels.lock:
-            link.send(reply, payload)
+            if not state.muted:
+                link.send(reply, payload)
+
+    def mute(self) -> None:
+        """Writes the replies so far, and gives up all others. Under the runtime's lock."""
+        with self._channels.lock:
+            self._state.muted = True
+            self._channels.flush_dirty()
+        for token in list(self._unsent):
+            self._take_back(token)
+        self._runtime.run_effects()
+
+    def _take_back(self, token: Any) -> None:
+        for index in self._unsent.pop(token, ()):
+            self._runtime.table.handed_off((*token, index))
 
     def is_read(self, link: Link) -> bool:
         """Whether the caller would still read a reply on this channel."""
-        return not (link.closed or self._state.calls_returned)
+        return not (link.closed or self._state.calls_returned or self._state.muted)
 
     def _release_late(self, release: Callable[[], None]) -> None:
         """The main thread may be busy or asleep by now, so this sends the reply too."""
@@ -103,12 +128,13 @@ class ReplySender:
         del self._holds[token]
         link, reply, payload = self.deferred.pop(token)
         with self._channels.lock:
-            link.send(reply, payload)
+            if not self._state.muted:
+                link.send(reply, payload)
             unread = not self.is_read(link)
-        if unread and isinstance(reply, TaskReturns):
-            for index in range(len(reply.returns)):
-                self._runtime.table.handed_off((*token, index))
+        if unread and token in self._unsent:
+            self._take_back(token)
             self._runtime.tick_soon()
+        self._unsent.pop(token, None)
 
     def send_cancelled(self, link: Link, message: Push) -> None:
         """Replies to a task or call that was cancelled before it started."""

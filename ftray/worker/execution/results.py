@@ -105,7 +105,7 @@ class ResultWriter:
             results = split_returns(result, count)
         result = None
         parts: list[bytes] = []
-        kept: list[tuple[Any, list[bytes]]] = []
+        kept: dict[int, tuple[Ref, ...]] = {}
         limit = runtime.config.inline_bytes_max if len(link.out) < BACKLOG_BYTES_MAX else SMALL_BYTES
         frame_bytes = runtime.config.frame_bytes_max
         # Serialise all before writing any, and write all before handing any off. Otherwise a failure, or an interrupt
@@ -131,8 +131,7 @@ class ResultWriter:
         for index, serialized in enumerate(packed):
             refs: tuple[Ref, ...] = ()
             if serialized.refs:
-                refs = tuple(ref.wire() for ref in serialized.refs)
-                kept.append(((message.task_id, message.attempt, index), [ref.object_id for ref in refs]))
+                refs = kept[index] = tuple(ref.wire() for ref in serialized.refs)
             if index in sliced:
                 values.append(Value(SLICE, serialized.size))
             elif serialized.size <= min(limit, frame_bytes) and index < count:
@@ -155,9 +154,7 @@ class ResultWriter:
             with runtime.lock:
                 runtime.process_releases()
                 if not link.closed and link.peer.worker_id not in self._liveness.dead:  # else the holds leak
-                    for token, ids in kept:
-                        runtime.table.hand_off(token, ids, link.peer.worker_id)
-                    self._replies.record_first(message, [ref for value in values for ref in value.refs], link.peer)
+                    self._replies.hand_off(message, kept, link.peer)
             held = True
         results.clear()
         packed.clear()

@@ -228,6 +228,7 @@ class Shutdown:
         with self._runtime.lock:
             if self._raylet.link is not None:
                 self._runtime.reactor.read_rest(self._raylet.link)  # `PrepareExit` was sent before the signal
+            self._replies.mute()
             needed = self._owned.needs_successor()
             if not needed and self._runtime.escapes is not None:
                 self._runtime.escapes.discard()

@@ -102,6 +102,9 @@ class WorkerState:
         """The actor is restarting on another node."""
         self.calls_returned = False
         """Its callers have been told so, and read no later reply. Under the channels' lock."""
+        self.muted = False
+        """The exit is deciding what a successor takes over. Calls that still run send nothing more. Set under the
+        runtime's and the channels' lock."""
 
     def request_exit(self, reason: str) -> None:
         """Makes the worker exit after the running task. An earlier reason stands. From any thread."""
