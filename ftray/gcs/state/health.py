@@ -138,7 +138,7 @@ class NodeHealth:
         self._began_ms = now_ms
         self._suspicion = Suspicion(min(late_ms, timeout_ms), now_ms)
         self._isolated = False
-        """Most nodes are suspect, so the fault may be on the leader's side."""
+        """Most nodes are silent, so the fault may be on the leader's side."""
         self._responsive = 0
         self._nodes: dict[bytes, _Tracked] = {}
         for node in state.store.nodes.values():
@@ -195,8 +195,10 @@ class NodeHealth:
         suspicion = self._suspicion
         stalled = now_ms - suspicion.checked_ms >= suspicion.late_ms
         effects: list[Effect] = [Suspect(node_id) for node_id in suspicion.check(now_ms)]
-        heard = len(self._nodes) - len(suspicion.suspects)
-        isolated = len(suspicion.suspects) > max(heard, 1)
+        # Nodes that fall silent together must all count before the first one times out, however late they are suspect.
+        silent = sum(x in suspicion.suspects or 2 * suspicion.silent_ms(x) >= self.timeout_ms for x in self._nodes)
+        heard = len(self._nodes) - silent
+        isolated = silent > max(heard, 1)
         if stalled or (self._isolated and not isolated and heard > self._responsive):
             self._restart_timeouts()
         self._isolated, self._responsive = isolated, heard

@@ -155,6 +155,12 @@ def test_a_leader_that_loses_most_nodes_suspects_itself(watch):
     assert watch.run(2_000, A) == {A}
 
 
+def test_a_leader_suspects_itself_also_if_nodes_become_suspect_only_at_their_timeout(watch):
+    watch.health = NodeHealth(watch.state, watch.now_ms, 5_000, 5_000, 60_000)
+    watch.run(300, A)
+    assert not watch.run(45_000, DRIVER, A, B, C)
+
+
 def test_most_nodes_can_still_die_together(watch):
     watch.run(500, A)
     assert watch.run(60_000, A, B, C) == {A, B, C}
