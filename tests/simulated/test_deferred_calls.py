@@ -187,3 +187,27 @@ def test_a_drain_returns_deferred_calls_to_their_caller(cluster, tmp_path):
     add_spot(cluster)
     assert get(calls) == [SIZE, 0]
     assert scene.labels() == ["producer", "first", "second"]
+
+
+@pytest.mark.parametrize("borrowed", [False, True], ids=["owned", "borrowed"])
+@pytest.mark.parametrize("options", [*ORDERED, pytest.param({"durable": True}, id="durable")])
+@simulated()
+def test_the_actor_serves_the_producer_of_a_lost_slice(cluster, tmp_path, options, borrowed):
+    @ftray.remote(num_returns=10, **SPOT)
+    def cut(log, group):
+        get(note(log, group, "cutter"))
+        return [bytes(30_000)] * 10
+
+    @ftray.remote(num_cpus=0, resources={"node:__internal_head__": 0.01})
+    def relay(log, group, box):
+        return get(note(log, group, "reader", box[0]))
+
+    scene = Scene(cluster, tmp_path, threads=0, **options)
+    piece = finished(cut.remote(scene.log, scene.group)[0])
+    scene.log.hold.options(**({"concurrency_group": scene.group} if scene.group else {})).remote(scene.gate)
+    call = relay.remote(scene.log, scene.group, [piece]) if borrowed else scene.note("reader", piece)
+    time.sleep(0.5)
+    scene.lose()
+    add_spot(cluster)
+    assert get(call) == 30_000
+    assert scene.labels() == ["producer", "cutter", "cutter", "reader"]

@@ -21,10 +21,11 @@ from typing import Any
 
 from ftray import system
 from ftray.exceptions import ActorExit
-from ftray.wire.messages import IN_STORE, ActorCreation, PushActorTask
+from ftray.wire.messages import ActorCreation, PushActorTask
 from ftray.wire.reactor import Link
 from ftray.worker.actor_host.host import ActorHost, exit_uncleanly
 from ftray.worker.actor_host.modes import BaseMode
+from ftray.worker.execution.arguments import stored_inputs
 from ftray.worker.execution.generators import only_async_value, yields_returns
 from ftray.worker.objects.store_client import ArgumentsPendingError
 from ftray.worker.runtime.context import TaskContext, current_task
@@ -129,7 +130,7 @@ class Lane:
         host.state.started[message.task_id] = started
         held = False
         try:
-            if message.deps and any(dep.value.kind == IN_STORE for dep in message.deps):  # large, or even on disk
+            if message.deps and any(stored_inputs(message, payload)):  # large, or even on disk
                 args, kwargs, held = await host.load_arguments_in_thread(message, payload)
             else:
                 args, kwargs, held = host.load_arguments(message, payload, True)

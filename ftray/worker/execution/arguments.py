@@ -9,13 +9,14 @@ Rule: a task whose arguments may hold references is bracketed by `begin_task` an
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
 from ftray import system
 from ftray.serialization.codec import deserialize, deserialize_args, loading_refs
 from ftray.serialization.errors import load_task_error
-from ftray.serialization.pointers import Slice, is_pointer, slice_in
+from ftray.serialization.pointers import Slice, is_pointer, owner_in, slice_in
 from ftray.wire.messages import ERROR, IN_STORE, INLINE
 from ftray.worker.execution.receiver import Item
 from ftray.worker.execution.state import Push
@@ -25,6 +26,19 @@ from ftray.worker.runtime.state import Runtime
 
 AHEAD_MAX = 32
 """How many queued tasks, and how many arguments of each, are pinned along with those of the running one."""
+
+
+def stored_inputs(message: Push, payload: Any) -> Iterator[tuple[bytes, bytes, str]]:
+    """The stored objects that a call's arguments are read from, each with its owner and that one's endpoint."""
+    offset = message.args_bytes
+    for dep in message.deps:
+        start = offset
+        if dep.value.kind != IN_STORE:
+            offset += dep.value.size
+        if (dep.container or dep.value).kind == IN_STORE:
+            yield dep.object_id, dep.owner, dep.endpoint
+        elif dep.value.kind == INLINE and is_pointer(data := memoryview(payload)[start:offset]):
+            yield slice_in(data).container_id, *owner_in(data)
 
 
 class ArgumentLoader:
@@ -49,7 +63,7 @@ class ArgumentLoader:
             self._runtime.observer.on_task_started(message)
         if message.deps or (message.args_bytes and b"ftray" in payload):
             try:
-                args, kwargs = self.load_with_refs(message, payload, wait)
+                args, kwargs = self.load_with_refs(message, payload, wait, is_call=True)
             except BaseException:
                 self.release(message)
                 raise
@@ -65,9 +79,12 @@ class ArgumentLoader:
             self._runtime.table.end_task((message.task_id, message.attempt))
             self._runtime.flush()
 
-    def load_with_refs(self, message: Push, payload: Any, wait: bool) -> tuple[list[Any], dict[str, Any]]:
+    def load_with_refs(
+        self, message: Push, payload: Any, wait: bool, is_call: bool = False
+    ) -> tuple[list[Any], dict[str, Any]]:
         """Begins the task, and loads its arguments with top-level references replaced by their values. Unless `wait`,
-        raises ArgumentsPendingError if one is being reconstructed."""
+        raises ArgumentsPendingError if one is being reconstructed. For a slice whose container the submitter has not
+        named, only if it `is_call`: a deferred call keeps the container's location, but a returned task does not."""
         runtime, objects = self._runtime, self._objects
         token = (message.task_id, message.attempt)
         with runtime.lock:
@@ -122,7 +139,8 @@ class ArgumentLoader:
                 if slices:
                     _fill(args, kwargs, slices, objects.load_slices([x for _, x in slices], patient=wait))
                 if pointers:
-                    _fill(args, kwargs, pointers, objects.load_pointers([x for _, x in pointers], None))
+                    values = objects.load_pointers([x for _, x in pointers], None, patient=wait or not is_call)
+                    _fill(args, kwargs, pointers, values)
             finally:
                 self._events.record_fetch(message.task_id, started_s)
         if runtime.observer is not None:

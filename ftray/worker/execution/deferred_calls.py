@@ -21,8 +21,9 @@ from typing import Any
 import msgspec
 
 from ftray.ownership.objects import PENDING
-from ftray.wire.messages import IN_STORE, PushActorTask
+from ftray.wire.messages import PushActorTask
 from ftray.wire.reactor import Link
+from ftray.worker.execution.arguments import stored_inputs
 from ftray.worker.execution.receiver import TaskReceiver, Termination
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.objects.access import ObjectAccess
@@ -77,8 +78,7 @@ class DeferredCalls:
     def defer(self, link: Link, message: PushActorTask, payload: Any, ordered_group: str | None) -> bool:
         """Sets aside a call that could not load its arguments. False if `closed`."""
         borrow = self._objects.task_ref_loader(None)
-        stored = [dep for dep in message.deps if (dep.container or dep.value).kind == IN_STORE]
-        refs = [borrow(dep.object_id, dep.owner, dep.endpoint) for dep in stored]
+        refs = [borrow(*each) for each in stored_inputs(message, payload)]
         with self._runtime.lock:
             if self.closed:
                 return False

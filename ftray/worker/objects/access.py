@@ -499,15 +499,23 @@ class ObjectAccess(StoreClient):
                 values[index] = value
         return values
 
-    def load_pointers(self, pointers: list[tuple[bytes, Any]], timeout_s: float | None) -> list[Any]:
-        """The values of objects whose inline data is a pointer, each given with its id. Not under the lock."""
+    def load_pointers(
+        self, pointers: list[tuple[bytes, Any]], timeout_s: float | None, patient: bool = True
+    ) -> list[Any]:
+        """As `load_stored`, for objects whose inline data is a pointer, each given with its id."""
         slices, containers = [slice_in(data) for _, data in pointers], dict[bytes, ObjectRef[Any]]()
         for (object_id, data), (container_id, _, _) in zip(pointers, slices):
             if container_id not in containers:
                 containers[container_id] = self.ref_loader(object_id)(container_id, *owner_in(data))
-        if (failed := self.wait_ready(list(containers.values()), timeout_s)) is not None:
+        try:
+            failed = self.wait_ready(list(containers.values()), timeout_s if patient else ARGUMENT_WAIT_S)
+        except GetTimeoutError:
+            if patient:
+                raise
+            raise ArgumentsPendingError(list(containers)) from None
+        if failed is not None:
             raise self.error_of(failed)
-        return self.load_slices(slices, timeout_s)
+        return self.load_slices(slices, timeout_s, patient)
 
     def load_slices(self, slices: list[Slice], timeout_s: float | None = None, patient: bool = True) -> list[Any]:
         """As `load_stored`. The caller holds the containers."""
