@@ -66,6 +66,8 @@ class _Demand(Struct, eq=False):
     """No known node was feasible."""
     held: dict[bytes, int] = {}
     """Leases on other nodes."""
+    held_here: int = 0
+    """Local leases at the last division."""
     sent_counts: dict[bytes, int] = {}
     informed_nodes: set[bytes] = set()
     """The nodes that know this class."""
@@ -220,6 +222,10 @@ class Demands:
             nodes.setdefault(key[0], set()).update(demand.held, [self.view.own] if self._own_held(*key) else ())
         return nodes
 
+    def has_local_changes(self) -> bool:
+        """Whether a waiting class has got or lost a lease of this node since the last division."""
+        return any(self._own_held(*key) != self._demands[key].held_here for key in self._unmet)
+
     def ended_here(self, key: Key) -> None:
         """A local lease has ended."""
         if key in self._demands:
@@ -319,7 +325,8 @@ class Demands:
                 self._forget(key)
                 levels += [LeaseTarget(key, node_id, 0, last=True) for node_id in sorted({own, *demand.informed_nodes})]
                 continue
-            held = {**demand.held, own: self._own_held(*key)}
+            demand.held_here = self._own_held(*key)
+            held = {**demand.held, own: demand.held_here}
             where = demand.where
             if demand.heap_bytes:
                 demand.too_small = self.view.too_small_for(demand.request, where, demand.heap_bytes)

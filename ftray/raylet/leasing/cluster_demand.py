@@ -7,6 +7,8 @@ Rules
 - Linked peers' free resources are known from their own reports. Sending demand to a node links it; `node_search.py`
   looks further.
 - A division costs time in proportion to the linked nodes, so with many of them changes are batched.
+- A dispatch causes a division only if it has changed something. A division causes a dispatch, and two `SPREAD` classes
+  may swap their nodes in each one.
 - A node receives the lower demand before a returned lease; otherwise it would grant that lease again.
 - Tasks without a priority inherit a positive one from the task that submits them, which probably waits for them.
 - Leases of retriable tasks are cut off when their node has been unreachable for the longer heartbeat timeout.
@@ -69,6 +71,8 @@ class ClusterDemand:
         """The first demand of each class, which has the fields that are sent only once."""
         self._own_changed = False
         """The view is updated lazily, since that is costly with many placement groups."""
+        self._has_news = False
+        """Since the last division."""
         self._written_off: dict[bytes, list[tuple[bytes, int]]] = {}
         """Unreachable node -> (client, lease). These are still reported as held, so that the node kills their workers
         on request and does not treat them as idle."""
@@ -76,7 +80,7 @@ class ClusterDemand:
         """Demand or leases may have changed."""
         self._reactor = reactor
         self._search = NodeSearch(gcs, peers, far, self._demands)
-        self._divide_later = Debounced(reactor, self._divide_again).schedule
+        self._review_later = Debounced(reactor, self._review).schedule
         self._next_division_ms = 0.0
         self._unreported: set[bytes] = set()
         """Nodes whose first report on a new link is awaited, and with it their demand."""
@@ -306,7 +310,7 @@ class ClusterDemand:
         if self._peers.alive:
             self._own_changed = True
             if self._demands.unmet:
-                self._divide_soon()
+                self._review_soon()
 
     def own_load(self, asked: bool, avoided: str) -> NodeLoad:
         scheduler, used = self._leases.scheduler, round(self._store.used_share, 2)
@@ -319,7 +323,7 @@ class ClusterDemand:
         scheduler = self._leases.scheduler
         self.view.label(self._info.node_id, self._info.labels)
         used, heap = self._store.used_share, scheduler.heap.report()
-        self.view.report(self._info.node_id, scheduler.total, scheduler.available, used, heap)
+        self._has_news |= self.view.report(self._info.node_id, scheduler.total, scheduler.available, used, heap)
 
     def missing(self, resources: Mapping[str, float]) -> str:
         """Why no node of the cluster could ever run this, or ''."""
@@ -347,7 +351,11 @@ class ClusterDemand:
     # --- dividing ----------------------------------------------------------------------------------------------------
 
     def _divide_soon(self) -> None:
-        self._divide_later(max(0.0, self._next_division_ms - self._reactor.now_ms()))
+        self._has_news = True
+        self._review_soon()
+
+    def _review_soon(self) -> None:
+        self._review_later(max(0.0, self._next_division_ms - self._reactor.now_ms()))
 
     def _divide_if_due(self) -> None:
         if self._next_division_ms > self._reactor.now_ms():
@@ -355,8 +363,10 @@ class ClusterDemand:
         else:
             self._divide()
 
-    def _divide_again(self) -> None:
-        if not self._status.stopping:
+    def _review(self) -> None:
+        if self._own_changed:
+            self.report_own()
+        if not self._status.stopping and (self._has_news or self._demands.has_local_changes()):
             self._divide()
 
     def _divide(self, arguments: Mapping[bytes, RemoteLocation] = NOTHING) -> None:
@@ -364,6 +374,7 @@ class ClusterDemand:
         chosen one fetches them later."""
         if self._own_changed:
             self.report_own()
+        self._has_news = False
         if self._demands.unmet and (pause_ms := PAUSE_MS_EACH * (self.view.watched_count - QUEUE_NODES)) > 0:
             now_ms = self._reactor.now_ms()
             self._next_division_ms = min(max(self._next_division_ms, now_ms - BURST * pause_ms), now_ms) + pause_ms
