@@ -13,6 +13,8 @@ Rules
   It asks a second node only when the first has died, and no claim lists the owner: there would be two successors.
 - For the same reason it asks only its named record replica about an owner that has records. Any other node's successor
   could be unknown to the replica when this node dies.
+- It announces the owner as its own before it asks. If the host dies unconfirmed, the other nodes then point their
+  processes back to it. These may know only the host's endpoint, and would consider the owner dead.
 - The draining node gets its reply when all nodes know of the successor. Otherwise they would consider the owner dead
   with its node. Its host stays linked with all nodes, so that those which join later learn of it too.
 - An owner makes one move at a time. A host that drains too passes it on only when its requester has released it.
@@ -324,6 +326,8 @@ class Owners:
         elif need is Need.SURE and (host := self._host_for(worker_id)):
             owner = self._move(worker_id, DELEGATED, start)
             owner.delegate, owner.delegated_moves = host, owner.moves
+            owner.node_id, owner.endpoint = view.node_id, view.endpoint_for(worker_id)
+            self._emit(e.Broadcast(self.announcement(worker_id)))
             self._request(worker_id)
         else:
             self._begin_later(worker_id, pause=True)
@@ -421,7 +425,11 @@ class Owners:
     def on_announcement(self, node_id: bytes, message: SuccessorLocation) -> bool:
         """A successor runs on that node. Returns whether it has come from another one, as far as this node knows."""
         worker_id, owner = message.worker_id, self.by_id.get(message.worker_id, Owner())
-        if owner.phase in HERE or self._view.is_connected(worker_id) or 0 <= message.moves < owner.moves:
+        if owner.phase in HERE or self._view.is_connected(worker_id):
+            return False
+        if 0 <= message.moves < owner.moves:
+            if node_id != owner.node_id and (owner.former is None or owner.former[1].moves < message.moves):
+                owner.former = node_id, message  # its host's announcement was faster
             return False
         has_moved = message.moves < 0 or message.moves > owner.moves
         self._locate(node_id, message)

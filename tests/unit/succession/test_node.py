@@ -240,6 +240,25 @@ def test_a_requester_learns_that_its_host_has_given_up_although_the_report_is_lo
     assert not world.a.running
 
 
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_an_owner_that_has_never_moved_counts_as_its_requesters_again_too(world, is_overtaken):
+    """The processes on `c` may know only the endpoint on the host, which has no replica that could claim the owner."""
+    if is_overtaken:
+        world.hold("link", world.a, world.c)
+    world.hold("gcs", world.b)
+    world.move_unconfirmed()
+    world.held.discard(("link", world.a.node_id, world.c.node_id))
+    world.run()
+    assert world.c.owners.endpoint_of(world.worker_id) == world.b.endpoint_for(world.worker_id)
+    world.hold("watch", world.a)
+    world.stop(world.b)
+    world.run()
+    assert world.b.node_id in world.c.dead and not world.c.logic.undecided
+    assert world.c.owners.endpoint_of(world.worker_id) == world.a.endpoint_for(world.worker_id)
+    world.settle()
+    assert world.serving(world.worker_id)
+
+
 def test_an_owner_counts_as_its_requesters_again_when_the_host_dies_unconfirmed(world):
     world.stop(world.a)
     world.run()
