@@ -142,6 +142,7 @@ class Twin:
             assert before is None or before in self.lost or self.is_replaced(object_id, before), "it was there already"
         elif object_id in self.sealed:
             there = self.sealed[object_id]
+            assert there not in self.lost, "a lost value was not replaced"
             assert self.attempts[there] >= attempt, "a later attempt's value was not taken"
             if primary and self.attempts[there] == attempt:
                 self.primary.add(there)

@@ -15,7 +15,7 @@ Rules:
   `begin_restore` allocates space again and the shell reads the file. After `restored` the file remains, so eviction
   needs no second write. During I/O the disk holds a pin like any client.
 - A file is deleted with its generation (`take_unlinks`). A damaged file makes the object *lost*: readers get the reason
-  until its owner frees it or it is reconstructed.
+  until its owner frees it or any attempt writes it again. Copies and a generator's replayed items come as attempt 0.
 - If memory is full, the creator may write a file directly (`create_file`). The object then counts as spilled.
 - A client may get a **loan** of free space, and write objects there on its own (`ledger.py`). `adopt` enters each as
   if attempt 0 had just created and sealed it.
@@ -124,7 +124,7 @@ class ObjectTable:
         if not isinstance(size, int) or isinstance(size, bool) or size < 0:
             raise StoreError(f"an object can't have a size of {size!r} bytes")
         found = self._objects.get(object_id)
-        if found is not None and attempt < found.attempt:
+        if found is not None and attempt < found.attempt and not found.lost:
             return Exists(found.offset, found.size)
         if found is not None and found.sealed and not found.lost:
             if attempt == found.attempt:
@@ -262,7 +262,7 @@ class ObjectTable:
         entry.sealed = True
         loan.next += allocated_bytes
         found = self._objects.get(object_id)
-        if found is None or not (found.attempt or self.promote(object_id)):
+        if found is None or found.lost or not (found.attempt or self.promote(object_id)):
             self._enter(entry)
             return
         entry.freed, entry.primary = True, False

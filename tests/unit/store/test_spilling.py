@@ -408,6 +408,22 @@ def test_no_more_is_read_at_once_than_the_lane_takes() -> None:
     assert len(world.jobs(world.settle())) == 1
 
 
+@pytest.mark.parametrize("is_lent", [False, True])
+def test_a_lost_object_of_a_retry_is_replaced_by_any_attempt(is_lent: bool) -> None:
+    table = World(8).store.table
+    table.create_file(b"x", 1, A, A, attempt=2)
+    table.seal(b"x", A)
+    table.release(b"x", A)
+    table.damaged(b"x", "torn")
+    assert b"x" not in table
+    if is_lent:
+        table.adopt(table.lend(A, 1, 1), b"x", 1, A)
+    else:
+        table.create(b"x", 1, A, A)
+        table.seal(b"x", A)
+    assert b"x" in table
+
+
 def test_a_damaged_file_is_a_lost_object_until_it_is_reconstructed() -> None:
     world = spilled_world(2, "x")
     (job,) = world.jobs(world.pin("x"))
