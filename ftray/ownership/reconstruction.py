@@ -21,7 +21,7 @@ Rules
 - The rerun of a generator is a *replay*. Its items count only when it has ended with as many as before: otherwise it
   has divided its data differently, and a mix of old and new items would be wrong without any error. A generator that
   was closed or had failed has no such number: its items count at once, and it is closed after the last lost one.
-- A running generator that has passed a lost item is restarted. An actor's generator first runs to its end.
+- A running generator that has passed a lost item is restarted.
 """
 
 from __future__ import annotations

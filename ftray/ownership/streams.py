@@ -13,6 +13,8 @@ Rules:
   The window then only keeps the worker from outrunning the socket.
 - Reads are reported when they reach an eighth of the window, or when the reader has to wait. A retry's worker gets the
   count at its first item.
+- An attempt that has passed a lost item is *cut off*: closed, so that it can be retried. It cannot just run to its end,
+  which it may never reach.
 """
 
 from __future__ import annotations
@@ -104,7 +106,7 @@ class Stream:
 
     __slots__ = (
         "_bytes_max", "_due", "_free_max", "_items_max", "_sizes", "_special", "_reported", "_unreported_bytes",
-        "arrived", "attempt", "bounded", "dropped", "failed", "free", "left", "over", "read",
+        "arrived", "attempt", "bounded", "cut_at", "dropped", "failed", "free", "left", "over", "read",
     )  # fmt: skip
 
     def __init__(self, items_max: int, free_max: int, bytes_max: int) -> None:
@@ -122,6 +124,8 @@ class Stream:
         """Nothing waits for its end either: close the generator."""
         self.attempt = -1
         """The attempt of the newest item; -1 before the first."""
+        self.cut_at = 0
+        """That attempt is cut off when so many items have arrived; 0 for never."""
         self._items_max = items_max or free_max
         self._free_max = free_max
         self._bytes_max = bytes_max
@@ -139,7 +143,7 @@ class Stream:
                 return SKIP
             self.attempt = attempt
             self._reported = 0
-            self._special = 0
+            self._special = self.cut_at = 0
             self._due = attempt > 0
         if index < self.arrived or self.over:
             return SKIP
@@ -202,6 +206,15 @@ class Stream:
         """Records that nothing waits for the end either."""
         self.dropped = True
 
+    def cut_off(self, more: int) -> None:
+        """The current attempt may yield `more` items, read or not, and is then closed. A free one runs to its end."""
+        if not self.free and not self.cut_at:
+            self.cut_at, self._due = self.arrived + more, True
+
+    @property
+    def is_cut_off(self) -> bool:
+        return 0 < self.cut_at <= self.arrived
+
     # --- to the worker -----------------------------------------------------------------------------------------------
 
     def next_report(self, reader_waits: bool, keep_open: bool = False) -> int | None:
@@ -210,7 +223,7 @@ class Stream:
         """
         if self.over or self.attempt < 0:
             return None
-        if self.dropped and not keep_open:
+        if (self.dropped and not keep_open) or (self.cut_at and self.is_cut_off):
             if self._special == DROPPED:
                 return None
             self._special = DROPPED
@@ -221,6 +234,8 @@ class Stream:
                 self._special = FREE
                 return FREE
             count = self.arrived
+        if self.cut_at:
+            count = self.cut_at
         untold = count - self._reported
         if untold > 0 and (
             reader_waits

@@ -116,6 +116,65 @@ def test_items_of_a_dropped_generator_are_reconstructed(cluster, pause_s):
     assert [get(ref)[0] for ref in refs] == [0, 1, 2]
 
 
+@ftray.remote(**SPOT, max_restarts=1, max_task_retries=1)
+class Source:
+    def __init__(self):
+        self.made = 0
+
+    @ftray.method(generator_backpressure_num_objects=2)
+    def items(self, count=None):
+        for number in itertools.islice(itertools.count(), count):
+            self.made += 1
+            yield bytes([number % 256]) * (SIZE if number < 20 else 1)
+
+    def count(self):
+        return self.made
+
+
+def lose_the_first_item(node, items):
+    """Reads until it has been spilled, and deletes its file."""
+    refs = list(itertools.islice(items, 15))
+    del node.machine.files[next(path for path in node.machine.files if "/spill/" in path)]
+    return refs
+
+
+@pytest.mark.parametrize("has_later_call", [False, True])
+@simulated(store_bytes=2 << 20)
+def test_an_actors_endless_generator_is_restarted_for_a_lost_item_and_keeps_its_backpressure(cluster, has_later_call):
+    node, source = add_spot(cluster), Source.remote()
+    items = source.items.remote()
+    later = source.count.remote() if has_later_call else None
+    refs = lose_the_first_item(node, items)
+    assert [get(ref)[0] for ref in refs] == list(range(15))
+    assert [get(next(items))[0] for _ in range(10)] == list(range(15, 25))
+    time.sleep(1)
+    del items
+    first_run = get(later) if has_later_call else 17
+    assert get(source.count.remote()) - first_run <= 27
+
+
+@simulated(store_bytes=2 << 20)
+def test_an_actors_generator_that_has_lost_an_item_ends_before_a_later_call(cluster):
+    node, source = add_spot(cluster), Source.remote()
+    items, later = source.items.remote(100), source.count.remote()
+    refs = lose_the_first_item(node, items)
+    assert get(refs[0])[0] == 0
+    assert get(later) == 100
+    assert [get(ref)[0] for ref in (*refs, *items)] == list(range(100))
+
+
+@simulated()
+def test_an_actors_generator_keeps_its_backpressure_when_its_node_is_lost(cluster):
+    node, source = add_spot(cluster), Source.remote()
+    items = source.items.remote()
+    first = next(items)
+    replace(cluster, node)
+    assert get(first)[0] == 0
+    time.sleep(1)
+    del items
+    assert get(source.count.remote()) <= 3
+
+
 @pytest.mark.parametrize("num_returns", ["streaming", 3])
 @simulated()
 def test_items_of_a_failed_generator_are_reconstructed(cluster, num_returns):

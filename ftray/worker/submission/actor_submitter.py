@@ -38,6 +38,7 @@ from ftray.wire.messages import (
     TaskYield,
     encode,
 )
+from ftray.wire.metrics import RECONSTRUCTIONS
 from ftray.wire.peer_messages import ReturnsHeld
 from ftray.wire.reactor import Link
 from ftray.wire.task_messages import AttemptReport
@@ -49,6 +50,7 @@ from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.node_losses import ActorWaits
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.runtime import waiting
+from ftray.worker.runtime.metrics import recorder
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_creation import ActorCreator
@@ -365,6 +367,8 @@ class ActorSubmitter:
             self._on_finished(task, calls.site, message.work_us)  # type: ignore[attr-defined]
             self._tasks.done(task, payload)
         elif isinstance(message, TaskReturns):
+            if task.num_returns < 0 and self._tasks.is_cut_off(task) and self._retry_cut_off(calls, task, message):
+                return
             if not task.cancelled:
                 self._on_finished(task, calls.site, message.work_us)
             if calls.durable is not None:
@@ -374,6 +378,17 @@ class ActorSubmitter:
             self._on_raised(calls, task, message, payload)
         else:
             self._runtime.reactor.drop(link, f"an actor answered with an unexpected {kind.__name__}")
+
+    def _retry_cut_off(self, calls: ActorCalls, task: TaskRecord, message: TaskReturns) -> bool:
+        """False if the generator has been dropped or cancelled since."""
+        if not task.has_node_retry:
+            return False
+        self._tasks.costs.add(self._tasks.costs.ended(task, message.work_us), useful=False)
+        task.spend_node_retry()
+        recorder.count(RECONSTRUCTIONS)
+        calls.requeue(task)
+        self.pump(calls)
+        return True
 
     def _note_irreplaceable(self, task: TaskRecord, message: TaskReturns) -> None:
         for object_id, value in zip(return_ids(task.task_id, len(message.returns)), message.returns):

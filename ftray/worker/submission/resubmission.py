@@ -5,7 +5,7 @@ Role: shell, under the runtime's lock. `Resubmitter` implements `ownership.recov
 
 from __future__ import annotations
 
-from ftray.ownership.task_states import ENDED, SENT
+from ftray.ownership.task_states import ENDED, PAUSED, SENT
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.metrics import RECONSTRUCTIONS
 from ftray.worker.runtime.metrics import recorder
@@ -46,7 +46,11 @@ class Resubmitter:
             submitter.dispatch()
 
     def restart_generator(self, task: TaskRecord, attempt: int) -> None:
-        if self._tasks.table.find(task.task_id) is not task or task.attempt != attempt:
+        if self._tasks.table.find(task.task_id) is not task or task.attempt != attempt or task.state is PAUSED:
+            return
+        if (calls := task.actor) is not None and calls.durable is None:
+            # Later calls that the actor already has would run before the retry.
+            self._streams.cut_off(task, prefers_end=not calls.out_of_order and len(calls.inflight) > 1)
             return
         lease = self._submitter.dispatcher.lease_of(task) if task.state is SENT else None
         if lease is not None and next(iter(lease.inflight)) == task.task_id:

@@ -182,7 +182,7 @@ class StreamManager:
             if verdict is GAP:
                 self._stop(record, f"item {state.arrived} did not arrive, but item {message.index} did")
                 return
-        if state.free or message.attempt:
+        if state.free or message.attempt or state.cut_at:
             self.report_progress(record, False)
 
     def _accept_replayed(
@@ -223,6 +223,18 @@ class StreamManager:
         if record is not None:
             record.state.lift()
             self.report_progress(record, False)
+
+    def cut_off(self, task: TaskRecord, prefers_end: bool) -> None:
+        """Closes a running generator so that it can be retried. With `prefers_end` it gets a chance to end first."""
+        record = self.records.get(task.task_id)
+        if record is not None and record.state.attempt == task.attempt:
+            record.state.cut_off(self._runtime.config.generator_ahead_max if prefers_end else 0)
+            self.report_progress(record, False)
+
+    def is_cut_off(self, task: TaskRecord) -> bool:
+        """Whether the current attempt was closed by `cut_off`."""
+        record = self.records.get(task.task_id)
+        return record is not None and record.state.attempt == task.attempt and record.state.is_cut_off
 
     def _reject(self, message: TaskYield, worker_id: bytes, endpoint: str) -> None:
         """Releases an unwanted item and the references in it."""
