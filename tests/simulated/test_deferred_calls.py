@@ -206,7 +206,7 @@ def test_the_actor_serves_the_producer_of_a_lost_slice(cluster, tmp_path, option
     piece = finished(cut.remote(scene.log, scene.group)[0])
     scene.log.hold.options(**({"concurrency_group": scene.group} if scene.group else {})).remote(scene.gate)
     call = relay.remote(scene.log, scene.group, [piece]) if borrowed else scene.note("reader", piece)
-    time.sleep(0.5)
+    time.sleep(0.5)  # virtual time: the call is queued at the held actor before its argument is lost
     scene.lose()
     add_spot(cluster)
     assert get(call) == 30_000

@@ -147,7 +147,7 @@ def test_an_actors_endless_generator_is_restarted_for_a_lost_item_and_keeps_its_
     refs = lose_the_first_item(node, items)
     assert [get(ref)[0] for ref in refs] == list(range(15))
     assert [get(next(items))[0] for _ in range(10)] == list(range(15, 25))
-    time.sleep(1)
+    time.sleep(1)  # virtual time, in which a generator without backpressure would run far ahead
     del items
     first_run = get(later) if has_later_call else 17
     assert get(source.count.remote()) - first_run <= 27
@@ -170,7 +170,7 @@ def test_an_actors_generator_keeps_its_backpressure_when_its_node_is_lost(cluste
     first = next(items)
     replace(cluster, node)
     assert get(first)[0] == 0
-    time.sleep(1)
+    time.sleep(1)  # virtual time, in which a generator without backpressure would run far ahead
     del items
     assert get(source.count.remote()) <= 3
 
