@@ -175,6 +175,16 @@ def test_an_actors_generator_keeps_its_backpressure_when_its_node_is_lost(cluste
     assert get(source.count.remote()) <= 3
 
 
+@simulated()
+def test_a_durable_actors_large_items_are_not_lost_with_its_node(cluster):
+    node, source = add_spot(cluster), Source.options(durable=True).remote()
+    items = source.items.remote(10)
+    first = next(items)
+    replace(cluster, node)
+    assert [get(ref)[0] for ref in (first, *items)] == list(range(10))
+    assert get(source.count.remote()) == 10
+
+
 @pytest.mark.parametrize("num_returns", ["streaming", 3])
 @simulated()
 def test_items_of_a_failed_generator_are_reconstructed(cluster, num_returns):
