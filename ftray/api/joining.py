@@ -129,7 +129,6 @@ def join(
         if core.reconstruction.enabled:  # News of other nodes has come first, and found the default limit.
             core.recovery.enable()
     core.runtime.node_id = registered.node_id
-    core.runtime.endpoint = registered.endpoint
     core.runtime.job_id = registered.job_id
     core.runtime.namespace = registered.namespace or namespace
     core.runtime.root_context = TaskContext(driver_prefix(core.runtime.job_id, worker_id), b"")

@@ -126,7 +126,6 @@ def worker_main(start: WorkerStart) -> None:
         system.exit_now(1)
     if system.owns_interpreter:
         allow_profiling(core.raylet.link)
-    runtime.endpoint = registered.endpoint
     core.gcs.set_endpoints(list(registered.gcs_endpoints))
     if start.is_successor:  # It runs no user code, but owns objects that must survive a drain.
         execution.shutdown.install()

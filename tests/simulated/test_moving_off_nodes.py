@@ -15,6 +15,8 @@ import ftray
 from ftray import system
 from ftray.exceptions import ActorDiedError
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from ftray.wire.process_endpoints import parse_process_endpoint
+from ftray.worker.core import get_core
 
 LIMIT_S = 30.0
 LARGE = 20_000
@@ -95,6 +97,16 @@ def test_owners_that_end_with_their_node_have_heirs(cluster):
     cluster.drain(node)
     assert (float(ftray.get(large, timeout=LIMIT_S)[0]), ftray.get(small, timeout=LIMIT_S)) == (5.0, 6)
     assert ftray.get(actor.add.remote(), timeout=LIMIT_S)[2] == 2
+
+
+@simulated(cpus=4, seeds=range(3))
+def test_a_successor_greets_its_borrowers_with_an_endpoint_that_names_its_node(cluster):
+    """A borrower could not ask that node whether it lives."""
+    node = add_leaving_node(cluster)
+    refs = ftray.get(owned.remote(id_of(cluster.nodes[0])), timeout=LIMIT_S)
+    cluster.drain(node)
+    link = wait_until(lambda: get_core().peers.incoming.get(refs[1].wire().owner), LIMIT_S, "the successor connects")
+    assert parse_process_endpoint(link.peer.endpoint).node_id == link.peer.node_id
 
 
 @with_one_node

@@ -140,6 +140,8 @@ class RayletClient:
         self._pending.answer(None, message.request, message, payload)
 
     def _on_registered(self, message: m.Registered, payload: bytes) -> None:
+        """A successor greets its peers at the next message, before the waiting thread wakes."""
+        self._runtime.endpoint = message.endpoint
         self.report_link = self.link if message.takes_reports else None
         self.registered.give(message, msgspec.msgpack.decode(payload, type=Config) if payload else None)
 
