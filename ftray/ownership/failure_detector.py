@@ -14,7 +14,8 @@ process may lack descriptors or memory, or the network may be partitioned.
 
 Rules: death is permanent, since each process has its own random id. Effects are queued on `effects`, in order, and are
 idempotent. Nothing depends on the kind of connection or the peer's machine: the node is asked first, and the GCS
-decides on processes that the node does not know.
+decides on processes that the node does not know. The node is asked again before refusals count as a death, because its
+last answer may be old: the process may have exited since, and have a successor.
 
 Rejected: a closed connection as proof (true only for a unix socket between two healthy processes); a timeout for silent
 processes (a node sees its processes exit, however silent they were).
@@ -83,6 +84,7 @@ class _Suspect(Struct, eq=False):
     why: str = ""
     refusals: int = 0
     word: ProcessStatus | None = None
+    """None until the node has answered the latest query."""
 
 
 class FailureDetector:
@@ -109,7 +111,15 @@ class FailureDetector:
         suspect.why = why
         suspect.node_id = node_id or suspect.node_id
         suspect.refusals = suspect.refusals + 1 if refused else 0
-        self._decide(worker_id, suspect)
+        if suspect.word is None:
+            return
+        if suspect.refusals > REFUSALS_MAX:
+            self._declare_dead(worker_id, "its process is running, but no longer accepts connections")
+        elif suspect.refusals == REFUSALS_MAX or (refused and suspect.word is ProcessStatus.UNKNOWN):
+            suspect.word = None
+            self.effects.append(QueryNode(worker_id, suspect.endpoint))
+        else:
+            self.effects.append(RetryConnection(worker_id))
 
     def found(self, worker_id: bytes) -> None:
         """Reports a connection, so the process is alive. Other lost connections are redialled now, since the node's
@@ -134,29 +144,25 @@ class FailureDetector:
         """The endpoint and the node of each suspected process."""
         return {worker_id: (suspect.endpoint, suspect.node_id) for worker_id, suspect in self._suspects.items()}
 
-    def on_node_status(self, worker_id: bytes, word: ProcessStatus, why: str = "") -> None:
-        """Handles this node's answer or update."""
+    def on_node_status(self, worker_id: bytes, word: ProcessStatus, why: str = "", is_running: bool = True) -> None:
+        """Handles this node's answer or update. A process that is HERE and not running awaits its successor."""
+        suspect = self._suspects.get(worker_id)
         if word is ProcessStatus.GONE:
             self._declare_dead(worker_id, why)
+        elif suspect is None:
             return
-        suspect = self._suspects.get(worker_id)
-        if suspect is not None:
+        elif word is ProcessStatus.UNKNOWN and suspect.refusals:
+            self._declare_dead(worker_id, f"its process is gone ({suspect.why})")
+        else:
             suspect.word = word
-            self._decide(worker_id, suspect)
-            if word is ProcessStatus.UNKNOWN and worker_id not in self.dead:
+            suspect.refusals = min(suspect.refusals, REFUSALS_MAX) if is_running else 0
+            self.effects.append(RetryConnection(worker_id))
+            if word is ProcessStatus.UNKNOWN:
                 self.effects.append(WatchGcs(worker_id, suspect.node_id))
 
     def on_gcs_death(self, worker_id: bytes, why: str) -> None:
         """Handles the GCS's report that the process or its node is dead."""
         self._declare_dead(worker_id, why)
-
-    def _decide(self, worker_id: bytes, suspect: _Suspect) -> None:
-        if suspect.refusals and suspect.word is ProcessStatus.UNKNOWN:
-            self._declare_dead(worker_id, f"its process is gone ({suspect.why})")
-        elif suspect.refusals > REFUSALS_MAX and suspect.word is ProcessStatus.HERE:
-            self._declare_dead(worker_id, "its process is running, but no longer accepts connections")
-        elif suspect.word is not None:
-            self.effects.append(RetryConnection(worker_id))
 
     def _declare_dead(self, worker_id: bytes, why: str) -> None:
         if worker_id in self.dead:

@@ -22,7 +22,7 @@ class LivenessReply(Message, tag=87):
     state: int
     why: str = ""
     endpoint: str = ""
-    """The current endpoint of a live process; its successor may be elsewhere."""
+    """The current endpoint of a live process; its successor may be elsewhere. Empty while that is pending."""
 
 
 LivenessMessage = CheckLiveness | LivenessReply

@@ -13,7 +13,7 @@ from simulated.harness import TIMEOUT_S, id_of, simulated
 import ftray
 from ftray import system
 from ftray.api import joining
-from ftray.exceptions import ActorDiedError, ObjectReconstructionFailedError, OwnerDiedError
+from ftray.exceptions import ActorDiedError, GetTimeoutError, ObjectReconstructionFailedError, OwnerDiedError
 from ftray.gcs.state.commands import KillActor
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.scenario import Fault
@@ -141,6 +141,20 @@ def wait_until_nothing_is_left(cluster):
 
 def get(refs):
     return ftray.get(refs, timeout=TIMEOUT_S)
+
+
+@simulated(nodes=0, driver_cpus=2, seeds=SEEDS)
+def test_a_borrower_on_the_owners_node_waits_for_a_successor_that_is_slow_to_start(cluster):
+    """Its connections are refused all that time."""
+    maker = Maker.remote()
+    (ref,) = get(maker.put.remote(bytes(LARGE)))
+    owner = cluster.process(*get(maker.where.remote()))
+    owner.parent.freeze()
+    owner.send_signal(signal.SIGKILL)
+    with pytest.raises(GetTimeoutError):
+        ftray.get(ref, timeout=25)
+    owner.parent.thaw()
+    assert get(ref) == bytes(LARGE)
 
 
 @simulated(nodes=0, driver_cpus=2, seeds=SEEDS)

@@ -212,7 +212,8 @@ class Liveness:
         follows it to its successor."""
         if message.endpoint:
             self._follow(message.worker_id, message.endpoint)
-        self.detector.on_node_status(message.worker_id, ProcessStatus(message.state), message.why)
+        word = ProcessStatus(message.state)
+        self.detector.on_node_status(message.worker_id, word, message.why, is_running=bool(message.endpoint))
         self._run_effects()
 
     def _run_effects(self) -> None:

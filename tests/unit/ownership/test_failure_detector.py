@@ -70,24 +70,52 @@ def test_of_a_process_elsewhere_the_control_service_knows() -> None:
     assert lives.take_effects() == [Died(A, AT, "its node died")]
 
 
-def test_an_unknown_process_that_refuses_connections_is_dead() -> None:
-    for first in (True, False):
-        lives = FailureDetector()
-        lives.lost(A, AT, "refused", refused=first)
-        lives.on_node_status(A, ProcessStatus.UNKNOWN)
+def refuse(lives: FailureDetector, count: int = 1) -> None:
+    for _ in range(count):
         lives.lost(A, AT, "refused", refused=True)
-        assert lives.take_effects()[-1] == Died(A, AT, "its process is gone (refused)")
+
+
+def test_an_unknown_process_that_refuses_connections_is_dead() -> None:
+    lives = FailureDetector()
+    refuse(lives)
+    lives.on_node_status(A, ProcessStatus.UNKNOWN)
+    assert lives.take_effects() == [QueryNode(A, AT), Died(A, AT, "its process is gone (refused)")]
+
+
+def test_the_node_is_asked_again_if_it_did_not_know_the_process_before_the_refusal() -> None:
+    for word, is_dead in ((ProcessStatus.UNKNOWN, True), (ProcessStatus.HERE, False)):
+        lives = FailureDetector()
+        lives.lost(A, AT, "closed by the peer")
+        lives.on_node_status(A, ProcessStatus.UNKNOWN)
+        lives.take_effects()
+        refuse(lives, 2)
+        assert lives.take_effects() == [QueryNode(A, AT)]
+        lives.on_node_status(A, word)
+        assert (A in lives.dead) == is_dead
 
 
 def test_a_process_that_is_there_and_takes_no_connections_is_given_up_at_last() -> None:
     lives = FailureDetector()
-    lives.lost(A, AT, "refused", refused=True)
+    refuse(lives)
     lives.on_node_status(A, ProcessStatus.HERE)
-    for _ in range(REFUSALS_MAX - 1):
-        lives.lost(A, AT, "refused", refused=True)
-    assert not lives.dead
-    lives.lost(A, AT, "refused", refused=True)
+    refuse(lives, REFUSALS_MAX - 1)
+    assert lives.take_effects()[-1] == QueryNode(A, AT)
+    refuse(lives, 5)
+    lives.on_node_status(A, ProcessStatus.HERE)
+    assert not lives.dead  # It may be a successor that has just begun to listen.
+    refuse(lives)
     assert "no longer accepts connections" in lives.dead[A]
+
+
+def test_refusals_do_not_count_while_a_successor_is_pending() -> None:
+    lives = FailureDetector()
+    lives.lost(A, AT, "closed by the peer")
+    lives.on_node_status(A, ProcessStatus.HERE)
+    for _ in range(3 * REFUSALS_MAX):
+        refuse(lives)
+        if QueryNode(A, AT) in lives.take_effects():
+            lives.on_node_status(A, ProcessStatus.HERE, is_running=False)
+    assert not lives.dead
 
 
 def test_a_connection_ends_all_doubt() -> None:
