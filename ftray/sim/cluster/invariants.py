@@ -107,8 +107,12 @@ def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:
 
 
 def _check_tasks(core: Core) -> None:
+    """An exit releases all handles, and with them the queues of the calls that end with the process."""
     if not core.runtime.closed:
-        check_tasks(core.submitter.dispatcher, core.submitter.backups.races, core.actors.calls.values())
+        dispatcher, actors = core.submitter.dispatcher, list(core.actors.calls.values())
+        if core.escapes.is_final:
+            actors += [task.actor for task in dispatcher.tasks.by_id.values() if task.actor is not None]
+        check_tasks(dispatcher, core.submitter.backups.races, dict.fromkeys(actors))
 
 
 def sent_without_pin(cluster: SimCluster, process: Process, fd: int, offset: int) -> Iterator[str]:

@@ -68,7 +68,9 @@ class Escapes:
         """The objects whose records have no value yet."""
         self._unreleased = 0
         """The number of tasks whose arguments wait for records."""
-        self._ended = self._warned = self._review_due = False
+        self.is_final = False
+        """The process is exiting, and its records no longer change."""
+        self._warned = self._review_due = False
         raylet.router.register(RecordsHeld, self._on_held)
 
     @property
@@ -78,7 +80,7 @@ class Escapes:
     @property
     def _active(self) -> bool:
         connected = self._raylet.registered.message is not None and self._raylet.link is not None
-        return connected and not self._runtime.config.owner_fate_sharing and not self._ended
+        return connected and not self._runtime.config.owner_fate_sharing and not self.is_final
 
     # --- escapes -----------------------------------------------------------------------------------------------------
 
@@ -162,13 +164,13 @@ class Escapes:
         self._review_later()
 
     def discard(self) -> None:
-        if self.batches.has_sent and not self._ended:
+        if self.batches.has_sent and not self.is_final:
             self._raylet.send(RecordObjects(0, {}, 0, reset=True))
         self.stop()
 
     def stop(self) -> None:
         """Leaves the records as they are, for a successor to replace."""
-        self._ended = True
+        self.is_final = True
 
     def _block(self, begin: Callable[[Callable[[], None]], bool]) -> None:
         runtime, answer = self._runtime, Answer()
@@ -255,7 +257,7 @@ class Escapes:
 
     def _release(self, retained: list[bytes]) -> None:
         self._unreleased -= 1
-        if not self._ended:  # else the exit has released them
+        if not self.is_final:  # else the exit has released them
             self._runtime.table.remove_submitted(retained)
             self._runtime.run_effects()
 
@@ -297,7 +299,7 @@ class Escapes:
         batches, link = self.batches, self._raylet.link
         while batches.outgoing:
             message = batches.outgoing.popleft()
-            if link is not None and not self._ended:
+            if link is not None and not self.is_final:
                 link.send(message)
                 link.flush()
                 if link.out and not message.number:
