@@ -6,7 +6,9 @@ Rules
 - All methods and callbacks run under `reactor.lock`. A caller outside a reactor batch must flush.
 - One command is in flight; the others queue in order. A command is retried with the same sequence number until it has a
   result, so it takes effect once (`gcs/state/sessions.py`). Reads overtake queued commands. A client whose session
-  expired after a long silence takes a new id.
+  expired takes a new id.
+- While the leader's disk is full, a command fails after `RETRIES_MAX` retries. One that is `NEVER_GIVEN_UP` waits for
+  the disk, and the other kinds behind it fail meanwhile.
 - With several heads, the leader serves everything. Without a leader, any reachable head serves watches and cached
   reads; commands and fresh reads wait. Pending requests are resent to the next head.
 - Reads are monotonic: a request to a head that may lag carries the newest revision *seen* in any result, read or watch.
@@ -27,14 +29,15 @@ import hashlib
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.codec import code_of, decode_changes, decode_result
 from ftray.gcs.links import HeadLinks
-from ftray.gcs.state.commands import AnyCommand, HoldKey, ReleaseKeys, decode_command, encode_command, late_form
+from ftray.gcs.state import commands as c
+from ftray.gcs.state.commands import AnyCommand, decode_command, encode_command, late_form
 from ftray.gcs.state.tables import Change, Code, Record, Result, Table
 from ftray.wire.messages import GcsChanges, GcsCommand, GcsRead, GcsResult, GcsUnwatch, GcsWatch, Message
 from ftray.wire.reactor import Link, Reactor
@@ -45,8 +48,12 @@ RETRY_MS = 200.0
 """Delay before retrying a command that could not be made durable (a full disk, say)."""
 RETRIES_MAX = 25
 """Such retries before the caller gets the error."""
-NOT_RETRIED = (HoldKey, ReleaseKeys)
+NOT_RETRIED = (c.HoldKey, c.ReleaseKeys)
 """Their senders can do without them. A cluster with an older head always rejects them, which must not delay others."""
+NEVER_GIVEN_UP = (
+    c.ActorAlive, c.ActorDied, c.ActorOutOfScope, c.ActorUnplaced, c.FinishJob, c.JobKvPut, c.RemoveGroup, c.WorkerDied,
+)  # fmt: skip
+"""Others wait for their effect, and nobody would send them again. They are idempotent, and every head knows them."""
 
 OnOther = Callable[[Message, "bytes | bytearray"], None]
 OnError = Callable[[Code, str], None]
@@ -58,6 +65,12 @@ class Watch(msgspec.Struct, eq=False):
     tables: tuple[Table, ...]
     keys: set[bytes] | None
     on_change: Callable[[Change], None]
+
+
+class _Command(NamedTuple):
+    data: bytes
+    callback: Callable[[Result], None]
+    kind: type[AnyCommand]
 
 
 class _Read(msgspec.Struct, eq=False):
@@ -113,7 +126,7 @@ class GcsClient:
         """How often that command was sent."""
         self._sent_request = 0
         """The request id of that command on the current link; 0 if not sent."""
-        self._commands: deque[tuple[bytes, Callable[[Result], None], bool]] = deque()
+        self._commands: deque[_Command] = deque()
         self._reads: dict[int, _Read] = {}
         self._whole: dict[Table, tuple[list[Watch], bool]] = {}
         """Watches of whole tables, and whether their first reply has arrived."""
@@ -127,7 +140,7 @@ class GcsClient:
         """Executes the command exactly once. `callback` gets the result; there is no timeout."""
         if self._refuse_closed(lambda code, text: callback(Result(code, text, self.revision))):
             return
-        self._commands.append((encode_command(command), callback, type(command) not in NOT_RETRIED))
+        self._commands.append(_Command(encode_command(command), callback, type(command)))
         if len(self._commands) == 1:
             self._send_command()
 
@@ -369,7 +382,7 @@ class GcsClient:
             self._request += 1
             self._sent_request = self._request
             self._sends += 1
-            self._link_send(GcsCommand(self._request, self._sequence), self._commands[0][0])
+            self._link_send(GcsCommand(self._request, self._sequence), self._commands[0].data)
             self._links.wait_for_answer()
 
     # --- `LinkCallbacks` ----------------------------------------------------------------------------------------------
@@ -434,28 +447,8 @@ class GcsClient:
             return
         self.seen = max(self.seen, message.revision)
         if message.request == self._sent_request and self._commands:
-            result = decode_result(message, payload)
             self._links.answered(message.revision)
-            self._sent_request = 0
-            sends, self._sends = self._sends, 0
-            if result.code is Code.SESSION_EXPIRED:
-                # The session was evicted after a long silence and many other clients, so this id is now rejected.
-                self.rename(hashlib.blake2b(self.client_id, digest_size=16).digest())
-                if sends == 1:
-                    return  # no copy can have taken effect, so it is resent under the new id
-            if result.code is Code.UNAVAILABLE and self._retries < RETRIES_MAX and self._commands[0][2]:
-                self._retries += 1
-                self.reactor.call_later(RETRY_MS, self._retry)
-                return
-            self._retries = 0
-            self._sequence += 1
-            sent, callback, retried = self._commands.popleft()
-            if result.code is Code.ENDED and (late := late_form(decode_command(sent))) is not None:
-                self._commands.appendleft((encode_command(late), callback, retried))  # Later commands may depend on it.
-                self._send_command()
-                return
-            self._send_command()
-            self._call(callback, result)
+            self._on_command_result(decode_result(message, payload))
             return
         read = self._reads.get(message.request)
         if read is None:
@@ -467,6 +460,42 @@ class GcsClient:
             self._fail_read(read, code_of(message.code), message.message)
         else:
             self._call(read.done, {change.key: change.record for change in changes if change.record is not None})
+
+    def _on_command_result(self, result: Result) -> None:
+        kind = self._commands[0].kind
+        self._sent_request = 0
+        sends, self._sends = self._sends, 0
+        if result.code is Code.SESSION_EXPIRED:
+            # This process was reported dead, or its session was evicted, so its id is now rejected.
+            self.rename(hashlib.blake2b(self.client_id, digest_size=16).digest())
+            if sends == 1 or kind in NEVER_GIVEN_UP:
+                return  # It is resent under the new id: no copy has taken effect, or a second one does no harm.
+        if result.code is Code.UNAVAILABLE and kind not in NOT_RETRIED:
+            self._retries += 1
+            if self._retries <= RETRIES_MAX or kind in NEVER_GIVEN_UP:
+                self.reactor.call_later(RETRY_MS, self._retry)
+                if self._retries == RETRIES_MAX + 1:
+                    log.warning("%s waits until the GCS can record it: %s", kind.__name__, result.message)
+                if self._retries > RETRIES_MAX:
+                    self._fail_queued(result)
+                return
+        self._retries = 0
+        self._sequence += 1
+        sent = self._commands.popleft()
+        if result.code is Code.ENDED and (late := late_form(decode_command(sent.data))) is not None:
+            self._commands.appendleft(sent._replace(data=encode_command(late)))  # Later commands may depend on it.
+            self._send_command()
+            return
+        self._send_command()
+        self._call(sent.callback, result)
+
+    def _fail_queued(self, result: Result) -> None:
+        """Gives the first command's error to those behind it that may be given up. They have not been sent."""
+        failed = [each for each in self._commands if each.kind not in NEVER_GIVEN_UP]
+        if failed:
+            self._commands = deque(each for each in self._commands if each.kind in NEVER_GIVEN_UP)
+        for each in failed:
+            self._call(each.callback, result)
 
     def _on_changes(self, message: GcsChanges, payload: bytes | bytearray) -> None:
         whole, changes = decode_changes(payload)

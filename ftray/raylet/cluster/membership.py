@@ -74,6 +74,8 @@ class Membership:
                 self._beat = self._reactor.call_later(0, self._beat_now)
         elif result.code == Code.FENCED:
             self._on_fenced(result.message)
+        elif result.code is Code.UNAVAILABLE and self.registered and not self._stopping:
+            self.register()  # The leader's disk is full, and this node's work goes on.
         elif not self._stopping:
             refused = f"the GCS refused this node: {result.message or result.code}"
             log.error("%s", refused)

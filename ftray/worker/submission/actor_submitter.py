@@ -17,7 +17,7 @@ from typing import Any
 from ftray import system
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, GcsUnavailableError, PendingCallsLimitExceeded
 from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
-from ftray.gcs.state.tables import ActorRecord, ActorState
+from ftray.gcs.state.tables import ActorRecord, ActorState, Code
 from ftray.ids import RETURN_INDEX, return_ids
 from ftray.ownership.calls import ALIVE, DEAD, PARKED, REFUSING, RESTARTING, ActorCalls
 from ftray.ownership.objects import FAILED, PENDING
@@ -186,6 +186,8 @@ class ActorSubmitter:
         if answer.message is None:
             raise GcsUnavailableError("the actor could not be killed: the GCS is unreachable")
         self._runtime.check_open()
+        if answer.message.code is Code.UNAVAILABLE:
+            raise GcsUnavailableError(f"the actor could not be killed: {answer.message.message}")
         # The record update arrives before the reply, unless this process reads too slowly for the watch.
         with self._runtime.lock:
             calls = self.calls.get(actor_id)
