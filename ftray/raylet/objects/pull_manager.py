@@ -491,6 +491,7 @@ class PullManager:
                 request.fetched.append(object_id)
         if held:
             self._release_hold(object_id)
+        self._store.drop_if_ownerless(object_id)
         self._start_pulls()
 
     def _trace(self, object_id: bytes, event: str, place: RemoteLocation) -> None:

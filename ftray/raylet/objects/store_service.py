@@ -258,6 +258,12 @@ class StoreService:
         if len(self._dead_owners) > DEAD_OWNERS_MAX:
             self._dead_owners.popitem(last=False)
 
+    def drop_if_ownerless(self, object_id: bytes) -> None:
+        """Frees a cached copy that has arrived after its owner's death, from a node that did not know of that yet."""
+        owner = self.table.owner_of_copy(object_id)
+        if owner is not None and owner in self._dead_owners:
+            self.free(owner, (object_id,))
+
     def dead_owner_of(self, object_id: bytes, dead_nodes: Container[bytes]) -> bytes | None:
         """The owner of a primary copy, if it or its node has died."""
         owner = self.table.owner_of_primary(object_id)
