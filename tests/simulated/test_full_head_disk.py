@@ -14,6 +14,7 @@ import ftray
 from ftray import system
 from ftray.exceptions import ActorDiedError, GcsUnavailableError
 from ftray.sim.cluster.scenario import Fault
+from ftray.util.placement_group import placement_group, remove_placement_group
 
 LIMIT_S = 30.0
 
@@ -32,10 +33,10 @@ def where(actor):
 def full_disk(cluster, seconds):
     logging.getLogger("ftray.gcs.replica").disabled = True  # Its errors would fail the run.
     disk = cluster.world.cluster.heads[0].machine.disk
-    time.sleep(2)  # The head has journaled all that it had to.
+    time.sleep(2)  # virtual time, in which the head journals what came before the fault
     disk.full = True
     yield
-    time.sleep(seconds)
+    time.sleep(seconds)  # virtual time: the duration of the fault
     disk.full = False
 
 
@@ -97,3 +98,15 @@ def test_a_node_that_reconnects_meanwhile_keeps_its_actors(cluster):
     with full_disk(cluster, 30):
         cluster.world.inject(Fault("outage", target=0, duration_ms=6_000))
     assert where(actor) == before
+
+
+@simulated()
+def test_the_removal_of_a_placement_group_waits_for_room(cluster):
+    group = placement_group([{"CPU": 2}])
+    ftray.get(group.ready(), timeout=LIMIT_S)
+    remove = ftray.remote(num_cpus=0)(lambda: remove_placement_group(group))
+    with full_disk(cluster, 30):
+        removed = remove.remote()
+        assert not ftray.wait([removed], timeout=LIMIT_S)[0]
+    ftray.get(removed, timeout=LIMIT_S)
+    assert where(Worker.options(num_cpus=2).remote())

@@ -260,9 +260,8 @@ class StoreService:
 
     def drop_if_ownerless(self, object_id: bytes) -> None:
         """Frees a cached copy that has arrived after its owner's death, from a node that did not know of that yet."""
-        owner = self.table.owner_of_copy(object_id)
-        if owner is not None and owner in self._dead_owners:
-            self.free(owner, (object_id,))
+        if self.table.owner_of_copy(object_id) in self._dead_owners:
+            self.drop_copies((object_id,))
 
     def dead_owner_of(self, object_id: bytes, dead_nodes: Container[bytes]) -> bytes | None:
         """The owner of a primary copy, if it or its node has died."""
