@@ -70,7 +70,14 @@ DEFECTS = [
         fault = [{kind = "damage", target = "spilled", every_s = 0.1, hits_min = 1}]
         """,
     ),
-    Planted("sockets_are_left_open", "descriptors", WORKERS),
+    # A kill leaks 3 or 4 descriptors, and growth counts over half of the run: 30 kills only just exceed the limit.
+    Planted(
+        "sockets_are_left_open", "descriptors", """
+        duration_s = 15
+        cluster = {heads = 1, nodes = 1, cpus = 2}
+        fault = [{kind = "kill", target = "worker", every_s = 0.2, hits_min = 5}]
+        """,
+    ),
     Planted(
         "a_helper_outlives_its_node", "processes", """
         duration_s = 1
