@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from integration.harness import wait_until
+from integration.harness import check_drained, wait_until
 
 import ftray
 from ftray.admin.memory_report import build, confirmed
@@ -42,6 +42,12 @@ class Keeper:
 
     def pid(self) -> int:
         return os.getpid()
+
+
+@pytest.fixture(autouse=True)
+def _start_empty(session: Any) -> None:
+    """CliRunner's result is in a cycle with a test's frame, whose references so stay until garbage is collected."""
+    check_drained()
 
 
 @pytest.fixture
