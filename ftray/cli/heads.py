@@ -353,19 +353,28 @@ class _Heads:
             "start the heads that do not answer; acknowledged writes are on their disks",
         )
 
-    def ask_leader(self, what: str, **arguments: Any) -> Any:
-        """Queries the leader, and retries if leadership moves. Raises Failure."""
+    def request_change(self, what: str, has_begun: Callable[[list[dict[str, Any]]], bool], **arguments: Any) -> None:
+        """Has the leader commit a change's first step, and retries if leadership moves. Raises Failure.
+
+        A try whose answer was lost may have taken effect, and the next is then refused. `has_begun` tells that from
+        the members.
+        """
         deadline = time.monotonic() + DONE_TIMEOUT_S
         leader, refused_at = "", dict[str, float]()
         while True:
             before, refused_at = refused_at, {}  # After an election, a new head needs time to find the leader again.
             try:
                 leader = self.leader()
-                return self.ask(leader, what, **arguments)
+                self.ask(leader, what, **arguments)
+                return
             except ToolError as error:
                 text, code = str(error), error.code
                 wait = code in (Code.NOT_LEADER, Code.UNAVAILABLE)
-                if code == NO_CANDIDATE and self._status(arguments["endpoint"]) is not None:
+                if has_begun(members_of(statuses := self.statuses())):
+                    if are_members_committed(statuses):
+                        return
+                    wait = True
+                elif code == NO_CANDIDATE and self._status(arguments["endpoint"]) is not None:
                     refused_at[leader] = before.get(leader, time.monotonic())
                     wait = time.monotonic() < refused_at[leader] + CANDIDATE_TIMEOUT_S
             except (OSError, FtrayError) as error:
@@ -391,15 +400,15 @@ class _Heads:
 
 def _add(heads: _Heads, endpoint: str, replaces: str) -> dict[str, Any]:
     before = {each["replica"]: each["endpoint"] for each in members_of(heads.statuses())}
-    heads.ask_leader("add", endpoint=endpoint, replaces=replaces)
+
+    def added(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        return [each for each in members if each["endpoint"] == endpoint and each["replica"] not in before]
 
     def done(statuses: dict[str, dict[str, Any]]) -> bool:
         members = members_of(statuses)
-        votes = any(
-            each["endpoint"] == endpoint and each["voter"] and each["replica"] not in before for each in members
-        )
-        return votes and (not replaces or len(members) <= len(before))
+        return any(each["voter"] for each in added(members)) and (not replaces or len(members) <= len(before))
 
+    heads.request_change("add", lambda members: bool(added(members)), endpoint=endpoint, replaces=replaces)
     heads.until(done, f"{_short(endpoint)} has not caught up")
     return _report(heads)
 
@@ -411,12 +420,12 @@ def _remove(heads: _Heads, name: str) -> dict[str, Any]:
         known = ", ".join(_short(each["endpoint"]) for each in members)
         raise Failure(f"{_short(name)} matches {len(found) or 'none'} of the heads, which are {known}")
     replica = found[0]["replica"]
-    heads.ask_leader("remove", endpoint=replica)
 
-    def done(statuses: dict[str, dict[str, Any]]) -> bool:
-        return all(each["replica"] != replica for each in members_of(statuses))
+    def is_removed(members: list[dict[str, Any]]) -> bool:
+        return all(each["replica"] != replica for each in members)
 
-    heads.until(done, f"{_short(name)} was not removed")
+    heads.request_change("remove", is_removed, endpoint=replica)
+    heads.until(lambda statuses: is_removed(members_of(statuses)), f"{_short(name)} was not removed")
     return _report(heads)
 
 

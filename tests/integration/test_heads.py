@@ -16,9 +16,12 @@ from operator import ge
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 from integration.harness import ROOT, environ_without_settings, freeze, wait_until
 
 import ftray
+from ftray.cli import heads as heads_cli
+from ftray.cli import main
 from ftray.cluster_utils import Cluster, ClusterError, NodeProcess, free_ports
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.tables import Code, Result, Table, kv_key
@@ -323,18 +326,24 @@ def test_a_head_that_lost_its_disk_is_refused_and_replaced(cluster: Cluster) -> 
     assert len(answer["heads"]) == 3 and not answer["waiting"]
 
 
-@pytest.mark.slow
-def test_a_head_is_added_leads_and_is_removed(cluster: Cluster) -> None:
+def start_waiting_head(cluster: Cluster) -> tuple[NodeProcess, int]:
+    """A head that waits to be added, and its port."""
     (port,) = free_ports(1)
-    endpoint = f"tcp:127.0.0.1:{port}"
     head = NodeProcess(
         {
-            **cluster._common, "head": True, "heads": cluster.endpoints, "head_endpoint": endpoint, "join": True,
-            "port": port, "gcs_dir": f"{cluster.session_root}/new", "num_cpus": 0,
+            **cluster._common, "head": True, "heads": cluster.endpoints, "head_endpoint": f"tcp:127.0.0.1:{port}",
+            "join": True, "port": port, "gcs_dir": f"{cluster.session_root}/new-{port}", "num_cpus": 0,
         }
     )  # fmt: skip
     cluster.nodes.append(head)
     head.wait_ready()
+    return head, port
+
+
+@pytest.mark.slow
+def test_a_head_is_added_leads_and_is_removed(cluster: Cluster) -> None:
+    head, port = start_waiting_head(cluster)
+    endpoint = f"tcp:127.0.0.1:{port}"
     assert "no head at" in heads(cluster, "add", "127.0.0.1:1", code=1)["error"]
     answer = heads(cluster, "add", f"127.0.0.1:{port}")
     assert len(answer["heads"]) == 4 and all(row["voter"] for row in answer["heads"])
@@ -353,6 +362,34 @@ def test_a_head_is_added_leads_and_is_removed(cluster: Cluster) -> None:
     assert endpoint not in wait_until(lambda: read_session(cluster.nodes[0].session_dir))["gcs_endpoints"]
     cluster.remove_node(cluster.add_node(address=f"127.0.0.1:{port}"))  # it tells those with an old list who leads
     cluster.remove_node(head)
+
+
+@pytest.mark.slow
+def test_changes_succeed_if_the_leaders_answer_is_lost(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    ask, lost = heads_cli._Heads.ask, []
+
+    def lose_answer(self: Any, head: str, what: str, **arguments: Any) -> Any:
+        answer = ask(self, head, what, **arguments)
+        if what != "heads":
+            lost.append(what)
+            raise ConnectionResetError("the leader has stopped")
+        return answer
+
+    def voters_after(*arguments: str) -> set[str]:
+        line = ["heads", *arguments, "--address", cluster.address, "--json"]
+        done = CliRunner().invoke(main, line, env=cluster.environ)
+        assert done.exit_code == 0, done.output
+        return {row["endpoint"] for row in json.loads(done.stdout)["heads"] if row["voter"]}
+
+    monkeypatch.setattr(heads_cli._Heads, "ask", lose_answer)
+    nodes, ports = zip(*(start_waiting_head(cluster) for _ in range(2)))
+    first, second = (f"127.0.0.1:{port}" for port in ports)
+    assert voters_after("add", first) == {*cluster.endpoints, f"tcp:{first}"}
+    assert voters_after("replace", first, second) == {*cluster.endpoints, f"tcp:{second}"}
+    assert voters_after("remove", second) == set(cluster.endpoints)
+    assert lost == ["add", "add", "remove"]
+    for node in nodes:
+        cluster.remove_node(node)
 
 
 def test_without_a_quorum_the_error_names_who_answers(cluster: Cluster) -> None:

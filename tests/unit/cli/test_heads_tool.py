@@ -211,11 +211,34 @@ def test_a_new_head_may_take_a_moment_to_find_the_leader(monkeypatch: pytest.Mon
         return found
 
     monkeypatch.setattr(heads, "ask", answer)
-    assert heads.ask_leader("add", endpoint="tcp:d:1") == {} and said == []
+    heads.request_change("add", lambda members: False, endpoint="tcp:d:1")
+    assert said == []
     monkeypatch.setattr(heads_cli, "CANDIDATE_TIMEOUT_S", 0.0)
     said += [ToolError("no head at tcp:d:1 waits to be added: start it there first", NO_CANDIDATE)]
     with pytest.raises(Failure, match="waits to be added"):
-        heads.ask_leader("add", endpoint="tcp:d:1")
+        heads.request_change("add", lambda members: False, endpoint="tcp:d:1")
+
+
+def test_a_change_that_is_undone_before_its_commit_is_requested_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = {each: status("leader" if each == "a" else "follower", each) for each in "abc"}
+    heads = asked(answers, monkeypatch)
+    ask, everyone, requests = heads.ask, answers["a"]["members"], []
+
+    def answer(at: str, what: str, **arguments: Any) -> Any:
+        if what == "heads":
+            return ask(at, what)
+        requests.append(at)
+        if len(requests) == 1:
+            answers["a"] = status("leader", "a", members=everyone[:2], members_committed=False)
+            raise ToolError("'cc' matches none of the heads")
+        if len(requests) == 2:
+            answers.update(a=status("follower", "a", term=4), b=status("leader", "b", term=4))
+            raise ToolError("this head does not lead", "not_leader")
+        return {}
+
+    monkeypatch.setattr(heads, "ask", answer)
+    heads.request_change("remove", lambda members: everyone[2] not in members, endpoint="cc")
+    assert requests == ["tcp:a:1", "tcp:a:1", "tcp:b:1"]
 
 
 @pytest.mark.parametrize(
