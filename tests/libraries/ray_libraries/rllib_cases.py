@@ -49,6 +49,9 @@ def case_learns_and_resumes(nodes, folder):
     resumed = Algorithm.from_checkpoint(folder)
     for name, value in resumed.get_module().get_state().items():
         np.testing.assert_array_equal(value, weights[name])
+    # RLlib drops the restored weights for a runner that is still loading its first ones. Any answer comes after those.
+    runners_nodes(resumed)
+    resumed.env_runner_group.sync_weights(from_worker_or_learner_group=resumed.learner_group, inference_only=True)
     result = resumed.train()
     assert result["training_iteration"] == iterations + 1
     assert result["env_runners"]["episode_return_mean"] >= LEARNT / 2
