@@ -39,6 +39,7 @@ CANDIDATE_TIMEOUT_S = 5.0
 """Time allowed for a new, ready head to find the leader."""
 POLL_S = 0.05
 LISTED_MAX = 10
+UNCOMMITTED = "the change has begun, but no majority of the heads has stored it yet; see `ftray heads list`"
 
 
 def _show(answer: dict[str, Any]) -> None:
@@ -373,7 +374,7 @@ class _Heads:
                 if has_begun(members_of(statuses := self.statuses())):
                     if are_members_committed(statuses):
                         return
-                    wait = True
+                    text, wait = UNCOMMITTED, True
                 elif code == NO_CANDIDATE and self._status(arguments["endpoint"]) is not None:
                     refused_at[leader] = before.get(leader, time.monotonic())
                     wait = time.monotonic() < refused_at[leader] + CANDIDATE_TIMEOUT_S

@@ -241,6 +241,23 @@ def test_a_change_that_is_undone_before_its_commit_is_requested_again(monkeypatc
     assert requests == ["tcp:a:1", "tcp:a:1", "tcp:b:1"]
 
 
+def test_a_change_that_stays_uncommitted_is_not_reported_as_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = {each: status("leader" if each == "a" else "follower", each) for each in "abc"}
+    heads = asked(answers, monkeypatch)
+    ask, everyone = heads.ask, answers["a"]["members"]
+    answers["a"] = status("leader", "a", members=everyone[:2], members_committed=False)
+
+    def answer(at: str, what: str, **arguments: Any) -> Any:
+        if what == "heads":
+            return ask(at, what)
+        raise ToolError("'cc' matches none of the heads")
+
+    monkeypatch.setattr(heads, "ask", answer)
+    monkeypatch.setattr(heads_cli, "DONE_TIMEOUT_S", -1.0)
+    with pytest.raises(Failure, match="the change has begun"):
+        heads.request_change("remove", lambda members: everyone[2] not in members, endpoint="cc")
+
+
 @pytest.mark.parametrize(
     ("more", "said"),
     [
