@@ -66,11 +66,14 @@ def load(request, threads=2):
             except Exception as error:
                 outcomes[repr(error)] += 1
 
-    running = [threading.Thread(target=repeat) for _ in range(threads)]
-    for thread in running:
-        thread.start()
+    running = []
     try:
-        until(lambda: outcomes, "a request is answered")
+        # The first request goes alone. Threads that first use a handle together each give it a router, on Ray too, and
+        # the idle routers' reports then hide the load from Serve's autoscaler.
+        for _ in range(threads):
+            running.append(threading.Thread(target=repeat))
+            running[-1].start()
+            until(lambda: outcomes, "a request is answered")
         yield outcomes
     finally:
         ended.set()
