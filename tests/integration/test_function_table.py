@@ -51,6 +51,8 @@ def test_what_the_gcs_refuses_fails_where_it_is_called_and_blocks_no_worker(monk
     core = get_core()
     # A program that believes in a higher limit than its cluster has.
     monkeypatch.setattr(core.runtime, "config", msgspec.structs.replace(core.runtime.config, value_bytes_max=1 << 30))
+    # As if the function was evicted. Otherwise a worker whose GCS is slow gets it from this process, and runs it.
+    monkeypatch.setattr(core.functions.recent, "get", lambda function_id: None)
     with pytest.raises(TaskError, match="length could not be sent to workers: .* more than the limit of 8000000"):
         ftray.get(function_with(9_000_000).remote(), timeout=20)
     with pytest.raises(ActorDiedError, match="Table could not be sent to workers: .* more than the limit of 8000000"):
