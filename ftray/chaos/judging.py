@@ -93,6 +93,7 @@ def recoveries(suite: Suite, run: Run) -> Check:
     over = [name for name in shares if statistics.median(shares[name]) > (factor or 1)]
     if late := [name for name in over if factor is not None or _is_beyond_chance(shares[name])]:
         how = "over budget" if factor is None else f"over {factor:g} times the budget"
+        details.sort(key=lambda line: line.partition(":")[0] not in late)  # The diagnosis quotes the first.
         return Check("recovery", "failed", f"{text}; {how}: {', '.join(late)}", details)
     return Check("recovery", "held", f"{text}; over budget within chance: {', '.join(over)}" if over else text, details)
 

@@ -58,6 +58,14 @@ def test_a_kind_fails_if_chance_and_load_do_not_explain_its_late_recoveries(late
     assert judging.recoveries(SUITE, run_with(*faults)).verdict == verdict
 
 
+def test_the_diagnosis_quotes_the_kind_that_is_over_budget() -> None:
+    timely = Fault(0, 0, "kill", "worker", 0, at_ms=1, recovery_ms=10, budget_ms=30)
+    run = run_with(timely, *[Fault(1, 1, "kill", "actor", 0, at_ms=2, recovery_ms=100, budget_ms=50)] * 10)
+    run.checks = [judging.recoveries(SUITE, run)]
+    what = judging.diagnosis(run).what
+    assert "kill actor: median 100 ms, n=10; 200% of its budget" in what and "worker" not in what
+
+
 def test_the_load_does_not_lengthen_the_timeouts_in_a_budget() -> None:
     assert Fault(0, 0, "cut", "leader", 0, recovery_ms=1_000, budget_ms=600, load=3).budget_share == 1
 
