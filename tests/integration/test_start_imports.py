@@ -6,9 +6,12 @@ import json
 import os
 import subprocess
 import sys
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
+
+from ftray.raylet.workers.fork_server import LATER
 
 BUILT = ("_sysconfig", "_missing_stdlib_info")
 """Modules that a build of Python generates."""
@@ -52,16 +55,49 @@ with open(os.environ["IMPORTS"]) as file:
 imports = {name: [module for pid, module in lines if int(pid) == pids[name]] for name in pids}
 print(json.dumps({"imports": imports, "prepared": prepared}))
 """
+RESTARTS = """
+import json, os, signal, time
+import ftray
+from ftray.raylet.workers.fork_server import LATER
+
+def imports_of(pid):
+    with open(os.environ["IMPORTS"]) as file:
+        return [line.split()[1] for line in file if line.startswith(f"{pid} ") and line.endswith("\\n")]
+
+@ftray.remote(durable=True)
+class Actor:
+    def pids(self):
+        ftray.get(ftray.put(ftray.get_runtime_context().get_node_id()))
+        return os.getpid(), os.getppid()
+
+ftray.init(num_cpus=1)
+actor = Actor.remote()
+worker, fork_server = ftray.get(actor.pids.remote(), timeout=30)
+deadline = time.monotonic() + 20
+while LATER[-1] not in imports_of(fork_server):
+    assert time.monotonic() < deadline, "the idle fork server did not finish its imports"
+    time.sleep(0.02)
+for _ in range(4):  # The first replacements may have been forked earlier.
+    os.kill(worker, signal.SIGKILL)
+    worker, _ = ftray.get(actor.pids.remote(), timeout=30)
+print(json.dumps(imports_of(worker)))
+"""
+
+
+def run_recorded(program: str, folder: Path):
+    Path(folder, "sitecustomize.py").write_text(RECORDER)
+    path = os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH"))))
+    environ = {**os.environ, "PYTHONPATH": path, "IMPORTS": str(folder / "imports")}
+    done = subprocess.run([sys.executable, "-P", "-c", program], env=environ, stdout=subprocess.PIPE, check=True)
+    return json.loads(done.stdout)
 
 
 @pytest.fixture(scope="module")
 def start(tmp_path_factory: pytest.TempPathFactory) -> dict:
-    folder = tmp_path_factory.mktemp("imports")
-    Path(folder, "sitecustomize.py").write_text(RECORDER)
-    path = os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH"))))
-    environ = {**os.environ, "PYTHONPATH": path, "IMPORTS": str(folder / "imports")}
-    done = subprocess.run([sys.executable, "-P", "-c", PROGRAM], env=environ, stdout=subprocess.PIPE, check=True)
-    return json.loads(done.stdout)
+    found = run_recorded(PROGRAM, tmp_path_factory.mktemp("imports"))
+    imports = found["imports"]  # On a busy machine, the fork server goes idle before the first result.
+    imports["fork server"] = list(takewhile(lambda name: name != LATER[0], imports["fork server"]))
+    return found
 
 
 @pytest.mark.parametrize("process", MODULES_MAX)
@@ -81,3 +117,7 @@ def test_the_driver_has_all_its_modules_when_its_node_is_ready(start: dict) -> N
 
 def test_a_worker_inherits_its_core(start: dict) -> None:
     assert start["prepared"]
+
+
+def test_a_restarted_durable_actor_inherits_all_of_our_modules_that_it_needs(tmp_path: Path) -> None:
+    assert [name for name in run_recorded(RESTARTS, tmp_path) if name.startswith("ftray")] == []

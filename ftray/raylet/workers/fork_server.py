@@ -62,8 +62,18 @@ if TYPE_CHECKING:
     from ftray.raylet.workers.library_servers import LibraryServers
 
 LATER_MS = 500
-LATER = ("asyncio", "concurrent.futures")
-"""Imported after `LATER_MS` without a request: many workers need these, but not the first ones."""
+LATER = (
+    "asyncio",
+    "concurrent.futures",
+    "ftray.api.importing",
+    "ftray.api.objects",
+    "ftray.api.remote_function",
+    "ftray.api.context",
+    "ftray.worker.submission.ownership_transfer",
+    "ftray.worker.actor_host.durable.startup",
+)
+"""Imported after `LATER_MS` without a request. The first workers must not wait for these, and a replacement would spend
+much of its recovery time on them. Requests are served between two imports."""
 BEGIN_MS, END_MS = 1_000, 3_000
 POLL_MS = 20
 """The poll period while workers exit or library servers work."""
@@ -114,20 +124,19 @@ class ForkServer:
         poll = self._poll
         poll.register(self._sock, select.POLLIN)
         poll.register(wake_r, select.POLLIN)
-        later: tuple[str, ...] = LATER if system.owns_interpreter else ()
+        later, quiet_ms = deque(LATER if system.owns_interpreter else ()), LATER_MS
         while not self._stopping:
             has_deadline = self._ending or self._outlived or (self._servers is not None and self._servers.is_busy())
-            ready = poll.poll(0 if self._queue else POLL_MS if has_deadline else LATER_MS if later else None)
+            ready = poll.poll(0 if self._queue else POLL_MS if has_deadline else quiet_ms if later else None)
             if self._servers is not None:
                 self._servers.read()
                 self._servers.check(system.monotonic())
             if self._ending or self._outlived:
                 self._kill_overdue()
             elif not ready and not self._queue and not has_deadline and later:
-                for name in later:
-                    importlib.import_module(name)
+                importlib.import_module(later.popleft())
                 gc.freeze()
-                later = ()
+                quiet_ms = 0
                 continue
             self._read_requests()
             try:
