@@ -77,7 +77,8 @@ deadline = time.monotonic() + 20
 while LATER[-1] not in imports_of(fork_server):
     assert time.monotonic() < deadline, "the idle fork server did not finish its imports"
     time.sleep(0.02)
-for _ in range(4):  # The first replacements may have been forked earlier.
+earlier = os.listdir("/proc")
+while str(worker) in earlier:  # Idle workers may have been forked before those imports.
     os.kill(worker, signal.SIGKILL)
     worker, _ = ftray.get(actor.pids.remote(), timeout=30)
 print(json.dumps(imports_of(worker)))
