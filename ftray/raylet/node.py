@@ -113,7 +113,8 @@ class Node:
         cleanups.append(arena.close)
         self.log_path = os.path.join(session_dir, "logs", "raylet.log")
         fork_server_spec = ForkServerSpec(arena.fd, self.log_path, spec.worker_entry, spec.worker_start)
-        fork_server = start_by_fork(fork_server_spec)
+        # A node that joins may get a lost node's actors at once, and then never be idle.
+        fork_server = start_by_fork(fork_server_spec, imports_first=not spec.head and not spec.of_driver)
         # Imported after the fork, since the fork server does not need them.
         from ftray.raylet.autoscaling.host import AutoscalerHost
         from ftray.raylet.cluster.membership import Membership

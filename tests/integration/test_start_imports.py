@@ -83,6 +83,24 @@ while str(worker) in earlier:  # Idle workers may have been forked before those 
     worker, _ = ftray.get(actor.pids.remote(), timeout=30)
 print(json.dumps(imports_of(worker)))
 """
+JOINED = """
+import json, os
+import ftray
+from ftray.cluster_utils import Cluster
+
+@ftray.remote(durable=True, num_cpus=1)
+class Actor:
+    def pid(self):
+        ftray.get(ftray.put(ftray.get_runtime_context().get_node_id()))
+        return os.getpid()
+
+with Cluster(heads=1, nodes=1, num_cpus=1) as cluster:
+    cluster.connect()
+    actor = Actor.remote()
+    worker = ftray.get(actor.pid.remote(), timeout=30)
+    with open(os.environ["IMPORTS"]) as file:
+        print(json.dumps([line.split()[1] for line in file if line.startswith(f"{worker} ")]))
+"""
 
 
 def run_recorded(program: str, folder: Path):
@@ -122,3 +140,7 @@ def test_a_worker_inherits_its_core(start: dict) -> None:
 
 def test_a_restarted_durable_actor_inherits_all_of_our_modules_that_it_needs(tmp_path: Path) -> None:
     assert [name for name in run_recorded(RESTARTS, tmp_path) if name.startswith("ftray")] == []
+
+
+def test_the_first_worker_of_a_joining_node_inherits_the_code_of_durable_actors(tmp_path: Path) -> None:
+    assert [name for name in run_recorded(JOINED, tmp_path) if name.startswith("ftray")] == []

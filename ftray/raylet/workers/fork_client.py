@@ -49,11 +49,14 @@ class ForkServerProcess(NamedTuple):
     sock: system.Socket
 
 
-def start_by_fork(spec: ForkServerSpec) -> ForkServerProcess:
+def start_by_fork(spec: ForkServerSpec, imports_first: bool = False) -> ForkServerProcess:
     """Forks a fork server. Only safe before threads start. Raises OSError."""
     ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     kept = (spec.arena_fd,)
-    child = partial(run_fork_server, theirs.fileno(), system.getpid(), spec.entry, spec.start_type, kept, spec.log_path)
+    child = partial(
+        run_fork_server, theirs.fileno(), system.getpid(), spec.entry, spec.start_type, kept, spec.log_path,
+        imports_first,
+    )  # fmt: skip
     try:
         pid = system.fork(child)
     except OSError:

@@ -72,8 +72,8 @@ LATER = (
     "ftray.worker.submission.ownership_transfer",
     "ftray.worker.actor_host.durable.startup",
 )
-"""Imported after `LATER_MS` without a request. The first workers must not wait for these, and a replacement would spend
-much of its recovery time on them. Requests are served between two imports."""
+"""A replacement for a worker would spend much of its recovery time on these. A program's first task must not wait for
+them, so by default they are imported after `LATER_MS` without a request, and requests are served in between."""
 BEGIN_MS, END_MS = 1_000, 3_000
 POLL_MS = 20
 """The poll period while workers exit or library servers work."""
@@ -113,8 +113,8 @@ class ForkServer:
             attach_termination_flags(memory_file("ftray-termination"))
         self._termination = termination_flags()
 
-    def run(self) -> NoReturn:
-        """Serves until the node is gone."""
+    def run(self, imports_first: bool = False) -> NoReturn:
+        """Serves until the node is gone. With `imports_first`, even the first worker inherits `LATER`."""
         wake_r, wake_w = system.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         system.set_signal_handler(signal.SIGCHLD, lambda signum, frame: None)
         system.set_signal_handler(signal.SIGTERM, self._terminate)
@@ -125,6 +125,8 @@ class ForkServer:
         poll.register(self._sock, select.POLLIN)
         poll.register(wake_r, select.POLLIN)
         later, quiet_ms = deque(LATER if system.owns_interpreter else ()), LATER_MS
+        while imports_first and later:
+            _import_for_workers(later.popleft())
         while not self._stopping:
             has_deadline = self._ending or self._outlived or (self._servers is not None and self._servers.is_busy())
             ready = poll.poll(0 if self._queue else POLL_MS if has_deadline else quiet_ms if later else None)
@@ -134,8 +136,7 @@ class ForkServer:
             if self._ending or self._outlived:
                 self._kill_overdue()
             elif not ready and not self._queue and not has_deadline and later:
-                importlib.import_module(later.popleft())
-                gc.freeze()
+                _import_for_workers(later.popleft())
                 quiet_ms = 0
                 continue
             self._read_requests()
@@ -317,9 +318,15 @@ def _kill_group(pid: int) -> None:
         system.kill(pid, signal.SIGKILL)
 
 
+def _import_for_workers(name: str) -> None:
+    importlib.import_module(name)
+    gc.freeze()
+
+
 def run_fork_server(
-    fd: int, parent_pid: int, entry: str, start_type: str, kept_fds: tuple[int, ...], log_path: str
-) -> NoReturn:
+    fd: int, parent_pid: int, entry: str, start_type: str, kept_fds: tuple[int, ...], log_path: str,
+    imports_first: bool = False,
+) -> NoReturn:  # fmt: skip
     """Turns this fresh child of the node into the fork server. `fd` is its socket to the node."""
     try:
         system.adopt_orphans()  # reap the workers' orphans here
@@ -331,7 +338,7 @@ def run_fork_server(
         system.dup2(log, 1)
         system.dup2(log, 2)
         system.close_all_but((fd, *kept_fds))
-        ForkServer(system.Socket(fileno=fd), entry, start_type, kept_fds).run()
+        ForkServer(system.Socket(fileno=fd), entry, start_type, kept_fds).run(imports_first)
     except BaseException:
         traceback.print_exc()
         sys.stderr.flush()
