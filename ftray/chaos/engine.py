@@ -61,6 +61,10 @@ USAGES = 200
 USAGE_MS_MIN = 250.0
 FORGET_MS = 30_000.0
 """No fault needs trace entries older than this."""
+HARNESS_MODULES = (
+    "ftray.chaos.checkers.models", "ftray.chaos.fault_log", "ftray.chaos.programs", "ftray.chaos.workloads.base",
+)  # fmt: skip
+"""Workers of shipped workloads inherit these from their node. Importing them would count as recovery time."""
 EMULATED = {
     "delay": "delay is emulated inside the processes, not by a network",
     "fill-disk": "the full disk is emulated: the victim's writes fail with ENOSPC",
@@ -206,7 +210,12 @@ class Engine:
 
     def _hooks_of(self, name: str, trace: str) -> list[tuple[str, str]]:
         """Of the node or head with that name."""
-        return self._hooks if self.suite.workload.traced else [*self._hooks, (task_marks.HOOK, trace)]
+        workload, hooks = self.suite.workload, list(self._hooks)
+        if not workload.traced:
+            hooks.append((task_marks.HOOK, trace))
+        if not workload.is_users and not name.startswith("head"):
+            hooks += [("importlib:import_module", module) for module in HARNESS_MODULES]
+        return hooks
 
     def _machines(self) -> Machines | None:
         """Network namespaces, if the suite has network faults and namespaces are available."""
