@@ -101,6 +101,22 @@ with Cluster(heads=1, nodes=1, num_cpus=1) as cluster:
     with open(os.environ["IMPORTS"]) as file:
         print(json.dumps([line.split()[1] for line in file if line.startswith(f"{worker} ")]))
 """
+CHAOS = """
+import json, os, pathlib, subprocess, sys
+
+imports = pathlib.Path(os.environ["IMPORTS"])
+suite = imports.with_name("suite.toml")
+suite.write_text('''
+duration_s = 0.5
+cluster = {heads = 1, nodes = 1}
+workload = {name = "owners"}
+fault = [{kind = "kill", target = "actor", at_s = [0.1]}]
+''')
+subprocess.run([sys.executable, "-m", "ftray.cli", "chaos", "run", suite], stdout=2, cwd=suite.parent, check=True)
+lines = [line.split() for line in imports.read_text().splitlines()]
+executed = {pid for pid, module in lines if module == "ftray"}
+print(json.dumps([module for pid, module in lines if pid not in executed]))
+"""
 
 
 def run_recorded(program: str, folder: Path):
@@ -144,3 +160,9 @@ def test_a_restarted_durable_actor_inherits_all_of_our_modules_that_it_needs(tmp
 
 def test_the_first_worker_of_a_joining_node_inherits_the_code_of_durable_actors(tmp_path: Path) -> None:
     assert [name for name in run_recorded(JOINED, tmp_path) if name.startswith("ftray")] == []
+
+
+@pytest.mark.slow
+def test_the_workers_of_a_chaos_run_import_their_workload_but_not_the_harness(tmp_path: Path) -> None:
+    names = {name for name in run_recorded(CHAOS, tmp_path) if name.startswith("ftray.chaos")}
+    assert names == {"ftray.chaos.workloads.owners"}
