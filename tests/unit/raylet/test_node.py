@@ -509,6 +509,8 @@ def test_a_killed_template_is_replaced(node: NodeProcess, connect: Connect) -> N
     template = int(Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text())
     os.kill(template, signal.SIGKILL)
     again = driver.take(m.LeaseGranted)[0]
+    while again.pid not in node.children():  # The node may grant another orphan before it sees that all have died.
+        again = driver.take(m.LeaseGranted)[0]
     assert driver.run(again, b"echo", b"back") == b"back"
     wait_gone(grant.pid)
     cause = driver.cause(grant.worker_id)
