@@ -17,6 +17,7 @@ from external.dashboard_scene import MARKUP, Cache, featurize, play
 from integration.harness import freeze, wait_until
 
 import ftray
+from ftray.admin.task_stream import read_attempts
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.cluster_utils import Cluster
 from ftray.dashboard.credentials import Credentials
@@ -246,7 +247,9 @@ def test_a_log_links_to_its_actor_and_an_escape_may_span_two_reads(page, scene):
 def test_the_stream_draws_lost_work_and_opens_its_task(page, scene):
     visit(page, f"stream?window=3600&node_id={scene.ids['dead']}")
     # The actor's lane has lost work too if a call was sent before its node was known to be dead.
-    lane = page.locator(".lane", has_text="pid").get_by_role("img", name="Lost or failed").first
+    pid = read_attempts(scene.connection, scene.ids["retried"])["attempts"][0]["worker_pid"]
+    label = page.get_by_role("link", name=f"pid {pid}", exact=True)
+    lane = page.locator(".lane", has=label).get_by_role("img", name="Lost or failed")
     find_red = """(canvas) => {
       const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, 1);
       return Math.floor(data.findLastIndex((value, index) => index % 4 === 0 && value > 200) / 4);
@@ -256,6 +259,7 @@ def test_the_stream_draws_lost_work_and_opens_its_task(page, scene):
     expect(page.locator(".pointed")).to_contain_text("featurize · Lost or failed")
     lane.click(position=position)
     expect(page.get_by_role("region", name="Attempts")).to_contain_text("Lost")
+    assert page.url.endswith(scene.ids["retried"])
 
 
 def test_tables_filter_and_sort_and_refreshing_keeps_focus_and_scroll_position(page):
