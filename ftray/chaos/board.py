@@ -4,7 +4,8 @@ Role: shell around `conditions.py`. The harness uses `Board`; a process uses `Re
 
 - `conditions` holds the conditions as JSON and is replaced atomically. Each change increments the number in `edition`,
   a mapped page, so polling needs no system call.
-- `ports` maps TCP addresses to members, one per line. The last line for an address wins.
+- `ports-N` map TCP addresses to members, one per line. The last line for an address wins. They grow with every
+  connection, and a new worker reads them during a timed recovery, so they are sharded by port and searched unparsed.
 
 Rejected: a socket to the harness (a frozen or partitioned process would not receive from it, and it would have to be
 distinguished from the cluster's own connections).
@@ -20,9 +21,10 @@ import msgspec
 
 from ftray.atomic_files import replacing, write_all
 from ftray.chaos.conditions import Condition, Conditions
-from ftray.chaos.trace import GrowingFile
 
 _BYTES = 8
+_SHARDS = 251
+"""Odd, because Linux prefers even ports for outgoing connections."""
 
 
 class Board:
@@ -76,9 +78,6 @@ class Reader:
             self._page = mmap.mmap(file.fileno(), _BYTES, prot=mmap.PROT_READ)
         self._version = bytes(_BYTES)
         self._conditions = Conditions()
-        self._ports: dict[tuple[str, int], str] = {}
-        self._ports_file = GrowingFile(_path(folder, "ports"))
-        self._lock = threading.Lock()
 
     def conditions(self) -> Conditions:
         """The active conditions."""
@@ -92,7 +91,7 @@ class Reader:
 
     def register(self, address: tuple[str, int], member: str) -> None:
         """Registers the member that owns an address."""
-        fd = os.open(_path(self._folder, "ports"), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        fd = os.open(self._shard(address), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             os.write(fd, f"{address[0]} {address[1]} {member}\n".encode())
         finally:
@@ -100,11 +99,16 @@ class Reader:
 
     def member_at(self, address: tuple[str, int]) -> str:
         """The member that owns an address, or '' if none is registered."""
-        with self._lock:
-            for line in self._ports_file.new_lines():
-                host, port, member = line.decode().split(" ", 2)
-                self._ports[host, int(port)] = member
-            return self._ports.get(address, "")
+        try:
+            with open(self._shard(address), "rb", buffering=0) as file:
+                complete_lines = b"\n" + file.read().rpartition(b"\n")[0]
+        except FileNotFoundError:
+            return ""
+        _, found, rest = complete_lines.rpartition(f"\n{address[0]} {address[1]} ".encode())
+        return rest.partition(b"\n")[0].decode() if found else ""
+
+    def _shard(self, address: tuple[str, int]) -> str:
+        return _path(self._folder, f"ports-{address[1] % _SHARDS}")
 
 
 def _path(folder: str, name: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -64,3 +65,19 @@ def test_the_newest_owner_of_an_address_counts(tmp_path: Path) -> None:
     assert (reader.member_at(first), reader.member_at(second), reader.member_at(("10.0.0.1", 6))) == (ONE, THREE, "")
     other.register(first, TWO)
     assert reader.member_at(first) == TWO
+
+
+def test_a_new_process_finds_an_address_without_loading_those_of_the_whole_run(tmp_path: Path) -> None:
+    Board(str(tmp_path))
+    earlier = Reader(str(tmp_path))
+    members = {(host, port): f"node {host}/{port}" for host in ("10.0.0.1", "110.0.0.1") for port in range(5000)}
+    for address, member in members.items():
+        earlier.register(address, member)
+    tracemalloc.start()
+    try:
+        assert Reader(str(tmp_path)).member_at(("10.0.0.1", 0)) == members["10.0.0.1", 0]
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 100_000
+    assert all(earlier.member_at(address) == member for address, member in members.items())
