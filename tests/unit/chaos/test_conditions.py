@@ -81,3 +81,13 @@ def test_a_new_process_finds_an_address_without_loading_those_of_the_whole_run(t
         tracemalloc.stop()
     assert peak_bytes < 100_000
     assert all(earlier.member_at(address) == member for address, member in members.items())
+
+
+def test_a_half_written_address_does_not_count(tmp_path: Path) -> None:
+    Board(str(tmp_path))
+    reader, address = Reader(str(tmp_path)), ("10.0.0.1", 5)
+    reader.register(address, ONE)
+    reader.register(address, TWO)
+    (shard,) = tmp_path.glob("board-ports-*")
+    shard.write_bytes(shard.read_bytes()[:-2])
+    assert reader.member_at(address) == ONE
