@@ -248,9 +248,11 @@ def test_a_cluster_is_upgraded_under_traffic_and_keeps_its_state(stack: ExitStac
     operator.wait_for_exit("worker2")
     old_end = old.ask()
     assert old_end["errors"].keys() == old_end["answered"].keys()
+    # The heads declare the node dead before it exits. Meanwhile they remove its driver's groups, and refuse new ones.
+    group_errors = ("TaskPlacementGroupRemoved", f"node {operator.node_ids['worker2']}, which is not a live member")
     for stream, error in old_end["errors"].items():
-        removed = stream == "writes" and "TaskPlacementGroupRemoved" in error  # A pending group ends with its creator.
-        assert removed or "LocalRayletDiedError" in error or "drained: by ftray drain" in error, error
+        expected = ("LocalRayletDiedError", "drained: by ftray drain", *(group_errors if stream == "writes" else ()))
+        assert any(text in error for text in expected), error
     old.finish()
     new.check()
     operator.start(ROOT, "worker2")
