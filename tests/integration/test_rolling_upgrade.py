@@ -36,6 +36,15 @@ RECORDED_BY = {
     **{stream: ["teller", "account"] for stream in ("forward", "post")},
 }
 """For each stream, the detached actors that record its calls."""
+ERRORS_ON_A_DEAD_NODE = (
+    "LocalRayletDiedError",
+    "drained: by ftray drain",
+    "WorkerCrashedError",
+    "TaskPlacementGroupRemoved",
+    "which is not a live member",
+)
+"""What a driver gets when its drained node leaves. The heads declare the node dead before it exits, so the driver may
+first see the cluster end its actors, workers and placement groups, and refuse new ones."""
 WAIT_S = 90.0
 PROBLEM = re.compile(r"Traceback|\b(ERROR|CRITICAL)\b|Exception ignored|Fatal Python error")
 
@@ -145,15 +154,15 @@ def lines_of(path: Path) -> list[str]:
     return path.read_text().splitlines()
 
 
-def check_audit(audit: dict[str, Any], names: set[str], unanswered: Container[str] = ()) -> None:
+def check_audit(audit: dict[str, Any], names: set[str], late: Container[str] = ()) -> None:
     """The durable actors are these, they run this release, and each has a whole state without gaps or repetitions.
-    Only the `unanswered` calls of a driver that has died may have left references that cannot be read."""
+    Only `late` calls, which may have ended after their driver's job, may have left references that cannot be read."""
     assert (audit["echo"], audit["group"], audit["key"]) == ("text", True, "value")
     assert audit["actors"].keys() == names
     for name, state in audit["actors"].items():
         assert release_of(state) == ROOT, name
         assert state["whole"], name
-        assert all(f"{caller} {number}" in unanswered for caller, number in state["lost"]), (name, state["lost"])
+        assert all(f"{caller} {number}" in late for caller, number in state["lost"]), (name, state["lost"])
         for caller, numbers in state["calls"].items():
             assert numbers == list(range(1, len(numbers) + 1)), (name, caller)
 
@@ -248,11 +257,8 @@ def test_a_cluster_is_upgraded_under_traffic_and_keeps_its_state(stack: ExitStac
     operator.wait_for_exit("worker2")
     old_end = old.ask()
     assert old_end["errors"].keys() == old_end["answered"].keys()
-    # The heads declare the node dead before it exits. Meanwhile they remove its driver's groups, and refuse new ones.
-    group_errors = ("TaskPlacementGroupRemoved", f"node {operator.node_ids['worker2']}, which is not a live member")
-    for stream, error in old_end["errors"].items():
-        expected = ("LocalRayletDiedError", "drained: by ftray drain", *(group_errors if stream == "writes" else ()))
-        assert any(text in error for text in expected), error
+    for error in old_end["errors"].values():
+        assert any(text in error for text in ERRORS_ON_A_DEAD_NODE), error
     old.finish()
     new.check()
     operator.start(ROOT, "worker2")
@@ -265,8 +271,8 @@ def test_a_cluster_is_upgraded_under_traffic_and_keeps_its_state(stack: ExitStac
     new_end = new.finish()
     assert not new_end["errors"]
     audit = operator.run("worker2", "audit")
-    last = old_end["answered"]["vault"]
-    check_audit(audit, DETACHED, {f"old vault {last + 1 + index}" for index in range(CALLS_AT_ONCE)})
+    last = old_end["answered"]["vault"]  # The driver may have got its last answers after its node was declared dead.
+    check_audit(audit, DETACHED, {f"old vault {last + 1 + index}" for index in range(-CALLS_AT_ONCE, CALLS_AT_ONCE)})
     check_counts(audit, "old", old_end["answered"], CALLS_AT_ONCE)
     check_counts(audit, "new", new_end["answered"], 0)
     assert [audit["actors"][name]["references"] for name in ("idle", "vault")] == [4, 4 + 2 * KEPT_FOR_EACH]

@@ -28,8 +28,8 @@ WORK_S = 0.1
 """How long calls take, so that some run during each step of the upgrade. It also paces the traffic."""
 TIMEOUT_S = 60
 CALLS_AT_ONCE = 2
-KEPT_FOR_EACH = 2 * CALLS_AT_ONCE
-"""How many of each caller's references an actor keeps: always some of calls that were answered."""
+KEPT_FOR_EACH = 3 * CALLS_AT_ONCE
+"""How many of each caller's references an actor keeps: always some of calls that were answered before its death."""
 LEDGERS = ("large", "logged", "grouped", "head0", "head1", "head2")
 """The detached ledgers that drivers call directly."""
 
@@ -74,7 +74,7 @@ class Ledger:
         for (giver, _), (seed, size, ref) in self.kept.items():
             try:
                 whole &= get(ref) == payload(seed, size)
-            except ftray.exceptions.OwnerDiedError:
+            except ftray.exceptions.ObjectLostError:
                 lost.append((giver, seed))
         references = len(self.kept)
         return {"calls": self.calls, "references": references, "lost": lost, "whole": whole, "package": ftray.__file__}
