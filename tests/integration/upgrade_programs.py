@@ -29,7 +29,7 @@ WORK_S = 0.1
 TIMEOUT_S = 60
 CALLS_AT_ONCE = 2
 KEPT_FOR_EACH = 3 * CALLS_AT_ONCE
-"""How many of each caller's references an actor keeps: always some of calls that were answered before its death."""
+"""How many of each caller's references an actor keeps: always some from calls answered while the caller lived."""
 LEDGERS = ("large", "logged", "grouped", "head0", "head1", "head2")
 """The detached ledgers that drivers call directly."""
 
