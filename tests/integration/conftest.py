@@ -5,14 +5,13 @@ A module may say what its session offers with `SESSION = {...}` (arguments of `i
 
 from __future__ import annotations
 
-import os
 import uuid
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from integration import preloading
-from integration.harness import MARK, check_drained, marked, session_leftovers, shm_files, wait_for_none
+from integration.harness import MARK, check_drained, kill_marked, marked, session_leftovers, shm_files, wait_for_none
 
 import ftray
 from ftray.session.launcher import NodeProcess
@@ -41,5 +40,4 @@ def session(request: pytest.FixtureRequest) -> Iterator[Any]:
             wait_for_none(lambda: session_leftovers(started.session_dir), 2.0, "in the session folder")
             assert not {name for name in shm_files() - before if "ftray" in name}
         finally:
-            for pid in marked(mark):
-                os.kill(pid, 9)
+            kill_marked(mark)

@@ -20,6 +20,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -151,6 +152,13 @@ def marked(mark: str, but: Iterable[int] = ()) -> dict[int, str]:
     return found
 
 
+def kill_marked(mark: str) -> None:
+    """Kills the processes with this mark. Some end by themselves meanwhile, because their parent was killed."""
+    for pid in marked(mark):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
 def shm_files() -> set[str]:
     """Files of this user in /dev/shm."""
     found = set()
@@ -247,11 +255,7 @@ class Driver:
         if self.process.poll() is None:
             self.process.kill()
             self.process.wait()
-        for pid in self.left():
-            try:
-                os.kill(pid, signal.SIGKILL)
-            except OSError:
-                pass
+        kill_marked(self.mark)
         self._out.close()
         self._err.close()
 

@@ -12,7 +12,7 @@ from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
-from integration.harness import MARK, ROOT, is_running, marked, wait_for_none, wait_until
+from integration.harness import MARK, ROOT, is_running, kill_marked, marked, wait_for_none, wait_until
 
 from ftray.chaos.program import DriverSpec, Program
 from ftray.chaos.record import Run, decode
@@ -61,8 +61,7 @@ class Chaos:
     def close(self) -> None:
         self.process.kill()
         self.process.wait()
-        for pid in marked(self.mark):
-            os.kill(pid, signal.SIGKILL)
+        kill_marked(self.mark)
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from integration.harness import MARK, ROOT, marked, wait_for_none, wait_until
+from integration.harness import MARK, ROOT, kill_marked, marked, wait_for_none, wait_until
 
 from ftray.demo import command, job
 from ftray.demo.counting import Counts, differences
@@ -53,8 +53,7 @@ class Demo:
         if self.process.poll() is None:
             self.process.kill()
             self.process.wait()
-        for pid in marked(self.mark):
-            os.kill(pid, signal.SIGKILL)
+        kill_marked(self.mark)
         self.out.close()
 
 
