@@ -1,4 +1,8 @@
-"""The demo with real processes: exact while they are killed, honest when something differs, and ended by Ctrl-C."""
+"""The demo with real processes: exact while they are killed, honest when something differs, and ended by Ctrl-C.
+
+The runs with kills are `alone`: starting their six nodes takes up to ten seconds of CPU time, and other tests' clusters
+can leave them less than half a core.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ class Demo:
             self.process.kill()
             self.process.wait()
         kill_marked(self.mark)
+        print(self.text())  # pytest shows it if the test has failed
         self.out.close()
 
 
@@ -71,6 +76,7 @@ def demo() -> Iterator[Any]:
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_the_result_is_exact_while_workers_the_gatherer_and_the_driver_are_killed(demo: Any) -> None:
     """The files are few, and counted long before a killed head is back: the job goes on until all kills are made."""
     run = demo("--json", "--files", "30", "--kills", "5", "--seed", "1", "--cpus", "2")
@@ -103,6 +109,7 @@ def test_undisturbed_nothing_is_repeated_and_plain_text_is_shown(demo: Any) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_ctrl_c_ends_it_with_130_and_leaves_nothing(demo: Any) -> None:
     run = demo("--files", "70", "--cpus", "2")
     for stage in ("The same in", "tasks: "):
