@@ -25,7 +25,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-VERSION = "0.2.0"
+VERSION = "0.3.0"
 __version__ = VERSION
 """Under the alias of `ftray.compat` this is Ray's version, so ftray itself reads `VERSION`."""
 

@@ -28,7 +28,7 @@ from machines import Machine, Switch
 from network_devices import in_network
 from providers.control_plane import BIN, ROOT, ControlPlane, Json, until
 
-IMAGE = "ftray:0.2.0"
+IMAGE = "ftray:0.3.0"
 IMAGE_USER = 10001
 IMAGE_ENVIRON = {
     "PATH": f"{sys.prefix}/bin:/usr/bin:/bin", "HOME": "/tmp", "PYTHONUNBUFFERED": "1",
