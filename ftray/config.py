@@ -23,7 +23,15 @@ MEMORY_LIMIT_BYTES_MIN = 256 << 20
 _POSITIVE = frozenset(
     ("lease_want_max", "pipeline_depth_max", "pipeline_work_ms", "recall_after_ms", "protected_bytes_per_s")
 )
-_SWITCHES = ("preload_libraries", "protect_results", "verify_read_only", "owner_fate_sharing")
+_SWITCHES = (
+    "collect_garbage",
+    "owner_fate_sharing",
+    "pack_returns",
+    "preload_libraries",
+    "protect_results",
+    "report_unread_errors",
+    "verify_read_only",
+)
 _WITHOUT_END = ("task_max_retries", "task_node_retries", "task_oom_retries")
 """Settings for which -1 means unlimited."""
 
@@ -158,6 +166,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The time between SIGTERM and SIGKILL for the processes of a stopped job, unless the request names another."""
     task_timeout_grace_ms: int = 0
     """The same for a task that exceeds its `timeout_s`; 0 sends SIGKILL at once."""
+    collect_garbage: int = 1
+    """0: ftray never runs Python's garbage collector for work that waits."""
+    pack_returns: int = 1
+    """0: each return of a task is a separate object in the store."""
+    report_unread_errors: int = 1
+    """0: the error of a task or call whose result nobody reads is not printed."""
 
     @property
     def node_timeout_max_ms(self) -> int:
