@@ -14,7 +14,6 @@ The model assumes what the logic alone does not ensure; docs/internals/successio
 from __future__ import annotations
 
 import itertools
-import math
 import pickle
 import random
 from collections import defaultdict, deque
@@ -241,16 +240,6 @@ class Node:
 
     def is_suspect(self, node_id):
         return node_id in self.suspects
-
-    def silence_max_ms(self):
-        """There is no clock. The time is over when no member lags behind the GCS, or has yet to write its claim."""
-        world = self.world
-        for node in world.members():
-            if node.seen < len(world.log) or any(
-                world.kv.get((REPLICAS, x)) == node.node_id for x in node.logic.undecided
-            ):
-                return math.inf
-        return 0
 
     def knows_us(self, node_id):
         return node_id in self.acquainted

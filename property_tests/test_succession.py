@@ -7,8 +7,6 @@ nothing may stay pending.
 
 from __future__ import annotations
 
-import math
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -137,12 +135,16 @@ def answer_before_naming(self):
         self._emit(replication.ToProcess(worker_id, replication.RecordsHeld(number)))
 
 
+def claim_at_once(self, key, replica, on_replica=takeover.Takeovers._on_replica):
+    on_replica(self, key, b"" if replica in self._view.peers() else replica)
+
+
 def nothing(*args):
     pass
 
 
 MISTAKES = {
-    "a live replica is not waited for": (takeover, "CLAIM_MS", -math.inf, "reports .* dead|two successors"),
+    "a live replica is not waited for": (takeover.Takeovers, "_on_replica", claim_at_once, "reports .* dead|two succ"),
     "any host will do": (owners.Owners, "_host_for", lambda self, _: b"".join(self._view.hosts()[-1:]), "two|dead"),
     "answers precede naming": (replication.Replication, "_answer", answer_before_naming, "is answered before"),
     "successors are not asked": (roll_calls.LocalRollCalls, "on_successor_ready", nothing, "has missed"),

@@ -43,4 +43,4 @@ def unsettled_group(state: GcsState) -> str:
 
 def actor_manager(state: GcsState) -> ActorManager:
     """For a cluster whose nodes are all connected, and of this release."""
-    return ActorManager(state, is_connected=lambda node_id: True, hides_load=lambda actor_id, node_id: False)
+    return ActorManager(state, is_connected=lambda node_id: True)

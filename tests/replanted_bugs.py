@@ -25,7 +25,6 @@ from ftray.raylet.raylet import Raylet
 from ftray.raylet.workers.fork_client import ForkClient
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Choices, Scenario, draw_scenario
-from ftray.succession.takeover import Takeovers
 from ftray.worker import main as worker_main
 from ftray.worker.actor_host.durable.commits import Committer
 from ftray.worker.objects.prefetching import Prefetch
@@ -78,11 +77,6 @@ def replaced_durable_actor_holds_its_unread_replies():
         commits._replies = _Except(replies := commits._replies, is_read=lambda link: not link.closed)
         original(commits, call)
         commits._replies = replies
-
-
-@fixed_by("f2bd9402")
-def node_waits_for_a_claim_that_is_never_written():
-    wrap(Takeovers, "_on_claim")(lambda original, self, *args: (self._waited_ms.clear(), original(self, *args)))
 
 
 @fixed_by("ff96ae04")

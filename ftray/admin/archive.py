@@ -1,7 +1,7 @@
 """Reads the heads' copies of nodes' logs and samples (`wire/archive.py`).
 
 Role: shell. Each head has its own copies, and one that has started later lacks some. So all are asked, and the newest
-copy counts. A head that does not answer, or is of the previous release, has none.
+copy counts. A head that does not answer has none.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ class Transport:
         self._servers = self._servers + further_servers(servers, self._servers[0], version.get("dashboards", ()))
         self._patience_s = PATIENCE_S
         self.heads: list[str] = version.get("heads", [])
-        """Their TCP endpoints. A dashboard of the previous release names none."""
+        """The heads' TCP endpoints."""
         self.no_leader: str = version.get("no_leader", "")
         """Why the heads had no leader at first contact; empty if they had one."""
 

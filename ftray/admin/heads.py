@@ -74,8 +74,8 @@ def members_of(statuses: dict[str, dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def are_members_committed(statuses: dict[str, dict[str, Any]]) -> bool:
-    """Until then, the loss of a head can undo the last change. The previous release does not tell."""
-    return bool(_best_informed(statuses).get("members_committed", True))
+    """Until then, the loss of a head can undo the last change."""
+    return bool(_best_informed(statuses)["members_committed"])
 
 
 def _best_informed(statuses: dict[str, dict[str, Any]]) -> dict[str, Any]:

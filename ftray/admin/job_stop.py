@@ -47,10 +47,9 @@ def stop_job(connection: ClusterConnection, job_id: str, grace_s: float | None =
         return False  # It has ended with its node.
     (reply,) = connection.query([(endpoint, "stop_job", notice | {"drivers": True})], connection.timeout_s)
     if reply.error:
-        why = "it runs the previous release" if "unknown query" in reply.error else reply.error
         driver = job["driver_info"]
         raise FtrayError(
-            f"node {job['driver_node_id'][:12]} did not stop the driver of job {job['job_id']} ({why}): end process "
-            f"{driver['pid']} on {driver['node_ip_address'] or 'its machine'} yourself"
+            f"node {job['driver_node_id'][:12]} did not stop the driver of job {job['job_id']} ({reply.error}): "
+            f"end process {driver['pid']} on {driver['node_ip_address'] or 'its machine'} yourself"
         )
     return True

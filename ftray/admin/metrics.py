@@ -90,7 +90,7 @@ def utilization(connection: ClusterConnection, window_s: float = math.inf, node_
         if reply.error:
             unanswered.append({"node_id": node.node_id.hex(), "error": reply.error})
         else:
-            series[node.node_id.hex()] = NodeSamples.of(node, _packed(reply.json()), now_s)
+            series[node.node_id.hex()] = NodeSamples.of(node, base64.b64decode(reply.json()["packed"]), now_s)
     latest = {key: each.row(-1) for key, each in series.items()}
     archive = ArchiveReader(connection, records, [nodes[each["node_id"]].endpoint for each in unanswered])
     for key, copy in archive.samples([x for x in nodes if x not in series], window_s, stride).items():
@@ -100,12 +100,6 @@ def utilization(connection: ClusterConnection, window_s: float = math.inf, node_
     else:
         samples = sum_samples([*series.values()], now_s, stride * SAMPLE_INTERVAL_S, window_s)
     return {"samples": samples, "latest": latest, "unanswered": unanswered, "now_s": now_s}
-
-
-def _packed(answer: dict[str, Any]) -> bytes:
-    if "packed" in answer:
-        return base64.b64decode(answer["packed"])
-    return b"".join(PACKED.pack(*Sample.of_row(row)) for row in answer["samples"])
 
 
 def sum_samples(nodes: Sequence[NodeSamples], now_s: float, step_s: float, window_s: float) -> list[dict[str, Any]]:

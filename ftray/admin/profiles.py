@@ -18,7 +18,7 @@ from ftray.admin.node_queries import NodeReply, query_nodes
 from ftray.admin.nodes import Nodes, describe_unanswered
 from ftray.admin.rows import Row
 from ftray.admin.state import ClusterState
-from ftray.admin.usage import ClusterUsage, explain_old_nodes
+from ftray.admin.usage import ClusterUsage
 from ftray.admin.user_frames import is_job_guard, user_part
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.tables import ActorState, Table
@@ -184,7 +184,6 @@ def profile(
                 _add_samples(graph, process, result, pids, cpu_only, everything)
             counts = {"samples": graph.samples - before, "dropped": result.get("dropped", 0)}
             sampled.append(process | counts | {"error": result.get("error", "")})
-    explain_old_nodes(view)
     if all(each["error"] for each in sampled):
         reasons = [*(each["error"] for each in sampled), *map(describe_unanswered, view.unanswered)]
         raise FtrayError(_nothing_found(target, reasons) + ". `ftray stack` works without py-spy" * bool(sampled))

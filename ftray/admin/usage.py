@@ -24,13 +24,6 @@ KINDS = ("driver", "worker", "actor")
 PROCESS_KEYS = ("cpu_percent", "cpu_time_s", "private_memory_bytes")
 FUNCTION_KEYS = ("cpu_time_s", "peak_memory_growth_bytes")
 _JOB_ID = re.compile("[0-9a-fA-F]{8}")
-TOO_OLD = "it runs the previous release of ftray, which cannot do this: upgrade it"
-
-
-def explain_old_nodes(view: ClusterView) -> None:
-    for row in view.unanswered:
-        if row["error"].startswith("unknown query"):
-            row["error"] = TOO_OLD
 
 
 class ClusterUsage:
@@ -114,9 +107,7 @@ class ClusterUsage:
         return view
 
     def _ask(self, view: ClusterView, arguments: Any) -> list[tuple[NodeRecord, Row]]:
-        answers = self._nodes.ask(view, "process_usage", arguments)
-        explain_old_nodes(view)
-        return answers
+        return self._nodes.ask(view, "process_usage", arguments)
 
 
 def _checked_ids(job_ids: Sequence[str]) -> list[str]:

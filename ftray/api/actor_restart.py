@@ -73,8 +73,8 @@ def restart(
         creation = ask_gcs(core, "ftray.restart_actor", core.gcs.read_kv, CREATIONS, actor_id)
         if creation is None:
             raise FtrayError(
-                f"the actor was not restarted: {facts.class_name} has ended or is not created yet, or the heads run an "
-                "earlier release. See `ftray list actors --all`"
+                f"the actor was not restarted: {facts.class_name} has ended or is not created yet. "
+                "See `ftray list actors --all`"
             )
         old = msgspec.msgpack.decode(creation, type=ActorCreation)
         code, facts = _new_code(core, old, cls if isinstance(cls, ActorClass) else ActorClass(cls, {}), facts)

@@ -169,16 +169,14 @@ class Submitter:
             label = ascii((function.__module__, self._name)).encode() + (self._code.digest if self._code else b"")
             self._source = source_of(label, site, job.driver)
         versioned = self._marked and self._version is not None
-        reports = system.owns_interpreter and self._checkpoints.takes_evidence and not versioned
+        reports = system.owns_interpreter and not versioned
         self.runner = Runner(function, function.__name__, self._name, job, count, self._source if reports else None)
         where = (*RESOURCE_OPTIONS, *PLACING_OPTIONS, "runtime_env")
         placed = {name: value for name, value in options.items() if name in where}
         self._hashers = cache(lambda hasher: make_remote(hasher, {**placed, "max_calls": 0}))
 
     def _hash_code(self, function: Any) -> Code | None:
-        earlier = None
-        if self._checkpoints.takes_evidence:
-            earlier = self._checkpoints.requests.ask(self._job.driver, "profile", self._name)
+        earlier = self._checkpoints.requests.ask(self._job.driver, "profile", self._name)
         profile = None if earlier is None else decode_profile(earlier)
         try:
             return Code(self._core, function, self._name, self._count, self._version, profile)
@@ -201,7 +199,7 @@ class Submitter:
             )
         evidence = source.name if self._version is None else b""
         self._function = Function(
-            self._name, code.classes, evidence if self._checkpoints.takes_evidence else None,
+            self._name, code.classes, evidence,
             lambda ref: hashers(hash_value).remote(ref), lambda ref: hashers(hash_first).remote(ref), *shared,
         )  # fmt: skip
 
@@ -311,7 +309,7 @@ def export_actor(core: Core, kind: type, options: Mapping[str, Any]) -> tuple[Fu
     """The class of an actor that a checkpointed task may use, in a form that makes it report, and its source."""
     checkpoints, caller = checkpoints_of(core), caller_of(core)
     job = checkpoints.job
-    if job is None or not system.owns_interpreter or not checkpoints.takes_evidence:
+    if job is None or not system.owns_interpreter:
         return None
     if caller is None and not options.get("name"):
         return None
@@ -354,7 +352,7 @@ class Runner:
     results to their files. Pickles name this class: do not move it."""
 
     _makes_spares = False
-    """An owner of an earlier release would not free them."""
+    """The default serves pickles that earlier releases have stored."""
 
     _witness: Witness | None = None
     _source: Source | None = None
@@ -368,7 +366,7 @@ class Runner:
         return runner
 
     def __init__(self, function: Any, name: str, qualname: str, job: Job, count: int, source: Source | None) -> None:
-        self._reports_as = source and (source.name, source.site)  # Workers of earlier releases lack the class.
+        self._reports_as = source and (source.name, source.site)
         self._function = function
         self.__name__, self.__qualname__ = name, qualname
         self._job = job
@@ -381,8 +379,6 @@ class Runner:
         if core is None or witness is None:
             return
         witness.watcher.pending &= self._notes_before  # The roots of the function say more exactly what it has loaded.
-        if "_reports_as" not in state:
-            checkpoints_of(core).takes_evidence = False
         if not state.get("_reports_as"):
             return
         name, site = state["_reports_as"]

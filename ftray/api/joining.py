@@ -31,6 +31,7 @@ from ftray.wire.messages import RegisterClient, Unregister
 from ftray.wire.paths import encode_path
 from ftray.wire.process_endpoints import driver_socket, parse_process_endpoint
 from ftray.wire.reactor import Handler, Link
+from ftray.wire.releases import too_old
 from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
 from ftray.wire.tls_setting import tls_dir_of
@@ -112,6 +113,8 @@ def join(
         if registered.error:
             kind = GcsUnavailableError if registered.gcs_unavailable else FtrayError
             raise kind(f"the node refused this driver: {registered.error}")
+        if not registered.takes_reports:
+            raise FtrayError(too_old("this program's node"))
     except BaseException as error:
         core.runtime.closed = True
         set_default_ref_loader(None)
@@ -237,7 +240,7 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
             core.raylet.send(Unregister("shutdown"))
             core.runtime.flush()
     if connected:
-        flush_before_exit(core.runtime, core.raylet.link, core.raylet.report_link)
+        flush_before_exit(core.runtime, core.raylet.link)
     if connected and (core.raylet.log_sink is not None or core.raylet.trace_sink is not None):
         block(core.runtime.reactor, core.raylet.output_ended.waiter, LAST_OUTPUT_TIMEOUT_S)
     with core.runtime.lock:

@@ -63,9 +63,8 @@ class Function(NamedTuple):
 
     name: str
     classes: Sequence[type]
-    source: bytes | None
-    """Whose reports are the evidence for its results. Empty if it has a `checkpoint_version`, and None if the driver is
-    of an earlier release."""
+    source: bytes
+    """Whose reports are the evidence for its results. Empty if it has a `checkpoint_version`."""
     hash_remotely: HashRemotely
     hash_first: HashRemotely
     key: Key
@@ -191,8 +190,7 @@ class CheckpointedCalls:
         call.payload = replace_ticket(call.payload, call.ticket, ticket_of(name, stores=True))
 
     def _look_up(self, call: Call, identities: list[Identity]) -> None:
-        has_numbers = call.scope.actor and call.function.source is not None  # An earlier release's driver has none.
-        if has_numbers and self._is_deferred(call) and all(isinstance(each, bytes) for each in identities):
+        if call.scope.actor and self._is_deferred(call) and all(isinstance(each, bytes) for each in identities):
             parts = call.scope.actor, call.function.key.label, call.arguments, *identities
             self._requests.send(self._job.driver, "number_call", parts, partial(self._on_numbered, call, identities))
         else:
@@ -359,9 +357,6 @@ class CheckpointedCalls:
 
     def _send_commit(self, call: Call, record: Record, reply: Callable[[bytes | None], None]) -> None:
         function, driver = call.function, self._job.driver
-        if function.source is None:
-            self._requests.send(driver, "commit", (function.name, call.key, formats.encode_record(record)), reply)
-            return
         self._send_profile(function)
         if self._bookkeeper is not None:
             self._bookkeeper.commit(function.name, call.key, record, function.source, reply)

@@ -82,7 +82,7 @@ class Ledger:
 
     def basis_of(self, function: str, source: bytes) -> tuple[bytes, list[tuple[bytes, Record]], str]:
         """What a result's record names; the records that must be stored before it; and why it will not be used, if
-        that is new. The first is empty if no worker has reported, as one of an earlier release does not."""
+        that is new. The first is empty if no worker has reported."""
         if (known := self._bases.get(source)) is not None:
             return known, [], ""
         if source not in self._sources or not self._sources[source].reports:

@@ -44,8 +44,6 @@ class Checkpoints:
         """The driver's under an empty name, and those of actors by incarnation."""
         self.witness: Witness | None = None
         """Made when the first function arrives."""
-        self.takes_evidence = True
-        """False if the driver is of an earlier release."""
         self.exported: set[bytes] = set()
         """The classes of the actors that report."""
         self._calls_told: set[tuple[bytes, bytes]] = set()

@@ -105,7 +105,7 @@ class Verdicts:
 
 
 def obvious_verdicts() -> dict[bytes, str]:
-    """A result without evidence is from a worker of an earlier release."""
+    """A result without evidence was stored by an earlier release."""
     return {b"": "", NOTHING: "", SIMULATED: "its result is from a simulation" if system.owns_interpreter else ""}
 
 

@@ -15,10 +15,7 @@ PROBE_TIMEOUT_S = 3.0
 
 
 def prepare_cluster(endpoints: list[str], token: bytes, tls_dir: str) -> str:
-    """Returns the cluster's id in hex, or '' if heads of the previous release derive it from the token.
-
-    Raises Failure.
-    """
+    """Returns the cluster's id in hex. Raises Failure."""
     tried = []
     for endpoint in endpoints:
         where = endpoint.removeprefix("tcp:")
@@ -27,9 +24,7 @@ def prepare_cluster(endpoints: list[str], token: bytes, tls_dir: str) -> str:
             with ToolClient(endpoint, token, timeout_s=TIMEOUT_S, tls_dir=tls_dir) as client:
                 answer = client.query("replicate")
         except ToolError as error:
-            if _is_replicated(endpoint, token, tls_dir):
-                return ""
-            remedy = "if it runs an earlier release, start it with this one and its --gcs-dir; then try again"
+            remedy = "if it runs an earlier release, upgrade it first; then try again"
             raise Failure(f"the head at {where} cannot take another head: {error}", remedy) from None
         except (OSError, FtrayError) as error:
             tried.append(f"{where}: {getattr(error, 'strerror', None) or error}")
@@ -41,12 +36,3 @@ def prepare_cluster(endpoints: list[str], token: bytes, tls_dir: str) -> str:
             )
         return str(answer["cluster_id"])
     raise Failure(f"no head answers ({'; '.join(tried)})", "see `ftray heads list`, and try again", NOT_FOUND)
-
-
-def _is_replicated(endpoint: str, token: bytes, tls_dir: str) -> bool:
-    try:
-        with ToolClient(endpoint, token, timeout_s=PROBE_TIMEOUT_S, tls_dir=tls_dir) as client:
-            client.query("heads")
-    except (OSError, FtrayError):
-        return False
-    return True

@@ -48,10 +48,9 @@ RETRY_MS = 200.0
 """Delay before retrying a command that could not be made durable (a full disk, say)."""
 RETRIES_MAX = 25
 """Such retries before the caller gets the error."""
-NOT_RETRIED = (c.HoldKey, c.ReleaseKeys)
-"""Their senders can do without them. A cluster with an older head always rejects them, which must not delay others."""
 NEVER_GIVEN_UP = (
-    c.ActorAlive, c.ActorDied, c.ActorOutOfScope, c.ActorUnplaced, c.FinishJob, c.JobKvPut, c.RemoveGroup, c.WorkerDied,
+    c.ActorAlive, c.ActorDied, c.ActorLoadFailed, c.ActorMoved, c.ActorOutOfScope, c.ActorUnplaced, c.FinishJob,
+    c.JobKvPut, c.RemoveGroup, c.WorkerDied,
 )  # fmt: skip
 """Others wait for their effect, and nobody would send them again. They are idempotent, and every head knows them."""
 
@@ -470,7 +469,7 @@ class GcsClient:
             self.rename(hashlib.blake2b(self.client_id, digest_size=16).digest())
             if sends == 1 or kind in NEVER_GIVEN_UP:
                 return  # It is resent under the new id: no copy has taken effect, or a second one does no harm.
-        if result.code is Code.UNAVAILABLE and kind not in NOT_RETRIED:
+        if result.code is Code.UNAVAILABLE:
             self._retries += 1
             if self._retries <= RETRIES_MAX or kind in NEVER_GIVEN_UP:
                 self.reactor.call_later(RETRY_MS, self._retry)

@@ -58,9 +58,8 @@ class Leader:
         wake: Callable[[], None],
         on_suspect: Callable[[bytes], None],
         is_connected: Callable[[bytes], bool],
-        reports_loads: Callable[[bytes], bool],
     ) -> None:
-        """The last two tell whether a node has a link to this head, and is of a release that reports failed loads."""
+        """`is_connected` tells whether a node has a link to this head."""
         now_ms = reactor.now_ms()
         self._reactor = reactor
         self._replica = replica
@@ -68,12 +67,7 @@ class Leader:
         self._wake = wake
         self._on_suspect = on_suspect
         self.durable_actors = DurableActors(replica.state)
-        self.actors = ActorManager(
-            replica.state,
-            is_connected,
-            lambda actor_id, node_id: self.durable_actors.has_state(actor_id) and not reports_loads(node_id),
-            config.infeasible_timeout_ms,
-        )
+        self.actors = ActorManager(replica.state, is_connected, config.infeasible_timeout_ms)
         self.groups = GroupManager(
             replica.state, self.actors.placement, infeasible_after_ms=config.infeasible_timeout_ms
         )

@@ -215,12 +215,12 @@ class GcsServer(FailsAlone):
             raise ProtocolError("a link to the GCS must begin with GcsHello and a client id")
         if len(message.client_id) > CLIENT_ID_BYTES_MAX:
             raise ProtocolError(f"a client id of {len(message.client_id)} bytes, more than {CLIENT_ID_BYTES_MAX}")
-        is_too_old = bool(message.node_id) and not message.runs_durable
+        is_too_old = bool(message.node_id) and not message.reports_loads
         if is_too_old and self.replica.state.store.node_alive(message.node_id):
             # A refusal would stop it. This head may have been upgraded by mistake, and be about to end.
             raise ProtocolError(too_old(f"node {message.node_id.hex()}"))
         link.peer = Client(link, message.client_id, b"" if is_too_old else message.node_id)
-        link.peer.is_too_old, link.peer.reports_loads = is_too_old, message.reports_loads
+        link.peer.is_too_old = is_too_old
         if self.heads is not None:
             link.send(self._role())
             if not self.replica.is_leader:
@@ -427,7 +427,7 @@ class GcsServer(FailsAlone):
                 self._nodes |= {link.peer.node_id: link for link in self._links if link.peer and link.peer.node_id}
             self._leader = Leader(
                 self.reactor, self.replica, self.config, self._send_to_node, self.wake, self._on_suspect,
-                self._nodes.__contains__, lambda x: x in self._nodes and self._nodes[x].peer.reports_loads,
+                self._nodes.__contains__,
             )  # fmt: skip
             for node_id in self._nodes:
                 self._leader.on_node_connected(node_id)

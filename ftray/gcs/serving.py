@@ -41,7 +41,6 @@ class Client:
         "leaves",
         "node_id",
         "rolled_back",
-        "reports_loads",
         "seen",
         "snapshot",
         "waits",
@@ -51,7 +50,7 @@ class Client:
     def __init__(self, link: Link, client_id: bytes, node_id: bytes) -> None:
         self.client_id = client_id
         self.node_id = node_id
-        self.is_too_old = self.reports_loads = False
+        self.is_too_old = False
         self.leaves = False
         """The node has declared itself dead. It is stopping and needs no fencing."""
         self.seen = -1

@@ -148,7 +148,7 @@ class _Supervision:
         elif isinstance(change.record, KvRecord):
             try:
                 self._grace_s = check_grace(float(change.record.value))
-            except ValueError:  # A head of the previous release names none.
+            except ValueError:  # A request that an earlier release has stored names none.
                 self._grace_s = min(self._runtime.config.job_stop_grace_ms / 1000, GRACE_S_MAX)
             self._stop_requested = True
         self._changed.set()

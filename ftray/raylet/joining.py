@@ -180,7 +180,7 @@ class Joiner:
         heads = [] if is_sole_head(self._hosting) else [each for each in self._gcs.endpoints if each != info.address]
         alive = [each.endpoint for each in records.values() if each.state is NodeState.ALIVE]
         admission = Admission(self._reactor, self._services, heads, [each for each in alive if each != info.address])
-        await admission.check_python(spec.head)
+        await admission.check_versions(spec.head)
         if not spec.head:
             peers = await admission.peers() if self._bind in ANYWHERE else None
             info.address = listen_tcp(self._reactor, spec, self._bind, spec.port or 0, self._accept, peers)

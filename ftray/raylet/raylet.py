@@ -97,6 +97,7 @@ from ftray.wire.head_messages import GcsLoads
 from ftray.wire.lease_messages import LibrariesImported, PreloadMismatch
 from ftray.wire.process_endpoints import parse_process_endpoint
 from ftray.wire.reactor import Handler, Link, Reactor
+from ftray.wire.releases import PREVIOUS, RELEASE_QUERY
 from ftray.wire.store_messages import (
     CountNodes,
     KeepCopies,
@@ -244,7 +245,7 @@ class Raylet:
         owners = self.succession.owners
         leases = dict.fromkeys(sorted(owners.pending()), ()) | self.demand.leases_at(node_id)
         successors = map(owners.announcement, owners.announced())
-        hello = n.NodeHello(self.info.node_id, leases, node_id, checks_owners=True, keeps_records=True)
+        hello = n.NodeHello(self.info.node_id, leases, node_id, keeps_records=True)
         hello.incarnation, hello.to_incarnation = self.peers.incarnation, self.peers.alive[node_id].incarnation
         return [hello, *successors]
 
@@ -401,6 +402,7 @@ class Raylet:
                 "start_times": lambda query: query.reply(local.start_times()),
                 "relay": relay.on_query,
                 "stack": processes.on_stack,
+                RELEASE_QUERY: lambda query: query.reply({"previous": PREVIOUS}),
                 "profile": processes.on_profile,
                 "process_usage": processes.on_usage,
                 "timeline": processes.on_timeline,

@@ -41,9 +41,6 @@ class NodeView(Protocol):
     def is_linked(self, node_id: bytes) -> bool: ...
     def is_suspect(self, node_id: bytes) -> bool: ...
 
-    def silence_max_ms(self) -> float:
-        """The longest time for which a node may be silent and still not be declared dead."""
-
     def knows_us(self, node_id: bytes) -> bool:
         """Whether the peer has dialled this node, and so knows that it is a member."""
 

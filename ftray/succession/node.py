@@ -181,7 +181,7 @@ class NodeSuccession:
         self._requests_of_dead.pop(key, None)
         is_alive = self._is_writer_alive(claim)
         for worker_id, endpoint in claim.successors.items():
-            location = SuccessorLocation(worker_id, endpoint, claim.moves.get(worker_id, -1))
+            location = SuccessorLocation(worker_id, endpoint, claim.moves.get(worker_id, 0))
             if not is_alive:
                 self.takeovers.ask_about(claim.node_id)
                 self.owners.on_claimed(b"", location)

@@ -189,11 +189,11 @@ class Owners:
         return owner.moves if (owner := self.by_id.get(worker_id)) is not None else 0
 
     def is_latest(self, worker_id: bytes, moves: int) -> bool:
-        """Whether nothing later is known here than where the owner was after so many moves, which may be unknown."""
+        """Whether nothing later is known here than where the owner was after so many moves."""
         owner = self.by_id.get(worker_id)
         if owner is None:
             return worker_id not in self._gone and not self._view.is_connected(worker_id)
-        return owner.phase not in HERE and (owner.moves <= moves if moves >= 0 else not owner.node_id)
+        return owner.phase not in HERE and owner.moves <= moves
 
     def pending(self) -> set[bytes]:
         return {x for x, owner in self.by_id.items() if owner.phase in PENDING}
@@ -386,30 +386,28 @@ class Owners:
 
     def on_request(self, node_id: bytes, message: StartSuccessor, payload: bytes, records: Records | None) -> None:
         """Starts a successor for a draining node, once. `records` serve the next one if it dies at its start."""
-        worker_id, moves = message.worker_id, max(message.moves, 0) + 1
+        worker_id = message.worker_id
+        moves = message.moves + 1
         if moves <= self.requested.get(node_id, {}).get(worker_id, 0):
             if self.owed_to(worker_id) != node_id:
                 self._emit(e.Confirm(worker_id, node_id, moves))
             return
-        if self.phase_of(worker_id) is DELEGATED:  # a host of the previous release passes it back at once
-            self._move(worker_id, REMOTE)
         if self.phase_of(worker_id) not in HERE and not self._view.is_connected(worker_id):
             self.requested.setdefault(node_id, {})[worker_id] = moves
             start = Start(payload, message.generation, message.crashed, message.killed, message.job_id, None, node_id)
-            self._host(worker_id, start, moves, node_id if message.moves >= 0 else b"")
+            self._host(worker_id, start, moves, node_id)
             if records is not None:
                 self._records.put(worker_id, records)
 
     def on_hosted(self, node_id: bytes, message: SuccessorStarted) -> None:
         """A delegated successor is ready, and all nodes know."""
         worker_id, owner = message.worker_id, self.by_id.get(message.worker_id)
-        if owner is None or owner.delegate != node_id or 0 <= message.moves <= owner.delegated_moves:
+        if owner is None or owner.delegate != node_id or message.moves <= owner.delegated_moves:
             return
         self._move(worker_id, REMOTE)
         if owner.node_id in (b"", self._view.node_id):  # the announcement is still on its way
             owner.node_id, owner.endpoint = node_id, ""
-        if message.moves >= 0:
-            self._emit(e.Deliver(node_id, OwnerReleased(worker_id, message.moves)))
+        self._emit(e.Deliver(node_id, OwnerReleased(worker_id, message.moves)))
 
     def on_released(self, message: OwnerReleased) -> None:
         if (owner := self.by_id.get(message.worker_id)) is not None and owner.moves == message.moves:
@@ -427,11 +425,11 @@ class Owners:
         worker_id, owner = message.worker_id, self.by_id.get(message.worker_id, Owner())
         if owner.phase in HERE or self._view.is_connected(worker_id):
             return False
-        if 0 <= message.moves < owner.moves:
+        if message.moves < owner.moves:
             if node_id != owner.node_id and (owner.former is None or owner.former[1].moves < message.moves):
                 owner.former = node_id, message  # its host's announcement was faster
             return False
-        has_moved = message.moves < 0 or message.moves > owner.moves
+        has_moved = message.moves > owner.moves
         self._locate(node_id, message)
         self._emit(e.Ready(worker_id, message.endpoint))
         return has_moved
@@ -450,7 +448,7 @@ class Owners:
         owner.is_taken |= node_id != owner.delegate
         if owner.node_id not in (b"", node_id):
             owner.former = owner.node_id, self.announcement(worker_id)
-        owner.node_id, owner.endpoint, owner.moves = node_id, location.endpoint, max(moves, 0)
+        owner.node_id, owner.endpoint, owner.moves = node_id, location.endpoint, moves
         self._emit(e.Located(worker_id, node_id))
 
     def on_reported_dead(self, worker_id: bytes) -> None:

@@ -29,7 +29,7 @@ class Records(Struct):
     kept: bool = False
     killed: bool = False
     """A user has killed the owner, so only what it kept for actors survives."""
-    moves: int = -1
+    moves: int = 0
     """In a replica's copy: as in `SuccessorLocation`, on the node that has sent it."""
 
     def apply(self, update: RecordObjects) -> None:

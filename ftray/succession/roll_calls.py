@@ -197,8 +197,7 @@ class LocalRollCalls:
         for worker_id, job_id in self._view.processes().items():
             if not self._owners.is_pending(worker_id):  # else its successor is asked
                 self._ask(question, worker_id, job_id)
-        if message.wants_progress:
-            self._emit(After(PROGRESS_MS, partial(self._report, self._number)))
+        self._emit(After(PROGRESS_MS, partial(self._report, self._number)))
 
     def on_successor_ready(self, worker_id: bytes, job_id: bytes) -> None:
         for question in self.questions.values():
@@ -226,10 +225,9 @@ class LocalRollCalls:
 
     def review(self) -> None:
         """Answers what can be answered. Call it after each event."""
-        view, is_settled = self._view, not self._undecided and not self._owners.pending()
+        is_settled = not self._undecided and not self._owners.pending()
         for number, question in list(self.questions.items()):
-            unseen = any(x in view.peers() and view.incarnation_of(x) <= life for x, life in question.asked.dead_nodes)
-            if is_settled and not question.silent and not unseen:
+            if is_settled and not question.silent:
                 del self.questions[number]
                 self._emit(ReportObjects(question.asked.owners.keys()))
                 self._answer(question.caller, RollCallAnswer(question.asked.number, tuple(sorted(self._owners.heirs))))

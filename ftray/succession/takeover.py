@@ -9,6 +9,7 @@ Rules
   and actors do not wait for this.
 - That applies while *any* death is undecided, since an owner may have moved from one dead node to another.
 - A missing name is final: a node that has none when it dies never gets one. Its death needs no claim.
+- A replica is waited for as long as it lives. It knew the dead node, so it learns of the death and writes its claim.
 - A node that joins later asks when one of its processes first names the dead node.
 """
 
@@ -32,9 +33,6 @@ CLAIMS = "ftray.claims.1"
 """The key-value namespace of the claims, by `life_key` of the dead node."""
 POLL_MS = 25.0
 POLL_MAX_MS = 1_000.0
-CLAIM_MS = 15_000.0
-"""How long a live replica is waited for, beyond the time for which it may be silent. It writes no claim if a dead node
-of the previous release has named it only after it had looked."""
 KEEP_MS = 600_000.0
 """After this time both keys of a dead node are deleted. The successors' own node announces them by then."""
 UNASKED_MAX = 10_000
@@ -122,7 +120,7 @@ class Takeovers:
         view = self._view
         if replica is None:
             self._decide(key, Claim(b"", {}))
-        elif replica in view.peers() and self._waited_ms.get(key, 0) < view.silence_max_ms() + CLAIM_MS:
+        elif replica in view.peers():
             self._read_claim(key)
         else:
             self._move(key, CLAIMING)

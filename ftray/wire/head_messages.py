@@ -20,7 +20,7 @@ class GcsHello(Message, tag=60):
     runs_durable: bool = False
     """Always true, see `releases.py`."""
     reports_loads: bool = False
-    """The raylet reports a durable actor's failed load as such. The previous release reports a death."""
+    """Always true, see `releases.py`."""
 
 
 class GcsCommand(Message, tag=61):

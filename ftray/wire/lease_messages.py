@@ -135,7 +135,7 @@ class KillWorker(Message, tag=34):
     crashed: bool = False
     """The worker has closed its channel, so it has probably died already."""
     grace_ms: int = 0
-    """If set, SIGTERM comes first, by this long. A node of the previous release ignores it."""
+    """If set, SIGTERM comes first, by this long."""
 
 
 class LeaseGranted(Message, tag=41):
@@ -148,7 +148,7 @@ class LeaseGranted(Message, tag=41):
     once: bool = False
     """Valid for one task: the next one goes to another node, or is admitted by its size again."""
     shrinks: bool = False
-    """Always true, see `releases.py`."""
+    """Unused. The field keeps the positions of the later ones."""
     left_ms: float | None = None
     """How long its node will last, if that is known."""
 

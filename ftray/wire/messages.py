@@ -120,10 +120,10 @@ class RegisterClient(Message, tag=20):
     trace: bool = False
     """The driver wants its job's `TraceEvents`."""
     wants_peer_states: bool = False
+    """Unused. The field keeps the positions of the later ones."""
     answers_roll_calls: bool = False
-    """Both always true, see `releases.py`."""
     collects_garbage: bool = False
-    """It accepts `CollectGarbage`."""
+    """Both always true, see `releases.py`."""
 
 
 class CollectGarbage(Message, tag=164):
@@ -246,11 +246,10 @@ class Registered(Message, tag=40):
     keeps_history: bool = False
     keeps_copies: bool = False
     keeps_records: bool = False
-    """All three always true, see `releases.py`."""
+    """These three fields are unused, and keep the positions of the later ones."""
     takes_reports: bool = False
-    """The raylet accepts `ReportMetrics`, `ReportTasks` and `ReportTimeline`."""
     collects_garbage: bool = False
-    """It accepts `CollectGarbage`."""
+    """Both always true, see `releases.py`."""
 
 
 class DeathCauseReply(Message, tag=46):

@@ -60,15 +60,6 @@ class Sample(NamedTuple):
             "resources_used": {name: round(used, 4) for name, used, total in resources if total},
         }
 
-    @classmethod
-    def of_row(cls, row: dict[str, Any]) -> Sample:
-        """For a node of the previous release, which has only rows."""
-        used, total = row["resources_used"], row["resources_total"]
-        return cls(
-            **{name: row[name] for name in cls._fields if name in row}, cpus_used=used.get("CPU", 0),
-            cpus_total=total.get("CPU", 0), gpus_used=used.get("GPU", 0), gpus_total=total.get("GPU", 0),
-        )  # fmt: skip
-
 
 NODE_FIELDS = Sample._fields.index("store_used_bytes")
 PACKED = struct.Struct(f"<{len(Sample._fields)}d")

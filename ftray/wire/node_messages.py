@@ -20,12 +20,13 @@ class NodeHello(Message, tag=100):
     to_node: bytes = b""
     """The intended receiver: another node may have its address by now."""
     checks_owners: bool = False
+    """Unused. The field keeps the positions of the later ones."""
     keeps_records: bool = False
-    """Both always true, see `releases.py`."""
+    """Always true, see `releases.py`."""
     to_incarnation: int = 0
-    """That of `to_node`, as the sender knows it. 0 if unknown."""
+    """The incarnation of `to_node`, as the sender knows it."""
     incarnation: int = 0
-    """The sender's. 0 if unknown."""
+    """The sender's incarnation."""
 
 
 class NodeLoad(Message, tag=101):
@@ -47,7 +48,7 @@ class NodeLoad(Message, tag=101):
     """If `asked`: its object store's capacity and free space."""
     heap_bytes: tuple[Count, Count] | None = None
     """Once it has had tasks with a measured size: its memory for them, now and when those that it runs have ended."""
-    acknowledged: int | None = None
+    acknowledged: int = 0
     """The newest `SequencedMessage` that it has got from the receiver."""
 
 
@@ -167,14 +168,14 @@ class StartSuccessor(Message, tag=125):
     crashed: bool = False
     killed: bool = False
     """These three are as in `BecomeSuccessor`."""
-    moves: int = -1
+    moves: Count = 0
     """As in `SuccessorLocation`, before this move."""
 
 
 class SuccessorStarted(Message, tag=126):
     worker_id: bytes
-    moves: int = -1
-    """As in `SuccessorLocation`. Unless it is unknown, the sender waits for `OwnerReleased`."""
+    moves: Count = 0
+    """As in `SuccessorLocation`. The sender waits for `OwnerReleased`."""
 
 
 class OwnerReleased(Message, tag=129):
@@ -189,8 +190,8 @@ class SuccessorLocation(Message, tag=127):
 
     worker_id: bytes
     endpoint: str
-    moves: int = -1
-    """Rises each time that the owner changes its node, so that a late announcement is recognized. -1 if unknown."""
+    moves: Count = 0
+    """Rises each time that the owner changes its node, so that a late announcement is recognized."""
 
 
 class LeaseUnreachable(Message, tag=143):
@@ -211,7 +212,7 @@ class NodeRemoved(Message, tag=109):
     routine: bool = False
     """It was drained or had no CPUs, so the driver warns only if it lost something."""
     undecided: bool = False
-    """Always true: more of its processes may get successors, and `OwnersDecided` follows."""
+    """Unused. More of its processes may always get successors, and `OwnersDecided` follows."""
 
 
 class PeerStates(Message, tag=150):

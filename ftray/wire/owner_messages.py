@@ -42,7 +42,7 @@ class CopyRecords(Message, tag=202):
     """None deletes the owner."""
     more: bool = False
     """The next message continues this one. They apply together."""
-    moves: int = -1
+    moves: Count = 0
     """As in `SuccessorLocation`."""
 
 
@@ -65,8 +65,9 @@ class RollCall(Message, tag=204):
     owners: dict[bytes, tuple[str, Count]]
     """The endpoint and generation of each successor."""
     dead_nodes: tuple[tuple[bytes, int], ...] = ()
-    """Nodes and incarnations whose owners the receiver must have taken over before it answers."""
+    """Unused. The field keeps the positions of the later ones."""
     wants_progress: bool = False
+    """Always true, see `releases.py`."""
 
 
 class RollCallAnswer(Message, tag=205):
@@ -100,7 +101,7 @@ class LenderReport(Message, tag=207):
 
 
 class OwnersDecided(Message, tag=208):
-    """From a raylet to its processes, after an `undecided` `NodeRemoved`: that node's processes are dead, except those
+    """From a raylet to its processes, after a `NodeRemoved`: that node's processes are dead, except those
     with successors."""
 
     node_id: bytes

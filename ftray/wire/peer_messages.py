@@ -20,6 +20,7 @@ class PeerHello(Message, tag=1, omit_defaults=True):
     """See `succession/generations.py`."""
     is_driver: bool = False
     takes_attempt_reports: bool = False
+    """Always true, see `releases.py`."""
 
 
 class AddBorrowers(Message, tag=10, omit_defaults=True):

@@ -3,8 +3,7 @@
 Role: pure. All are resent on the next link, and the receiver discards duplicates by number.
 
 Rule: a message is dropped only when the node's load reports have acknowledged it, and it is old. When a node dies,
-the messages that it has received but not yet forwarded matter too. Nodes of 0.1.0 acknowledge nothing; for them, an old
-message on a link that is still open counts as arrived.
+the messages that it has received but not yet forwarded matter too.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ class ResendBuffer:
 
     def __init__(self) -> None:
         self._sent: deque[tuple[float, SequencedMessage]] = deque()
-        self.acknowledged: int | None = 0
+        self.acknowledged = 0
         """As in `NodeLoad`."""
 
     def __iter__(self) -> Iterator[SequencedMessage]:
@@ -41,6 +40,6 @@ class ResendBuffer:
 
     def forget(self, before_ms: float) -> None:
         """Drops the older messages that have arrived. The link must have been open since that time."""
-        sent, acknowledged = self._sent, self.acknowledged
-        while sent and sent[0][0] < before_ms and (acknowledged is None or sent[0][1].number <= acknowledged):
+        sent = self._sent
+        while sent and sent[0][0] < before_ms and sent[0][1].number <= self.acknowledged:
             sent.popleft()

@@ -63,7 +63,7 @@ class TaskClock(Message, tag=214):
 
 
 class AttemptReport(Message, tag=222):
-    """Times of a running attempt since its last report (`ownership/costs.py`). Only with `takes_attempt_reports`."""
+    """Times of a running attempt since its last report (`ownership/costs.py`)."""
 
     task_id: bytes
     blocked_us: Count

@@ -44,7 +44,7 @@ def begin(core: Core, worker_id: bytes, endpoint: str, gcs_client_id: bytes = b"
     """Makes an assembled core that of the calling process. Raises OSError."""
     core.runtime.begin(worker_id, endpoint)
     core.gcs.client.rename(gcs_client_id or worker_id)
-    Reporter(core.runtime, core.raylet.router, lambda: core.raylet.report_link)
+    Reporter(core.runtime, core.raylet.router, lambda: core.raylet.link)
     set_default_ref_loader(core.objects.ref_loader(None))
 
 

@@ -116,7 +116,6 @@ def test_the_state_files_and_backups_of_the_release_before_parking_are_used(tmp_
     pid = wait_ready(head)
     assert run(cluster, release, "-c", CREATE, cluster.heads[0], str(tmp_path / "code")) == "1000"
     assert ask(cluster, "heads", "backup", backup, release=release)["ok"]
-    assert "Upgrade all heads" in ask(cluster, "restart-actor", "ledger")["error"]
 
     replace_head(cluster, head, pid, keep_folder=True)
     assert call(cluster, "ledger", "add") == "1001"
@@ -157,35 +156,3 @@ def test_actors_that_are_restored_into_a_new_cluster_call_each_other(tmp_path, c
     replace_head(cluster, head, pid, keep_folder=False)
     assert len(ask(cluster, "heads", "restore", str(tmp_path / "backup"))["started"]) == 2
     assert call(cluster, "alice", "pay") == "105"
-
-
-BUSY = """
-import os, sys, ftray
-ftray.init(sys.argv[1], log_to_driver=False)
-
-@ftray.remote(durable=True, max_restarts=1, num_cpus=0, resources={"node": 1})
-class Ledger:
-    def __init__(self, attempts):
-        self.attempts, self.total = attempts, 1000
-    def __setstate__(self, state):
-        vars(self).update(state)
-        os.mkdir(f"{self.attempts}/{os.getpid()}")
-        if len(os.listdir(self.attempts)) < 3:
-            raise OSError("the database is busy")
-    def read(self):
-        return self.total, len(os.listdir(self.attempts))
-
-ledger = Ledger.remote(sys.argv[2])
-ftray.get(ledger.read.remote())
-ftray.kill(ledger, no_restart=False)
-print(*ftray.get(ledger.read.remote(), timeout=50))
-"""
-
-
-@pytest.mark.parametrize("older", ["head", "node"])
-def test_a_failed_load_keeps_the_state_beside_the_release_before_parking(tmp_path, cluster, older):  # noqa: F811
-    releases = {"head": ROOT, "node": ROOT, older: extract("5f46064", tmp_path)}
-    wait_ready(cluster.start_only_head(releases["head"]))
-    wait_ready(cluster.start_node(releases["node"], "node", "--address", cluster.heads[0], "--num-cpus", "1"))
-    (tmp_path / "attempts").mkdir()
-    assert run(cluster, releases["head"], "-c", BUSY, cluster.heads[0], str(tmp_path / "attempts")) == "1000 3"

@@ -16,7 +16,7 @@ from integration.mixed_cluster import MixedCluster, extract, read_line, wait_rea
 
 from ftray.wire.releases import PREVIOUS
 
-RELEASES = ("c9b2a70", "790a4a6", PREVIOUS)
+RELEASES = ("c9b2a70", "790a4a6", "5f46064", PREVIOUS)
 """The commits of all releases, oldest first. Only nodes of the last can share a cluster with ours."""
 
 DRIVER = """

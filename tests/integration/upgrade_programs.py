@@ -69,6 +69,7 @@ class Ledger:
         self.kept[caller, number % KEPT_FOR_EACH] = number, LARGE_BYTES, box[0]
         return self.add(caller, number)
 
+    @ftray.method(read_only=True)  # Its result names the release, so a replay could not repeat it.
     def audit(self):
         whole, lost = self.ballast == payload(0, self.size), []
         for (giver, _), (seed, size, ref) in self.kept.items():

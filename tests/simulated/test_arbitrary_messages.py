@@ -282,11 +282,11 @@ class Stranger:
         values = self.values
         if role == h.ROLE_CLIENT:
             hello = values.of(m.RegisterClient)
-            hello.worker_id, hello.driver, hello.answers_roll_calls = self.rng.randbytes(16), True, True
+            hello.worker_id, hello.driver, hello.collects_garbage = self.rng.randbytes(16), True, True
             values.note("worker_id", hello.worker_id)
             link.send(hello)
         elif role == h.ROLE_RAYLET:
-            link.send(NodeHello(self.node_id, values.of(NodeHello).leases, b"", True, True))
+            link.send(NodeHello(self.node_id, values.of(NodeHello).leases, to_incarnation=1, incarnation=1))
         elif role == h.ROLE_GCS:
             link.send(m.GcsHello(self.rng.randbytes(16)))
         elif process:

@@ -12,7 +12,6 @@ from simulated.harness import simulated
 import ftray
 from ftray import system
 from ftray.exceptions import ObjectReconstructionFailedLineageEvictedError
-from ftray.gcs.state import commands
 from ftray.worker.core import get_core
 from ftray.worker.execution import functions
 from ftray.worker.rpc import function_table
@@ -117,16 +116,6 @@ def test_a_class_stays_for_its_actors(cluster):
     del owned
     wait_until(lambda: exported() == 1)
     ftray.kill(detached)
-
-
-@simulated(heads=3)
-def test_functions_stay_if_a_head_cannot_count_their_holders(cluster):
-    release_at_once()
-    commands.EDITIONS[23] = commands.EDITIONS[24] = commands.EDITION + 1
-    started_s = system.monotonic()
-    assert [ftray.get(constant(value).remote()) for value in range(3)] == [0, 1, 2]
-    wait_until(lambda: exported() == 3)
-    assert system.monotonic() - started_s < 4, "in virtual time: a rejected command is not retried"
 
 
 # --- workers ----------------------------------------------------------------------------------------------------------

@@ -331,14 +331,14 @@ def test_an_export_has_every_answered_call_and_disturbs_none(cluster, tmp_path):
 
 @pytest.mark.slow
 @simulated(nodes=1, heads=3, driver_on_head=False)
-def test_the_state_is_kept_while_a_head_is_too_old_to_park(cluster, tmp_path):
+def test_the_state_is_kept_while_the_heads_refuse_to_record_a_failed_load(cluster, tmp_path):
     ledger = new_ledger(tmp_path, max_restarts=1)
     commands.EDITIONS[42] = commands.EDITION + 1  # The body runs in a process of its own.
     crash(cluster, ledger, tmp_path)
     total = ledger.add.remote(1)
     assert ftray.wait([total], timeout=40.0)[0] == []
-    assert "is busy" in row_of(cluster, ledger)["reason"]
     (tmp_path / "trouble").unlink()
+    del commands.EDITIONS[42]
     assert get(total) == 1001
 
 

@@ -21,9 +21,7 @@ from simulated.harness import TIMEOUT_S, id_of, simulated
 from unit.worker import test_worker_liveness as liveness
 
 import ftray
-from ftray.config import Config
 from ftray.sim.cluster.isolation import RunAbortedError, isolated
-from ftray.succession.takeover import CLAIM_MS
 from ftray.util import prefetch
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -108,27 +106,12 @@ def test_a_replaced_durable_actor_releases_the_references_in_its_unread_reply(cl
     assert ftray.get(refs) == ["value"]
 
 
-@simulated(nodes=2, stable=True)
-def test_a_death_is_decided_although_the_record_replica_never_claims(cluster):
-    node, maker = owners.maker_on_new_node(cluster)
-    owners.wait_until_held(cluster, node, ftray.get(maker.put.remote(b"small"))[0])
-    (replica,) = map(takeovers_of, owners.replica_of(cluster, node))
-    on_replica = replica._on_replica
-    replica._on_replica = lambda key, named: on_replica(key, None)  # as with a node of the previous release
-    cluster.kill_node(node)
-    other = takeovers_of(cluster.world.cluster.home)
-    wait_until(lambda: other.undecided, TIMEOUT_S, "the death is known")
-    limit_s = (Config().node_timeout_max_ms + CLAIM_MS) / 1000
-    wait_until(lambda: not other.undecided, limit_s + 5, "the death is decided")
-
-
 REGRESSION_TESTS = {
     "3f1ddc51": (test_a_drained_object_is_freed_if_its_owners_node_has_already_died, "never released: objects"),
     "82bc29b8": (test_a_successor_that_is_requested_while_the_fork_server_is_down_starts, "s: a successor is ready"),
     "d4f55a7c": (test_a_prefetch_to_no_node_completes, "TimeoutError ended"),
     "a40767e3": (test_the_copies_of_a_released_item_that_a_backup_replays_are_freed, "released: objects with copies"),
     "4d7dead4": (test_a_replaced_durable_actor_releases_the_references_in_its_unread_reply, "not yet acknowledged"),
-    "f2bd9402": (test_a_death_is_decided_although_the_record_replica_never_claims, "s: the death is decided"),
     "ff96ae04": (owners.test_a_successor_starts_where_an_earlier_one_has_left_its_socket, "Address already in use"),
     "ebe3da3a": (owners.test_a_task_that_is_pending_when_its_owner_exits_keeps_its_arguments, "its owner freed it"),
     "551a6109": (

@@ -24,7 +24,7 @@ EDITION = 4
 
 Heads exchange it. The leader rejects a command that any head lacks, since an unreadable log entry stops a head.
 """
-EDITIONS: dict[int, int] = {23: 4, 24: 4, 42: 4, 43: 4, 44: 4, 45: 4, 46: 4, 47: 4, 59: 4}
+EDITIONS: dict[int, int] = {}
 """By tag: the edition that introduced a command, if the previous release lacks it."""
 
 
@@ -265,7 +265,7 @@ class ActorLoadFailed(Command, frozen=True, tag=42):
 class ExpectLoad(Command, frozen=True, tag=46):
     """This incarnation loads a saved state on a node that does not know `ActorLoadFailed`.
 
-    An `ActorDied` before it is alive counts as that.
+    An `ActorDied` before it is alive counts as that. Only journals of earlier releases contain this command.
     """
 
     actor_id: bytes

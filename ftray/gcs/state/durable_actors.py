@@ -21,7 +21,7 @@ from ftray.gcs.state.effects import Effect, Submit
 from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.store import Store
-from ftray.gcs.state.tables import ActorRecord, Change, Code, Result, Table
+from ftray.gcs.state.tables import ActorRecord, Change, Result, Table
 from ftray.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
 from ftray.wire.values import ActorCreation
 
@@ -37,8 +37,7 @@ def is_durable(actor: ActorRecord) -> bool:
 
 def restart_refusal(result: Result) -> str:
     """Why `RestartActor` was refused."""
-    remedy = ". Upgrade all heads first" if result.code is Code.INVALID else ""
-    return f"the actor was not restarted: {result.message}{remedy}"
+    return f"the actor was not restarted: {result.message}"
 
 
 def durable_where(

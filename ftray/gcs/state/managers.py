@@ -19,7 +19,7 @@ from math import inf
 import msgspec
 
 from ftray.backoff import Backoff
-from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorDied, ActorPlacing, AnyCommand, ExpectLoad
+from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorDied, ActorPlacing, AnyCommand
 from ftray.gcs.state.durable_actors import durable_where, is_durable
 from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode
 from ftray.gcs.state.lifecycle import ON_NODE, WAITING, restarts_left, waits_for_node
@@ -85,17 +85,14 @@ class ActorManager:
 
     __slots__ = (
         "_dirty", "_infeasible_after_ms", "_lost", "placement", "_queued", "_capacity_freed", "_seen", "_waiting",
-        "_tracked", "_wake_at_ms", "_hides_load", "is_connected", "_bare_heads",
+        "_tracked", "_wake_at_ms", "is_connected", "_bare_heads",
     )  # fmt: skip
 
     def __init__(
-        self, state: GcsState, is_connected: Callable[[bytes], bool], hides_load: Callable[[bytes, bytes], bool],
-        infeasible_after_ms: float = INFEASIBLE_AFTER_MS,
-    ) -> None:  # fmt: skip
+        self, state: GcsState, is_connected: Callable[[bytes], bool], infeasible_after_ms: float = INFEASIBLE_AFTER_MS
+    ) -> None:
         self.is_connected = is_connected
         """Whether a node has a link to the leader."""
-        self._hides_load = hides_load
-        """Whether the actor has a saved state, and the node would report a failure to load it as a death."""
         self._infeasible_after_ms = infeasible_after_ms
         self.placement = Placement()
         """The resource holds by node; `GroupManager` shares it."""
@@ -341,8 +338,6 @@ class ActorManager:
             tracked.infeasible_ms, tracked.reported, tracked.reason = None, False, "is being placed"
             self.placement.hold(actor.actor_id, node_id, asked)
             self._waiting.pop(actor.actor_id, None)
-            if tracked.durable and self._hides_load(actor.actor_id, node_id):
-                yield Submit(ExpectLoad(actor.actor_id, actor.incarnation))
             yield Submit(ActorPlacing(actor.actor_id, actor.incarnation, node_id))
             return
         if shape not in no_room:

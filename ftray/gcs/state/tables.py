@@ -83,7 +83,7 @@ class ActorState(enum.IntEnum):
 class Parked(enum.IntEnum):
     """Why a durable actor is not started until someone restarts it.
 
-    It is no `ActorState`, because the previous release cannot decode a new one. To it, a parked actor is RESTARTING.
+    In the stored format, a parked actor has the `ActorState` RESTARTING and this value beside it.
     """
 
     NO = 0

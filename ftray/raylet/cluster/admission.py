@@ -20,8 +20,9 @@ from ftray.session.own_address import is_loopback, is_remote
 from ftray.session.spec import SpecError
 from ftray.wire.endpoints import split_address
 from ftray.wire.handshake import ROLE_TOOL, python_mismatch
-from ftray.wire.messages import Message
+from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.reactor import Link, Reactor
+from ftray.wire.releases import RELEASE_QUERY, is_older_than_previous, too_old
 from ftray.wire.resolver import NAMES
 
 HEADS_ANSWER_MS = 5_000.0
@@ -30,7 +31,7 @@ NODES_ANSWER_MS = 2_000.0
 MEMBERS_ASKED = 16
 
 
-class PythonCheck:
+class VersionCheck:
     """Asks some members. One that agrees is enough, because one that differs may itself be about to be refused."""
 
     def __init__(self, reactor: Reactor, kind: str, endpoints: Iterable[str]) -> None:
@@ -50,17 +51,27 @@ class PythonCheck:
 
     def close(self) -> None:
         for link in self._links:
-            link.close("the Python version has been checked")
+            link.close("the versions have been checked")
+
+    def _member(self, link: Link) -> str:
+        return f"the {self._kind} at {self._links[link].removeprefix('tcp:')}"
 
     def _on_open(self, link: Link) -> None:
-        member = f"the {self._kind} at {self._links[link].removeprefix('tcp:')}"
-        self.error = python_mismatch("this node", member, link.python_minor)
-        link.close("the Python version has been checked")
-        if not self.error:
-            self.close()
+        if mismatch := python_mismatch("this node", self._member(link), link.python_minor):
+            self._on_mismatch(link, mismatch)
+        else:
+            link.send(ToolQuery(1, RELEASE_QUERY))
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
-        """Only the handshake matters."""
+        if isinstance(message, ToolReply) and is_older_than_previous(message.error):
+            self._on_mismatch(link, too_old(self._member(link)))
+        else:
+            self.error = ""
+            self.close()
+
+    def _on_mismatch(self, link: Link, error: str) -> None:
+        self.error = error
+        link.close("the versions differ")
 
     def on_closed(self, link: Link, reason: str) -> None:
         """A member that does not answer is ignored."""
@@ -74,7 +85,7 @@ class Admission:
         self._heads = list(heads)
         self._nodes = [each for each in dict.fromkeys(nodes) if each not in heads][:MEMBERS_ASKED]
 
-    async def check_python(self, is_head: bool) -> None:
+    async def check_versions(self, is_head: bool) -> None:
         """Raises SpecError on a mismatch. A head also asks the nodes, which may have outlived all heads."""
         await self._ask("head", self._heads, HEADS_ANSWER_MS)
         if is_head:
@@ -82,7 +93,7 @@ class Admission:
 
     async def _ask(self, kind: str, endpoints: Sequence[str], timeout_ms: float) -> None:
         with self._services.locked():
-            check = PythonCheck(self._reactor, kind, endpoints)
+            check = VersionCheck(self._reactor, kind, endpoints)
         await self._services.wait_until(lambda: check.done, timeout_ms)
         with self._services.locked():
             check.close()

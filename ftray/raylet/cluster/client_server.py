@@ -76,7 +76,7 @@ class ClientServer:
                 raise ProtocolError(f"pid {client.pid} registers as a worker that this node has not started")
             self._processes.set_pid(process, client.pid)
         link.peer = self._clients.by_id[client.worker_id] = client
-        if hello.driver and not hello.answers_roll_calls:
+        if hello.driver and not hello.collects_garbage:
             self._reply(client, "", too_old("this program"), False)
         elif hello.driver:
             self._jobs.add(client, hello, partial(self._reply, client))
@@ -90,8 +90,8 @@ class ClientServer:
         info = self._info
         registered = Registered(
             info.node_id, client.job_id, info.cluster_id, info.arena_bytes, info.gcs_endpoints, info.session_dir,
-            info.resources, namespace, error, gcs_unavailable, client.endpoint, keeps_history=True, keeps_copies=True,
-            keeps_records=True, takes_reports=True, collects_garbage=True,
+            info.resources, namespace, error, gcs_unavailable, client.endpoint,
+            takes_reports=True, collects_garbage=True,
         )  # fmt: skip
         client.link.send(registered, msgspec.msgpack.encode(self._reactor.config))
         self._relay.send_suspects(client)

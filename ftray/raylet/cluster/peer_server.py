@@ -83,15 +83,15 @@ class PeerServer:
     def _on_hello(self, link: Link, message: Message) -> None:
         if not isinstance(message, NodeHello) or len(message.node_id) != NODE_ID_BYTES:
             raise ProtocolError("a node's first message must be NodeHello with its id")
-        if not message.keeps_records:
+        if not message.incarnation:
             raise ProtocolError(too_old(f"node {short(message.node_id)}"))
         node_id, links = message.node_id, self._peers.inbound
         why, peer = self._peers.dead.get(node_id), self._peers.alive.get(node_id)
         if message.to_node not in (b"", self._node_id):
             why = "it expects the node that had this address before"
-        elif 0 < message.to_incarnation < self._peers.incarnation:
+        elif message.to_incarnation < self._peers.incarnation:
             why = "it expects an incarnation that was fenced"
-        elif peer is not None and message.incarnation not in (0, peer.incarnation):
+        elif peer is not None and message.incarnation != peer.incarnation:
             why = "this node knows another incarnation of it"
         if why is not None or node_id == self._node_id:
             self._reactor.drop(link, why or "it uses this node's id")

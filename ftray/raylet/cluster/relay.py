@@ -187,7 +187,7 @@ class ClientRelay:
         why = self._peers.dead[peer.node_id]
         clients = list(self._clients.by_id.values())
         for client in clients:
-            client.link.send(NodeRemoved(peer.node_id, why, {}, peer.routine_exit, undecided=True))
+            client.link.send(NodeRemoved(peer.node_id, why, {}, peer.routine_exit))
 
         def on_decided() -> None:
             endpoints = self._owners.endpoints()

@@ -88,9 +88,6 @@ class View:
     def is_suspect(self, node_id: bytes) -> bool:
         return node_id in self._peers.suspicion.suspects
 
-    def silence_max_ms(self) -> float:
-        return self._peers.silence_max_ms
-
     def knows_us(self, node_id: bytes) -> bool:
         return node_id in self._peers.acquainted
 

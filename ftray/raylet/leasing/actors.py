@@ -27,7 +27,7 @@ import msgspec
 
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorMoved, ActorUnplaced, DeathCauseRecord
-from ftray.gcs.state.tables import Code, Result
+from ftray.gcs.state.tables import Result
 from ftray.ids import group_among, short
 from ftray.raylet.base.clients import Client, Clients, KillCause
 from ftray.raylet.base.node_info import NodeStatus
@@ -101,7 +101,7 @@ class Actors:
         self._reactor, self._status, self._gcs, self._clients = reactor, status, gcs, clients
         self._processes, self._exits, self._environments = processes, exits, environments
         self._setups, self._leases = setups, leases
-        self._start_failures = StartFailures(reactor, gcs)
+        self._start_failures = StartFailures(gcs)
         self.hosted: dict[tuple[bytes, int], HostedActor] = {}
         self._incarnations: dict[bytes, dict[int, HostedActor]] = {}
         """The same by actor and incarnation."""
@@ -459,10 +459,7 @@ class Actors:
             return
 
         def on_result(result: Result) -> None:
-            if result.code is Code.UNAVAILABLE:  # some heads are too old to know `ActorMoved`
-                self._report_died(*actor.token, cause)
-            else:
-                self._ending.pop(actor.token, None)
+            self._ending.pop(actor.token, None)
 
         self._gcs.command(ActorMoved(*actor.token, cause), on_result)
 

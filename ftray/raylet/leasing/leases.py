@@ -424,7 +424,7 @@ class Leases:
         owner.link.send(
             m.LeaseGranted(
                 lease.class_id, lease.lease_id, client.worker_id, client.endpoint, node_id, client.pid, once,
-                shrinks=True, left_ms=(ends_s - system.wall_time()) * 1000.0 if ends_s else None,
+                left_ms=(ends_s - system.wall_time()) * 1000.0 if ends_s else None,
             )
         )  # fmt: skip
         lease.is_granted = True

@@ -41,7 +41,7 @@ class AttemptReports:
         context = self._runtime.context()
         link: Link | None = getattr(context, "link", None)
         task_id = context.task_id
-        if link is None or task_id not in self._state.started or not link.peer.takes_attempt_reports:
+        if link is None or task_id not in self._state.started:
             return
         if self._state.actor is None:
             self._ledger.follow(task_id)

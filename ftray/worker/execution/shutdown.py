@@ -134,7 +134,7 @@ class Shutdown:
         self._wait_for_submitted()
         with runtime.lock:
             self._report_tasks()
-            if (link := self._raylet.report_link) is not None and (rows := self._events.rows(self._events.capacity)):
+            if (link := self._raylet.link) is not None and (rows := self._events.rows(self._events.capacity)):
                 self._events.take_unsent()  # They are among the rows.
                 link.send(ReportTimeline(), msgspec.json.encode(rows))
             self._raylet.send(Unregister(state.exit_reason, state.exit_code))
@@ -222,7 +222,7 @@ class Shutdown:
                 self._finished = True
                 if self._needs_successor():
                     self._transfer_ownership()
-                flush_before_exit(self._runtime, self._raylet.link, self._raylet.report_link)
+                flush_before_exit(self._runtime, self._raylet.link)
 
     def _needs_successor(self) -> bool:
         with self._runtime.lock:

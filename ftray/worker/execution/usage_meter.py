@@ -208,7 +208,7 @@ class UsageMeter:
             self._report()
 
     def _report(self) -> None:
-        last, link = self._last, self._raylet.report_link
+        last, link = self._last, self._raylet.link
         if self._unsent and last is not None and link is not None:
             cpu_s = last.own_cpu_s + last.children_cpu_s
             pauses = self._events.take_unsent()

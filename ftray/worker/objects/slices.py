@@ -49,10 +49,6 @@ class SliceRead:
         local = by_node.pop(runtime.node_id, [])
         requests = deque((node_id, wanted) for node_id, slices in by_node.items() for wanted in _batches(slices))
         asked: deque[tuple[Wanted, Answer]] = deque()
-        if self._raylet.report_link is None:  # a node of the previous release
-            for wanted in (*_batches(local), *(wanted for _, wanted in requests)):
-                self._read_whole(wanted, deadline_s)
-            local, requests = [], deque()
         while local or requests or asked:
             with runtime.lock:
                 runtime.check_open()

@@ -188,11 +188,6 @@ class FunctionTable:
     def publish(self, function_id: bytes, name: str, data: bytes, holds: bool = False) -> None:
         """Like `export`, for code that was exported before, as `recent` had it."""
         runtime = self._runtime
-        put = JobKvPut(runtime.job_id, FUNCTIONS, function_id, data)
-
-        def held(result: Any) -> None:
-            if result is not None and not result.ok and not runtime.closed:  # A head may be of the previous release.
-                self._gcs.command(put, answered)
 
         def answered(result: Any) -> None:
             if result is None or result.code in (Code.OK, Code.ENDED) or runtime.closed:
@@ -204,10 +199,10 @@ class FunctionTable:
         with runtime.lock:
             self.recent.add(function_id, data)
             if holds:
-                self._gcs.command(HoldKey(runtime.job_id, FUNCTIONS, function_id, data, runtime.worker_id), held)
+                self._gcs.command(HoldKey(runtime.job_id, FUNCTIONS, function_id, data, runtime.worker_id), answered)
                 self.release_unused()
             else:
-                self._gcs.command(put, answered)
+                self._gcs.command(JobKvPut(runtime.job_id, FUNCTIONS, function_id, data), answered)
             runtime.reactor.flush_dirty()
 
     def release_unused(self) -> None:

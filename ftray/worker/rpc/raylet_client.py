@@ -45,8 +45,6 @@ class RayletClient:
         self._runtime = runtime
         self._on_lost = on_lost
         self.link: Link | None = None
-        self.report_link: Link | None = None
-        """The same link, once the raylet has said that it takes reports of metrics and tasks."""
         self.registered: Answer = Answer()
         self._stop_reason = ""
         """Why the node is stopping, if it has reported that."""
@@ -72,7 +70,7 @@ class RayletClient:
         """Connects and registers; `registered` gets the reply. Raises OSError if nothing is listening."""
         with self._runtime.lock:
             self.link = self._runtime.reactor.connect(endpoint, ROLE_CLIENT, self)
-            hello.wants_peer_states = hello.answers_roll_calls = hello.collects_garbage = True
+            hello.answers_roll_calls = hello.collects_garbage = True
             self.link.send(hello)
 
     def send(self, message: Message, payload: bytes = b"") -> None:
@@ -142,7 +140,6 @@ class RayletClient:
     def _on_registered(self, message: m.Registered, payload: bytes) -> None:
         """A successor greets its peers at the next message, before the waiting thread wakes."""
         self._runtime.endpoint = message.endpoint
-        self.report_link = self.link if message.takes_reports else None
         self.registered.give(message, msgspec.msgpack.decode(payload, type=Config) if payload else None)
 
     def _on_log_lines(self, message: m.LogLines) -> None:

@@ -44,7 +44,7 @@ def flush_links(
         poll()
 
 
-def flush_before_exit(runtime: Runtime, raylet: Link | None, report_link: Link | None) -> None:
+def flush_before_exit(runtime: Runtime, raylet: Link | None) -> None:
     """Writes the last metrics, and what is queued for the raylet, other processes and the GCS. Not under the lock."""
     reactor = runtime.reactor
 
@@ -55,6 +55,6 @@ def flush_before_exit(runtime: Runtime, raylet: Link | None, report_link: Link |
         return [] if raylet is None or raylet.closed else [raylet]
 
     with runtime.lock:
-        send_report(report_link)
+        send_report(raylet)
     flush_links(reactor, raylet_link, poll, DRIVER_STALL_MS if runtime.is_driver else inf)
     flush_links(reactor, reactor.links.values, poll, PEER_STALL_MS)

@@ -166,7 +166,7 @@ class TaskLog:
             useful_us, repeated_us, waits, list(self.costs.attempts),
         )  # fmt: skip
         self.costs.attempts.clear()
-        if (link := self._raylet.report_link) is not None:
+        if (link := self._raylet.link) is not None:
             link.send(ReportTasks(), encode(report))
 
     def _take_finished(self) -> FinishedTasks:

@@ -405,7 +405,7 @@ class TaskSubmitter:
         return busy or self.table.waiting > 0
 
     def _report_throttled(self) -> None:
-        names, link = self.dispatcher.pressure.throttled_names(), self._raylet.report_link
+        names, link = self.dispatcher.pressure.throttled_names(), self._raylet.link
         if names != self._throttled_names and link is not None:
             link.send(TasksThrottled(names))
         self._throttled_names = names

@@ -399,9 +399,9 @@ def test_a_command_that_an_older_head_cannot_read_is_refused_until_all_are_upgra
 
 
 def test_each_command_that_is_added_has_an_edition() -> None:
-    previous = {1, 2, 3, 10, 11, 20, 21, 22, *range(30, 42), *range(50, 59), 90}
+    previous = {1, 2, 3, 10, 11, *range(20, 25), *range(30, 48), *range(50, 60), 90}
     assert set(commands.COMMAND_NAMES) == previous | set(commands.EDITIONS)
-    assert max(commands.EDITIONS.values(), default=1) == commands.EDITION
+    assert max(commands.EDITIONS.values(), default=4) == commands.EDITION
 
 
 def test_a_hello_may_have_fields_of_a_later_release() -> None:

@@ -48,7 +48,7 @@ def says(message: m.Message, job_id: bytes = b"") -> n.FromRemoteClient:
     "first",
     [
         n.GetNodeLoad(),
-        n.NodeHello(b"short", {}, keeps_records=True),
+        n.NodeHello(b"short", {}, to_incarnation=1, incarnation=1),
         n.NodeHello(OTHER, {}),  # of a release that is too old
         m.LeaseDemand(1, 1, {"CPU": 1.0}),
         m.ToolQuery(1, "status", {}),
@@ -62,14 +62,14 @@ def test_peer_without_valid_hello_is_disconnected(node: NodeProcess, peer: Peer,
 
 def test_a_node_that_takes_this_ones_name_is_cut_off(node: NodeProcess, peer: Peer) -> None:
     link = connect(node, peer)
-    peer.send(link, n.NodeHello(bytes.fromhex(node.ready["node_id"]), {}, keeps_records=True))
+    peer.send(link, n.NodeHello(bytes.fromhex(node.ready["node_id"]), {}, to_incarnation=1, incarnation=1))
     peer.until_closed(link)
 
 
 @pytest.mark.parametrize("wrong", [n.FromRemoteClient(CLIENT, b"", b"\xc1nothing"), m.WorkerBlocked()])
 def test_what_is_no_message_between_nodes_costs_the_connection(node: NodeProcess, peer: Peer, wrong: Any) -> None:
     link = connect(node, peer)
-    peer.send(link, n.NodeHello(OTHER, {}, keeps_records=True))
+    peer.send(link, n.NodeHello(OTHER, {}, to_incarnation=1, incarnation=1))
     peer.take(n.NodeLoad)
     peer.send(link, wrong)
     peer.until_closed(link)
@@ -77,7 +77,7 @@ def test_what_is_no_message_between_nodes_costs_the_connection(node: NodeProcess
 
 def test_what_a_client_says_wrong_costs_its_node_nothing(node: NodeProcess, peer: Peer) -> None:
     link = connect(node, peer)
-    peer.send(link, n.NodeHello(OTHER, {CLIENT: (5, 6)}, keeps_records=True))
+    peer.send(link, n.NodeHello(OTHER, {CLIENT: (5, 6)}, to_incarnation=1, incarnation=1))
     peer.take(n.NodeLoad)
     unknown = os.urandom(20)
     for message in (
@@ -105,7 +105,7 @@ def test_what_a_client_says_wrong_costs_its_node_nothing(node: NodeProcess, peer
 
 @pytest.mark.parametrize(
     ("sender", "expected", "accepted"),
-    [(0, 0, True), (5, 3, True), (5, 2, False), (4, 3, False), (6, 3, False)],
+    [(5, 3, True), (5, 2, False), (4, 3, False), (6, 3, False)],
 )
 def test_a_link_is_refused_unless_each_node_knows_the_others_incarnation(
     sender: int, expected: int, accepted: bool
@@ -116,6 +116,6 @@ def test_a_link_is_refused_unless_each_node_knows_the_others_incarnation(
     peers.alive = {OTHER: MagicMock(incarnation=5)}
     server = PeerServer(reactor, own, MagicMock(), peers, MagicMock(), store, MagicMock(), MagicMock())
     server.on_message(
-        link, n.NodeHello(OTHER, {}, own, keeps_records=True, to_incarnation=expected, incarnation=sender), b""
+        link, n.NodeHello(OTHER, {}, own, to_incarnation=expected, incarnation=sender), b""
     )
     assert (OTHER in peers.inbound, reactor.drop.called) == (accepted, not accepted)

@@ -13,7 +13,7 @@ from ftray.succession.generations import after_takeover
 from ftray.succession.phases import DELEGATED, GONE, REMOTE, SERVING, STARTING, WAITING
 from ftray.succession.records import Records, life_key
 from ftray.succession.replication import LATE, NAMING, PART_BYTES, REPLICAS, WINDOW_BYTES
-from ftray.succession.takeover import CLAIM_MS, CLAIMS
+from ftray.succession.takeover import CLAIMS
 from ftray.wire.node_messages import StartSuccessor, SuccessorStarted
 from ftray.wire.owner_messages import RecordObjects
 from property_tests.succession_world import World
@@ -216,15 +216,6 @@ def test_a_former_host_takes_over_an_owner_that_has_gone_back_to_its_requester(w
     world.stop(world.a)
     world.settle()
     assert world.serving(world.worker_id)
-
-
-def test_a_host_does_not_wait_for_a_requester_of_the_previous_release(world, monkeypatch):
-    monkeypatch.setattr(owners, "StartSuccessor", lambda *fields: StartSuccessor(*fields[:-1]))
-    world.move_unconfirmed()
-    monkeypatch.undo()
-    world.drain(world.b)
-    world.run_until(world.c, SERVING)
-    world.settle_on(world.c)
 
 
 def test_a_requester_learns_that_its_host_has_given_up_although_the_report_is_lost(world):
@@ -495,16 +486,16 @@ def test_a_node_that_was_declared_dead_names_no_first_replica(world):
     world.settle()
 
 
-def test_a_silent_replica_is_waited_for_until_it_could_have_been_declared_dead(world):
-    world.d.silence_max_ms = lambda: 60_000
+def test_a_silent_replica_is_waited_for_as_long_as_it_lives(world):
     for node in (world.b, world.c):
         world.hold("watch", node)
     world.stop(world.a)
     world.trace = []
-    world.run(until=lambda: world.d.requests and isinstance(world.d.requests[-1], e.Commit))
+    world.run(3_000)
     waited_ms = sum(x[1].delay_ms for x in world.trace if x[0] is world.d and isinstance(x[1], e.After))
-    assert waited_ms == pytest.approx(60_000 + CLAIM_MS, abs=1_000)
-    assert world.d.requests[-1].command.namespace == CLAIMS
+    assert waited_ms > 300_000
+    assert (CLAIMS, life_key(world.a.node_id, 1)) not in world.kv
+    world.settle_on(world.b)
 
 
 @pytest.mark.parametrize("caller_lags", ["watch", "gcs"])

@@ -200,9 +200,3 @@ def test_a_dead_node_counts_in_the_past_but_not_in_the_present():
     for last_s, expected in ((88, [1, 9, 9, 1, 1]), (99, [1, 1, 1, 9, 1])):
         sums = sum_samples([alive, node_samples("b", last_s, (last_s, 8))], 100, 5, 60)
         assert [x["resources_total"]["CPU"] for x in sums] == expected
-
-
-def test_a_row_of_the_previous_release_becomes_a_sample():
-    row = {"time_s": 5.0, "cpu_percent": 2.5, "memory_used_bytes": 7, "resources_used": {"GPU": 0.5}}
-    row["resources_total"] = {"GPU": 2}
-    assert wire.Sample.of_row(row).row().items() >= {**row, "gpu_percent": None}.items()

@@ -8,7 +8,7 @@ from ftray.wire.resend_buffer import ResendBuffer
 
 def test_what_is_said_again_is_as_young_as_its_link() -> None:
     recent = ResendBuffer()
-    recent.acknowledged = None  # a node of 0.1.0
+    recent.acknowledged = 3
     for number in (1, 2, 3):
         recent.add(SequencedMessage(number, b""), 100.0 * number)
     recent.forget(150.0)
