@@ -24,12 +24,21 @@ _POSITIVE = frozenset(
     ("lease_want_max", "pipeline_depth_max", "pipeline_work_ms", "recall_after_ms", "protected_bytes_per_s")
 )
 _SWITCHES = (
+    "admit_by_memory",
     "collect_garbage",
+    "follow_edited_modules",
     "owner_fate_sharing",
+    "pace_blocked_workers",
     "pack_returns",
+    "preempt_damaged_groups",
     "preload_libraries",
     "protect_results",
+    "reorder_tasks",
     "report_unread_errors",
+    "share_arguments",
+    "share_leases",
+    "stop_idle_workers",
+    "throttle_producers",
     "verify_read_only",
 )
 _WITHOUT_END = ("task_max_retries", "task_node_retries", "task_oom_retries")
@@ -172,6 +181,24 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """0: each return of a task is a separate object in the store."""
     report_unread_errors: int = 1
     """0: the error of a task or call whose result nobody reads is not printed."""
+    reorder_tasks: int = 1
+    """0: ready tasks start by priority and then in order, whatever results they would free."""
+    throttle_producers: int = 1
+    """0: tasks start although unread results fill the object store."""
+    admit_by_memory: int = 1
+    """0: tasks start whatever memory their function was measured to need."""
+    pace_blocked_workers: int = 1
+    """0: a node starts further workers at once, however many are blocked in `get`."""
+    share_leases: int = 1
+    """0: a task never runs on a worker that was leased with larger amounts of resources."""
+    share_arguments: int = 1
+    """0: a large argument is stored again for each call, even if it is unchanged."""
+    stop_idle_workers: int = 1
+    """0: idle workers stay until their job ends, or memory is short."""
+    preempt_damaged_groups: int = 1
+    """0: a placement group that has lost bundles never gives up its others for the repair of another group."""
+    follow_edited_modules: int = 1
+    """0: a notebook's workers are not replaced when a module is edited."""
 
     @property
     def node_timeout_max_ms(self) -> int:

@@ -67,7 +67,7 @@ class Notebook:
         edited, core = self._modules.take_edited(), core_or_none()
         if core is None:
             return
-        if edited:
+        if edited and core.runtime.config.follow_edited_modules:
             _tell(use_edited_code(core, edited))
         with core.runtime.lock:
             self._interrupted.intersection_update(core.submitter.table.by_id)

@@ -199,7 +199,8 @@ class RemoteFunction(Runs[F]):
             if placing.group and not self._ftray_class.group:
                 self._ftray_class.group = placing.group[:GROUP_ID_BYTES]
                 core.groups.use(self._ftray_class)
-            core.submitter.dispatcher.join_siblings(self._ftray_class)
+            if core.runtime.config.share_leases:
+                core.submitter.dispatcher.join_siblings(self._ftray_class)
         if checkpointing is not None:
             checkpointing.set_environment(environment)
         self._checkpointing, self._core = checkpointing, core

@@ -69,7 +69,10 @@ class Leader:
         self.durable_actors = DurableActors(replica.state)
         self.actors = ActorManager(replica.state, is_connected, config.infeasible_timeout_ms)
         self.groups = GroupManager(
-            replica.state, self.actors.placement, infeasible_after_ms=config.infeasible_timeout_ms
+            replica.state,
+            self.actors.placement,
+            infeasible_after_ms=config.infeasible_timeout_ms,
+            preempts=bool(config.preempt_damaged_groups),
         )
         self.jobs = JobManager(replica.state)
         self.abandoned_groups = AbandonedGroups(replica.state)

@@ -80,6 +80,7 @@ class Throttled(TaskQueue):
 class Backpressure:
     def __init__(self, tasks: TaskTable) -> None:
         self._tasks = tasks
+        self.enabled = True
         self.counted: dict[TaskRecord, _Count] = {}
         self.throttled: dict[Any, Throttled] = {}
         """By class. None is empty."""
@@ -176,7 +177,7 @@ class Backpressure:
             return True
         output_bytes, earlier = task.function.output_bytes, self.throttled.get(task.cls)
         is_producer = count is None or 2 * output_bytes >= count.input_bytes
-        if is_producer and MINOR_FACTOR * output_bytes * len(self.counted) >= self._bytes:
+        if self.enabled and is_producer and MINOR_FACTOR * output_bytes * len(self.counted) >= self._bytes:
             if (earlier is not None and earlier.rank >= rank) or (self._is_full(task) and self._readers_advance(task)):
                 return False
         self._count_output(task)

@@ -45,6 +45,8 @@ _UNSTARTED: Final = (WAITING, QUEUED, THROTTLED)
 class TaskOrder:
     def __init__(self, dispatcher: TaskDispatcher, entries: Mapping[bytes, Entry]) -> None:
         self._dispatcher, self._entries, self._pressure = dispatcher, entries, dispatcher.pressure
+        self.enabled = True
+        """If False, all tasks stay in wave 0."""
         self._wave = FIRST_WAVE
         self._producer = b""
         """The task that began the wave."""
@@ -86,12 +88,12 @@ class TaskOrder:
             self._pressure.on_readable(task, share, largest[1])
         if reads and task.actor is not None:
             self.lacking[task.actor.actor_id] = task
-        if (reads or task.pursued) and task.wave < AWAITED_WAVES.start:
+        if self.enabled and (reads or task.pursued) and task.wave < AWAITED_WAVES.start:
             task.wave = self._wave if has_waited else FIRST_WAVE
 
     def on_awaited(self, task: TaskRecord) -> None:
         """A worker blocks until this task has ended."""
-        if task.actor is not None or task.state not in _UNSTARTED:
+        if not self.enabled or task.actor is not None or task.state not in _UNSTARTED:
             return
         tasks, found = self._dispatcher.tasks.by_id, [task]
         for each in found:
@@ -111,6 +113,8 @@ class TaskOrder:
     def pursue(self) -> None:
         """Promotes what the chosen consumers wait for."""
         lacking, self.lacking = self.lacking, {}
+        if not self.enabled:
+            return
         for key, task in lacking.items():
             if task.actor is None or key != task.actor.actor_id:
                 self._promote_inputs(task, self._wave)
@@ -131,7 +135,7 @@ class TaskOrder:
 
     def tick(self) -> None:
         self._ticks += 1
-        if self._ticks * self._dispatcher.tick_us < OVERTAKEN_US or self._wave == FIRST_WAVE:
+        if not self.enabled or self._ticks * self._dispatcher.tick_us < OVERTAKEN_US or self._wave == FIRST_WAVE:
             return
         newest, before = next(reversed(self._dispatcher.tasks.by_id), b""), self._last_in_line
         classes = (cls for cls in self._dispatcher.by_id.values() if cls.irregular)

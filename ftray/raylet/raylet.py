@@ -158,7 +158,8 @@ class Raylet:
         self.prefetches = Prefetches(node_id, clients, peers, pulls.prefetch)
         environments = self.environments = Environments(reactor, services, gcs, info.session_dir)
 
-        scheduler = LeaseScheduler(info.resources, lease_base(node_id) if info.address else 0)
+        first_lease = lease_base(node_id) if info.address else 0
+        scheduler = LeaseScheduler(info.resources, first_lease, bool(config.pace_blocked_workers))
         setups = self.setups = WorkerSetups(reactor, clients, processes, pool, exits, environments)
         preloading = self.preloading = Preloading(reactor, info, gcs, clients, processes, pool)
         leases = Leases(reactor, info, status, clients, traces, processes, pool, scheduler, pulls, setups, preloading)
@@ -671,7 +672,8 @@ class Raylet:
     def tidy(self) -> None:
         """Expires idle workers and unconfirmed reservations. Call it about once a second."""
         self.leases.tidy(self.reactor.now_ms())
-        replace_idle_owners(self.reactor, self.leases.pool, self.clients)
+        if self.reactor.config.stop_idle_workers:
+            replace_idle_owners(self.reactor, self.leases.pool, self.clients)
         self.groups.tidy(self.reactor.now_ms())
         self.preloading.tidy()
         self.utilization.tick()

@@ -56,10 +56,11 @@ class Crowd:
 
     __slots__ = (
         "workers", "_allowance", "_awaited", "_base", "_blocked", "_cpus", "_held_ms", "_pause_ms", "_quiet_ms",
-        "_step_ms", "_woken_since_ms", "_has_ended", "_ended_ms",
+        "_step_ms", "_woken_since_ms", "_has_ended", "_ended_ms", "_enabled",
     )  # fmt: skip
 
-    def __init__(self, cpu_units: int) -> None:
+    def __init__(self, cpu_units: int, enabled: bool = True) -> None:
+        self._enabled = enabled
         self.workers = 0
         """How many are blocked."""
         self._cpus = cpu_units
@@ -94,7 +95,7 @@ class Crowd:
             del counts[demand.class_id]
 
     def holds(self, demand: DemandClass) -> bool:
-        if self._blocked < self._allowance or not demand.shape.cpu:
+        if self._blocked < self._allowance or not demand.shape.cpu or not self._enabled:
             return False
         blocked = demand.client.blocked
         return demand.class_id in blocked or len(blocked) >= BLOCKED_CLASSES_MAX

@@ -117,7 +117,7 @@ class LeaseScheduler:
         "_sized", "_sized_waited",
     )  # fmt: skip
 
-    def __init__(self, total: Mapping[str, float], base: int = 0) -> None:
+    def __init__(self, total: Mapping[str, float], base: int = 0, paces_blocked_workers: bool = True) -> None:
         """`total`: the node's resources. Lease ids start after `base`. Raises like `ResourceSet.of`."""
         self._node = NodeResources(ResourceSet.of(total))
         self.accelerators = Accelerators(ResourceSet.of(total).units)
@@ -137,7 +137,7 @@ class LeaseScheduler:
         self._reports: dict[DemandClass | Dedicated, None] = {}
         self.cpus = total.get(CPU, 0.0)
         self.heap = Heap()
-        self._crowd = Crowd(self._node.total_units(CPU))
+        self._crowd = Crowd(self._node.total_units(CPU), paces_blocked_workers)
         self._parked: dict[DemandClass, None] = {}
         self._running = 0
         """The number of task leases that are not blocked."""

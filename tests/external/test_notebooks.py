@@ -100,6 +100,20 @@ assert "changed" not in cell(ask)[1]
     in_notebook(code, tmp_path)
 
 
+@pytest.mark.parametrize(("follows", "after_edit"), [(1, 2), (0, 1)])
+def test_following_edits_changes_only_the_edited_code(tmp_path, follows, after_edit):
+    code = f"""
+(folder / "mine.py").write_text("def version(): return 1")
+settings = dict(follow_edited_modules={follows}, idle_workers_extra=0)
+cell(f"import ftray, mine; ftray.init(num_cpus=1, _system_config={{settings}})")
+cell("call = ftray.remote(lambda x: (x, mine.version())); kept = ftray.put(7)")
+assert cell("ftray.get(call.remote(kept))")[0] == (7, 1)
+(folder / "mine.py").write_text("def version(): return 1 + 1")
+assert cell("ftray.get(call.remote(kept))")[0] == (7, {after_edit})
+"""
+    in_notebook(code, tmp_path)
+
+
 def test_uploaded_files_and_the_link_to_the_dashboard(tmp_path):
     code = """
 (folder / "app").mkdir()

@@ -80,7 +80,12 @@ class GroupManager:
     )  # fmt: skip
 
     def __init__(
-        self, state: GcsState, placement: Placement, *, infeasible_after_ms: float = INFEASIBLE_AFTER_MS
+        self,
+        state: GcsState,
+        placement: Placement,
+        *,
+        infeasible_after_ms: float = INFEASIBLE_AFTER_MS,
+        preempts: bool = True,
     ) -> None:
         self._placement = placement
         self._infeasible_after_ms = infeasible_after_ms
@@ -97,7 +102,7 @@ class GroupManager:
         self._seen = -1
         """`Placement.changes` when all waiting groups were last queued for a search."""
         self._queued: list[Effect] = []
-        self._repairs = GroupRepairs(placement)
+        self._repairs = GroupRepairs(placement, preempts)
         self._repair_ms = 0.0
         """Repairs pause until then, because their last pass exceeded the budget of one `plan`."""
         for group in state.store.placement_groups.values():

@@ -66,8 +66,9 @@ class _Eviction:
 class GroupRepairs:
     """The claims and preemptions of all damaged groups."""
 
-    def __init__(self, placement: Placement) -> None:
+    def __init__(self, placement: Placement, preempts: bool) -> None:
         self._placement = placement
+        self._preempts = preempts
         self._damaged: dict[bytes, _Damaged] = {}
         self._evictions: list[_Eviction] = []
         self._pass: Iterator[int] | None = None
@@ -175,7 +176,7 @@ class GroupRepairs:
         for damaged in filter(self._is_waiting, order):
             self._claim_all(damaged)
             yield search_cost(self._placement, damaged.record)
-        if len(order) > 1:
+        if self._preempts and len(order) > 1:
             overdue = [each for each in order if not self._wait_until(each.since_ms + PREEMPT_AFTER_MS, now_ms)]
             for restart_actors in (False, True):
                 for damaged in filter(self._is_stuck, overdue):

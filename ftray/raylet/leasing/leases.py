@@ -487,7 +487,8 @@ class Leases:
 
     def tidy(self, now_ms: float) -> None:
         """Periodically asks long-idle workers to exit, and kills those that fail to register."""
-        for worker_id in self.pool.expire(now_ms):
-            self._clients.send(worker_id, m.ExitWorker(IDLE_EXIT))
+        if self._reactor.config.stop_idle_workers:
+            for worker_id in self.pool.expire(now_ms):
+                self._clients.send(worker_id, m.ExitWorker(IDLE_EXIT))
         for worker_id in self.pool.late(now_ms, START_TIMEOUT_MS):
             self._processes.kill(worker_id, f"it did not register within {START_TIMEOUT_MS / 1000:.0f} s")

@@ -36,7 +36,7 @@ class RepeatedArguments:
 
     def put(self, value: Serialized) -> bytes:
         """Like `ObjectAccess.put`, but the object may be that of an earlier call."""
-        if value.refs:
+        if value.refs or not self._runtime.config.share_arguments:
             return self._objects.put(value)
         looks = _looks(value)
         earlier = self._recent.get(looks)

@@ -125,6 +125,8 @@ class TaskSubmitter:
         dispatcher.want_max, dispatcher.depth_max = config.lease_want_max, config.pipeline_depth_max
         dispatcher.pipeline_work_us = config.pipeline_work_ms * 1000.0
         dispatcher.tick_us = config.recall_after_ms * 1000.0
+        dispatcher.pressure.enabled = bool(config.throttle_producers)
+        self._order.enabled = bool(config.reorder_tasks)
 
     # --- submission --------------------------------------------------------------------------------------------------
 
