@@ -138,11 +138,7 @@ class StateReader(c.StateClient[Phase]):
     def _on_reply(self, link: ReplicaLink, message: Message, payload: bytes | bytearray, now_ms: float) -> None:
         if type(message) is ReplicaHello and link.hello is None:
             link.hello = message
-            if self._rank or message.allows_peeks:
-                self._request(link, fetch=False)
-            else:
-                reason = "it runs an earlier release of ftray, which must be upgraded"
-                self.on_failed(link, Failure.REFUSED, reason, now_ms)
+            self._request(link, fetch=False)
         elif type(message) is StateFound:
             self._answers[link] = message
             self._review_answers()

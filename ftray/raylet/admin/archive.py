@@ -2,13 +2,11 @@
 
 Role: shell, under the reactor's lock. It has no timer of its own: the node's periodic cleanup calls `tick`.
 
-Rules: a node that refuses the query is of the previous release, and is not asked again. The private nodes of drivers
-run no tasks, and are left out.
+Rule: the private nodes of drivers run no tasks, and are left out.
 """
 
 from __future__ import annotations
 
-import logging
 from fnmatch import fnmatchcase
 from itertools import islice
 
@@ -29,8 +27,6 @@ from ftray.wire.internal_errors import FailsAlone
 from ftray.wire.messages import Message, ToolQuery, ToolReply
 from ftray.wire.placement import is_driver_node
 from ftray.wire.reactor import Link, Reactor
-
-log = logging.getLogger("ftray.raylet")
 
 DIALS_PER_TICK = 200
 REDIAL = Backoff(1_000.0, 30_000.0)
@@ -98,9 +94,7 @@ class Archive(FailsAlone):
         if not isinstance(message, ToolReply):
             raise ProtocolError(f"{type(message).__name__} is no answer to a query")
         if message.error:
-            log.info("node %.12s gives no copies of its logs and samples: %.40s", source.node_id, message.error)
-            self._drop(source.node_id, "the node gives no copies")
-            return
+            raise ProtocolError(f"the node gives no copies of its logs and samples: {message.error:.200}")
         try:
             self._store.add(source.node_id, _decode_update(payload), system.wall_time())
         except ValueError as error:
