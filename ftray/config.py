@@ -17,7 +17,10 @@ PROTOCOL_VERSION = 2
 CLUSTER_NAMESPACE = "ftray.cluster"
 """The key-value namespace with the cluster's id and settings."""
 
-NODE_SETTINGS = {"FTRAY_" + name.upper(): name for name in ("spill_bytes_max", "spill_free_percent", "stop_drain_ms")}
+NODE_SETTINGS = {
+    "FTRAY_" + name.upper(): name
+    for name in ("held_state_memory_bytes", "spill_bytes_max", "spill_free_percent", "stop_drain_ms")
+}
 """By variable, the settings that describe a machine. A joining node's own value replaces the cluster's."""
 MEMORY_LIMIT_BYTES_MIN = 256 << 20
 _POSITIVE = frozenset(
@@ -172,6 +175,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """0: each return of a task is a separate object in the store."""
     report_unread_errors: int = 1
     """0: the error of a task or call whose result nobody reads is not printed."""
+    held_state_memory_bytes: int = 0
+    """A node's memory for durable actors' state, rewrites included; 0 derives it from the node's memory limit."""
 
     @property
     def node_timeout_max_ms(self) -> int:

@@ -34,6 +34,7 @@ from ftray.scheduling.accelerators import device_ids
 from ftray.scheduling.resources import ResourceSet
 from ftray.session import dir_lock
 from ftray.session.gpus import Gpus
+from ftray.session.machine import memory_groups, memory_readings
 from ftray.session.node_storage import LocalStorage, NodeStorage
 from ftray.session.own_address import LOOPBACK
 from ftray.session.spec import (
@@ -155,6 +156,7 @@ class Node:
             session_dir=session_dir, raylet_endpoint=f"unix:{session_dir}/sockets/raylet.sock",
             gcs_endpoints=tuple(endpoints), arena_fd=arena.fd, arena_bytes=arena.size_bytes, token=token, gpus=gpus,
             address=address, tls_dir=self._tls_dir, accelerators=self._accelerators,
+            memory_bytes=min(each.limit_bytes for each in memory_readings(memory_groups())),
         )  # fmt: skip
 
         raylet = self.raylet = Raylet(

@@ -27,6 +27,8 @@ class RecordsHeld(Message, tag=201):
     number: int
     reaches_gcs: bool = False
     """Instead: the answer to `KeepRecords.tests_gcs`."""
+    is_full: bool = False
+    """The replica exceeds its budget, and asks the node to choose another one. It keeps the records until then."""
 
 
 class CopyRecords(Message, tag=202):

@@ -73,6 +73,8 @@ class WriteState(Message, tag=235):
     rank: bytes
     serial: int
     to_disk: bool
+    size_bytes: int = 0
+    """The size of the state, so that a replica without room can refuse it before it arrives; 0 if unknown."""
 
 
 class WriteAccepted(Message, tag=236):
@@ -100,6 +102,8 @@ class ReplicaRefusal(Message, tag=239):
 
     reason: str
     fenced: bool = False
+    is_full: bool = False
+    """The replica has no room for the state."""
 
 
 StateReplicaMessage = (

@@ -24,6 +24,8 @@ class NodeInfo(msgspec.Struct, kw_only=True):
     gcs_endpoints: tuple[str, ...]
     arena_fd: int
     arena_bytes: int
+    memory_bytes: int
+    """The lowest limit of the machine and the control groups, when the node started."""
     token: bytes
     tls_dir: str = ""
     gpus: Gpus = NO_GPUS
