@@ -43,9 +43,8 @@ class Node:
         self.alive = self.listed = True
         """The GCS lists a node for a while after its death."""
         self.status = NodeStatus()
-        reactor = SimpleNamespace(
-            config=SimpleNamespace(held_state_bytes_max=1 << 20), draw=lambda size: next(world.ids).to_bytes(size)
-        )
+        config = SimpleNamespace(held_state_bytes_max=1 << 20, held_state_memory_bytes=1 << 30)
+        reactor = SimpleNamespace(config=config, draw=lambda size: next(world.ids).to_bytes(size))
         self.replica = StateReplica(reactor, None, self, self.status, lambda: world.candidates(self.address), None)
         self.replica.on_unused.subscribe(self._drop_if_empty)
 

@@ -28,7 +28,9 @@ STABLE_RETRY_MS = Backoff(5_000.0, 120_000.0)
 class Failure(enum.Enum):
     UNREACHABLE = enum.auto()
     REFUSED = enum.auto()
-    """It is draining, or its memory or disk is full."""
+    """It is draining, or cannot write to its disk."""
+    FULL = enum.auto()
+    """The state does not fit in its memory or on its disk."""
 
 
 class _Setback(NamedTuple):
@@ -99,6 +101,11 @@ class ReplicaChoice:
     def is_untried(self, address: str) -> bool:
         return address not in self._setbacks
 
+    @property
+    def lacks_room(self) -> bool:
+        """Whether a node has refused the state for its size."""
+        return any(each.failure is Failure.FULL for each in self._setbacks.values())
+
     def plan(self, now_ms: float) -> Plan:
         wanted: dict[str, ReplicaHello | None] = {}
         is_replaced = self._local not in self._open and len(self._open) >= NODES_WANTED
@@ -116,9 +123,10 @@ class ReplicaChoice:
         if lacks_disks:
             return Plan(list(wanted), False, f"too few heads can write it to disk ({self._reasons(self.heads)})")
         if len(wanted) < NODES_WANTED and (reasons := self._reasons([self._local, *self.others])):
+            exposed = self._reasons(self._stable)
             waits = not wanted or any(self._failure(each) is Failure.UNREACHABLE for each in self.others)
-            return Plan(list(wanted), not waits, f"too few nodes can hold it ({reasons})")
-        if self._stable and not stable and not self._to_disk:
+            return Plan(list(wanted), not waits, f"too few nodes can hold it ({reasons})", exposed)
+        if self._stable and not stable and not (self._to_disk and self._disks(wanted)):
             reasons = self._reasons(self._stable)
             return Plan(list(wanted), bool(wanted), f"no stable node holds it ({reasons})", reasons)
         return Plan(list(wanted), bool(wanted), "")

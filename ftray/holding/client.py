@@ -148,7 +148,7 @@ class StateClient(ABC, Generic[P]):
         elif message.fenced:
             self._end(Outcome([], error=message.reason, fenced=True))
         else:
-            self.on_failed(link, Failure.REFUSED, message.reason, now_ms)
+            self.on_failed(link, Failure.FULL if message.is_full else Failure.REFUSED, message.reason, now_ms)
 
     def _enter(self, phase: P) -> None:
         assert phase in self._transitions[self.phase], f"{type(self).__name__} cannot go from {self.phase} to {phase}"

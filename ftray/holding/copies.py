@@ -68,12 +68,19 @@ class Copy:
             return max(self.size_bytes, self._staged_bytes)
         return self.size_bytes + self._staged_bytes
 
+    @property
+    def used_bytes(self) -> int:
+        """The memory that the copy and its incomplete commit take now."""
+        return self.size_bytes + self._staged_bytes
+
     def stage(self, flags: int, data: bytes | bytearray | memoryview) -> None:
         """Adds a part of the admitted writer's next commit. Raises ValueError if it is out of place."""
         if bool(flags & STARTS_SNAPSHOT) == bool(self._staged) and (self._staged or self.tag != self.fence):
             raise ValueError("a writer must begin with a snapshot, and a snapshot must begin a commit")
         if len(data) > PART_BYTES:
             raise ValueError(f"a part has {len(data)} bytes, more than {PART_BYTES}")
+        if self.tag != self.fence and (at := len(self._staged)) < len(self.parts) and self.parts[at][1] == data:
+            data = self.parts[at][1]  # A new writer mostly sends what is here, which then takes no further memory.
         self._staged.append((flags, data))
         self._staged_bytes += len(data) + PART_OVERHEAD_BYTES
 

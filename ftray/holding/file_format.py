@@ -10,13 +10,14 @@ turn, because its own write can be torn.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from math import inf
 from struct import Struct
 from zlib import crc32
 
 import msgspec
 
 from ftray.holding.copies import Copy, Tag
-from ftray.holding.parts import PART_BYTES, Part, numbered
+from ftray.holding.parts import PART_BYTES, STARTS_SNAPSHOT, Part, numbered
 
 MAGIC, VERSION = b"FTRAYACT", 1
 _PREAMBLE, _MARK, _RECORD, _CRC = Struct("<8sI"), Struct("<Q"), Struct("<IBQ"), Struct("<I")
@@ -69,8 +70,8 @@ def _checksum(offset: int, head: bytes, data: bytes | bytearray | memoryview) ->
     return crc32(data, crc32(head, offset & 0xFFFFFFFF))
 
 
-def parse(actor_id: bytes, read: Callable[[int], bytes]) -> Copy:
-    """Reads a file through `read(count)`. Raises DamagedFileError, LaterVersionError."""
+def parse(actor_id: bytes, read: Callable[[int], bytes], size_bytes_max: float = inf) -> Copy:
+    """Reads a file through `read(count)`. Raises DamagedFileError, LaterVersionError, MemoryError."""
     synced = _parse_preamble(read(RECORDS_AT))
     found = _parse_records(read)
     try:
@@ -82,10 +83,15 @@ def parse(actor_id: bytes, read: Callable[[int], bytes]) -> Copy:
     copy, valid = Copy(actor_id, ids[1]), 0
     copy.admit(ids[2:])
     for flags, number, data, end in found:
+        if flags & STARTS_SNAPSHOT and end <= synced:  # It is complete unless the file is damaged.
+            copy.parts = []
+            copy.size_bytes = 0
         try:
             copy.stage(flags, data)
         except ValueError:
             break
+        if copy.needed_bytes > size_bytes_max:
+            raise MemoryError("its state does not fit in this head's memory: restart the head with more")
         if number:
             copy.commit(number)
             valid = end

@@ -29,6 +29,11 @@ def split(data: bytes, is_snapshot: bool) -> list[Part]:
     ]
 
 
+def size_of(parts: Iterable[Part]) -> int:
+    """The memory that the parts take. They take slightly less in a file."""
+    return sum(len(data) + PART_OVERHEAD_BYTES for _, data in parts)
+
+
 def numbered(parts: list[Part], number: int) -> Iterator[tuple[Part, int]]:
     """The parts of a commit. The last has its number, which makes all take effect, and the others have 0."""
     for index, part in enumerate(parts, 1):

@@ -16,7 +16,6 @@ Rejected: a quorum of three replicas (a third copy, and reads from two, only to 
 from __future__ import annotations
 
 import enum
-from math import inf
 from operator import attrgetter
 from typing import Final
 
@@ -26,7 +25,7 @@ from ftray.holding import client as c
 from ftray.holding.choice import RETRY_MS, Failure, Plan, ReplicaChoice
 from ftray.holding.client import Outcome, ReplicaLink
 from ftray.holding.copies import NODES_WANTED, SUPERSEDED
-from ftray.holding.parts import PART_BYTES, STARTS_SNAPSHOT, Part, split
+from ftray.holding.parts import PART_BYTES, STARTS_SNAPSHOT, Part, size_of, split
 from ftray.ids import short
 from ftray.wire.messages import Message
 from ftray.wire.state_replica_messages import (
@@ -89,6 +88,8 @@ class StateWriter(c.StateClient[Phase]):
         """The members of the record that is being written or confirmed."""
         self._may_finish = self._has_timer = False
         self._short_since_ms: float | None = None
+        self._warned: set[tuple[str, str]] = set()
+        """The kinds of shortfall that were logged since then."""
         self._adviser = self._dial(local)
         """The link on which the local raylet names candidates."""
 
@@ -218,7 +219,7 @@ class StateWriter(c.StateClient[Phase]):
             self._choice.on_dialled(address)
         elif link.hello is not None and not link.serial and self._parts:
             link.serial = self._serial = self._serial + 1
-            request = WriteState(self._actor_id, self._rank, link.serial, self._is_on_disk(link))
+            request = WriteState(self._actor_id, self._rank, link.serial, self._is_on_disk(link), size_of(self._parts))
             self.effects += (c.Send(link, request), c.SendParts([link], self._parts.copy(), self._number))
             self._writing = [*self._writing, link]
         return link
@@ -242,17 +243,23 @@ class StateWriter(c.StateClient[Phase]):
 
     def _note_shortfall(self, plan: Plan, now_ms: float) -> None:
         self.shortfall = plan.shortfall or self.shortfall
-        if plan.enough and plan.exposed != self._exposed and self._adviser.hello and not self._adviser.closed:
+        # A further attempt at a replica looks like success until it is refused, so only a steady writer has recovered.
+        is_steady = plan.enough and self.phase is Phase.STEADY
+        if is_steady and plan.exposed != self._exposed and self._adviser.hello and not self._adviser.closed:
             self._exposed = plan.exposed
             self.effects.append(c.Send(self._adviser, WatchCandidates(plan.exposed)))
         if plan.enough and not plan.shortfall and not self._adviser.closed:
-            self._short_since_ms = None
+            if is_steady:
+                self._short_since_ms = None
+                self._warned.clear()
             return
         if self._short_since_ms is None:
             self._short_since_ms = now_ms
-        if plan.shortfall and now_ms - self._short_since_ms >= c.WARNING_MS:
-            self._short_since_ms = inf
-            calls = "its calls go on" if self._may_finish else "its calls wait"
+        is_due = now_ms - self._short_since_ms >= c.WARNING_MS or (is_steady and self._choice.lacks_room)
+        calls = "its calls go on" if self._may_finish or plan.enough else "its calls wait"
+        kind = (plan.shortfall.partition(" (")[0], calls)
+        if plan.shortfall and is_due and kind not in self._warned:
+            self._warned.add(kind)
             actor = short(self._actor_id)
             self.effects.append(c.Warn(f"the state of durable actor {actor}: {plan.shortfall}; {calls}"))
         if not self._has_timer:

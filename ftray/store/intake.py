@@ -5,8 +5,7 @@ Role: pure. It applies only to copies that their owners can do without. A refuse
 
 from __future__ import annotations
 
-DISK_FREE_BYTES_MIN = 2 << 30
-"""Left for a head's journal and the logs."""
+NEARLY_FULL = "its object store and its disk are nearly full"
 
 
 class Intake:
@@ -17,11 +16,11 @@ class Intake:
         self, size: int, held_bytes: int, bytes_max: int, room_bytes: int, bytes_per_s: int, now_ms: float
     ) -> str:
         """Why the copy is refused; empty if it is taken. `room_bytes`: what fits in memory, or on disk above
-        `DISK_FREE_BYTES_MIN`. A second's worth of bytes may come at once."""
+        its reserve. A second's worth of bytes may come at once."""
         if held_bytes + size > bytes_max:
             return f"it holds {held_bytes >> 20:,} MiB of objects, and protected_bytes_max is {bytes_max >> 20:,} MiB"
         if size > room_bytes:
-            return "its object store and its disk are nearly full"
+            return NEARLY_FULL
         if self._busy_until_ms > now_ms + 1000.0:
             return "it is taking as many bytes as protected_bytes_per_s allows"
         self._busy_until_ms = max(self._busy_until_ms, now_ms) + 1000.0 * size / bytes_per_s

@@ -233,7 +233,7 @@ def test_a_full_replica_is_passed_over(cluster):
     counters = [Checked(cluster, ballast=200_000) for _ in range(3)]
     for counter in counters:
         counter.add()
-    assert all(0 < host.node.raylet.state_replica.size_bytes <= 500_000 for host in cluster.world.cluster.hosts)
+    assert all(0 < host.node.raylet.state_replica.room.size_bytes <= 500_000 for host in cluster.world.cluster.hosts)
 
 
 @pytest.mark.slow

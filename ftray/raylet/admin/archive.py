@@ -21,7 +21,8 @@ from ftray.raylet.admin.log_queries import glob_of
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.peers import Peer
-from ftray.wire.archive import FEED, Update
+from ftray.scheduling.budgets import archive_memory_bytes
+from ftray.wire.archive import FEED, TOTAL_BYTES_MAX, Update
 from ftray.wire.handshake import ROLE_TOOL
 from ftray.wire.internal_errors import FailsAlone
 from ftray.wire.messages import Message, ToolQuery, ToolReply
@@ -51,7 +52,7 @@ class Archive(FailsAlone):
 
     def __init__(self, reactor: Reactor, info: NodeInfo) -> None:
         self._reactor, self._info = reactor, info
-        self._store = ArchiveStore()
+        self._store = ArchiveStore(min(TOTAL_BYTES_MAX, archive_memory_bytes(info.memory_bytes)))
         self._sources: dict[str, _Source] = {}
         self._dials_left = DIALS_PER_TICK
 

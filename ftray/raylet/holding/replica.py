@@ -4,23 +4,30 @@ Role: shell, under the reactor's lock. `holding/copies.py` has the rules for one
 writer. While it has none, `upkeep.py` decides whether it stays.
 
 Rules: nobody is greeted before the files are loaded. A fenced node keeps its copies: the records say if they count.
+The copies of this node's own actors count against its memory budget (`holding/room.py`), but are not refused for it:
+they are part of the node's work, which the memory monitor limits.
 """
 
 from __future__ import annotations
 
 import contextlib
+import socket
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
+
+import trio
 
 from ftray import system
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.replica_records import RANK_BYTES
 from ftray.holding.copies import SUPERSEDED, Copy, Tag
 from ftray.holding.parts import Part
+from ftray.holding.room import SMALL_BYTES, MemoryRoom
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.services import Services
+from ftray.scheduling.budgets import state_memory_bytes
 from ftray.wire import state_replica_messages as h
 from ftray.wire.messages import Message
 from ftray.wire.reactor import Link, Reactor
@@ -35,6 +42,8 @@ TRIM_BYTES = 4 << 20
 """Parts are too small for the C library to return their memory by itself."""
 PROGRESS_BYTES = 32 << 10
 """A long commit is acknowledged along the way, since the writer's pings wait behind it."""
+RESERVED_MS = 10_000.0
+"""How long the room that was freed for a copy on disk is denied to other copies."""
 
 
 def _trim_heap() -> None:
@@ -60,6 +69,10 @@ class _Session:
         self.held = self.acked = self.unreported = 0
         """The last commit that is held. It is acknowledged at once, unless a backup has paused that."""
 
+    @property
+    def is_local(self) -> bool:
+        return self.link.sock is not None and self.link.sock.family == socket.AF_UNIX
+
 
 class _Peek(NamedTuple):
     """A copy as it was described to a link that may fetch it."""
@@ -81,7 +94,8 @@ class StateReplica:
         self._candidates = candidates
         self.copies: dict[bytes, Copy] = {}
         self.sessions: dict[bytes, _Session] = {}
-        self.size_bytes = 0
+        self.room = MemoryRoom(self.copies.values())
+        self._reserved_until_ms = 0.0
         self.on_added: Event[[bytes]] = Event()
         self.on_unused: Event[[bytes]] = Event()
         """The actor's copy has no reader or writer any more."""
@@ -90,6 +104,7 @@ class StateReplica:
         self._peeks: dict[Link, _Peek] = {}
         self._pauses: dict[bytes, set[Link]] = {}
         self._rereading: set[bytes] = set()
+        self._one_reread = trio.StrictFIFOLock()
         self._links: dict[Link, None] = {}
         self._watchers: dict[Link, str] = {}
         """The writers on this node, each with its `WatchCandidates.exposed`."""
@@ -128,7 +143,11 @@ class StateReplica:
             self._services.start(self._load, files, stored)
 
     async def _load(self, files: StateFiles, stored: list[bytes]) -> None:
-        loaded = [await files.load(actor_id, self._reactor.draw(COPY_ID_BYTES)) for actor_id in stored]
+        loaded = []
+        room_bytes = self._loadable_bytes()
+        for actor_id in stored:
+            loaded.append(await files.load(actor_id, self._reactor.draw(COPY_ID_BYTES), room_bytes))
+            room_bytes -= loaded[-1].size_bytes
         with self._services.locked():
             for copy in loaded:
                 self._add(copy)
@@ -138,18 +157,84 @@ class StateReplica:
 
     def _add(self, copy: Copy) -> None:
         self.copies[copy.actor_id] = copy
-        self.size_bytes += copy.needed_bytes
+        self.room.on_resized(0, copy.needed_bytes)
         self.on_added.emit(copy.actor_id)
 
     def drop(self, actor_id: bytes) -> None:
         """Deletes a copy that has no session."""
         copy = self.copies.pop(actor_id)
-        self.size_bytes -= copy.needed_bytes
+        self.room.on_resized(copy.needed_bytes, 0)
         copy.parts = []
-        if copy.size_bytes >= TRIM_BYTES:
-            self._services.start(self._services.in_thread_when_possible, _trim_heap)
+        self._on_freed(copy.size_bytes)
         if self._files is not None:
             self._files.remove(actor_id)
+
+    # --- room --------------------------------------------------------------------------------------------------------
+
+    @property
+    def budget_bytes(self) -> int:
+        chosen = self._reactor.config.held_state_memory_bytes
+        return chosen or state_memory_bytes(self._info.memory_bytes, self._info.arena_bytes)
+
+    def _loadable_bytes(self) -> int:
+        """A file may be the only copy, so it may also take the memory that the object store could need."""
+        return max(self.budget_bytes, state_memory_bytes(self._info.memory_bytes, 0)) - self.room.used_bytes
+
+    def _on_freed(self, size_bytes: int) -> None:
+        if size_bytes >= TRIM_BYTES:
+            self._services.start(self._services.in_thread_when_possible, _trim_heap)
+
+    def _growth_refusal(self, session: _Session, copy_bytes: int, added_bytes: int) -> str:
+        """Why the session's copy may not grow; empty if it may. The sizes are as in `MemoryRoom.excess_bytes`."""
+        limit = self._reactor.config.held_state_bytes_max
+        if self.room.size_bytes + added_bytes > limit:
+            return f"it would hold more than held_state_bytes_max ({limit:,}) of actor state"
+        if copy_bytes <= SMALL_BYTES:
+            return ""
+        excess = self.room.excess_bytes(self.budget_bytes, copy_bytes, added_bytes, session.to_disk)
+        return self._out_of_memory() if excess and not session.is_local else ""
+
+    def _out_of_memory(self) -> str:
+        return (
+            f"its {self.budget_bytes >> 20:,} MiB of memory for actor state are too little: give it more memory, or "
+            "set held_state_memory_bytes"
+        )
+
+    def _admit(self, session: _Session, size_bytes: int) -> str:
+        """Returns why a new writer's state of this size is refused, if it is. Then it may make room for a retry."""
+        if size_bytes <= SMALL_BYTES:
+            return ""
+        if not session.to_disk and not session.is_local and self._reactor.now_ms() < self._reserved_until_ms:
+            return self._out_of_memory()
+        if session.to_disk and self._files and (why := self._files.refusal(session.copy.actor_id, size_bytes)):
+            return why
+        added_bytes = size_bytes - session.copy.size_bytes
+        why = self._growth_refusal(session, size_bytes, added_bytes) if added_bytes > 0 else ""
+        if why and session.to_disk and 2 * size_bytes <= self.budget_bytes:
+            self._make_room(self.room.excess_bytes(self.budget_bytes, size_bytes, added_bytes, to_disk=True))
+        return why
+
+    def _make_room(self, size_bytes: int) -> None:
+        """Sends away the writers that can use other nodes. Their copies stay until their records have changed."""
+        writers = (x for x in self.sessions.values() if x.tag[1] and x.copy.size_bytes > SMALL_BYTES)
+        movable = sorted((x for x in writers if not x.to_disk and not x.is_local), key=lambda x: x.copy.size_bytes)
+        if 0 < size_bytes <= sum(each.copy.size_bytes for each in movable):
+            self._reserved_until_ms = self._reactor.now_ms() + RESERVED_MS
+            while size_bytes > 0:
+                session = movable.pop()
+                size_bytes -= session.copy.size_bytes
+                self.refuse(session.link, self._out_of_memory(), is_full=True)
+
+    def _on_rewritten(self, session: _Session) -> None:
+        """A commit of several parts has taken effect."""
+        if not (replaced_bytes := self.room.extra_bytes.pop(session.link)):
+            return
+        for link, peek in self._peeks.items():
+            if peek.actor_id == session.copy.actor_id:
+                self.room.extra_bytes.setdefault(link, replaced_bytes)
+        # What a thread has loaded is in another heap, which later commits do not reuse.
+        if 3 * self.room.size_bytes > self.budget_bytes:
+            self._on_freed(replaced_bytes)
 
     # --- links -------------------------------------------------------------------------------------------------------
 
@@ -192,6 +277,7 @@ class StateReplica:
     def on_closed(self, link: Link, reason: str) -> None:
         self._links.pop(link, None)
         self._watchers.pop(link, None)
+        self.room.extra_bytes.pop(link, None)
         if (peek := self._peeks.pop(link, None)) is not None:
             self._resume(peek.actor_id, link)
         session: _Session | None = link.peer
@@ -199,12 +285,14 @@ class StateReplica:
         if session is not None and self.sessions.get(session.copy.actor_id) is session:
             copy = session.copy
             del self.sessions[copy.actor_id]
-            self.size_bytes -= copy.needed_bytes - copy.size_bytes
+            self.room.on_resized(copy.needed_bytes, copy.size_bytes)
+            staged_bytes = copy.used_bytes - copy.size_bytes
             copy.abort()
+            self._on_freed(staged_bytes)
             self.on_unused.emit(copy.actor_id)
 
-    def refuse(self, link: Link, reason: str, fenced: bool = False) -> None:
-        link.send(h.ReplicaRefusal(reason, fenced))
+    def refuse(self, link: Link, reason: str, fenced: bool = False, is_full: bool = False) -> None:
+        link.send(h.ReplicaRefusal(reason, fenced, is_full))
         link.close(reason)
         self.on_closed(link, reason)
 
@@ -246,13 +334,14 @@ class StateReplica:
 
     async def _reread(self, files: StateFiles, copy: Copy) -> None:
         """The disk may have recovered, or someone has repaired the file. The next reader then finds the state."""
-        found = await files.read(copy.actor_id, copy.copy_id)
-        with self._services.locked():
-            self._rereading.discard(copy.actor_id)
-            has_writer = copy.fence[1] > 0
-            if found.parts and copy.problem and not has_writer and self.copies.get(copy.actor_id) is copy:
-                copy.recover(found)
-                self.size_bytes += copy.size_bytes
+        async with self._one_reread:
+            found = await files.read(copy.actor_id, copy.copy_id, self._loadable_bytes())
+            with self._services.locked():
+                self._rereading.discard(copy.actor_id)
+                has_writer = copy.fence[1] > 0
+                if found.parts and copy.problem and not has_writer and self.copies.get(copy.actor_id) is copy:
+                    copy.recover(found)
+                    self.room.on_resized(0, copy.size_bytes)
 
     def _on_peek(self, link: Link, message: h.PeekState) -> None:
         copy, peek = self.copies.get(message.actor_id), self._peeks.get(link)
@@ -282,7 +371,11 @@ class StateReplica:
         if not 0 < len(message.actor_id) <= ACTOR_ID_BYTES_MAX or (message.to_disk and self._files is None):
             raise ProtocolError("a writer names an invalid actor, or a disk that this node has not offered")
         copy = self.copies.get(message.actor_id) or Copy(message.actor_id, self._reactor.draw(COPY_ID_BYTES))
-        if self._begin(link, copy, (message.rank, message.serial), message.to_disk):
+        if not self._begin(link, copy, (message.rank, message.serial), message.to_disk):
+            return
+        if why := self._admit(link.peer, message.size_bytes):
+            self.refuse(link, why, is_full=True)
+        else:
             link.send(h.WriteAccepted(copy.copy_id))
 
     def _on_part(self, link: Link, message: h.StatePart, payload: bytes | bytearray) -> None:
@@ -293,19 +386,27 @@ class StateReplica:
             return
         if session is None or not session.tag[1]:
             raise ProtocolError("a part of an actor's state must follow WriteState")
-        copy, limit = session.copy, self._reactor.config.held_state_bytes_max
+        copy = session.copy
+        room = self.room
         before = copy.needed_bytes
         try:
             if has_data:
                 copy.stage(message.flags, payload)
-            growth = copy.needed_bytes - before
-            fits = not growth or self.size_bytes + growth <= limit
-            parts = copy.commit(message.number) if message.number and fits else None
+            needed = copy.needed_bytes
+            why = self._growth_refusal(session, needed, needed - before) if needed > before else ""
+            parts = copy.commit(message.number) if message.number and not why else None
         except ValueError as error:
             raise ProtocolError(str(error)) from None
-        self.size_bytes += copy.needed_bytes - before
-        if not fits:
-            self.refuse(link, f"it would hold more than held_state_bytes_max ({limit:,}) of actor state")
+        if (after := needed if parts is None else copy.size_bytes) != before:
+            room.on_resized(before, after)
+        if parts is None:
+            room.extra_bytes[link] = copy.used_bytes - needed
+            if needed > SMALL_BYTES and room.used_bytes > self.budget_bytes and not session.is_local:
+                why = self._out_of_memory()
+        elif link in room.extra_bytes:
+            self._on_rewritten(session)
+        if why:
+            self.refuse(link, why, is_full=True)
         elif parts is not None and not session.to_disk:
             self._acknowledge(session, message.number)
         else:

@@ -22,6 +22,7 @@ from ftray.gcs.state.replica_records import ReplicaSet
 from ftray.gcs.state.tables import ActorRecord, ActorState, Change, Table
 from ftray.holding.copies import SUPERSEDED, is_obsolete, lacks_nodes
 from ftray.holding.directory import Directory
+from ftray.holding.room import SMALL_BYTES
 from ftray.raylet.base.events import Debounced
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.cluster.peers import PeerNodes
@@ -79,6 +80,8 @@ class Upkeep:
         self._reactor, self._info, self._status, self._gcs = reactor, info, status, gcs
         self._peers, self._replica, self._stays = peers, replica, stays
         self._kept: dict[bytes, _Kept] = {}
+        self._postponed: dict[bytes, None] = {}
+        """The actors whose repairs wait for memory."""
         self._watch = gcs.watch((Table.ACTORS,), (), self._on_actor)
         self._react_soon = Debounced(reactor, self._react_to_nodes).schedule
 
@@ -156,14 +159,33 @@ class Upkeep:
             rank = records.repair_rank(
                 actor.incarnation, self._info.node_id, max(copy.fence[0], replicas.rank if replicas else b"")
             )
-            if rank is not None:
+            if rank is not None and self._reserve_memory(kept, copy.size_bytes):
                 try:
                     from ftray.holding.repair import Repair  # Few nodes need it, and each import delays `init`.
                 except OSError:  # No descriptor is left. The next review tries again.
+                    self._replica.room.extra_bytes.pop(kept, None)
                     return
                 kept.repaired_ms = self._reactor.now_ms()
                 directory = Directory(self._gcs, actor_id, self._info.raylet_endpoint)
-                kept.repair = Repair(self._reactor, directory, self._info.node_id, rank, actor.detached)
+                on_freed = partial(self._release_memory, kept)
+                kept.repair = Repair(self._reactor, directory, self._info.node_id, rank, actor.detached, copy, on_freed)
+
+    def _reserve_memory(self, kept: _Kept, size_bytes: int) -> bool:
+        """A repair reads the state into memory once more. If that does not fit, it waits for the other repairs."""
+        room = self._replica.room
+        if size_bytes <= SMALL_BYTES:
+            return True
+        is_alone = not any(isinstance(each, _Kept) for each in room.extra_bytes)
+        if not is_alone and room.used_bytes + size_bytes > self._replica.budget_bytes:
+            self._postponed[kept.directory.actor_id] = None
+            return False
+        room.extra_bytes[kept] = size_bytes
+        return True
+
+    def _release_memory(self, kept: _Kept) -> None:
+        self._replica.room.extra_bytes.pop(kept, None)
+        while self._postponed:
+            self._review_soon(self._postponed.popitem()[0])
 
     def _needs_repair(self, kept: _Kept, replicas: ReplicaSet | None) -> bool:
         now_ms, own, alive = self._reactor.now_ms(), self._info.node_id, self._peers.alive

@@ -9,9 +9,9 @@ Rule: requests and frees reach a node in the order in which they were planned, a
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from functools import partial
+from math import inf
 
 from msgspec.structs import astuple
 
@@ -26,7 +26,8 @@ from ftray.raylet.objects.copy_search import Copy
 from ftray.raylet.objects.pull_manager import PullManager, check_positions
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
-from ftray.store.intake import DISK_FREE_BYTES_MIN, Intake
+from ftray.scheduling.budgets import journal_reserve_bytes, optional_reserve_bytes
+from ftray.store.intake import NEARLY_FULL, Intake
 from ftray.store.replication import PAUSE_MS, Clear, Replication, Report, Search, Take
 from ftray.wire.node_messages import CopiesFreed, ObjectsTaken, TakeObjects
 from ftray.wire.placement import is_driver_node
@@ -49,7 +50,11 @@ class Replicas:
         )
         if not is_driver_node(info.labels):
             logic.on_node(node_id, draining=False)  # a node that none may join gets no record
-        self._intake, self._session_dir = Intake(), info.session_dir
+        self._info = info
+        self._intake = Intake()
+        self._arriving: dict[bytes, int] = {}
+        """The sizes of the copies that this node has accepted and is still fetching."""
+        self._arriving_bytes = 0
         self.exposed = logic.exposed
         self._plan_soon = Debounced(reactor, self._plan).schedule
         self._ticks = Periodic(reactor, self._on_tick, lambda: logic.has_timers)
@@ -105,21 +110,43 @@ class Replicas:
         self._take_here(message, answer)
 
     def _take_here(self, message: TakeObjects, answer: Callable[[bytes, str], None]) -> None:
-        for object_id, place in message.objects.items():
-            if message.may_refuse and (why := self._refusal(place.size)):
-                answer(object_id, why)
-            else:
-                self._pulls.take_over({object_id: place}, answer)
+        def on_arrived(object_id: bytes, error: str) -> None:
+            self._arriving_bytes -= self._arriving.pop(object_id, 0)
+            answer(object_id, error)
 
-    def _refusal(self, size: int) -> str:
+        for object_id, place in message.objects.items():
+            is_new = object_id not in self._arriving and not self._store.has(object_id)
+            if (is_new or message.may_refuse) and (why := self._refusal(place.size, message.may_refuse)):
+                answer(object_id, why)
+                continue
+            if is_new:
+                self._arriving[object_id] = place.size
+                self._arriving_bytes += place.size
+            self._pulls.take_over({object_id: place}, on_arrived)
+
+    def _refusal(self, size: int, is_optional: bool) -> str:
+        """Why a copy is refused, if it is. One that its owner needs is refused only to protect a head's journal."""
+        if not is_optional and not self._info.head:
+            return ""
         config, stats = self._reactor.config, self._store.table.stats()
-        room = int(stats.capacity_bytes * config.spill_threshold_percent / 100) - stats.pinned_bytes
+        threshold = int(stats.capacity_bytes * config.spill_threshold_percent / 100)
+        room = threshold - stats.pinned_bytes - self._arriving_bytes
         if size > room:
-            with contextlib.suppress(OSError):
-                room = system.free_disk_bytes(self._session_dir) - DISK_FREE_BYTES_MIN
-            room = int(min(room, self._store.spill_room_bytes()))
+            room = int(min(size, self._disk_room(is_optional) - self._arriving_bytes))
+        if not is_optional:
+            return NEARLY_FULL if size > room else ""
         held, now_ms = stats.pinned_bytes + stats.spilled_bytes, self._reactor.now_ms()
         return self._intake.refusal(size, held, config.protected_bytes_max, room, config.protected_bytes_per_s, now_ms)
+
+    def _disk_room(self, is_optional: bool) -> float:
+        try:
+            free = system.free_disk_bytes(self._info.session_dir)
+        except OSError:
+            return 0 if is_optional else inf
+        usable = free + self._store.table.file_bytes
+        if is_optional:
+            return min(free - optional_reserve_bytes(usable), self._store.spill_room_bytes())
+        return free - journal_reserve_bytes(usable)
 
     def on_taken(self, peer: Peer, message: ObjectsTaken) -> None:
         for object_id, error in {**dict.fromkeys(message.object_ids, ""), **message.failed}.items():

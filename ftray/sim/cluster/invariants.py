@@ -193,8 +193,8 @@ def _kept_by(raylet: Raylet, left_groups: set[bytes]) -> Iterator[str]:
         yield f"leases ({len(leases)}, among them {leases[-1]})"
     elif not bundles and scheduler.available != scheduler.total:
         yield f"allocated resources ({scheduler.available} are free of {scheduler.total})"
-    if raylet.state_replica.copies or raylet.state_replica.size_bytes:
-        yield f"copies of actor state ({len(raylet.state_replica.copies)}, {raylet.state_replica.size_bytes} bytes)"
+    if (state_bytes := raylet.state_replica.room.used_bytes) or raylet.state_replica.copies:
+        yield f"copies of actor state ({len(raylet.state_replica.copies)}, {state_bytes} bytes)"
     if copy_sets := raylet.replicas.count:
         yield f"sets of copies ({copy_sets})"
     succession = raylet.succession.logic
