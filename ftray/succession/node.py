@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
+from math import inf
 
 from ftray.succession.effects import Connect, Effect, NodeView, Reply
 from ftray.succession.owners import Owners
@@ -23,12 +24,12 @@ REPLIES = (RecordsHeld, RollCallAnswer, RollCallProgress, SuccessorStarted)
 
 
 class NodeSuccession:
-    def __init__(self, view: NodeView) -> None:
+    def __init__(self, view: NodeView, replica_bytes_max: float = inf) -> None:
         self._view = view
         self._effects: deque[Effect] = deque()
         emit = self._emit = self._effects.append
         self.records = Replication(view, emit, lambda worker_id: self.owners.moves_of(worker_id))
-        self.replica = RecordReplica(emit)
+        self.replica = RecordReplica(emit, replica_bytes_max)
         self.owners = Owners(view, emit, self.records)
         self.takeovers = Takeovers(view, emit, self._claim_of, self._on_decided)
         self.undecided = self.takeovers.undecided

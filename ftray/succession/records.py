@@ -6,12 +6,22 @@ Role: pure. Their contents are opaque here; `escape_log.py` has the format, and 
 from __future__ import annotations
 
 from copy import deepcopy
+from math import inf
 
 from msgspec import Struct
 
 from ftray.succession.effects import Emit, ReadIncarnation, Reply
 from ftray.succession.generations import after_takeover
 from ftray.wire.owner_messages import CopyRecords, KeepRecords, RecordObjects, RecordsHeld
+
+RECORD_OVERHEAD_BYTES = 150
+"""What a record costs in memory besides its data."""
+MEASURES_PER_BUDGET = 8
+"""A replica measures all its records whenever this fraction of its budget has arrived."""
+
+
+def _size_of(items: dict[bytes, bytes]) -> int:
+    return sum(map(len, items.values())) + RECORD_OVERHEAD_BYTES * len(items)
 
 
 def life_key(node_id: bytes, incarnation: int) -> bytes:
@@ -54,10 +64,12 @@ class Records(Struct):
 
 
 class RecordReplica:
-    """The records that this node has for others."""
+    """The records that this node has for others. Above `size_bytes_max`, it asks the nodes that add more to leave."""
 
-    def __init__(self, emit: Emit) -> None:
+    def __init__(self, emit: Emit, size_bytes_max: float = inf) -> None:
         self._emit = emit
+        self._size_bytes_max = size_bytes_max
+        self._unmeasured_bytes = 0
         self.by_node: dict[bytes, dict[bytes, Records]] = {}
         """By `life_key`, then by owner."""
         self._parts: dict[bytes, dict[bytes, bytes]] = {}
@@ -76,7 +88,19 @@ class RecordReplica:
             records = owners.get(message.worker_id) or owners.setdefault(message.worker_id, Records(message.job_id, 0))
             records.apply(update)
             records.generation, records.killed, records.moves = message.generation, message.killed, message.moves
-        self._emit(Reply(node_id, RecordsHeld(message.number)))
+        is_full = update is not None and self._is_full(_size_of(update.changes))
+        self._emit(Reply(node_id, RecordsHeld(message.number, is_full=is_full)))
+
+    def _is_full(self, added_bytes: int) -> bool:
+        """Whether a measurement is due and finds too much."""
+        step_bytes = self._size_bytes_max / MEASURES_PER_BUDGET
+        self._unmeasured_bytes += added_bytes
+        if self._unmeasured_bytes < step_bytes:
+            return False
+        tables = [each.items for owners in self.by_node.values() for each in owners.values()]
+        size_bytes = sum(map(_size_of, (*tables, *self._parts.values())))
+        self._unmeasured_bytes = 0
+        return size_bytes > self._size_bytes_max
 
     def on_keep(self, node_id: bytes, message: KeepRecords) -> None:
         key = life_key(node_id, message.incarnation)

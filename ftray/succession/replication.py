@@ -9,6 +9,7 @@ Rules
 - A replica that dies, drains or falls silent is replaced, and so is one that is not stable when a stable one is wanted.
   The new one gets all records, then it is named, and only then does the old one drop its copy. Owners wait meanwhile,
   and for `DIAL_MS` while the wanted stable node is dialled: a mass loss would take any other replica with this node.
+- A replica that is full is replaced too, if another node is usable. It is tried again when half the records are gone.
 - A naming counts only if the GCS still lists this node afterwards. Else the old replica may be taking over already.
 - A node writes an empty name before its first one, so a node that was declared dead cannot begin to have a replica.
 - Programs never stop for lack of a replica: with no usable node, or no GCS leader for `NAMING_MS`, owners are answered
@@ -81,6 +82,8 @@ class Replication:
         self._choices = 0
         """Counts the changes of the replica, to recognize late events of an earlier one."""
         self._former: list[bytes] = []
+        self.full: dict[bytes, int] = {}
+        """The nodes that have said that they are full, each with the number of this node's records at that time."""
         self._dialled = b""
         """The stable node that is wanted as the replica, while it has no link."""
         self._awaited_dial: object | None = None
@@ -133,6 +136,8 @@ class Replication:
             self._copy(worker_id, records, message)
         elif self._view.peers():
             self.review()
+        if self.full:
+            self._retry_full_nodes()
         if message.number:
             self._waiting.append((self._sent, worker_id, message.number))
             self._answer()
@@ -157,11 +162,13 @@ class Replication:
         self._only_at.pop(worker_id, None)
         if self.own.pop(worker_id, None) is not None and self._is_open:
             self._queue(CopyRecords(0, self.incarnation, worker_id, b"", 0, False, None))
+        if self.full:
+            self._retry_full_nodes()
 
     def on_fenced(self) -> list[bytes]:
         """Forgets everything, without telling the replica. Returns the owners that it may take over."""
         owners = [worker_id for worker_id, records in self.own.items() if records.needs_successor]
-        for table in (self.own, self._only_at, self._former, self._waiting):
+        for table in (self.own, self._only_at, self._former, self._waiting, self.full):
             table.clear()
         self.replica, self.incarnation, self._has_entry, self._is_cut_off = b"", 0, False, False
         self._await_dial(b"")
@@ -188,12 +195,23 @@ class Replication:
 
     def on_node_death(self, node_id: bytes) -> None:
         self._only_at = {x: b"" if host == node_id else host for x, host in self._only_at.items()}
+        self.full.pop(node_id, None)
         self.on_link_changed(node_id)
+
+    def _count_records(self) -> int:
+        return sum(len(each.items) for each in self.own.values())
+
+    def _retry_full_nodes(self) -> None:
+        if 2 * self._count_records() <= min(self.full.values()):
+            self.full.clear()
+            self.review()
 
     def review(self) -> None:
         """Chooses the replica, and sends it everything if its link is new. Any change among the peers may call this."""
         replica = self._choose() if self.own or self.replica else b""
         stable = self._view.stable_peer() if self.own and self._view.is_exposed(replica) else b""
+        if stable in self.full:
+            stable = b""
         if stable:
             self._emit(Connect(stable))
         self._await_dial(b"" if stable and self._view.is_linked(stable) and self._view.knows_us(stable) else stable)
@@ -230,10 +248,14 @@ class Replication:
             return b""
         is_reachable = view.is_linked(replica) and not view.is_suspect(replica)
         is_kept = is_reachable and view.stays(replica)
-        if (is_reachable and replica in self._only_at.values()) or (is_kept and not view.is_exposed(replica)):
+        has_room = replica not in self.full
+        if is_reachable and replica in self._only_at.values():
             return replica
-        if self.own and (best := next(filter(view.knows_us, view.hosts()), b"")):
-            return replica if is_kept and view.is_exposed(best) else best
+        if is_kept and has_room and not view.is_exposed(replica):
+            return replica
+        if self.own and (best := min(filter(view.knows_us, view.hosts()), key=self.full.__contains__, default=b"")):
+            is_better = best not in self.full and (not has_room or not view.is_exposed(best))
+            return replica if is_kept and not is_better else best
         return replica if replica in view.peers() and view.stays(replica) else b""
 
     def _change_to(self, replica: bytes) -> None:
@@ -344,6 +366,9 @@ class Replication:
             self._emit(After(NAMING_MS / 2, partial(self._test_gcs, self._choices, NAMING_MS / 2)))
         self._pump()
         self._answer()
+        if message.is_full:
+            self.full[node_id] = self._count_records()
+            self.review()
 
 
 def _split(changes: dict[bytes, bytes]) -> Iterator[tuple[dict[bytes, bytes], int]]:

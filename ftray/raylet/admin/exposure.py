@@ -24,10 +24,11 @@ def exposed_copies(
     objects, refusal = replicas.exposed()
     is_exposed = bool(cause) and peers.domains.is_exposed((info.node_id,))
     states = [why or cause for why in state_replica.exposure() if why or is_exposed]
+    records_cause = cause or ("a stable node has too little memory for them" if records.full else "")
     kinds = [
         (objects, "objects", cause or refusal),
         (len(states), "states of durable actors", states[0] if states else ""),
-        (len(records.own) if records.is_exposed and cause else 0, "records of owners", cause),
+        (len(records.own) if records.is_exposed and records_cause else 0, "records of owners", records_cause),
     ]
     return [
         f"{kind} with no copy on a stable node: {count:,}" + (f" ({why})" if why else "")

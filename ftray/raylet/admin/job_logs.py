@@ -5,7 +5,7 @@ repeating it is harmless, and a copy may have gaps, which a draining node's hand
 thread, one query at a time.
 
 Rule: a log keeps its last `log_files_max` segments of `log_file_bytes_max` bytes. Beyond `LOGS_MAX` logs or
-`TOTAL_BYTES_MAX`, those written least recently are deleted.
+`TOTAL_BYTES_MAX` (less on a small disk), those written least recently are deleted.
 """
 
 from __future__ import annotations
@@ -22,10 +22,12 @@ from typing import Any
 
 import trio
 
+from ftray import system
 from ftray.gcs.client import GcsClient
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
+from ftray.scheduling.budgets import job_log_disk_bytes
 from ftray.scheduling.draining import Effect, NodeContents
 from ftray.wire.reactor import Reactor
 
@@ -121,7 +123,11 @@ class JobLogQueries:
         self, reactor: Reactor, services: Services, info: NodeInfo, status: NodeStatus, gcs: GcsClient
     ) -> None:
         self._reactor, self._services, self._info, self._status, self._gcs = reactor, services, info, status, gcs
-        self._files = JobLogFiles(os.path.join(info.session_dir, "logs", "jobs"))
+        size_bytes_max = TOTAL_BYTES_MAX
+        with contextlib.suppress(OSError):
+            if disk_bytes := system.disk_bytes(info.session_dir):
+                size_bytes_max = min(size_bytes_max, job_log_disk_bytes(disk_bytes))
+        self._files = JobLogFiles(os.path.join(info.session_dir, "logs", "jobs"), LOGS_MAX, size_bytes_max)
         self._busy = trio.StrictFIFOLock()
         self._unsent: int | None = None
         """During a drain: how many logs are yet to be handed over."""

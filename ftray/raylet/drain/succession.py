@@ -29,6 +29,7 @@ from ftray.raylet.workers.exit_records import ExitRecords
 from ftray.raylet.workers.pool import WorkerPool
 from ftray.raylet.workers.processes import Processes
 from ftray.scheduling import draining as d
+from ftray.scheduling.budgets import record_memory_bytes
 from ftray.scheduling.cluster import ClusterView
 from ftray.succession import effects as e
 from ftray.succession.node import NodeSuccession
@@ -53,6 +54,7 @@ class View:
     ) -> None:  # fmt: skip
         self._info, self._status, self._clients, self._processes, self._peers = info, status, clients, processes, peers
         self.node_id, self._cluster = info.node_id, cluster
+        self.memory_bytes = info.memory_bytes
 
     def is_draining(self) -> bool:
         return self._status.draining
@@ -120,7 +122,7 @@ class Succession:
         self._reactor, self._node_id, self._gcs, self._clients = reactor, view.node_id, gcs, clients
         self._processes, self._pool, self._exits, self._peers = processes, pool, exits, peers
         self._loads, self._jobs, self._store, self._copies = loads, jobs, store, copies
-        self.logic = NodeSuccession(view)
+        self.logic = NodeSuccession(view, record_memory_bytes(view.memory_bytes))
         self.owners, self.undecided = self.logic.owners, self.logic.undecided
         self.on_ready: Event[[bytes, str]] = Event()
         """A successor, on any node, is ready at this endpoint."""
