@@ -784,6 +784,9 @@ class Reactor:
         self._owned[sock.fileno()] = sock
         self.watch(sock.fileno(), callback)
 
+    def has_socket(self, fd: int) -> bool:
+        return fd in self.links or fd in self._listeners or fd in self._callbacks
+
     def is_watching(self, fd: int) -> bool:
         return fd in self._callbacks
 

@@ -100,6 +100,10 @@ class DurableMode:
     def instance(self) -> Any:
         return self._runner.methods.instance
 
+    @property
+    def has_background_tasks(self) -> bool:
+        return self._runner.loop is not None and self._runner.loop.has_tasks
+
     # --- receiving ---------------------------------------------------------------------------------------------------
 
     def dispatch(self, link: Link, message: PushActorTask, payload: Any) -> None:
