@@ -44,4 +44,4 @@ class ClusterSpec(msgspec.Struct, kw_only=True, frozen=True):
     join_timeout_s: float = 300.0
     """How long a machine that has left the provider's queue may take to start, and then to join the cluster."""
     move_idle_actors: MovedActors = "lossless"
-    """Which idle actors are restarted elsewhere to free a node: those that lose no state by it, or all."""
+    """Which idle actors are restarted elsewhere to free a node: durable ones, or all."""

@@ -142,11 +142,11 @@ class Execution:
         startup = ActorStartup(
             runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable
         )
-        self._idleness = Idleness(state, events, submitter.table.by_id)
+        self._idleness = Idleness(state, events, submitter.table.by_id, runtime.reactor)
         self._meter = UsageMeter(runtime, state, functions, raylet, events)
         self.executor = Executor(
             runtime, state, receiver, runner, results, replies, owned, setup, migration, shutdown, deferred,
-            startup.create_actor, self._idleness.is_lossless, self._meter,
+            startup.create_actor, self._idleness.may_move, self._meter,
         )  # fmt: skip
 
         interrupts.install()

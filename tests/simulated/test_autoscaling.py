@@ -185,12 +185,12 @@ class Counter:
         return self.count
 
 
-def counters_on_two_nodes(cluster, options, **settings):
+def counters_on_two_nodes(cluster, options, kind=Counter, **settings):
     """Each is made while tasks keep the other node full."""
     cloud, connection = start(cluster, replace(SPEC, node_types=(CPU,), **settings), call_ms=0.0, boot_ms=0.0)
     counters, tasks = [], []
     for _ in range(2):
-        counters.append(ftray.remote(num_cpus=1, **options)(Counter).remote())
+        counters.append(ftray.remote(num_cpus=1, **options)(kind).remote())
         ftray.get(counters[-1].__ftray_ready__.remote())
         tasks.append(ftray.remote(type_here).remote(60.0))
         wait_until(lambda: not ftray.available_resources().get("CPU"), 30, "the node is full")
@@ -205,14 +205,12 @@ def add_to(counters):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize(("options", "calls"), [({"durable": True}, 1), ({"max_restarts": -1}, 0)])
 @simulated(nodes=0)
-def test_idle_actors_that_lose_nothing_move_together_and_that_is_no_incident(cluster, options, calls):
-    cloud, connection, counters = counters_on_two_nodes(cluster, options)
-    for _ in range(calls):
-        add_to(counters)
+def test_idle_durable_actors_move_together_and_that_is_no_incident(cluster):
+    cloud, connection, counters = counters_on_two_nodes(cluster, {"durable": True})
+    add_to(counters)
     wait_until(lambda: len(cloud.existing()) == 1, 30, "a node is removed")
-    assert add_to(counters) == [calls + 1] * 2
+    assert add_to(counters) == [2, 2]
     time.sleep(3)
     events = read_history(connection)
     assert "actors_restarted" in {each["kind"] for each in events} and incidents(events) == []
@@ -231,9 +229,27 @@ def test_idle_actors_with_unsaved_state_move_only_if_the_cluster_file_allows_it(
 
 
 @pytest.mark.heavy
+@pytest.mark.parametrize("moves", ["lossless", "never"])
+@pytest.mark.parametrize("durable", [True, False])
 @simulated(nodes=0)
-def test_an_actor_whose_first_call_crosses_the_decision_to_move_it_keeps_its_state(cluster):
-    _, connection, counters = counters_on_two_nodes(cluster, {"max_restarts": -1})
+def test_a_program_has_the_same_results_and_effects_with_moves_on_and_off(cluster, tmp_path, durable, moves):
+    class Announced(Counter):
+        def __init__(self):
+            super().__init__()
+            with open(tmp_path / "starts", "a") as file:
+                file.write("x")
+
+    options = {"durable": durable, "max_restarts": -1}
+    cloud, _, counters = counters_on_two_nodes(cluster, options, Announced, move_idle_actors=moves)
+    time.sleep(8)
+    assert add_to(counters) == [1, 1] and (tmp_path / "starts").read_text() == "xx"
+    assert len(cloud.existing()) == (1 if durable and moves == "lossless" else 2)
+
+
+@pytest.mark.heavy
+@simulated(nodes=0)
+def test_an_actor_whose_call_crosses_the_decision_to_move_it_keeps_its_state(cluster):
+    _, connection, counters = counters_on_two_nodes(cluster, {"durable": True})
     held = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(NodeLinks, "drain", lambda *arguments: held.append(arguments))

@@ -39,8 +39,6 @@ class ActorMethods:
         }  # fmt: skip
         """Cache of the class's plain functions that have been called, plus the built-in methods."""
         self._groups: dict[str, str] = {}
-        self.was_called = False
-        """Whether a call has run user code."""
 
     def name(self, method: str) -> str:
         name = self._names.get(method)
@@ -54,7 +52,7 @@ class ActorMethods:
 
     def _find(self, name: str) -> Callable[..., Any]:
         """Prefers the class's method to an instance attribute of the same name."""
-        cls, self.was_called = type(self.instance), True
+        cls = type(self.instance)
         found = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
         bind = getattr(type(found), "__get__", None)
         method: Any = found if bind is None else bind(found, self.instance, cls)
@@ -66,7 +64,6 @@ class ActorMethods:
 
     def _with_instance(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Calls the caller's function as if it were a method."""
-        self.was_called = True
         return function(self.instance, *args, **kwargs)
 
     def group(self, message: PushActorTask) -> str:
