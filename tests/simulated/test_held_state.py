@@ -319,10 +319,10 @@ def test_calls_wait_while_the_disk_is_full_and_the_file_stays_small(cluster):
     counter.end()
 
 
-def survive_random_faults(cluster, **options):
+def survive_random_faults(cluster, ballasts=(0, 150_000), **options):
     """Crashes come one at a time, once the copies are repaired. All other faults overlap them and each other."""
     rng = random.Random(system.urandom(8))
-    counter = Checked(cluster, rng.choice((0, 150_000)), checkpoint_every=rng.choice((None, 5)), **options)
+    counter = Checked(cluster, rng.choice(ballasts), checkpoint_every=rng.choice((None, 5)), **options)
     for _ in range(6):
         counts = [counter.actor.add.remote() for _ in range(10)]
         time.sleep(rng.choice((0.0, 0.001, 0.3)))
@@ -350,3 +350,9 @@ def test_the_state_survives_random_faults(cluster):
 @simulated(nodes=3, heads=3, driver_on_head=False, seeds=range(2))
 def test_the_state_of_a_detached_actor_survives_random_faults(cluster):
     survive_random_faults(cluster, lifetime="detached", name="counter")
+
+
+@pytest.mark.slow
+@simulated(nodes=3, heads=3, driver_on_head=False, settings={"held_state_memory_bytes": 340_000})
+def test_a_state_that_just_fits_survives_random_faults(cluster):
+    survive_random_faults(cluster, (150_000,), lifetime="detached", name="counter")
