@@ -13,9 +13,7 @@ counting native threads (importing numpy starts some).
 from __future__ import annotations
 
 import enum
-import os
 import socket
-import stat
 import sys
 import traceback
 from collections.abc import Sized
@@ -80,10 +78,8 @@ class Idleness:
 def _role_of(fd: int) -> _Role | None:
     """None for a file, and for a local connection, such as one that wakes an event loop."""
     try:
-        if not stat.S_ISSOCK(os.fstat(fd).st_mode):
-            return None
         # With this flag Python leaves the socket's blocking mode alone, even if a default timeout is set.
-        probe = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=fd)
+        probe = system.Socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=fd)
     except OSError:
         return None
     try:

@@ -20,9 +20,10 @@ idleness = Idleness(state, TaskEvents(10, str), unfinished, SimpleNamespace(has_
 assert idleness.since_s() is None
 actor.has_background_tasks = False
 wakeup = socket.socketpair()
+pipe = os.pipe()
 socket.setdefaulttimeout(30)
 assert idleness.since_s() == 0 and idleness.is_lossless() and idleness.may_move()
-assert os.get_blocking(wakeup[0].fileno())
+assert os.get_blocking(wakeup[0].fileno()) and os.get_blocking(pipe[0])
 with socket.create_server(("127.0.0.1", 0)):
     assert idleness.since_s() is None and not idleness.may_move()
 with socket.create_connection(own.getsockname()):
