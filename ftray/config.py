@@ -17,7 +17,10 @@ PROTOCOL_VERSION = 2
 CLUSTER_NAMESPACE = "ftray.cluster"
 """The key-value namespace with the cluster's id and settings."""
 
-NODE_SETTINGS = {"FTRAY_" + name.upper(): name for name in ("spill_bytes_max", "spill_free_percent", "stop_drain_ms")}
+NODE_SETTINGS = {
+    "FTRAY_" + name.upper(): name
+    for name in ("held_state_memory_bytes", "spill_bytes_max", "spill_free_percent", "stop_drain_ms")
+}
 """By variable, the settings that describe a machine. A joining node's own value replaces the cluster's."""
 MEMORY_LIMIT_BYTES_MIN = 256 << 20
 _POSITIVE = frozenset(
@@ -199,6 +202,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """0: a placement group that has lost bundles never gives up its others for the repair of another group."""
     follow_edited_modules: int = 1
     """0: a notebook's workers are not replaced when a module is edited."""
+    held_state_memory_bytes: int = 0
+    """A node's memory for durable actors' state, rewrites included; 0 derives it from the node's memory limit."""
 
     @property
     def node_timeout_max_ms(self) -> int:
