@@ -302,10 +302,10 @@ def task_on_a_node_that_stalls(cluster, effects):
     ref = work.remote()
     time.sleep(1)
     cluster.add_node(1, {"place": 1})
-    first.process.send_signal(signal.SIGSTOP)
+    first.process.freeze()
     time.sleep(4)
     attempts = sum(len(lease.inflight) for lease in leases())
-    first.process.send_signal(signal.SIGCONT)
+    first.process.thaw()
     return ftray.get(square.remote(effects, ref)), attempts > 1
 
 
