@@ -69,6 +69,11 @@ def test_each_supported_python_has_what_the_project_asks_for() -> None:
         assert not runtime.keys() & {"pytest", "hypothesis", "numpy", "mypy"}
 
 
+def test_pysyncobj_is_capped_at_the_locked_version() -> None:
+    (requirement,) = (each for each in wanted(None) if each.name == "pysyncobj")
+    assert f"<={locked('runtime.txt', PYTHONS[0])['pysyncobj']}" in map(str, requirement.specifier)
+
+
 def test_the_libraries_are_locked_in_the_versions_that_are_asked_for_and_without_cuda() -> None:
     lines = (ROOT / ".ci" / "libraries" / "requirements.in").read_text().splitlines()
     asked = [Requirement(text) for line in lines if (text := line.partition("#")[0].strip())]
