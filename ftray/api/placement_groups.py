@@ -30,7 +30,7 @@ from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
 from ftray.ids import GROUP_ID_BYTES, PlacementGroupID, actor_group_id, group_ready_id
 from ftray.ownership.objects import PENDING
-from ftray.scheduling.resources import ResourceSet
+from ftray.scheduling.resources import MEMORY, ResourceSet, whole_bytes
 from ftray.serialization.codec import serialize
 from ftray.wire.placement import LabelRule
 from ftray.worker.objects.refs import ObjectRef
@@ -266,6 +266,8 @@ def _checked(bundles: Any) -> list[dict[str, float]]:
             raise UsageValueError(f"bundle {index}: {error}") from None
         if not amounts:
             raise UsageValueError(f"bundle {index} asks for nothing: {dict(bundle)!r}")
+        if MEMORY in amounts:
+            amounts[MEMORY] = whole_bytes(amounts[MEMORY])
         specs.append(amounts)
     return specs
 

@@ -7,6 +7,7 @@ node's total and free resources.
 Rules:
 - Amounts are stored as integer multiples of 1/10,000. Float sums drift (ten times 0.1 CPU is not one CPU), and a node
   that drifts would permanently run one task too few or too many.
+- Finer amounts are rounded down, so that three requests for 1/3 fit into one.
 - An amount of zero has no entry, so equal requests are equal sets.
 - Free plus held always equals the total. Releasing more than is held raises, because it can only be a bug.
 - Free may be negative: a worker that wakes up in `get` takes its CPU back even if it is in use (`force_allocate`). New
@@ -29,6 +30,9 @@ from ftray.scheduling.devices import Devices
 UNITS_PER_ONE: Final = 10_000
 """Fixed-point units in one CPU, one GPU, one byte of memory."""
 
+_FLOAT_ERROR_UNITS: Final = 1e-6
+"""This tolerance absorbs the float error in 0.57 or 0.1 + 0.2, but no digit that a user would write."""
+
 AMOUNT_MAX: Final = 1 << 60
 """More than this of anything is a mistake (an exbibyte of memory)."""
 
@@ -50,10 +54,10 @@ def parse_resources(
 ) -> dict[str, float]:
     """Validates a user's request or node resources. Returns amounts by name: `CPU`, `GPU`, `memory`, custom ones.
 
-    `memory` is in bytes, rounded up. None and zero have no entry. The caller applies defaults. Raises TypeError for
-    non-numbers (bool included) or a bad mapping. Raises ValueError for amounts that are negative, not finite, too large
-    or finer than 1/10,000, for a fractional GPU count above one, and for names that are empty, not UTF-8, or have their
-    own option.
+    Amounts are rounded down to 1/10,000, and `memory` to bytes. None and zero have no entry. The caller applies
+    defaults. Raises TypeError for non-numbers (bool included) or a bad mapping. Raises ValueError for amounts that are
+    negative, not finite, too large or between 0 and 1/10,000, for a fractional GPU count above one, and for names that
+    are empty, not UTF-8, or have their own option.
     """
     amounts: dict[str, float] = {}
     if num_cpus is not None:
@@ -64,7 +68,7 @@ def parse_resources(
             raise ValueError(f"num_gpus={num_gpus!r}: above 1, GPUs are allocated whole; request {math.ceil(gpus)}")
         amounts[GPU] = gpus
     if memory is not None:
-        amounts[MEMORY] = float(math.ceil(_checked("memory", memory)))
+        amounts[MEMORY] = whole_bytes(_checked("memory", memory))
     if resources is not None:
         if not isinstance(resources, Mapping):
             raise UsageTypeError(
@@ -102,22 +106,29 @@ def _checked(what: str, value: Any) -> float:
     return amount
 
 
+def whole_bytes(amount: float) -> float:
+    """A checked amount of memory, rounded down to bytes. A request for less than one byte is for one."""
+    if amount.is_integer():
+        return amount
+    return float(max(1, _to_units(amount) // UNITS_PER_ONE))
+
+
 def _amount(what: str, value: Any) -> float:
     amount = _checked(what, value)
-    try:
-        return _to_units(amount) / UNITS_PER_ONE
-    except ValueError:
-        raise ValueError(f"{what}={value!r} is finer than 1/{UNITS_PER_ONE:,}, the smallest step") from None
+    units = _to_units(amount)
+    if not units and amount * UNITS_PER_ONE > _FLOAT_ERROR_UNITS:
+        raise ValueError(
+            f"{what}={value!r} is finer than 1/{UNITS_PER_ONE:,}, the smallest step, and would reserve nothing: "
+            f"use 0, or at least {1 / UNITS_PER_ONE}"
+        )
+    return units / UNITS_PER_ONE
 
 
 def _to_units(amount: float) -> int:
-    """Fixed point of a checked amount. Raises ValueError when it has digits below one unit, rounding errors aside."""
+    """The fixed point of a checked amount, rounded down unless only float error keeps it below the next unit."""
     scaled = amount * UNITS_PER_ONE
-    units = round(scaled)
-    # A millionth of a unit absorbs float error in 0.0007 or 0.1 + 0.2, but no digit that a user would write.
-    if abs(scaled - units) > max(1e-6, scaled * 1e-15):
-        raise ValueError(f"{amount!r} is finer than 1/{UNITS_PER_ONE:,}")
-    return units
+    nearest = round(scaled)
+    return nearest if abs(scaled - nearest) <= max(_FLOAT_ERROR_UNITS, scaled * 1e-15) else math.floor(scaled)
 
 
 class ResourceSet:
@@ -136,8 +147,8 @@ class ResourceSet:
     def of(cls, amounts: Mapping[str, float]) -> ResourceSet:
         """From amounts by name, as `parse_resources` returns them or a peer sends them.
 
-        Raises TypeError or ValueError, naming the entry, for amounts that are not finite numbers of zero or more, finer
-        than 1/10,000 or too large, and for names that are not strings.
+        Raises TypeError or ValueError, naming the entry, for amounts that are not finite numbers of zero or more,
+        between 0 and 1/10,000 or too large, and for names that are not strings.
         """
         units: dict[str, int] = {}
         for name, value in amounts.items():

@@ -28,8 +28,23 @@ def test_parse_accepts_numbers_of_any_make(value: Any) -> None:
     assert parse_resources(num_cpus=value)["CPU"] == pytest.approx(float(value))
 
 
-def test_parse_rounds_memory_up_to_bytes() -> None:
-    assert parse_resources(memory=0.1 * 1024**3) == {"memory": float(math.ceil(0.1 * 1024**3))}
+def test_parse_rounds_memory_down_to_bytes() -> None:
+    assert [parse_resources(memory=x)["memory"] for x in (2000 / 3, 0.29 * 100, 1e-9)] == [666, 29, 1]
+
+
+def test_every_multiple_of_the_smallest_step_stays_exact() -> None:
+    amounts = [units / 10_000 for units in range(1, 10_001)]
+    assert [parse_resources(num_gpus=amount)["GPU"] for amount in amounts] == amounts
+    assert parse_resources(num_cpus=0.1 + 0.2 - 0.3) == {}
+
+
+@pytest.mark.parametrize("whole", [1, 2 / 3, 0.57])
+def test_equal_shares_fit_into_their_whole(whole: float) -> None:
+    for count in range(1, 40):
+        node = NodeResources(ResourceSet.of(parse_resources(whole, None, whole * 1e9, {"disk": whole})))
+        share = whole / count
+        for _ in range(count):
+            node.allocate(ResourceSet.of(parse_resources(share, None, share * 1e9, {"disk": share})))
 
 
 @pytest.mark.parametrize(
@@ -44,8 +59,7 @@ def test_parse_rounds_memory_up_to_bytes() -> None:
         ({"num_cpus": "2"}, TypeError, "num_cpus must be a number, not '2'"),
         ({"num_cpus": 1j}, TypeError, "must be a number"),
         ({"num_cpus": True}, TypeError, "must be a number, not True"),
-        ({"num_cpus": 0.00015}, ValueError, "finer than 1/10,000"),
-        ({"num_cpus": 1 / 3}, ValueError, "finer than 1/10,000"),
+        ({"num_cpus": 0.00005}, ValueError, "finer than 1/10,000"),
         ({"num_gpus": 1.5}, ValueError, "allocated whole; request 2"),
         ({"resources": {"CPU": 1}}, ValueError, "use the option num_cpus"),
         ({"resources": {"GPU": 1}}, ValueError, "use the option num_gpus"),
