@@ -154,16 +154,16 @@ def address_resources(endpoint: str, head: bool) -> dict[str, float]:
     return {NODE_RESOURCE + host_of(endpoint): 1.0, **({HEAD_RESOURCE: 1.0} if head else {})}
 
 
-def is_address_resource(name: str) -> bool:
-    """Whether a name has the form of those of `address_resources`, rather than a user's such as `node:big`."""
+def is_address_resource(name: str, host: str = "") -> bool:
+    """Whether a resource of the node at `host` is one of `address_resources`, not a user's such as `node:big`."""
     if not name.startswith(NODE_RESOURCE):
         return False
-    return name in (HEAD_RESOURCE, "node:localhost") or "." in name or name.count(":") > 2
+    return name in (HEAD_RESOURCE, "node:localhost", NODE_RESOURCE + host) or "." in name or name.count(":") > 2
 
 
-def without_addresses(amounts: Mapping[str, float]) -> dict[str, float]:
-    """The amounts to list for a node or a cluster. With a name for each node, the others would be hard to find."""
-    return {name: amount for name, amount in amounts.items() if not is_address_resource(name)}
+def without_addresses(amounts: Mapping[str, float], host: str = "") -> dict[str, float]:
+    """The amounts to list for the node at `host`. With a name for each node, the others would be hard to find."""
+    return {name: amount for name, amount in amounts.items() if not is_address_resource(name, host)}
 
 
 def children_prefix(task_id: bytes, attempt: int) -> bytes:

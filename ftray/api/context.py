@@ -287,7 +287,7 @@ def cluster_resources() -> dict[str, float]:
     total: dict[str, float] = {}
     for node in nodes():
         if node["Alive"]:
-            for name, amount in without_addresses(node["Resources"]).items():
+            for name, amount in without_addresses(node["Resources"], node["NodeManagerAddress"]).items():
                 total[name] = total.get(name, 0.0) + amount
     return total
 

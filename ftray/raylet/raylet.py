@@ -202,7 +202,9 @@ class Raylet:
         self.task_queries = TaskQueries(router, clients, actors, queries, config.task_events_max, self.costs)
         self.timeline = Timeline(services, node_id, router, clients, queries, self.task_queries.store)
         utilization = self.utilization = Utilization(services, info, scheduler, store, self.memory)
-        self.metrics = NodeMetrics(reactor, clients, store, pulls, leases, self.memory, utilization, queries, router)
+        self.metrics = NodeMetrics(
+            reactor, clients, store, pulls, leases, self.memory, utilization, queries, router, info
+        )
         self._archive: tuple[ArchiveFeed, Archive] | None = None
         resting = RestingActors(info, clients, leases, actors, groups, self.memory, queries.ask)
         self.usage = UsageReports(reactor, clients, leases, actors, groups, demand, resting)
@@ -359,7 +361,9 @@ class Raylet:
             partial(exposed_copies, self.info, self.peers, self.replicas, self.state_replica, records),
         )  # fmt: skip
         reclaimer = Reclaimer(reactor, clients, self.processes, leases, actors, queries)
-        state = StateQueries(gcs, clients, self.loads, leases, actors, demand, queries, reclaimer, local, self.far)
+        state = StateQueries(
+            gcs, clients, self.loads, leases, actors, demand, queries, reclaimer, local, self.far, self.info, self.peers
+        )
         relay = self.query_relay = QueryRelay(reactor, self.info, self.peers)
         processes = self.process_queries = ProcessQueries(
             reactor, services, node_id, clients, store, actors, supervisor, self.memory, queries, self.timeline

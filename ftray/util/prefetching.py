@@ -42,7 +42,11 @@ def prefetch(refs: ObjectRef[Any] | Sequence[ObjectRef[Any]], nodes: Iterable[st
 
 def _node_ids(given: Any) -> list[bytes]:
     """Resolves the `nodes` argument to node ids. Raises TypeError or ValueError."""
-    living = {node["NodeID"]: without_addresses(node["Resources"]) for node in all_nodes() if node["Alive"]}
+    living = {
+        node["NodeID"]: without_addresses(node["Resources"], node["NodeManagerAddress"])
+        for node in all_nodes()
+        if node["Alive"]
+    }
     if given is None:
         return [bytes.fromhex(node_id) for node_id, offers in living.items() if offers.keys() - {"memory"}]
     if isinstance(given, str | bytes) or not isinstance(given, Iterable):

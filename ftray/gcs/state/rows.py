@@ -14,7 +14,7 @@ from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.lifecycle import waits_for_node
 from ftray.gcs.state.lost_resources import NodeTable
 from ftray.gcs.state.tables import ActorRecord, GroupRecord, JobRecord, NodeRecord, NodeState, Record, Table
-from ftray.ids import without_addresses
+from ftray.ids import host_of, without_addresses
 from ftray.wire.placement import is_driver_node
 
 
@@ -34,7 +34,7 @@ def node_row(node: NodeRecord, suspect: bool, avoided: str) -> dict[str, Any]:
         "hostname": node.hostname,
         "pid": node.pid,
         "endpoint": node.endpoint,
-        "resources": without_addresses(node.resources),
+        "resources": without_addresses(node.resources, host_of(node.endpoint)),
         "labels": node.labels,
         "reason": node.cause.reason if node.cause is not None else node.draining or note,
         "suspect": suspect,

@@ -7,7 +7,7 @@ from typing import Any
 
 from ftray import system
 from ftray.gcs.client import GcsClient
-from ftray.ids import without_addresses
+from ftray.ids import host_of, without_addresses
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.leasing.actors import Actors
@@ -49,7 +49,10 @@ class LocalStatus:
                 "gcs_endpoints": list(info.gcs_endpoints),
                 "gcs_connected": self._gcs.connected,
             },
-            "resources": {"total": node_resources(scheduler.total), "available": node_resources(scheduler.available)},
+            "resources": {
+                "total": node_resources(scheduler.total, info.address),
+                "available": node_resources(scheduler.available, info.address),
+            },
             "bundles": [
                 {
                     "group_id": row.group_id.hex(),
@@ -171,6 +174,7 @@ class LocalStatus:
         return client.class_names.get(class_id, "") if client is not None else ""
 
 
-def node_resources(amounts: dict[str, float]) -> dict[str, float]:
+def node_resources(amounts: dict[str, float], endpoint: str) -> dict[str, float]:
     """The amounts without the resources that placement group bundles add, and those of addresses."""
-    return {name: amount for name, amount in without_addresses(amounts).items() if "_group_" not in name}
+    listed = without_addresses(amounts, host_of(endpoint))
+    return {name: amount for name, amount in listed.items() if "_group_" not in name}

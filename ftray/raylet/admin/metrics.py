@@ -14,6 +14,7 @@ from ftray.raylet.admin.metric_store import MetricStore
 from ftray.raylet.admin.utilization import Utilization
 from ftray.raylet.admin.worker_queries import WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
+from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
@@ -31,8 +32,9 @@ REPLY_MS = 300.0
 class NodeMetrics:
     def __init__(
         self, reactor: Reactor, clients: Clients, store: StoreService, pulls: PullManager, leases: Leases,
-        memory: MemoryMonitor, utilization: Utilization, queries: WorkerQueries, router: Router[Client],
+        memory: MemoryMonitor, utilization: Utilization, queries: WorkerQueries, router: Router[Client], info: NodeInfo,
     ) -> None:  # fmt: skip
+        self._info = info
         self._reactor, self._clients, self._store, self._pulls = reactor, clients, store, pulls
         self._leases, self._memory, self._queries = leases, memory, queries
         self._reported = MetricStore()
@@ -55,8 +57,8 @@ class NodeMetrics:
         scheduler = self._leases.scheduler
         workers = Counter(worker.state for worker in self._leases.pool.workers.values())
         return {
-            "resources_total": node_resources(scheduler.total),
-            "resources_available": node_resources(scheduler.available),
+            "resources_total": node_resources(scheduler.total, self._info.address),
+            "resources_available": node_resources(scheduler.available, self._info.address),
             "store": self._store.usage(),
             "transfers": self._pulls.usage(),
             "workers": {state.name: workers[state] for state in State},

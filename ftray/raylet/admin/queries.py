@@ -13,15 +13,17 @@ from ftray import system
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.rows import group_row, is_listed, node_row, waiting_actors
 from ftray.gcs.state.tables import ActorRecord, GroupRecord, JobRecord, NodeRecord, Table
-from ftray.ids import is_address_resource
+from ftray.ids import host_of, is_address_resource
 from ftray.raylet.admin.gcs_tables import Tables, read_tables
 from ftray.raylet.admin.local_status import LocalStatus, node_resources
 from ftray.raylet.admin.reclaim import Reclaimer
 from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
 from ftray.raylet.base.clients import Clients
+from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.far_nodes import FarNodes
 from ftray.raylet.cluster.load_reports import LoadReports
+from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.leasing.actors import Actors, Stage
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.leases import Leases
@@ -39,7 +41,10 @@ class StateQueries:
     def __init__(
         self, gcs: GcsClient, clients: Clients, loads: LoadReports, leases: Leases, actors: Actors,
         demand: ClusterDemand, queries: WorkerQueries, reclaimer: Reclaimer, local: LocalStatus, far: FarNodes,
+        info: NodeInfo, peers: PeerNodes,
     ) -> None:  # fmt: skip
+        self._info = info
+        self._peers = peers
         self._gcs, self._clients, self._loads, self._leases = gcs, clients, loads, leases
         self._actors, self._demand, self._queries = actors, demand, queries
         self._reclaimer, self._local, self._far = reclaimer, local, far
@@ -53,13 +58,16 @@ class StateQueries:
         def reply() -> None:
             scheduler = self._leases.scheduler
             nodes = {self._gcs.node_id.hex(): scheduler.available}
-            total, available = node_resources(scheduler.total), node_resources(scheduler.available)
-            addresses = _addresses(scheduler.available)
+            total = node_resources(scheduler.total, self._info.address)
+            available = node_resources(scheduler.available, self._info.address)
+            addresses = _addresses(scheduler.available, self._info.address)
             for node_id, (has, free) in self._demand.view.amounts().items():
                 if node_id != self._gcs.node_id:
-                    _add(total, node_resources(has))
-                    _add(available, node_resources(free))
-                    _add(addresses, _addresses(free))
+                    peer = self._peers.alive.get(node_id)
+                    endpoint = "" if peer is None else peer.address
+                    _add(total, node_resources(has, endpoint))
+                    _add(available, node_resources(free, endpoint))
+                    _add(addresses, _addresses(free, endpoint))
                     nodes[node_id.hex()] = free
             answer = {"total": total, "available": available, "available_addresses": addresses}
             query.reply({**answer, "per_node": nodes} if per_node else answer)
@@ -122,8 +130,9 @@ def on_stop(stop: Callable[[str], None], query: Query) -> None:
     stop("a CLI client asked this node to stop")
 
 
-def _addresses(amounts: dict[str, float]) -> dict[str, float]:
-    return {name: amount for name, amount in amounts.items() if is_address_resource(name) and "_group_" not in name}
+def _addresses(amounts: dict[str, float], endpoint: str) -> dict[str, float]:
+    host = host_of(endpoint)
+    return {name: amounts[name] for name in amounts if is_address_resource(name, host) and "_group_" not in name}
 
 
 def _add(amounts: dict[str, float], more: dict[str, float]) -> None:
