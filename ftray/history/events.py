@@ -35,16 +35,19 @@ COUNTED = {
     "tasks_interrupted": Counted("tasks", LOST, "interrupted"),
     "tasks_retried": Counted("tasks", RECOVERED, "retried and finished"),
     "tasks_failed": Counted("tasks", FAILED, "failed for good"),
+    "tasks_hit_again": Counted("tasks", RELEASED, "interrupted again by a later fault"),
     "tasks_cancelled": Counted("tasks", RELEASED, "no longer needed"),
     "objects_lost": Counted("objects", LOST, "lost"),
     "objects_found": Counted("objects", RECOVERED, "recovered from a copy"),
     "objects_reconstructed": Counted("objects", RECOVERED, "reconstructed"),
     "objects_failed": Counted("objects", FAILED, "lost for good"),
+    "objects_hit_again": Counted("objects", RELEASED, "lost again by a later fault"),
     "objects_released": Counted("objects", RELEASED, "no longer needed"),
     "actors_interrupted": Counted("actors", LOST, "interrupted"),
     "actors_restarted": Counted("actors", RECOVERED, "restarted"),
     "actors_failed": Counted("actors", FAILED, "dead for good"),
     "actors_parked": Counted("actors", FAILED, "parked"),
+    "actors_hit_again": Counted("actors", RELEASED, "interrupted again by a later fault"),
     "actors_released": Counted("actors", RELEASED, "no longer needed"),
     "groups_interrupted": Counted("groups", LOST, "interrupted"),
     "groups_rescheduled": Counted("groups", RECOVERED, "rescheduled"),
@@ -52,8 +55,10 @@ COUNTED = {
     "drivers_lost": Counted("drivers", LOST, "lost"),
     "drivers_restarted": Counted("drivers", RECOVERED, "restarted"),
     "drivers_failed": Counted("drivers", FAILED, "dead for good"),
+    "drivers_hit_again": Counted("drivers", RELEASED, "lost again by a later fault"),
     "drivers_released": Counted("drivers", RELEASED, "no longer needed"),
 }
+"""The last kind with a subject and an effect is the usual one."""
 NOUNS = {"tasks": "task", "objects": "object", "actors": "actor", "groups": "placement group", "drivers": "driver"}
 
 FAULTS = {

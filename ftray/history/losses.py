@@ -1,14 +1,14 @@
 """Remembers which faults hit which things, so that each outcome is reported with the ids of its faults.
 
 Role: pure. Every loss gets exactly one outcome. A thing that is hit again before it has recovered belongs to both
-faults.
+faults. If it then fails, only the last fault counts the failure, and its outcome in the others is `..._hit_again`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from ftray.history.events import NAME_CHARS_MAX, Example, clip
+from ftray.history.events import COUNTED, FAILED, NAME_CHARS_MAX, Example, clip
 
 Report = Callable[[float, str, str, Example], None]
 """Receives the time, the kind of a counted event, the fault, and the thing."""
@@ -35,9 +35,12 @@ class Losses:
     def settle(self, thing_id: bytes, kind: str, now_s: float, node_id: bytes = b"") -> str:
         """Reports the outcome if the thing was lost. Returns the last fault that hit it, or ''."""
         name, faults = self.open.pop(thing_id, ("", {}))
+        last = next(reversed(faults), "")
         for fault, since_s in faults.items():
-            self._report(now_s, kind, fault, Example(thing_id, name, node_id, max(0.0, now_s - since_s)))
-        return next(reversed(faults), "")
+            counted = COUNTED[kind]
+            outcome = f"{counted.subject}_hit_again" if counted.effect == FAILED and fault != last else kind
+            self._report(now_s, outcome, fault, Example(thing_id, name, node_id, max(0.0, now_s - since_s)))
+        return last
 
     def settle_all(self, kind: str, now_s: float) -> None:
         for thing_id in list(self.open):

@@ -328,3 +328,25 @@ def test_the_history_and_what_happened_meanwhile_survive_a_restart_of_all_heads(
     assert [each for each in settled(cluster) if each["node_id"] == id_of(doomed)] == [before]
     with connect(cluster) as connection:
         assert len(failed_tasks(connection)["tasks"]) == 2
+
+
+@ftray.remote(max_retries=3)
+def always_crash():
+    system.kill(system.getpid(), signal.SIGKILL)
+
+
+@ftray.remote(max_restarts=-1, max_task_retries=3)
+class AlwaysCrashes:
+    def crash(self):
+        system.kill(system.getpid(), signal.SIGKILL)
+
+
+@pytest.mark.parametrize("is_call", [False, True])
+@simulated()
+def test_a_task_that_crashes_four_times_is_one_failure(cluster, is_call):
+    with pytest.raises(ftray.exceptions.FtrayError):
+        ftray.get(AlwaysCrashes.remote().crash.remote() if is_call else always_crash.remote())
+    found = settled(cluster)
+    tasks = [loss["outcomes"] for each in found for loss in each["losses"] if loss["subject"] == "tasks"]
+    assert tasks == [{"tasks_hit_again": 1}] * 3 + [{"tasks_failed": 1}]
+    assert [each["state"] for each in found].count("lost") == 1

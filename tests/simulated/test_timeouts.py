@@ -38,7 +38,7 @@ def test_a_stuck_attempt_is_retried_and_the_last_one_fails(cluster):
     assert isinstance(caught.value, TaskTimeoutError)
     found = settled(cluster)
     assert [each["kind"] for each in found] == ["task_timed_out"] * 4
-    assert outcomes(found[-1]) == {"tasks_failed": 1}
+    assert [outcomes(each) for each in found[-2:]] == [{"tasks_hit_again": 1}, {"tasks_failed": 1}]
     (failed,) = list_tasks(filters=[("state", "=", "FAILED")], detail=True)
     assert (failed.name, failed.error_type) == ("sleep", "TASK_TIMED_OUT")
 

@@ -176,7 +176,7 @@ function incidentCard(incident, nowS, detailed = false) {
 
 function outcomeTone(kind) {
   if (!kind) return "warn";
-  return /_(failed|parked)$/.test(kind) ? "bad" : /_(released|cancelled|removed)$/.test(kind) ? "idle" : "good";
+  return /_(failed|parked)$/.test(kind) ? "bad" : /_(released|cancelled|removed|again)$/.test(kind) ? "idle" : "good";
 }
 
 function examples({ subject, examples: all, lost }, detailed) {
