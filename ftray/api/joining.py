@@ -143,7 +143,7 @@ def join(
         if system.owns_interpreter:
             fork_guard.install()
             log_delivery.install()
-        interrupts.install(core.runtime.run_in_loop)
+        interrupts.install(core.runtime.run_in_loop, core.runtime.inside)
         core.runtime.start_loop(PlainLoop(core.runtime.reactor))
         if checkpoint_dir:
             from ftray.api.checkpointing import begin

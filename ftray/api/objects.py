@@ -15,9 +15,11 @@ from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, 
 from ftray.api.options import check_integer
 from ftray.exceptions import UsageTypeError, UsageValueError
 from ftray.serialization.codec import serialize
+from ftray.wire.user_signals import deferred
 from ftray.worker.core import process
 from ftray.worker.objects.refs import ObjectRef as ObjectRef
 from ftray.worker.objects.refs import check_current
+from ftray.worker.runtime.interrupts import deliver_signals
 
 if TYPE_CHECKING:
     from ftray.api.typed import Exactly, Untyped
@@ -105,21 +107,25 @@ def get(
         with tracking(core, "get", refs, progress):
             return get(refs, timeout=timeout, progress=False)
     check_timeout(timeout)
-    if isinstance(refs, ObjectRef):
-        if refs._objects is not core.objects:
-            check_current(refs)
-        return core.objects.get_one(refs, timeout)
-    if isinstance(refs, ObjectRefGenerator):
-        check_current(refs._ftray_completion_ref)
-        return refs
-    if isinstance(refs, DynamicObjectRefGenerator):
-        return refs
-    generators: list[Any] = []
-    checked = check_refs(refs, "get", generators)
-    if generators:
-        values = iter(core.objects.get([each for each in checked if isinstance(each, ObjectRef)], timeout))
-        return [next(values) if isinstance(each, ObjectRef) else each for each in checked]
-    return core.objects.get(checked, timeout)
+    try:
+        if isinstance(refs, ObjectRef):
+            if refs._objects is not core.objects:
+                check_current(refs)
+            return core.objects.get_one(refs, timeout)
+        if isinstance(refs, ObjectRefGenerator):
+            check_current(refs._ftray_completion_ref)
+            return refs
+        if isinstance(refs, DynamicObjectRefGenerator):
+            return refs
+        generators: list[Any] = []
+        checked = check_refs(refs, "get", generators)
+        if generators:
+            values = iter(core.objects.get([each for each in checked if isinstance(each, ObjectRef)], timeout))
+            return [next(values) if isinstance(each, ObjectRef) else each for each in checked]
+        return core.objects.get(checked, timeout)
+    finally:
+        if deferred:
+            deliver_signals()
 
 
 @overload
@@ -200,6 +206,9 @@ def wait(
             return core.objects.wait(refs, 1, timeout)
         except AttributeError:
             pass  # the list has since gained a non-reference, which is reported below
+        finally:
+            if deferred:
+                deliver_signals()
     generators: list[Any] = []
     # In a wait loop, checking each item's type and session would dominate the cost. A non-reference has no id, and a
     # reference from another session is unknown to the core.
@@ -221,9 +230,13 @@ def wait(
         )
     if len(ids) != len(checked):
         raise UsageValueError("ftray.wait takes each reference once; the list has duplicates")
-    if generators:
-        return wait_mixed(core, checked, num_returns, timeout)
-    return core.objects.wait(checked, num_returns, timeout)
+    try:
+        if generators:
+            return wait_mixed(core, checked, num_returns, timeout)
+        return core.objects.wait(checked, num_returns, timeout)
+    finally:
+        if deferred:
+            deliver_signals()
 
 
 def check_timeout(timeout: float | None) -> None:

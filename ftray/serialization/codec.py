@@ -55,6 +55,7 @@ from ftray.serialization.pickler import (
     registered,
     set_default_ref_loader,
 )
+from ftray.wire.user_signals import raised_by_handler
 
 POP = b"0"
 """The pickle opcode that discards the top of the stack."""
@@ -320,6 +321,8 @@ def serialize(value: Any, what: str = "value") -> Serialized:
     except (FtrayError, MemoryError):
         raise
     except Exception as error:
+        if raised_by_handler(error):
+            raise
         raise explain([(what, value)], error, attempt) from error
 
 
@@ -344,6 +347,8 @@ def deserialize(
     except (FtrayError, MemoryError):
         raise
     except Exception as error:
+        if raised_by_handler(error):
+            raise
         text = text_of(error)
         if isinstance(error, AttributeError) and "__main__'" in text:
             remedy = "It refers to a name in the main program: move that definition into a module."
@@ -465,6 +470,8 @@ def serialize_args(
     except (FtrayError, MemoryError):
         raise
     except Exception as error:
+        if raised_by_handler(error):
+            raise
         parts = [(f"argument {i + 1}", value) for i, value in enumerate(positional)]
         parts += [(f"argument {name!r}", value) for name, value in named.items()]
         raise explain(parts, error, attempt) from error
@@ -562,6 +569,8 @@ def serialize_function(function: Any) -> tuple[bytes, bytes]:
     except (FtrayError, MemoryError):
         raise
     except Exception as error:
+        if raised_by_handler(error):
+            raise
         name = getattr(function, "__qualname__", None) or type(function).__qualname__
         what = f"{'class' if isinstance(function, type) else 'function'} {name}"
         raise explain([(what, function)], error, attempt) from error

@@ -33,6 +33,7 @@ from ftray import system
 from ftray.exceptions import TaskError, UnserializableException
 from ftray.serialization.codec import deserialize, dump_inband, loading_refs
 from ftray.serialization.package_versions import describe_differences
+from ftray.wire.user_signals import raised_by_handler
 
 CHAIN_MAX = 16
 PICKLED_BYTES_MAX = 16 << 20
@@ -93,7 +94,7 @@ def argument_error(error: object, function_name: str) -> object:
 
 
 def load_task_error(payload: bytes | bytearray | memoryview) -> BaseException:
-    """The exception for a payload of either kind. Never raises.
+    """The exception for a payload of either kind. Raises only what a signal handler raises meanwhile.
 
     A task's error is a `TaskError` that is also an instance of the user's type. If the user's exception cannot be
     rebuilt here, it is a plain `TaskError` whose `cause` is an `UnserializableException`.
@@ -108,6 +109,8 @@ def load_task_error(payload: bytes | bytearray | memoryview) -> BaseException:
             return TaskError(function_name, text, cause, pid, node).as_instance_of_cause()
         return cause
     except Exception as error:
+        if raised_by_handler(error):
+            raise
         return UnserializableException(why=f"its {len(payload)} bytes are damaged: {_text_of(error)}")
 
 
@@ -231,9 +234,9 @@ def _load_link(link: Link, text: str) -> BaseException:
             if isinstance(exc, BaseException):
                 return exc
             why = f"its __reduce__ returned a {type(exc).__name__}"
-        except KeyboardInterrupt:
-            raise
         except BaseException as error:  # also SystemExit, from a module that is imported for it
+            if raised_by_handler(error):
+                raise
             inner = error.__cause__ or error
             why = f"rebuilding it failed with {_type_name(inner)}: {_text_of(inner)}"
             if differences := describe_differences(data):

@@ -21,6 +21,7 @@ from ftray.wire.messages import RegisterClient
 from ftray.wire.process_endpoints import worker_socket
 from ftray.wire.reactor import Handler, Link
 from ftray.wire.resolver import NAMES
+from ftray.wire.user_signals import raised_by_handler
 from ftray.worker import log_delivery
 from ftray.worker.actor_host.host import exit_uncleanly
 from ftray.worker.assembly import assemble, begin
@@ -31,7 +32,7 @@ from ftray.worker.execution.printing import OutputCapture, TaskStream, wrap_stre
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution_wiring import Execution
 from ftray.worker.rpc import import_paths
-from ftray.worker.runtime import fork_guard, interrupts
+from ftray.worker.runtime import fork_guard
 from ftray.worker.runtime.start import WorkerStart
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import block
@@ -147,7 +148,7 @@ def _is_user_exit(state: WorkerState, error: BaseException) -> bool:
         if isinstance(each, SystemExit):
             error = each
             break
-        if each is not None and interrupts.raised_by_handler(each):
+        if each is not None and raised_by_handler(each):
             traceback.print_exception(each)
             state.exit_code, state.exit_reason = 1, f"a signal handler raised {type(each).__name__} between calls"
             return True

@@ -3,27 +3,35 @@
 Role: shell. A user thread runs runtime code (it submits, and reads while it waits), so a signal handler that raises, as
 Python's SIGINT handler does, could leave a table half updated. During a session, each user handler is therefore wrapped
 in a `DeferredHandler`. If the main thread is in user code, or in one of the two functions that only wait, the wrapper
-calls the handler at once. Inside the runtime, it defers the call until the main thread has left or is waiting.
+calls the handler at once. Inside the runtime, it defers the call.
+
+The main thread runs deferred handlers itself before each sleep in a blocking call, before `get` and `wait` end, and
+when the program sets a handler. For the other ways out of the runtime, a thread keeps sending it `RETRY_SIGNAL`.
 
 The program does not see the wrappers: `signal.signal` and `signal.getsignal` still return its own handlers. asyncio and
 trio need this, because they handle Ctrl-C only if they find `signal.default_int_handler`.
 
 Rejected: a flag set around each entry (60 ns per fast-path call, and a check after each); blocking signals around
 entries (two system calls); any handler of ours that the program can see (asyncio and trio leave it in place, and Ctrl-C
-then breaks into any of their tasks).
+then breaks into any of their tasks); relying on the retries alone (they only sample the main thread, and may miss all
+the waits of a busy `get`).
 """
 
 from __future__ import annotations
 
 import functools
+import importlib
 import signal
+import sys
 from collections.abc import Callable
 from types import FrameType, FunctionType, MethodType
 from typing import Any
 
 from ftray import system
+from ftray.wire import user_signals
 from ftray.wire.reactor import Reactor
 from ftray.wire.signals import RETRY_SIGNAL
+from ftray.wire.user_signals import Handler, deferred, run_deferred, run_handler
 from ftray.worker.runtime.waiting import wait_events, wait_lock
 
 USER_FACING_MODULES = ("ftray.serialization.codec", "ftray.worker.diagnostics.debugging")
@@ -39,7 +47,8 @@ CALLER_MODULES = (
 """Modules that call tasks, methods, hooks and exit functions, or run an actor's event loop."""
 WAIT_SITES = {wait_events.__code__, wait_lock.__code__}
 _RETRY_S = 0.001
-Handler = Callable[[int, FrameType | None], Any]
+_OWN_MODULES = (__name__, user_signals.__name__)
+_WEAK_CONTAINER_CALLBACKS = {("weakref", "remove"), ("_weakrefset", "_remove")}
 RUNTIME_MODULES = (
     "ftray.worker.", "ftray.wire.", "ftray.ownership.", "ftray.gcs.", "ftray.serialization.", "ftray.util.arrivals",
     "ftray.util.multiprocessing.engine", "ftray.api.remote_function", "ftray.api.actor_handles", "ftray.api.generators",
@@ -57,8 +66,21 @@ def _inside_runtime(frame: FrameType | None) -> bool:
             return False
         name = frame.f_globals.get("__name__", "")
         # A signal may interrupt the handling of another one. What counts then is where the first one arrived.
-        if name.startswith(RUNTIME_MODULES) and (name != __name__ or frame.f_code is WRAPPER_CODE):
+        if name.startswith(RUNTIME_MODULES) and (name not in _OWN_MODULES or frame.f_code is WRAPPER_CODE):
             return name not in CALLER_MODULES and name not in USER_FACING_MODULES
+        frame = frame.f_back
+    return False
+
+
+def _in_finaliser(frame: FrameType | None, module_prefix: str) -> bool:
+    """Whether Python would ignore an exception here: in a `__del__` of those modules, or in a weak container."""
+    while frame is not None and frame.f_code not in WAIT_SITES:
+        module = frame.f_globals.get("__name__", "")
+        function = frame.f_code.co_name
+        if function == "__del__" and module.startswith(module_prefix):
+            return True
+        if (module, function) in _WEAK_CONTAINER_CALLBACKS:
+            return True
         frame = frame.f_back
     return False
 
@@ -72,25 +94,23 @@ class DeferredHandler:
         self.handler = handler
 
     def __call__(self, signum: int, frame: FrameType | None) -> Any:
-        if not _inside_runtime(frame):
-            return self.handler(signum, frame)
-        _deferred_signals.add(signum)
-        if _schedule_retry():
-            return None
-        _deferred_signals.discard(signum)
-        return self.handler(signum, frame)
+        # The program's own finalisers stay interruptible, as they are without ftray.
+        if _inside_runtime(frame) or _in_finaliser(frame, "ftray."):
+            is_first = not deferred
+            deferred[signum] = self.handler
+            if not is_first or _schedule_retry():
+                return None
+            deferred.pop(signum, None)
+        return run_handler(self.handler, signum, frame)
 
 
-def raised_by_handler(error: BaseException) -> bool:
-    """Whether the exception comes from one of the program's signal handlers."""
-    entry = error.__traceback__
-    while entry is not None and entry.tb_frame.f_code is not DeferredHandler.__call__.__code__:
-        entry = entry.tb_next
-    return entry is not None or isinstance(error, KeyboardInterrupt)  # asyncio and trio raise that themselves
+def deliver_signals(frame: FrameType | None = None) -> None:
+    """Runs the deferred handlers if `frame`, or else the caller, is a safe point. Propagates their exceptions."""
+    frame = frame or sys._getframe(1)
+    if not _inside_runtime(frame) and not _in_finaliser(frame, ""):
+        run_deferred(frame)
 
 
-_deferred_signals: set[int] = set()
-"""Signals that wait for the main thread to leave the runtime."""
 AskLoop = Callable[[Callable[[], object]], bool]
 """Runs a function in an existing thread; False if there is none."""
 
@@ -103,15 +123,26 @@ _ask_loop: AskLoop = _no_loop
 """The session's loop, used when no thread can be started."""
 _holds_lock: Callable[[], bool] = bool
 """Whether the current thread holds a lock of the runtime."""
+_lacks_thread = False
+"""The latest retry was left to the session's loop, which sends only one signal."""
 
 
 def _schedule_retry() -> bool:
+    global _lacks_thread
+    _lacks_thread = False
     try:
         # Not `threading`: the main thread may be in the middle of starting a thread, and hold its locks.
-        system.start_new_thread(_send_retry, ())
+        system.start_new_thread(_keep_retrying, ())
     except RuntimeError:
+        _lacks_thread = True
         return _ask_loop(_send_retry)
     return True
+
+
+def _keep_retrying() -> None:
+    """One signal is not enough: if it arrives just before a system call blocks, Python handles it only afterwards."""
+    while deferred and system.main_thread().is_alive():
+        _send_retry()
 
 
 def _send_retry() -> None:
@@ -123,17 +154,17 @@ def _send_retry() -> None:
 
 
 def _on_retry(signum: int, frame: FrameType | None) -> None:
-    while _deferred_signals:
-        number = _deferred_signals.pop()
-        handler = _getsignal(number)
-        if callable(handler):
-            if _deferred_signals:
-                _schedule_retry()  # this one may raise
-            handler(number, frame)
-            return
+    try:
+        deliver_signals(frame)
+    finally:
+        if deferred and _lacks_thread:
+            _schedule_retry()
 
 
-_signal, _getsignal = signal.signal, signal.getsignal
+_native: Any = importlib.import_module("_signal")
+"""`signal.signal` looks up this module's function on each call, also if the program has imported it by name."""
+_signal = _native.signal
+_getsignal = _native.getsignal
 
 
 def _unwrap(handler: Any) -> Any:
@@ -148,7 +179,10 @@ def _wrap(handler: Any) -> Any:
 
 @functools.wraps(_signal)
 def _set_handler(signalnum: int, handler: Any) -> Any:
-    return _unwrap(_signal(signalnum, _wrap(handler)))
+    previous = _signal(signalnum, _wrap(handler))
+    if signalnum in deferred:
+        deliver_signals()
+    return _unwrap(previous)
 
 
 @functools.wraps(_getsignal)
@@ -162,9 +196,10 @@ def install(run_in_loop: AskLoop = _no_loop, holds_lock: Callable[[], bool] = bo
     if not system.owns_interpreter:
         return
     _ask_loop, _holds_lock = run_in_loop, holds_lock
-    if system.current_thread() is system.main_thread() and signal.signal is _signal:
+    if system.current_thread() is system.main_thread() and _native.signal is _signal:
         _signal(RETRY_SIGNAL, _on_retry)
-        signal.signal, signal.getsignal = _set_handler, _get_handler
+        _native.signal = _set_handler
+        _native.getsignal = _get_handler
         for number in signal.valid_signals() - {RETRY_SIGNAL}:
             handler = _getsignal(number)
             if callable(handler):
@@ -176,8 +211,9 @@ def uninstall() -> None:
     harmless: without a session it calls the handler at once."""
     global _ask_loop, _holds_lock
     _ask_loop, _holds_lock = _no_loop, bool
-    if system.current_thread() is system.main_thread() and signal.signal is _set_handler:
-        signal.signal, signal.getsignal = _signal, _getsignal
+    if system.current_thread() is system.main_thread() and _native.signal is _set_handler:
+        _native.signal = _signal
+        _native.getsignal = _getsignal
         for number in signal.valid_signals():
             handler = _getsignal(number)
             if isinstance(handler, DeferredHandler):

@@ -9,18 +9,22 @@ Rejected: followers that poll for the reader's place (a thousand of them keep a 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ftray import system
 from ftray.ownership.objects import FAILED
 from ftray.wire.reactor import Reactor, wake
+from ftray.wire.user_signals import deferred, in_main_thread, run_deferred
 
 if TYPE_CHECKING:
     from ftray.ownership.references import Entry
 
 SLEEP_MAX_S = 86_400.0
 """Longer timeouts overflow in the system's calls."""
+MAIN_SLEEP_MAX_S = 1.0
+"""A signal that reaches another thread does not wake the main thread. As the reader, it is woken by timers."""
 
 
 class Waiter:
@@ -121,11 +125,16 @@ class Listeners:
 
 def wait_events(reactor: Reactor, timeout_s: float) -> list[tuple[int, int]]:
     """The one place where a waiting user thread can be interrupted (`interrupts.py` knows it by its code object)."""
-    return reactor.busy_poller.spin() or reactor.poll_events(timeout_s, 64)
+    events = reactor.busy_poller.spin()
+    if deferred:
+        run_deferred(sys._getframe())
+    return events or reactor.poll_events(timeout_s, 64)
 
 
 def wait_lock(lock: system.Lock, timeout_s: float) -> bool:
     """Like `wait_events`, for a thread that is not the reader."""
+    if deferred:
+        run_deferred(sys._getframe())
     return lock.acquire(timeout=timeout_s)
 
 
@@ -161,6 +170,8 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
                     break
                 with reactor.lock:
                     reactor.handle(events)
+            if deferred:
+                wait_events(reactor, 0)
         except (OSError, ValueError):  # its descriptors were closed under this thread
             if not reactor.closed:
                 raise
@@ -185,6 +196,8 @@ def _follow(reactor: Reactor, waiter: Waits, deadline: float | None) -> bool:
             left = -1.0 if deadline is None else min(deadline - system.monotonic(), SLEEP_MAX_S)
             if deadline is not None and left <= 0:
                 break
+            if not 0 <= left <= MAIN_SLEEP_MAX_S and in_main_thread():
+                left = MAIN_SLEEP_MAX_S
             wait_lock(lock, left)
         wake(lock)  # Another thread may share the waiter.
         return False

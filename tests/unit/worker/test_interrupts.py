@@ -11,17 +11,23 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from signal import signal as imported_before_init
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 import trio
 
 from ftray import system
+from ftray.api import objects
+from ftray.serialization.codec import deserialize, serialize
+from ftray.serialization.errors import error_payload, load_task_error
 from ftray.wire.signals import CANCEL_SIGNAL
 from ftray.worker.execution.task_interrupts import FTRAY_MODULES, TaskInterrupts
 from ftray.worker.runtime import interrupts
 from ftray.worker.runtime.interrupts import interruptible
+from ftray.worker.runtime.waiting import Waiter, block
 
 
 class MainThread:
@@ -221,14 +227,14 @@ def test_the_programs_own_handler_is_called_as_for_ctrl_c(main: MainThread) -> N
 @pytest.fixture
 def driver() -> Iterator[None]:
     """As in a program that has a terminal, while a session runs."""
-    own = signal.signal, signal.getsignal
+    own = dict(vars(interrupts._native))
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     interrupts.install()
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
     yield
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
     interrupts.uninstall()
-    assert (signal.signal, signal.getsignal) == own
+    assert vars(interrupts._native) == own
     assert signal.signal(signal.SIGINT, before) is signal.default_int_handler
 
 
@@ -432,3 +438,84 @@ def test_ctrl_c_waits_for_what_trio_protects(driver: None) -> None:
         with pytest.raises(KeyboardInterrupt):
             trio.run(main, step)
     assert seen == ["guarded", ["begun", "whole"]]
+
+
+# --- a handler's exception reaches the call that it interrupts --------------------------------------------------------
+
+
+class AlarmError(Exception):
+    pass
+
+
+def ring(*_: Any) -> None:
+    signal.raise_signal(signal.SIGUSR1)
+
+
+@pytest.fixture
+def alarm(driver: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """`ring` raises AlarmError. No retry is sent, as if each had found the main thread inside the runtime."""
+
+    def handler(signum: int, frame: Any) -> None:
+        raise AlarmError
+
+    monkeypatch.setattr(interrupts, "_schedule_retry", lambda: True)
+    before = imported_before_init(signal.SIGUSR1, handler)
+    yield
+    signal.signal(signal.SIGUSR1, before)
+
+
+@pytest.mark.parametrize("replies", [1, 3])
+def test_a_busy_wait_runs_the_handler_after_the_current_message(alarm: None, replies: int) -> None:
+    waiter = Waiter(replies)
+
+    def handle(events: Any) -> None:
+        ring()
+        waiter.remaining -= 1
+
+    reactor = MagicMock(closed=False, reader=threading.Lock(), lock=threading.Lock(), handle=handle, next_timer_s=float)
+    with pytest.raises(AlarmError):
+        block(reactor, waiter, None)
+    assert waiter.remaining == replies - 1 and not reactor.reader.locked()
+
+
+@pytest.mark.parametrize("call", [objects.get, objects.wait])
+def test_a_call_that_never_sleeps_runs_the_handler(alarm: None, call: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    core = MagicMock(shows_progress=False)
+    core.objects.get = core.objects.wait = in_runtime("def function(*_): ring()", ring=ring)
+    monkeypatch.setattr(objects, "get_core", lambda refs: core)
+    with pytest.raises(AlarmError):
+        call([objects.ObjectRef(b"id", core.objects)], timeout=0)
+
+
+def test_a_finaliser_of_ours_and_a_new_handler_do_not_lose_the_exception(alarm: None) -> None:
+    view = in_runtime("class function:\n def __del__(self): ring()", ring=ring, __name__="ftray.store.arena")
+    view()
+    with pytest.raises(AlarmError):
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+
+
+def test_a_deferred_handler_does_not_run_in_a_finaliser_of_the_program(alarm: None) -> None:
+    class Resource:
+        def __del__(self) -> None:
+            signal.raise_signal(interrupts.RETRY_SIGNAL)
+
+    in_runtime("def function(): ring()", ring=ring)()
+    Resource()
+    with pytest.raises(AlarmError):
+        signal.raise_signal(interrupts.RETRY_SIGNAL)
+
+
+def test_pickling_and_unpickling_leave_the_exception_unchanged(alarm: None) -> None:
+    class RingsWhenLoaded:
+        def __reduce__(self) -> Any:
+            return signal.raise_signal, (int(signal.SIGUSR1),)
+
+    class RingsWhenSaved:
+        __reduce__ = ring
+
+    with pytest.raises(AlarmError):
+        serialize(RingsWhenSaved())
+    with pytest.raises(AlarmError):
+        deserialize(serialize(RingsWhenLoaded()).to_bytes())
+    with pytest.raises(AlarmError):
+        load_task_error(error_payload(ValueError(RingsWhenLoaded())))

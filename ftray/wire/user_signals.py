@@ -1,0 +1,42 @@
+"""Calls the program's signal handlers, and recognises their exceptions.
+
+Role: shell. `worker/runtime/interrupts.py` decides when a handler is deferred. This part is in a lower layer because
+the code that waits runs deferred handlers, and the code that unpickles must not take their exceptions for its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+from ftray import system
+
+Handler = Callable[[int, FrameType | None], Any]
+
+deferred: dict[int, Handler] = {}
+"""The signals that wait for a safe point of the main thread, each with the handler that it had when it arrived."""
+
+
+def in_main_thread() -> bool:
+    return system.owns_interpreter and system.get_ident() == system.main_thread().ident
+
+
+def run_handler(handler: Handler, signum: int, frame: FrameType | None) -> Any:
+    return handler(signum, frame)
+
+
+def run_deferred(frame: FrameType | None) -> None:
+    """Runs the deferred handlers if this is the main thread, which is at a safe point. Propagates their exceptions."""
+    if in_main_thread():
+        for signum in list(deferred):
+            if (handler := deferred.pop(signum, None)) is not None:  # A nested call may have run it.
+                run_handler(handler, signum, frame)
+
+
+def raised_by_handler(error: BaseException) -> bool:
+    """Whether the exception comes from one of the program's signal handlers."""
+    entry = object.__getattribute__(error, "__traceback__")  # A user's class may override attribute access.
+    while entry is not None and entry.tb_frame.f_code is not run_handler.__code__:
+        entry = entry.tb_next
+    return entry is not None or issubclass(type(error), KeyboardInterrupt)  # asyncio and trio raise that themselves
