@@ -21,6 +21,7 @@ from ftray.api.options import check_integer
 from ftray.exceptions import GetTimeoutError
 from ftray.ownership.objects import IN_STORE
 from ftray.util.arrivals import Arrivals
+from ftray.wire.user_signals import raised_by_handler
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
 
@@ -206,8 +207,9 @@ class Completions(Iterator[R]):
         if len(stored) > 1:
             try:
                 self._read.update(zip(stored, core.objects.load_stored(stored), strict=True))
-            except Exception:
-                pass  # one is lost or cannot be unpickled: reading them singly raises its error
+            except Exception as error:  # one is lost or cannot be unpickled: reading them singly raises its error
+                if raised_by_handler(error):
+                    raise
 
     def close(self) -> None:
         """Ends the iteration and releases the remaining results."""

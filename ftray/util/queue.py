@@ -30,6 +30,7 @@ from ftray.api.objects import check_timeout, get, wait
 from ftray.api.options import check_integer
 from ftray.exceptions import ActorDiedError, FtrayError
 from ftray.ids import TASK_ID_BYTES
+from ftray.wire.user_signals import raised_by_handler
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import current_task
 
@@ -199,7 +200,9 @@ class Queue:
         try:
             wait([ref])  # unlike `get`, this does not warn about long waits, which are normal here
             return get(ref)
-        except Exception:
+        except Exception as error:
+            if raised_by_handler(error):
+                self._take_back(ref, take_back)
             raise
         except BaseException:
             self._take_back(ref, take_back)

@@ -43,6 +43,7 @@ from ftray.util.multiprocessing.scheduler import (
 )
 from ftray.util.multiprocessing.worker import CALL, HANDED_BACK_PICKLED, PICKLED, Answer, PoolWorker
 from ftray.wire.threads import start_thread
+from ftray.wire.user_signals import raised_by_handler
 from ftray.wire.wakeup import Wakeup
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
@@ -174,7 +175,7 @@ class Engine:
                     return False, broken
                 self._track(Run(number, batch), ref)
                 return result.outcome()
-            if isinstance(error, Exception):
+            if isinstance(error, Exception) and not raised_by_handler(error):
                 ok, value, took_us = False, _unread(error), 0.0
             else:  # interrupted: the call continues and its result is dropped
                 self._track(Run(number, batch), ref)
@@ -370,6 +371,8 @@ class Engine:
         try:
             answer: Answer = self.core.objects.get((ref,), None)[0]
         except Exception as error:
+            if raised_by_handler(error):
+                raise
             return False, _unread(error), 0.0
         return answer
 
