@@ -18,6 +18,7 @@ from ftray.gcs.state.tables import NodeRecord
 from ftray.ids import lease_base
 from ftray.raylet.admin.exposure import exposed_copies
 from ftray.raylet.admin.job_logs import JobLogQueries
+from ftray.raylet.admin.last_output import LastOutput
 from ftray.raylet.admin.local_status import LocalStatus
 from ftray.raylet.admin.log_queries import LogQueries
 from ftray.raylet.admin.metrics import NodeMetrics
@@ -199,6 +200,7 @@ class Raylet:
         self.handover = Handover(reactor, self._socket_of, owners.is_pending)
         router = self.client_server.router
         queries = self.worker_queries = WorkerQueries(reactor, router)
+        self.last_output = LastOutput(processes, queries, router)
         self.task_queries = TaskQueries(router, clients, actors, queries, config.task_events_max, self.costs)
         self.timeline = Timeline(services, node_id, router, clients, queries, self.task_queries.store)
         utilization = self.utilization = Utilization(services, info, scheduler, store, self.memory)
@@ -319,7 +321,7 @@ class Raylet:
         remote.register(PrefetchObjects, pulls.prefetch)
         remote.register(m.ObjectsMovedAck, self.migration.on_move_seen)
         remote.register(m.CheckLiveness, self._on_remote_liveness_check)
-        remote.register(m.Unregister, lambda client, message: self.processes.send_last_output(client))
+        remote.register(m.Unregister, lambda client, message: self.last_output.send(client))
         about_workers: dict[type[m.Message], Callable[[Client, Any], None]] = {
             m.KillWorker: leases.on_kill_worker,
             m.GetDeathCause: self.liveness.on_ask_death_cause,
@@ -487,6 +489,7 @@ class Raylet:
             succession.on_worker_registered,
         )
         self.client_server.on_client_gone.subscribe(self._on_client_death)
+        self.client_server.on_last_output_due.subscribe(self.last_output.send)
         self.processes.on_exit.subscribe(self.preloading.on_process_exit, self.supervisor.on_process_exit)
         self.processes.on_fork_failed.subscribe(self.supervisor.on_fork_failed)
         self.processes.on_restarted.subscribe(self.preloading.on_fork_server_restarted, leases.dispatch_soon)
@@ -605,6 +608,7 @@ class Raylet:
     def _on_client_death(self, client: Client, reason: str) -> None:
         worker_id, activity = client.worker_id, self.supervisor.activity(client)
         self.timeline.on_client_gone(client, activity)
+        self.last_output.on_client_gone(client)
         self.worker_queries.on_client_gone(client)
         self.process_queries.on_client_gone(client, activity)
         has_successor = self.succession.on_client_gone(client)

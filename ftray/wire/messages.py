@@ -323,6 +323,16 @@ class ClientQuery(Message, tag=54):
     arguments: dict[str, Any] = {}
 
 
+class HasUnreadErrors(Message, tag=183):
+    """From a worker to its raylet, once: a task that it owns has failed."""
+
+
+class ReportUnreadErrors(Message, tag=184):
+    """To such a worker when its driver exits: log the errors that nobody has read, then send a `ClientReply`."""
+
+    request: int
+
+
 class FlushMetrics(Message, tag=163):
     """To a process that has reported metrics: report the latest changes, then send a `ClientReply`."""
 
@@ -403,7 +413,7 @@ ANY_MESSAGE = (
     | GcsCommand | GcsRead | GcsWatch | GcsResult | GcsChanges | GcsHeartbeat | StartActor | StopActor | JobEnded
     | NodeFenced | GcsHeads | GcsFollower | GcsPing | GcsLoads | RaftPacket | ToolQuery | ToolReply | GroupMessage
     | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage
-    | ReportUsage
+    | ReportUsage | HasUnreadErrors | ReportUnreadErrors
     | RecordHistory | ReportMetrics | ReportTasks | ReportTimeline | FlushMetrics | StateReplicaMessage | OwnerMessage
     | LivenessMessage | NodeMessage | TraceEvents | CollectGarbage
 )  # fmt: skip

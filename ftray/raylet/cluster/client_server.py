@@ -43,6 +43,7 @@ class ClientServer:
         self.router: Router[Client] = Router("a client")
         self.router.register(Unregister, self._on_unregister)
         self.on_worker_registered: Event[[Client]] = Event()
+        self.on_last_output_due: Event[[Client]] = Event()
         self.on_client_gone: Event[[Client, str]] = Event()
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
@@ -105,7 +106,7 @@ class ClientServer:
         if not client.driver:
             self._pool.retire(client.worker_id)
         elif self._jobs.receives_output(client):
-            self._relay.request_last_output(client, partial(self._processes.send_last_output, client))
+            self._relay.request_last_output(client, partial(self.on_last_output_due.emit, client))
 
     def _remove(self, client: Client, reason: str) -> None:
         if not client.gone:

@@ -26,7 +26,7 @@ TAGS = """
 112:ObjectsLost 113:PromoteCopies 114:GetNodeLoad 115:TraceEvents 116:FileDamaged 117:TakeObjects 118:ObjectsTaken
 119:ObjectsMoved 120:ObjectsMovedAck 121:CallsReturned 122:TransferOwnership 123:BecomeSuccessor 124:SuccessorReady
 125:StartSuccessor 126:SuccessorStarted 127:SuccessorLocation 128:PrepareExit 129:OwnerReleased
-130:PrefetchObjects 131:ObjectsPrefetched
+130:PrefetchObjects 131:ObjectsPrefetched 183:HasUnreadErrors 184:ReportUnreadErrors
 140:ReplicateObjects 141:DropCopies 142:SequencedMessage 143:LeaseUnreachable 150:PeerStates 151:AvoidNode
 152:CheckOwners 153:GcsLoads 160:ReportMetrics 161:ReportTasks 162:ReportTimeline 163:FlushMetrics 176:RecordHistory
 164:CollectGarbage 165:LibrariesImported 166:PreloadMismatch 167:PreloadVerdict 190:ReportUsage 229:PeekState

@@ -1,0 +1,30 @@
+"""Sends an exiting driver the last output of its workers, after they have reported their unread errors.
+
+Role: shell, under the reactor's lock. Only workers that own a failed task are asked, so other jobs end without delay.
+"""
+
+from __future__ import annotations
+
+from ftray.raylet.admin.worker_queries import WorkerQueries
+from ftray.raylet.base.clients import Client
+from ftray.raylet.workers.processes import Processes
+from ftray.wire.messages import HasUnreadErrors, ReportUnreadErrors
+from ftray.wire.router import Router
+
+REPLY_MS = 500.0
+"""The reports of a worker that takes longer are only in its log file."""
+
+
+class LastOutput:
+    def __init__(self, processes: Processes, queries: WorkerQueries, router: Router[Client]) -> None:
+        self._processes = processes
+        self._queries = queries
+        self._reporters: dict[Client, None] = {}
+        router.register(HasUnreadErrors, lambda client, message: self._reporters.setdefault(client))
+
+    def on_client_gone(self, client: Client) -> None:
+        self._reporters.pop(client, None)
+
+    def send(self, driver: Client) -> None:
+        workers = [each for each in self._reporters if each.job_id == driver.job_id]
+        self._queries.gather(workers, ReportUnreadErrors, REPLY_MS, lambda _: self._processes.send_last_output(driver))
