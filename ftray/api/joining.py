@@ -37,6 +37,7 @@ from ftray.wire.tls_setting import tls_dir_of
 from ftray.worker import assembly, log_delivery
 from ftray.worker import core as core_module
 from ftray.worker.core import Core
+from ftray.worker.objects.error_reports import RAY_VARIABLE
 from ftray.worker.rpc import import_paths
 from ftray.worker.runtime import fork_guard, interrupts
 from ftray.worker.runtime.context import TaskContext
@@ -200,7 +201,7 @@ def _tls_dir(info: Mapping[str, Any], own_node: bool) -> str:
 
 def _with_library_settings(runtime_env: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
     """A node that runs already cannot inherit these."""
-    return _with_variables(runtime_env, (*THREAD_VARIABLES, PRELOAD_VARIABLE))
+    return _with_variables(runtime_env, (*THREAD_VARIABLES, PRELOAD_VARIABLE, RAY_VARIABLE))
 
 
 def _with_variables(runtime_env: Mapping[str, Any] | None, names: tuple[str, ...]) -> Mapping[str, Any] | None:
@@ -224,6 +225,7 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
     ):
         core.ownership_transfer().hand_over(list)
     with core.runtime.lock:
+        core.objects.error_reports.close(job_ends=True)
         core.escapes.discard()
         if outcome is not None:
             core.task_manager.history.record(outcome)

@@ -243,6 +243,7 @@ class Call:
             return True
         packed = task_error_payload(error, self.name, os.getpid(), core.runtime.node_id)
         with core.runtime.lock:
+            task.is_error_handled |= ends
             core.task_manager.fail(task, packed)
             core.runtime.flush()
         if ends:

@@ -24,6 +24,7 @@ from ftray.chaos.verdicts.facts import Facts
 from ftray.chaos.verdicts.lines import row_of
 from ftray.chaos.verdicts.observation import EMPTY, Content, Observation
 from ftray.chaos.verdicts.template import Template
+from ftray.ownership.unread_errors import GUTTER
 
 ERROR_LINES, ERROR_CHARS = 15, 200
 TOTALS_MAX = 2
@@ -55,6 +56,7 @@ def failure_of(observation: Observation, under_faults: bool = False) -> Finding 
         text = f"the program ended with {f'exit code {code}' if code > 0 else f'signal {-code}'}"
         lines = _OUR_FRAME.sub("", observation.errors).strip().splitlines() or list(observation.output.lines)
         lines = [line for line in lines if not (under_faults and _KERNEL in line)]
+        lines = [line for line in lines if GUTTER.rstrip() not in line]  # These would displace the program's own error.
         raised = next((found[1] for line in reversed(lines) if (found := _EXCEPTION.fullmatch(line))), "")
         cause = raised.partition(". ")[0][:ERROR_CHARS]
         return Finding("error", f"{text} ({cause})" if cause else text, lines[-ERROR_LINES:])

@@ -18,6 +18,7 @@ from zlib import crc32
 import msgspec
 
 from ftray.chaos.verdicts.facts import Fact
+from ftray.ownership.unread_errors import GUTTER
 
 KEPT_LINES, KEPT_BYTES = 5_000, 256 << 10
 """So much of the start of a text is kept, and as much of its end. The middle is reduced to a checksum."""
@@ -28,7 +29,7 @@ NOTICE = "(ftray) "
 """Starts each line that ftray itself writes to the driver's stderr."""
 _NOT_LOGGED = (
     rf"^(?:\x1b\[[\d;]*m)*{re.escape(NOTICE.strip())}", r"(?:^| pid=\d+[^)]*\) )ftray(?:\.[\w.]+)? [A-Z]{4,8} ", r"\r.",
-    r"^\S+:\d+: \w*Warning: ", r"^$",
+    r"^\S+:\d+: \w*Warning: ", r"^$", rf"(?:^| pid=\d+[^)]*\) ){GUTTER.rstrip()}",
 )  # fmt: skip
 """Lines of stderr that are no results: ftray's notices from the driver and from workers, progress bars, warnings."""
 

@@ -55,8 +55,10 @@ CHECKPOINT_DIR = "/checkpoints"
 INTERNAL_ERROR_EXIT = 70
 EXPECTED_ERRORS = re.compile(
     r"cannot restore an object|the fork server \d+ was killed|cannot start a worker|memory is low, but there is no"
+    r"|Unhandled error in "
 )
-"""What the runtime rightly logs as an error when a fault destroys a spill file or a fork server, or fills memory."""
+"""What the runtime rightly logs as an error when a fault destroys a spill file or a fork server, or fills memory,
+and when a program leaves an error unread."""
 LACKS_COPIES = re.compile(r"a result of .* has fewer than \d+ copies: .* is unreachable")
 _VARYING = re.compile(r"b'.*?'|\b[0-9a-f]{8,}\b|[\w.]+/\w+\[\d+\]|\d+(\.\d+)?")
 

@@ -25,7 +25,7 @@ from ftray.exceptions import (
     OwnerDiedError,
     TaskError,
 )
-from ftray.ids import PUT_INDEX, return_id, short_object
+from ftray.ids import PUT_INDEX, TASK_ID_BYTES, return_id, short_object
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import REGISTERED, Entry
@@ -37,6 +37,7 @@ from ftray.wire import values as kinds
 from ftray.wire.messages import ObjectsLost, ResolveObjects, Value
 from ftray.wire.store_messages import UNREACHABLE
 from ftray.worker.objects.call_sites import note_site
+from ftray.worker.objects.error_reports import ErrorReports
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.objects.store_client import (
     ARGUMENT_WAIT_S,
@@ -87,6 +88,8 @@ class ObjectAccess(StoreClient):
         super().__init__(runtime, raylet)
         self.callbacks = callbacks
         self.released = runtime.released
+        self.error_reports = ErrorReports(runtime, raylet)
+        self.unread = self.error_reports.unread
         self._gcs = gcs
         self._peers = peers
         self.resolving = peers.resolving
@@ -141,6 +144,8 @@ class ObjectAccess(StoreClient):
             self.runtime.observer.on_object_freed(object_id)
         if entry.state is IN_STORE:
             self.freed_bytes += entry.value.size
+        elif self.unread.held:
+            self.unread.on_freed(entry)
         if object_id in self.pins:  # in any state: it may have been lost since it was read
             self.unhold(object_id)
         if self.irreplaceable:
@@ -464,6 +469,7 @@ class ObjectAccess(StoreClient):
         deadline = None if timeout_s is None else system.monotonic() + timeout_s
         failed = self.wait_ready(refs, timeout_s)
         if failed is not None:
+            self.dismiss_errors(refs)  # The caller has asked for all, and can get only one.
             raise self.error_of(failed)
         entries = self.runtime.entries
         values: list[Any] = []
@@ -607,8 +613,20 @@ class ObjectAccess(StoreClient):
                 if any((entry := entries.get(x)) is None or entry.state is not IN_STORE for x in error.why):
                     return None
 
+    def dismiss_errors(self, refs: Iterable[ObjectRef[Any]]) -> None:
+        """Keeps the present and future errors of these results from being reported as unread. Not under the lock."""
+        with self.runtime.lock:
+            for ref in refs:
+                entry = self.runtime.entries.get(ref._id)
+                if entry is None:
+                    continue
+                self.unread.on_read(entry)
+                if entry.state is PENDING and (task := self._peers.tasks.get(ref._id[:TASK_ID_BYTES])) is not None:
+                    task.is_error_handled = True
+
     def error_of(self, entry: Entry) -> BaseException:
         """A failed object's exception; a new one each time, since raising adds a traceback."""
+        self.unread.on_read(entry)
         value = entry.value
         if isinstance(value, bytes | bytearray | memoryview):
             error = load_task_error(value)

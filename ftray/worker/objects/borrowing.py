@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
-from ftray.ownership.objects import INLINE, PENDING, location_of
+from ftray.ownership.objects import FAILED, INLINE, PENDING, location_of
 from ftray.ownership.recovery_errors import not_taken_over
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import error_payload
@@ -148,6 +148,8 @@ class Borrowing:
 
     def _send_value(self, link: Link, object_id: bytes, entry: Entry) -> None:
         value, payload = value_of(entry)
+        if entry.state is FAILED:
+            self._objects.unread.on_read(entry)
         send, escapes = partial(link.send, m.ObjectResolved(object_id, value), payload), self._runtime.escapes
         if escapes is None or escapes.before_reading(object_id, send):
             send()

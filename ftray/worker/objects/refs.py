@@ -52,6 +52,8 @@ class RefSession(Protocol):
 
     def get_one(self, ref: Any, timeout_s: float | None) -> Any: ...
 
+    def dismiss_errors(self, refs: Sequence[Any]) -> None: ...
+
     def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> Listeners | None: ...
 
 
@@ -242,3 +244,9 @@ def check_current(ref: ObjectRef[Any]) -> None:
             f"{ref!r} belongs to a session that has ended or to another cluster; "
             "references do not outlive ftray.shutdown()"
         )
+
+
+def unreported(ref: ObjectRef[R_co]) -> ObjectRef[R_co]:
+    """Marks the result of one of ftray's own calls, whose failure is handled or harmless, as never to be reported."""
+    ref._objects.dismiss_errors((ref,))
+    return ref

@@ -23,6 +23,7 @@ from ftray.ids import RETURN_INDEX
 from ftray.ownership.calls import DEAD, ActorCalls
 from ftray.ownership.objects import FAILED, INLINE, PENDING
 from ftray.ownership.references import Entry
+from ftray.ownership.unread_errors import Failure
 from ftray.serialization.errors import load_task_error
 from ftray.wire.messages import ActorCreation, Dependency
 from ftray.worker.objects.access import ObjectAccess
@@ -30,6 +31,7 @@ from ftray.worker.objects.borrowing import value_of
 from ftray.worker.rpc.gcs_access import HANDLES, GcsAccess
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer
+from ftray.worker.submission.actor_errors import death_error
 from ftray.worker.submission.streams import NONE_PICKLED as NONE_PICKLED
 
 INDEX0 = RETURN_INDEX[0]
@@ -161,6 +163,10 @@ class ActorCreator:
             self.waiting.add(actor_id)
             return
         if failed is not None:
+            if wait:  # The caller raises it.
+                self._objects.unread.on_read(failed)
+            elif (failure := self._objects.unread.held.get(failed)) is not None:
+                self.on_failed(calls, failure)
             self._actors.mark_dead(actor_id, failed.value)
             answer.give(None)
             return
@@ -209,6 +215,13 @@ class ActorCreator:
         if isinstance(cause, Exception):
             raise cause
         raise GcsUnavailableError(f"actor {creation.class_name} could not be registered")
+
+    def on_failed(self, calls: ActorCalls, of_argument: Failure | None = None) -> None:
+        """The actor could not be constructed. Its creator reports that, unless a call of its own gets the error."""
+        handle = self._runtime.entries.get(calls.handle_id)
+        if handle is not None and handle.owner is None and handle not in self._objects.unread.held:
+            failure = of_argument or Failure(f"{calls.name}.__init__", death_error(calls))
+            self._objects.error_reports.add(failure, [handle])
 
     def abort_creation(self, actor_id: bytes) -> None:
         """Another actor has the name, so there is nothing to kill."""

@@ -34,6 +34,19 @@ from ftray.serialization.errors import describe_error, load_task_error
 
 _DRAINED = re.compile(r"\b(is|was) drained\b|\bdrained: ")
 """In the cause of a death. Ray Train does not count such a death as a failure."""
+KILLED = "killed by ftray.kill"
+EXITED = "the actor exited: "
+_INTENDED_TYPES = ("TaskCancelledError", "TaskPlacementGroupRemoved", "ActorPlacementGroupRemoved")
+
+
+def is_intended(error: object) -> bool:
+    """Whether the program has asked for this failure. A borrowed error stays packed, so this goes by its text."""
+    type_name, message, _ = describe_error(error)
+    name = type_name.removeprefix("ftray.exceptions.")
+    if name in ("ActorDiedError", "ActorUnavailableError"):
+        first_line = message.partition("\n")[0]
+        return any(cause in first_line for cause in (KILLED, EXITED, *_INTENDED_TYPES))
+    return name in _INTENDED_TYPES
 
 
 def cause_of(record: DeathCauseRecord | None) -> DeathCause | None:
@@ -113,5 +126,5 @@ def _death_error(calls: ActorCalls, task: TaskRecord | None) -> Exception:
         return ActorDiedError(cause, actor_id=actor_id, class_name=calls.name)
     reason = cause.reason if cause is not None and cause.reason else str(record.kind).replace("_", " ")
     if record.kind == DeathKind.EXITED:
-        reason = f"the actor exited: {reason}"
+        reason = EXITED + reason
     return ActorDiedError(reason, actor_id=actor_id, class_name=calls.name)

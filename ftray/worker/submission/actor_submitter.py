@@ -17,7 +17,7 @@ from typing import Any
 from ftray import system
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, GcsUnavailableError, PendingCallsLimitExceeded
 from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
-from ftray.gcs.state.tables import ActorRecord, ActorState, Code
+from ftray.gcs.state.tables import ActorRecord, ActorState, Code, DeathKind
 from ftray.ids import RETURN_INDEX, return_ids
 from ftray.ownership.calls import ALIVE, DEAD, PARKED, REFUSING, RESTARTING, ActorCalls
 from ftray.ownership.objects import FAILED, PENDING
@@ -54,7 +54,7 @@ from ftray.worker.runtime.metrics import recorder
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_creation import ActorCreator
-from ftray.worker.submission.actor_errors import cause_of, death_error, unregistered_error
+from ftray.worker.submission.actor_errors import KILLED, cause_of, death_error, unregistered_error
 from ftray.worker.submission.actor_receipts import Receipts
 from ftray.worker.submission.calls_to_parked import CallsToParked
 from ftray.worker.submission.dependencies import DependencyResolver
@@ -180,7 +180,7 @@ class ActorSubmitter:
             if no_restart and actor_id in self.creation.waiting:
                 self._mark_killed(actor_id)
                 return
-            self._gcs.command(KillActor(actor_id, no_restart, "killed by ftray.kill"), answer.give)
+            self._gcs.command(KillActor(actor_id, no_restart, KILLED), answer.give)
             self._runtime.flush()
         self._gcs.wait(answer, "ftray.kill")
         if answer.message is None:
@@ -196,7 +196,7 @@ class ActorSubmitter:
 
     def _mark_killed(self, actor_id: bytes) -> None:
         name = self.calls[actor_id].name
-        self.mark_dead(actor_id, ActorDiedError("killed by ftray.kill", actor_id=actor_id.hex(), class_name=name))
+        self.mark_dead(actor_id, ActorDiedError(KILLED, actor_id=actor_id.hex(), class_name=name))
         self._runtime.flush()
 
     # --- calls -------------------------------------------------------------------------------------------------------
@@ -483,6 +483,8 @@ class ActorSubmitter:
             if calls.state == DEAD and record.detached and record.name:
                 # It has no owner to do this. All watchers send it; the command is idempotent.
                 self._gcs.command(KvDelete(HANDLES, actor_id), lambda result: None)
+            if calls.state == DEAD and record.kind is DeathKind.CREATION_FAILED:
+                self.creation.on_failed(calls)
             self._on_dead(calls)
         elif record.state == ActorState.ALIVE and calls.durable is not None:
             self.creation.on_durable(actor_id)

@@ -59,6 +59,8 @@ class TaskCanceller:
         if object_id[16:] == RETURN_INDEX[0] and object_id[:16] in self._actors.calls:
             raise TypeError("the creation of an actor cannot be cancelled: use ftray.kill")
         entry = self._runtime.entries.get(object_id)
+        if entry is not None:
+            self._tasks.unread.on_read(entry)  # The program has given up the result, even if it has failed by now.
         if entry is None or not self._may_be_running(object_id, entry):
             return
         if entry.owner is not None:

@@ -106,6 +106,10 @@ class StreamRecord:
     def completion_id(self) -> bytes:
         return return_id(self.task_id, 0 if self.offset else COMPLETION_INDEX)
 
+    def lists(self, error: object) -> bool:
+        """Whether this is a dynamic task whose function's error becomes the last reference, as in a stream."""
+        return bool(self.offset) and not self.state.left and not isinstance(error, BaseException)
+
     def item_id(self, index: int) -> bytes:
         return return_id(self.task_id, index + self.offset)
 
@@ -303,6 +307,17 @@ class StreamManager:
         self._complete(record, NONE_PICKLED)
         self._runtime.run_effects()
 
+    def prepare_failure(self, task: TaskRecord, error: object) -> list[bytes]:
+        """Returns the ids of the objects to which `failed` will give this error. Adds that of a dynamic task."""
+        record = self.records.get(task.task_id)
+        if record is None or record.task is None:
+            return []
+        last_id = record.item_id(record.state.arrived)
+        if record.lists(error):
+            self._runtime.table.add_owned(last_id)
+            return [last_id]
+        return [last_id, record.completion_id]
+
     def failed(self, task: TaskRecord, error: object) -> None:
         """The task has failed permanently, with packed bytes or an ftray exception."""
         record = self.records.get(task.task_id)
@@ -316,10 +331,9 @@ class StreamManager:
             self._free_unreported(record)
         else:
             self._objects.free_in_store(lost_id)  # it may have been stored before the failure
-        if record.offset and not state.left and not isinstance(error, BaseException):
-            # The function's error becomes the last reference, as in a stream.
+        if record.lists(error):
             state.fail()
-            entry = self._runtime.table.add_owned(lost_id)
+            entry = self._runtime.entries.get(lost_id) or self._runtime.table.add_owned(lost_id)
             self._runtime.states.fail(lost_id, entry, error)
             self._start_list(record)
             return

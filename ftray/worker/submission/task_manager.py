@@ -21,6 +21,7 @@ from ftray.ownership.references import Entry
 from ftray.ownership.streams import item_id
 from ftray.ownership.task_states import ENDED, PAUSED, RETURNED, SETTLING
 from ftray.ownership.tasks import TaskRecord
+from ftray.ownership.unread_errors import Failure
 from ftray.serialization.errors import argument_error
 from ftray.serialization.pointers import head_of, pointer
 from ftray.wire import values as kinds
@@ -29,6 +30,7 @@ from ftray.wire.task_messages import MAY_SLICE, NOT_SLICED, SLICED
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.actor_errors import is_intended
 from ftray.worker.submission.history import OwnerHistory
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.streams import StreamManager
@@ -60,6 +62,7 @@ class TaskManager:
         self._reconstruction = reconstruction
         self._recovery = recovery
         self.history = history
+        self.unread = objects.unread
         self.log, self.costs = log, log.costs
         self.checkpoints: CheckpointedTasks | None = None
         self.table, self._recall_queued = dispatcher.tasks, dispatcher.recall_queued
@@ -295,12 +298,15 @@ class TaskManager:
 
     def fail_for_argument(self, task: TaskRecord, failed: Entry) -> None:
         """Fails a task whose argument has failed. Recovery words the error of a task that runs again."""
-        self.fail(task, failed.value if task.rerun else argument_error(failed.value, task.function.name))
+        if failed.owner is not None and is_intended(failed.value):
+            task.is_error_handled = True
+        self.fail(task, failed.value if task.rerun else argument_error(failed.value, task.function.name), failed)
 
-    def fail(self, task: TaskRecord, error: object) -> None:
+    def fail(self, task: TaskRecord, error: object, argument: Entry | None = None) -> None:
         """Fails all returns of a task with `error` (packed bytes or an exception), and releases its arguments.
 
         A cancelled task always gets the cancellation error. A PAUSED one may have ended while its error was worded.
+        `argument` is the failed object that has caused the error, if any.
         """
         if task.state is ENDED:
             return
@@ -318,6 +324,8 @@ class TaskManager:
             on_end(True)
         self.log.on_failed(task, error)
         self.history.on_failed(task, error)
+        if not task.rerun:
+            self._await_reader(task, error, argument)
         for index in range(0 if task.rerun else task.result_count):
             object_id = return_id(task.task_id, index)
             entry = self._runtime.entries.get(object_id)
@@ -332,6 +340,25 @@ class TaskManager:
             yielded = self._streams.yielded(task, None)
             self._streams.failed(task, error)
         self._after_end(task, yielded, error)
+
+    def _await_reader(self, task: TaskRecord, error: object, argument: Entry | None) -> None:
+        """Has the error reported unless one of the results that are about to get it is read."""
+        entries = self._runtime.entries
+        inherited = None if argument is None else self.unread.held.get(argument)
+        failure = inherited or Failure(task.function.name, error)
+        if task.cancelled or task.is_error_handled:
+            failure.is_handled = True
+        if argument is None and isinstance(error, Exception):
+            if is_intended(error):
+                failure.is_handled = True
+            if task.actor is not None and not task.cancelled and (handle := entries.get(task.actor.handle_id)):
+                self.unread.on_read(handle)  # The call's error includes that of a failed constructor.
+        if task.num_returns < 0:
+            object_ids = self._streams.prepare_failure(task, error)
+        else:
+            object_ids = list(return_ids(task.task_id, task.num_returns))
+        results = [entries[x] for x in object_ids if self._runtime.states.is_pending(x)]
+        self._objects.error_reports.add(failure, results)
 
     def cancellation_error(self, task: TaskRecord, has_replied: bool) -> Exception:
         """The alias replaces this. `has_replied`: the worker has answered with a failure, which set `last_run`."""

@@ -445,6 +445,7 @@ class TaskSubmitter:
                 self.dispatcher.give_back(lease)
         self._leases.send()
         self._tasks.history.close()
+        self._objects.error_reports.close(job_ends=False)
 
     def release_idle_leases(self) -> None:
         """Returns idle leases, and lowers the demand to what the tasks need: both look like resources in use."""

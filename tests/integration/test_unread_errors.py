@@ -1,0 +1,47 @@
+"""Unread errors reach the driver's stderr, also if the program ends at once."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from integration.harness import run_driver
+
+PROGRAM = """
+import asyncio, ftray
+ftray.init(num_cpus=1, {options})
+
+def failed(name):
+    ref = ftray.remote(lambda: 1 / 0).options(name=name).remote()
+    ftray.wait([ref])
+    return ref
+
+@ftray.remote
+class Keeper:
+    def keep(self):
+        self.ref = failed("in_actor")
+
+async def read():
+    await asyncio.gather(failed("awaited"), return_exceptions=True)
+
+asyncio.run(read())
+failed("future").future().exception()
+failed("dropped")
+held = failed("held")
+keeper = Keeper.remote()
+ftray.get(keeper.keep.remote())
+"""
+CASES = {
+    "default": ("", ["dropped", "held", "in_actor"]),
+    "local": ("local_mode=True", ["dropped", "held", "in_actor"]),
+    "unforwarded": ("log_to_driver=False", ["dropped", "held"]),
+    "off": ("local_mode=True, _system_config={'report_unread_errors': 0}", []),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_unread_errors_are_printed(case: str) -> None:
+    options, names = CASES[case]
+    with run_driver(PROGRAM.format(options=options)) as driver:
+        assert sorted(re.findall(r"Unhandled error in (\w+)", driver.err)) == names, driver.dump()
+        assert driver.err.count("ZeroDivisionError") == len(names)
