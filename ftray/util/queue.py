@@ -31,7 +31,7 @@ from ftray.api.options import check_integer
 from ftray.exceptions import ActorDiedError, FtrayError
 from ftray.ids import TASK_ID_BYTES
 from ftray.wire.user_signals import raised_by_handler
-from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.objects.refs import ObjectRef, unreported
 from ftray.worker.runtime.context import current_task
 
 GRACE_PERIOD_S = 5.0
@@ -218,15 +218,16 @@ class Queue:
             raise
 
     def _take_back(self, ref: ObjectRef[Any], method: str) -> None:
+        unreported(ref)
         if self.actor is None:
             return
         if self.durable:
-            self.actor.withdraw.remote(ref.binary()[:TASK_ID_BYTES])
+            unreported(self.actor.withdraw.remote(ref.binary()[:TASK_ID_BYTES]))
         elif method == "withdraw":
-            self.actor.withdraw.remote(ref.task_id(), [ref])
+            unreported(self.actor.withdraw.remote(ref.task_id(), [ref]))
         if method == "give_back":
             arguments = (ref,) if self.durable else (ref.task_id(), [ref])
-            self._giving_back += (self.actor.give_back.remote(*arguments),)
+            self._giving_back += (unreported(self.actor.give_back.remote(*arguments)),)
 
     def _wait_for_give_backs(self) -> None:
         if awaited := self._giving_back:
@@ -252,8 +253,8 @@ class Queue:
             return
         if not force:
             if self.durable:
-                actor.close.remote()
-            done, _ = wait([actor.stop.remote()], timeout=grace_period_s)
+                unreported(actor.close.remote())
+            done, _ = wait([unreported(actor.stop.remote())], timeout=grace_period_s)
             if done:
                 return
         kill(actor)

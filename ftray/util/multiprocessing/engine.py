@@ -46,7 +46,7 @@ from ftray.wire.threads import start_thread
 from ftray.wire.user_signals import raised_by_handler
 from ftray.wire.wakeup import Wakeup
 from ftray.worker.core import Core
-from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.objects.refs import ObjectRef, unreported
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.results import AsyncResult
@@ -333,6 +333,8 @@ class Engine:
         entry = self.core.runtime.entries.get(call.ref._id)
         value: Any = entry.value if entry is not None else None
         failed = entry is not None and entry.state is FAILED
+        if failed:
+            unreported(call.ref)
         dead = failed and isinstance(value, ActorDiedError | ActorUnavailableError)
         if isinstance(effect, StopWorker) or dead:
             number = effect.number  # type: ignore[union-attr]

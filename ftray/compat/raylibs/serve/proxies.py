@@ -16,6 +16,7 @@ import ftray
 from ftray.api.actor_handles import ActorHandle
 from ftray.compat.raylibs import cluster
 from ftray.ownership.calls import ALIVE, DEAD
+from ftray.worker.objects.refs import unreported
 
 NAMESPACE = "serve"
 
@@ -33,7 +34,7 @@ def _proxy_named(name: str) -> ActorHandle:
     handle = _handles.get(name)
     if handle is None or handle._ftray_calls.state != ALIVE:
         handle = ftray.get_actor(name, NAMESPACE)
-        handle.pong.remote()  # Its state is followed from the first call on.
+        unreported(handle.pong.remote())  # Its state is followed from the first call on.
         _keep(name, handle)
     return handle
 
@@ -45,7 +46,7 @@ def _keep_under_its_name(handle: ActorHandle) -> None:
 
 def push_proxy_handle(replica: Any, handle: ActorHandle) -> None:
     """Each proxy calls this on a replica when it learns of it."""
-    handle.pong.remote()
+    unreported(handle.pong.remote())
     handle._ftray_core.objects.callbacks.submit_from_outside(partial(_keep_under_its_name, handle))
 
 
