@@ -2,8 +2,8 @@
 
 Role: shell. A user thread runs runtime code (it submits, and reads while it waits), so a signal handler that raises, as
 Python's SIGINT handler does, could leave a table half updated. During a session, each user handler is therefore wrapped
-in a `DeferredHandler`. If the main thread is in user code, or in one of the two functions that only wait, the wrapper
-calls the handler at once. Inside the runtime, it defers the call.
+in a `DeferredHandler`. If the main thread is in user code, or only waits for a lock, the wrapper calls the handler at
+once. Inside the runtime, it defers the call. A thread that waits as the reactor's reader first gives up that place.
 
 The main thread runs deferred handlers itself before each sleep in a blocking call, before `get` and `wait` end, and
 when the program sets a handler. For the other ways out of the runtime, a thread keeps sending it `RETRY_SIGNAL`.
@@ -32,7 +32,7 @@ from ftray.wire import user_signals
 from ftray.wire.reactor import Reactor
 from ftray.wire.signals import RETRY_SIGNAL
 from ftray.wire.user_signals import Handler, deferred, run_deferred, run_handler
-from ftray.worker.runtime.waiting import wait_events, wait_lock
+from ftray.worker.runtime.waiting import SignalPending, wait_events, wait_lock
 
 USER_FACING_MODULES = ("ftray.serialization.codec", "ftray.worker.diagnostics.debugging")
 """Runtime modules that run user code or wait for user input."""
@@ -72,6 +72,16 @@ def _inside_runtime(frame: FrameType | None) -> bool:
     return False
 
 
+def _is_reader(frame: FrameType | None) -> bool:
+    """Whether the main thread waits in `wait_events`, where a handler that calls ftray would get no reply."""
+    while frame is not None:
+        name = frame.f_globals.get("__name__", "")
+        if name.startswith(RUNTIME_MODULES) and name not in _OWN_MODULES:
+            return frame.f_code is wait_events.__code__
+        frame = frame.f_back
+    return False
+
+
 def _in_finaliser(frame: FrameType | None, module_prefix: str) -> bool:
     """Whether Python would ignore an exception here: in a `__del__` of those modules, or in a weak container."""
     while frame is not None and frame.f_code not in WAIT_SITES:
@@ -95,11 +105,11 @@ class DeferredHandler:
 
     def __call__(self, signum: int, frame: FrameType | None) -> Any:
         # The program's own finalisers stay interruptible, as they are without ftray.
-        if _inside_runtime(frame) or _in_finaliser(frame, "ftray."):
+        if _inside_runtime(frame) or _is_reader(frame) or _in_finaliser(frame, "ftray."):
             is_first = not deferred
             deferred[signum] = self.handler
             if not is_first or _schedule_retry():
-                return None
+                return deliver_signals(frame)
             deferred.pop(signum, None)
         return run_handler(self.handler, signum, frame)
 
@@ -107,7 +117,9 @@ class DeferredHandler:
 def deliver_signals(frame: FrameType | None = None) -> None:
     """Runs the deferred handlers if `frame`, or else the caller, is a safe point. Propagates their exceptions."""
     frame = frame or sys._getframe(1)
-    if not _inside_runtime(frame) and not _in_finaliser(frame, ""):
+    if deferred and not _inside_runtime(frame) and not _in_finaliser(frame, ""):
+        if _is_reader(frame):
+            raise SignalPending
         run_deferred(frame)
 
 

@@ -123,11 +123,15 @@ class Listeners:
             fn()
 
 
+class SignalPending(BaseException):
+    """Makes the main thread give up the reader's place, so that a deferred signal handler can wait for replies too."""
+
+
 def wait_events(reactor: Reactor, timeout_s: float) -> list[tuple[int, int]]:
     """The one place where a waiting user thread can be interrupted (`interrupts.py` knows it by its code object)."""
     events = reactor.busy_poller.spin()
-    if deferred:
-        run_deferred(sys._getframe())
+    if deferred and in_main_thread():
+        raise SignalPending  # The next poll finds the events again.
     return events or reactor.poll_events(timeout_s, 64)
 
 
@@ -155,7 +159,8 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
     """
     deadline = None if timeout_s is None else system.monotonic() + timeout_s
     reader = reactor.reader
-    if waiter.remaining > 0 and (reader.acquire(blocking=False) or _follow(reactor, waiter, deadline)):
+    while waiter.remaining > 0 and (reader.acquire(blocking=False) or _follow(reactor, waiter, deadline)):
+        resumes = False
         try:
             reactor.close_gate()
             while waiter.remaining > 0:
@@ -170,8 +175,8 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
                     break
                 with reactor.lock:
                     reactor.handle(events)
-            if deferred:
-                wait_events(reactor, 0)
+        except SignalPending:
+            resumes = True
         except (OSError, ValueError):  # its descriptors were closed under this thread
             if not reactor.closed:
                 raise
@@ -180,6 +185,10 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
             reader.release()
             if reactor.followers:
                 reactor.wake_follower()
+        if deferred:
+            wait_lock(system.Lock(), 0)  # It runs the handlers, at a place where they can be interrupted in turn.
+        if not resumes:
+            break
     return waiter.remaining <= 0
 
 
