@@ -122,6 +122,7 @@ class Repairs:
         task_id = context.prefix + context.counter().to_bytes(4, "little")
         task = call.task = replace(call.task, task_id=task_id, attempt=0, last_attempt=0, frame=b"")
         self._submitter.defer(task, call.payload, "")
+        task.is_error_handled = True  # The reader of the damaged object gets it.
         for new_id in return_ids(task_id, task.num_returns):
             if (object_id := kept.call.task.task_id + new_id[16:]) in kept.objects and object_id not in kept.reruns:
                 kept.reruns[object_id] = new_id
