@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from ftray.ids import address_resources, without_addresses
 from ftray.scheduling.resources import NodeResources, ResourceAccountingError, ResourceSet, parse_resources
 
 
@@ -147,3 +148,8 @@ def test_total_changes_keep_allocations() -> None:
     assert node.available == {"CPU": -1.0, "disk": -1.0, "TPU": 1.0}
     node.release(held)
     assert node.available == node.total == {"CPU": 2.0, "TPU": 1.0}
+
+
+def test_only_a_nodes_own_host_name_is_hidden_from_its_resources() -> None:
+    offered = {"node:big": 1.0, **address_resources("tcp:head1:6380", head=True)}
+    assert without_addresses(offered, "head1") == {"node:big": 1.0}
