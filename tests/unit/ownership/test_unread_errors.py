@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from ftray.chaos.verdicts.observation import log_of
 from ftray.ownership.references import Entry
 from ftray.ownership.unread_errors import KINDS_MAX, MESSAGES_MAX, Failure, Reports, UnreadErrors
 
@@ -28,3 +29,9 @@ def test_a_failure_is_reported_once_when_none_of_its_objects_survives() -> None:
     for entry in entries:
         unread.on_freed(entry)
     assert len(reported) == 1 and not unread.held
+
+
+def test_verdicts_do_not_take_a_workers_report_for_output() -> None:
+    report = "2027-01-01 10:00:00,123 ftray.worker ERROR " + Reports().add("f", "OSError", "", "Traceback\n\nOSError")
+    found = log_of(f"(f pid=7) {line}\n".encode() for line in report.splitlines())
+    assert not found.lines and not found.printed
