@@ -38,6 +38,7 @@ from ftray.wire.tls_setting import tls_dir_of
 from ftray.worker import assembly, log_delivery
 from ftray.worker import core as core_module
 from ftray.worker.core import Core
+from ftray.worker.objects.error_reports import RAY_VARIABLE
 from ftray.worker.rpc import import_paths
 from ftray.worker.runtime import fork_guard, interrupts
 from ftray.worker.runtime.context import TaskContext
@@ -146,7 +147,7 @@ def join(
         if system.owns_interpreter:
             fork_guard.install()
             log_delivery.install()
-        interrupts.install(core.runtime.run_in_loop)
+        interrupts.install(core.runtime.run_in_loop, core.runtime.inside)
         core.runtime.start_loop(PlainLoop(core.runtime.reactor))
         if checkpoint_dir:
             from ftray.api.checkpointing import begin
@@ -203,7 +204,7 @@ def _tls_dir(info: Mapping[str, Any], own_node: bool) -> str:
 
 def _with_library_settings(runtime_env: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
     """A node that runs already cannot inherit these."""
-    return _with_variables(runtime_env, (*THREAD_VARIABLES, PRELOAD_VARIABLE))
+    return _with_variables(runtime_env, (*THREAD_VARIABLES, PRELOAD_VARIABLE, RAY_VARIABLE))
 
 
 def _with_variables(runtime_env: Mapping[str, Any] | None, names: tuple[str, ...]) -> Mapping[str, Any] | None:
@@ -227,6 +228,7 @@ def leave(core: Core, node_ends: bool = True, failure: BaseException | None = No
     ):
         core.ownership_transfer().hand_over(list)
     with core.runtime.lock:
+        core.objects.error_reports.close(job_ends=True)
         core.escapes.discard()
         if outcome is not None:
             core.task_manager.history.record(outcome)

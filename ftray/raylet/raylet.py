@@ -18,6 +18,7 @@ from ftray.gcs.state.tables import NodeRecord
 from ftray.ids import lease_base
 from ftray.raylet.admin.exposure import exposed_copies
 from ftray.raylet.admin.job_logs import JobLogQueries
+from ftray.raylet.admin.last_output import LastOutput
 from ftray.raylet.admin.local_status import LocalStatus
 from ftray.raylet.admin.log_queries import LogQueries
 from ftray.raylet.admin.metrics import NodeMetrics
@@ -201,10 +202,13 @@ class Raylet:
         self.handover = Handover(reactor, self._socket_of, owners.is_pending)
         router = self.client_server.router
         queries = self.worker_queries = WorkerQueries(reactor, router)
+        self.last_output = LastOutput(processes, queries, router)
         self.task_queries = TaskQueries(router, clients, actors, queries, config.task_events_max, self.costs)
         self.timeline = Timeline(services, node_id, router, clients, queries, self.task_queries.store)
         utilization = self.utilization = Utilization(services, info, scheduler, store, self.memory)
-        self.metrics = NodeMetrics(reactor, clients, store, pulls, leases, self.memory, utilization, queries, router)
+        self.metrics = NodeMetrics(
+            reactor, clients, store, pulls, leases, self.memory, utilization, queries, router, info
+        )
         self._archive: tuple[ArchiveFeed, Archive] | None = None
         resting = RestingActors(info, clients, leases, actors, groups, self.memory, queries.ask)
         self.usage = UsageReports(reactor, clients, leases, actors, groups, demand, resting)
@@ -319,7 +323,7 @@ class Raylet:
         remote.register(PrefetchObjects, pulls.prefetch)
         remote.register(m.ObjectsMovedAck, self.migration.on_move_seen)
         remote.register(m.CheckLiveness, self._on_remote_liveness_check)
-        remote.register(m.Unregister, lambda client, message: self.processes.send_last_output(client))
+        remote.register(m.Unregister, lambda client, message: self.last_output.send(client))
         about_workers: dict[type[m.Message], Callable[[Client, Any], None]] = {
             m.KillWorker: leases.on_kill_worker,
             m.GetDeathCause: self.liveness.on_ask_death_cause,
@@ -361,7 +365,9 @@ class Raylet:
             partial(exposed_copies, self.info, self.peers, self.replicas, self.state_replica, records),
         )  # fmt: skip
         reclaimer = Reclaimer(reactor, clients, self.processes, leases, actors, queries)
-        state = StateQueries(gcs, clients, self.loads, leases, actors, demand, queries, reclaimer, local, self.far)
+        state = StateQueries(
+            gcs, clients, self.loads, leases, actors, demand, queries, reclaimer, local, self.far, self.info, self.peers
+        )
         relay = self.query_relay = QueryRelay(reactor, self.info, self.peers)
         processes = self.process_queries = ProcessQueries(
             reactor, services, node_id, clients, store, actors, supervisor, self.memory, queries, self.timeline
@@ -486,6 +492,7 @@ class Raylet:
             succession.on_worker_registered,
         )
         self.client_server.on_client_gone.subscribe(self._on_client_death)
+        self.client_server.on_last_output_due.subscribe(self.last_output.send)
         self.processes.on_exit.subscribe(self.preloading.on_process_exit, self.supervisor.on_process_exit)
         self.processes.on_fork_failed.subscribe(self.supervisor.on_fork_failed)
         self.processes.on_restarted.subscribe(self.preloading.on_fork_server_restarted, leases.dispatch_soon)
@@ -604,6 +611,7 @@ class Raylet:
     def _on_client_death(self, client: Client, reason: str) -> None:
         worker_id, activity = client.worker_id, self.supervisor.activity(client)
         self.timeline.on_client_gone(client, activity)
+        self.last_output.on_client_gone(client)
         self.worker_queries.on_client_gone(client)
         self.process_queries.on_client_gone(client, activity)
         has_successor = self.succession.on_client_gone(client)
