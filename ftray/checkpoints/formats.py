@@ -137,8 +137,8 @@ def parse_name(name: str) -> FileName | None:
     return None if match is None else FileName(match[1], "tmp" if match[3] else match[2])
 
 
-def header(magic: bytes) -> bytes:
-    return (magic + VERSION.to_bytes(4, "little")).ljust(HEADER_BYTES, b"\0")
+def header(magic: bytes, version: int = VERSION) -> bytes:
+    return (magic + version.to_bytes(4, "little")).ljust(HEADER_BYTES, b"\0")
 
 
 def check_header(data: bytes, magic: bytes) -> None:

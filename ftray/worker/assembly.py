@@ -79,3 +79,4 @@ def add_submission(core: Core, **types: Any) -> None:
     core.reconstruction, core.recovery = built.reconstruction, built.recovery
     core.escapes, core.order, core.garbage = built.escapes, built.order, built.garbage
     core.unfinished_tasks, core.progress_keeper = built.unfinished_tasks, built.progress_keeper
+    core.progress_turns = built.progress_turns

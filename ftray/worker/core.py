@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from ftray.worker.submission.lease_requests import LeaseRequests
     from ftray.worker.submission.ownership_transfer import OwnershipTransfer
     from ftray.worker.submission.placement_groups import GroupWatcher
-    from ftray.worker.submission.progress import ProgressKeeper
+    from ftray.worker.submission.progress import ProgressKeeper, ProgressTurns
     from ftray.worker.submission.recovery import Recovery
     from ftray.worker.submission.streams import StreamManager
     from ftray.worker.submission.task_manager import TaskManager
@@ -92,6 +92,7 @@ class Core:
     escapes: Escapes
     garbage: GarbageCollector
     progress_keeper: ProgressKeeper
+    progress_turns: ProgressTurns
     ownership_transfer: Callable[[], OwnershipTransfer]
 
     def __init__(
@@ -288,6 +289,7 @@ class Core:
 
     def stop_loop(self) -> None:
         """Ends the service loop and the callback threads, and closes all links."""
+        self.progress_keeper.close()
         self.callbacks.close()
         self.runtime.stop_loop()
 

@@ -139,6 +139,7 @@ class TaskRunner:
             self._results.fail(link, message, error, started, held, context.function_name)
         finally:
             current_task.reset(variable)
+            context.progress = None  # It may be large, and caches keep the last context.
             del state.started[task_id]
             if observer is not None:
                 observer.on_task_ended(message)

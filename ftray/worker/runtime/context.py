@@ -17,13 +17,17 @@ class TaskContext:
 
     __slots__ = (
         "_prefix", "actor_id", "attempt", "caller", "cancelled", "counter", "function_name", "own_name", "place",
-        "scope", "task_id", "link",
+        "scope", "task_id", "link", "progress", "is_pool_batch",
     )  # fmt: skip
 
     caller: bytes
     """Set only in a detached actor's calls: the calling job, or empty for the actor's own."""
     link: Any
     """Set only in a worker: the channel to the task's owner, or None."""
+    progress: Any
+    """Set only once the task has used its progress (`api/task_progress.py`)."""
+    is_pool_batch: bool
+    """Set only in an actor call that a `multiprocessing.Pool` retries, and that may therefore have progress."""
     scope: Any
     """Set only in a job with checkpoints: what names the calls that it submits (`checkpoints/keys.py`)."""
 

@@ -130,7 +130,7 @@ class Submission:
         self.garbage = GarbageCollector(runtime, raylet, objects, dispatcher, actors, groups, streams)
         self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors, recovery, gcs)
         self.progress_keeper = ProgressKeeper(runtime, peers, objects, callbacks)
-        ProgressTurns(runtime, peers, tasks, self.progress_keeper)
+        self.progress_turns = ProgressTurns(runtime, peers, tasks, self.progress_keeper)
         escapes = Escapes(runtime, raylet, functions, objects, logic, resubmitter, actors, keepers)
         self.escapes = runtime.escapes = escapes
         RollCallAnswers(runtime, raylet, liveness, peers, channels_to, callers, escapes.received)
