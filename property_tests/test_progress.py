@@ -5,7 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.ownership.progress import Saved, rank_of
+from ftray.ownership.progress import Budget, Limits, Saved, rank_of
+from ftray.ownership.progress_values import NO_KEY, Values, in_parts
 from ftray.scheduling.loss_rate import FADE_S, SPOT_S, LossRate
 
 
@@ -20,6 +21,42 @@ def test_a_value_is_whole_and_never_replaced_by_an_earlier_one(counts, data):
         ranks.append(saved.rank)
         assert saved.parts == [(each, index) for each in saved.rank for index in range(counts[each])]
     assert ranks == sorted(ranks) and saved.rank == (len(counts) - 1,)
+
+
+@given(st.lists(st.tuples(st.sampled_from([NO_KEY, b"a", b"b\n"]), st.binary(min_size=1), st.binary(max_size=2))))
+def test_the_keepers_bytes_give_the_last_value_of_each_key(saves):
+    values = Values()
+    kept = b""
+    expected = {}
+    for key, value, values.basis in saves:
+        values.set(key, value)
+        expected[key] = value
+        change = values.encode_change(key)
+        parts = list(in_parts(change or values.encode(), 7))
+        assert all(len(part) == 7 for part in parts[:-1])
+        kept = (kept if change else b"") + b"".join(parts)
+        decoded = Values.decode(kept)
+        assert (decoded.by_key, decoded.basis) == (expected, values.basis)
+
+
+def test_a_small_key_is_saved_without_the_large_one():
+    values = Values()
+    values.set(b"large", bytes(10_000))
+    values.encode()
+    values.set(b"small", b"1")
+    assert sum(map(len, values.encode_change(b"small"))) < 100
+    values.set(b"large", bytes(10_000))
+    assert values.encode_change(b"large") is None
+
+
+def test_a_full_budget_still_takes_replacements_and_small_values():
+    budget = Budget()
+    limits = Limits(store_bytes=8 << 20, free_disk_bytes=40 << 20)
+    on_disk = budget.take_disk(10 << 20, [], limits)
+    limits = limits._replace(free_disk_bytes=30 << 20)
+    assert not budget.take_disk(1, [], limits) and budget.take_disk(10 << 20, [on_disk], limits)
+    assert budget.take_memory(1 << 20, [], limits) and not budget.take_memory(1 << 19, [], limits)
+    assert budget.take_memory(1_000, [], limits)
 
 
 def test_only_the_newest_attempt_has_a_turn_and_one_that_outlives_its_backup_gets_it_back():

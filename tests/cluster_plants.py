@@ -256,11 +256,11 @@ def copies_ignore_stable_nodes():
 
 @defect("loaded .* after .* was saved", None, "freeze cut", swarm=True, calls=6)
 def keeper_takes_a_lower_rank():
-    @wrap(Saved, "add")
-    def add(original, saved, rank, index, *args):
+    @wrap(Saved, "wants")
+    def wants(original, saved, rank, index):
         if index == 0:
             saved.rank = saved._staged_rank = ()
-        return original(saved, rank, index, *args)
+        return original(saved, rank, index)
 
 
 # --- the history -----------------------------------------------------------------------------------------------------

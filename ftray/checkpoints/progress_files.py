@@ -1,12 +1,13 @@
 """Keeps the progress of checkpointed calls in the checkpoint directory, for the job's next run.
 
-Role: shell, in the driver. A call has one file, which each value replaces. As with results, a file that cannot be read
-is a miss, and one that cannot be written is no error: the value is still safe while the job runs.
+Role: shell, in the driver. A user call has one file with all its keys, which each save replaces. As with results, a
+file that cannot be read is a miss, and one that cannot be written is no error: the value is still safe while the job
+runs. A file is read a part at a time, so it needs no room at the keeper.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -15,13 +16,19 @@ from xxhash import xxh3_128
 from ftray.checkpoints import formats
 from ftray.checkpoints.directory import Directory, cause_of
 from ftray.checkpoints.formats import HEADER_BYTES, PROGRESS_MAGIC, FormatError
+from ftray.ownership.progress_values import KEYED
 from ftray.wire.progress_queries import PART_BYTES, Checkpoint
 
 DIGEST_BYTES = 16
+KEYED_HEADER = formats.header(PROGRESS_MAGIC, 2)
+"""Progress without keys is still written as version 1."""
 
 
-def _name(checkpoint: Checkpoint) -> str:
-    return formats.progress_name(formats.group_of(checkpoint[0]), checkpoint[1])
+def _name(checkpoint: Checkpoint, call: str) -> str:
+    function, key = checkpoint
+    if call:
+        key = _digest((key, call.encode()))
+    return formats.progress_name(formats.group_of(function), key)
 
 
 def _digest(parts: Sequence[bytes]) -> bytes:
@@ -35,21 +42,30 @@ class ProgressFiles:
     def __init__(self, directory: Directory) -> None:
         self._storage, self._warn = directory.bounded, directory.warn
 
-    def write(self, checkpoint: Checkpoint, parts: Sequence[bytes]) -> None:
+    def write(self, checkpoint: Checkpoint, call: str, parts: Sequence[bytes]) -> None:
+        header = KEYED_HEADER if parts[0].startswith(KEYED) else formats.header(PROGRESS_MAGIC)
         try:
-            self._storage.write(_name(checkpoint), (formats.header(PROGRESS_MAGIC), _digest(parts), *parts))
+            self._storage.write(_name(checkpoint, call), (header, _digest(parts), *parts))
         except OSError as error:
             text = f"the progress of {checkpoint[0]} cannot be written to the checkpoint directory: {cause_of(error)}"
             self._warn(checkpoint[0], "save_progress", f"{text}. This run keeps it, but a later one may start earlier")
 
-    def read(self, checkpoint: Checkpoint) -> list[bytes]:
-        name, start = _name(checkpoint), HEADER_BYTES + DIGEST_BYTES
+    def read(self, checkpoint: Checkpoint, call: str) -> list[Callable[[], bytes]]:
+        """Checks the file, and returns a function for each part that reads it or raises OSError."""
+        name = _name(checkpoint, call)
+        start = HEADER_BYTES + DIGEST_BYTES
+        parts: list[Callable[[], bytes]] = []
         try:
             size = self._storage.stat(name).size
             head = self._storage.read(name, 0, start)
-            formats.check_header(head, PROGRESS_MAGIC)
-            parts = [self._storage.read(name, at, PART_BYTES) for at in range(start, size, PART_BYTES)]
-            if _digest(parts) != head[HEADER_BYTES:]:
+            if not head.startswith(KEYED_HEADER):
+                formats.check_header(head, PROGRESS_MAGIC)
+            digest = xxh3_128()
+            for offset in range(start, size, PART_BYTES):
+                data = self._storage.read(name, offset, PART_BYTES)
+                digest.update(data)
+                parts.append(partial(self._read_part, name, offset, _digest([data])))
+            if digest.digest() != head[HEADER_BYTES:]:
                 raise FormatError("is damaged")
         except FileNotFoundError:
             return []
@@ -59,6 +75,12 @@ class ProgressFiles:
             return []
         return parts
 
-    def delete(self, checkpoint: Checkpoint) -> None:
+    def _read_part(self, name: str, offset: int, digest: bytes) -> bytes:
+        data = self._storage.read(name, offset, PART_BYTES)
+        if _digest([data]) != digest:
+            raise OSError(f"{name} has changed while it was read")
+        return data
+
+    def delete(self, checkpoint: Checkpoint, call: str) -> None:
         with suppress(OSError):
-            self._storage.call(partial(self._storage.storage.delete, _name(checkpoint)))
+            self._storage.call(partial(self._storage.storage.delete, _name(checkpoint, call)))

@@ -20,6 +20,7 @@ from typing import Any
 
 from ftray.serialization.codec import deserialize
 from ftray.worker.runtime.context import current_task
+from ftray.worker.runtime.user_calls import SeparateCalls, run_separately
 
 FUNCTIONS_MAX = 512
 """Size of a worker's function cache."""
@@ -43,7 +44,8 @@ def call(function: Any, /, *args: Any, **kwargs: Any) -> Any:
 def call_chunk(function: Any, chunk: list[tuple[Any, ...]], /) -> list[Any]:
     """Runs several calls of one function in one task. Returns the results or raises the first error."""
     function = _prepared(b"", function)
-    return [function(*args) for args in chunk]
+    with SeparateCalls(chunk) as calls:
+        return [function(*args) for args in calls]
 
 
 def call_initialized(key: bytes, initializer: Any, function: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -59,7 +61,8 @@ def call_chunk_initialized(key: bytes, initializer: Any, function: Any, chunk: l
     initialized = _initialize(key, initializer)
     _share_globals(initialized, (function, *(each for args in chunk for each in args)))
     function = _prepared(key, function)
-    return [function(*args) for args in chunk]
+    with SeparateCalls(chunk) as calls:
+        return [function(*args) for args in calls]
 
 
 def _prepared(key: bytes, function: Any) -> Any:
@@ -104,7 +107,7 @@ def _initialize(key: bytes, initializer: Any) -> Callable[..., Any]:
         function: Any = None
         try:
             function, args = deserialize(initializer)
-            _prepared(key, function)(*args)
+            run_separately("initializer", _prepared(key, function), *args)
             done = function
         except (Exception, SystemExit) as error:
             done = error

@@ -15,6 +15,8 @@ Rank = tuple[int, ...]
 """Orders the values of one task. A later attempt's are higher, and within an attempt a later value's."""
 Checkpoint = tuple[str, bytes]
 """The function and key of a checkpointed call."""
+STALE_BASE = b"stale base"
+"""The answer to a `SaveProgress` whose `base` the keeper does not have."""
 
 
 class ProgressTurn(PeerQuery):
@@ -28,9 +30,19 @@ class ProgressTurn(PeerQuery):
     saves: bool
 
 
+class PoolTurn(PeerQuery):
+    """As `ProgressTurn`, from the actor call that runs a batch of a `multiprocessing.Pool`."""
+
+    what = "pool_turn"
+    task_id: bytes
+    keeper: tuple[bytes, str]
+
+
 class Turn(Struct, array_like=True):
     rank: Rank
     checkpoint: Checkpoint | None
+    batch_id: bytes = b""
+    """For a pool's batch: what all its attempts give the keeper as their `task_id`."""
 
 
 class SaveProgress(PeerQuery):
@@ -45,6 +57,12 @@ class SaveProgress(PeerQuery):
     count: int
     data: bytes
     checkpoint: Checkpoint | None
+    call: str = ""
+    """Names one of the user's calls in a batch (`worker/runtime/user_calls.py`); empty for the task itself."""
+    base: Rank = ()
+    """If set, the parts are appended to the value of this rank."""
+    size_bytes: int = 0
+    """The size of all parts; 0 from release 0.2.0."""
 
 
 class LoadProgress(PeerQuery):
@@ -55,6 +73,7 @@ class LoadProgress(PeerQuery):
     owner: tuple[bytes, str]
     index: int
     checkpoint: Checkpoint | None
+    call: str = ""
 
 
 class Part(Struct, array_like=True):
@@ -63,6 +82,16 @@ class Part(Struct, array_like=True):
     """0 if nothing is saved."""
     data: bytes = b""
     error: str = ""
+    knows_calls: bool = False
+    """False from a keeper of release 0.2.0, which ignores `call` and `base`."""
+
+
+class ProgressWarning(PeerQuery):
+    """To the keeper, which logs one text for each topic."""
+
+    what = "progress_warning"
+    topic: str
+    text: str
 
 
 class ForgetProgress(PeerQuery):

@@ -14,6 +14,8 @@ import ftray
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import CheckpointError, TaskCancelledError
 from ftray.job_submission import JobStatus, JobSubmissionClient
+from ftray.util import FtrayExecutor
+from ftray.util.multiprocessing import Pool
 
 PROGRAM = """
 import dataclasses, os, random, signal
@@ -239,6 +241,44 @@ def test_progress_and_the_results_that_come_from_it_are_used_only_while_their_ev
     out, err = run("newer", "1", fails=False)
     assert out == "newer 1" and "saved progress" not in err
     assert run("newer", "2", fails=False)[0] == "newer 2"
+
+
+IN_A_CHUNK = """
+import ftray
+from ftray.util import FtrayExecutor
+
+def steps(number):
+    loaded = [ftray.load_progress(key=key) for key in "ab"]
+    for key in "ab":
+        ftray.save_progress(key * number, key=key)
+    if number == 2 and not any(loaded):
+        raise ValueError
+    return loaded
+
+ftray.init(num_cpus=1)
+try:
+    print(list(FtrayExecutor(checkpoint=True).map(steps, [1, 2, 3], chunksize=3)))
+except ValueError:
+    pass
+"""
+
+
+@pytest.mark.heavy
+def test_the_next_run_gets_the_keys_of_each_call_of_a_chunk(tmp_path):
+    for output, files in (("", 2), ("[['a', 'b'], ['aa', 'bb'], [None, None]]", 0)):
+        with run_driver(IN_A_CHUNK, 50, {"FTRAY_CHECKPOINT_DIR": str(tmp_path)}) as driver:
+            assert driver.out.strip() == output
+        assert len(list(tmp_path.glob("*.progress"))) == files
+
+
+def test_batched_calls_in_local_mode_have_their_own_progress():
+    def add(amount):
+        ftray.save_progress(total := ftray.load_progress(0) + amount)
+        return ftray.load_progress() + total
+
+    with ftray.init(local_mode=True), FtrayExecutor(2) as executor, Pool(1) as pool:
+        assert list(executor.map(add, [1, 2, 3], chunksize=3)) == [2, 4, 6]
+        assert pool.map(add, [1, 2, 3], chunksize=3) == [2, 4, 6]
 
 
 def test_a_retry_in_local_mode_gets_the_progress():

@@ -320,6 +320,11 @@ def test_a_successor_stops_at_an_input_that_was_protected_after_its_consumer_had
 # --- progress --------------------------------------------------------------------------------------------------------
 
 
+def progress_bytes():
+    budget = get_core().progress_keeper.space.budget
+    return budget.memory_bytes + budget.disk_bytes
+
+
 @ftray.remote(**THERE)
 def count_to(path, end, padding=0):
     at, _ = ftray.load_progress((0, b""))
@@ -341,7 +346,7 @@ def test_a_task_goes_on_from_its_progress_which_is_dropped_at_its_end(cluster, t
         kill(cluster, hosts)
     add(cluster, 1)
     assert get(ref) == 6 and noted(tmp_path / "saved") == list("123456")
-    wait_until(lambda: not get_core().progress_keeper.slots and not head_objects(cluster))
+    wait_until(lambda: not get_core().progress_keeper.slots and not progress_bytes())
 
 
 @simulated(nodes=1)
@@ -376,7 +381,7 @@ def test_progress_is_dropped_with_an_owner_that_has_no_successor(cluster, tmp_pa
     wait_for_file(tmp_path / "saved")
     kill(cluster, hosts)
     ready([ref])
-    wait_until(lambda: not get_core().progress_keeper.slots and not head_objects(cluster))
+    wait_until(lambda: not get_core().progress_keeper.slots and not progress_bytes())
 
 
 @simulated(nodes=0)
@@ -384,15 +389,16 @@ def test_an_attempt_that_was_given_up_does_not_overwrite_its_successor(cluster, 
     @ftray.remote(**THERE)
     def task():
         attempt = ftray.get_runtime_context().get_attempt_number()
+        if attempt == 2:
+            return ftray.load_progress()
         ftray.save_progress(f"early {attempt}")
         (tmp_path / f"began{attempt}").touch()
         if attempt == 0:
             wait_for_file(tmp_path / "healed")
             ftray.save_progress("late")
             (tmp_path / "saved").touch()
-            time.sleep(LIMIT_S)
         wait_for_file(tmp_path / "saved")
-        return ftray.load_progress()
+        system.exit_now(1)
 
     (first,) = add(cluster, 1)
     ref = task.remote()

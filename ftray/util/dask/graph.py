@@ -28,6 +28,7 @@ try:
 except ImportError:
     convert_legacy_graph = None
 
+HAS_GRAPH_NODES = convert_legacy_graph is not None
 Key = Hashable
 
 

@@ -38,10 +38,12 @@ from ftray.util.dask.annotations import Annotations, surrounding_options
 from ftray.util.dask.callbacks import Hooks, local_hooks, run_around
 from ftray.util.dask.fusion import Fused, fuse, may_fuse
 from ftray.util.dask.graph import Key, Node, flat_keys, mapping_of, nested, nodes_of, order_of, resolved
+from ftray.util.dask.inner_calls import with_separate_calls
 from ftray.util.dask.shards import Shard, ShuffleStep
 from ftray.util.dask.shuffle import reroute_shuffles
 from ftray.util.errors import as_raised
 from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.runtime.user_calls import run_separately
 
 WATCH_MAX = 256
 """Number of tasks submitted between two polls for results."""
@@ -105,7 +107,7 @@ def ftray_dask_get_sync(dsk: Any, keys: Any, **options: Any) -> Any:
 def run_node(key: Any, run: Any, needs: tuple[Any, ...], /, *values: Any) -> Any:
     """In the worker: computes a node from the values of its dependencies."""
     try:
-        value = resolved(run)(dict(zip(needs, values)))
+        value = with_separate_calls(resolved(run))(dict(zip(needs, values)))
         # A generator cannot be pickled, and ftray would take its items for the task's results.
         return iter(list(value)) if isinstance(value, GeneratorType) else value
     except Exception as error:
@@ -114,7 +116,11 @@ def run_node(key: Any, run: Any, needs: tuple[Any, ...], /, *values: Any) -> Any
 
 
 def run_fused(fused: Fused, needs: tuple[Any, ...], /, *values: Any) -> Any:
-    return fused.run(dict(zip(needs, values)), run_node)
+    return fused.run(dict(zip(needs, values)), _run_step)
+
+
+def _run_step(key: Any, /, *arguments: Any) -> Any:
+    return run_separately(key, run_node, key, *arguments)
 
 
 def run_watched(key: Any, run: Any, needs: tuple[Any, ...], around: list[Any], /, *values: Any) -> Any:

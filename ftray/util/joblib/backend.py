@@ -29,6 +29,7 @@ from ftray.api.objects import put
 from ftray.serialization.pickler import is_ndarray
 from ftray.util.executor import FtrayExecutor
 from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.runtime.user_calls import SeparateCalls
 
 SHARED_BYTES_MIN = 1 << 20
 """Arrays of at least this size are stored once for all batches."""
@@ -54,7 +55,11 @@ def run_batch(batch: Any, *arrays: Any) -> Any:
             )
             for function, args, kwargs in batch.items
         ]
-    return batch()
+    if len(batch.items) == 1:  # The task is the call, as in the progress files of release 0.2.0.
+        return batch()
+    with SeparateCalls(batch.items) as calls:
+        batch.items = calls
+        return batch()
 
 
 class _Shared:

@@ -31,6 +31,7 @@ from ftray.exceptions import ActorDiedError, ActorUnavailableError, FtrayError, 
 from ftray.ownership.objects import FAILED
 from ftray.serialization.codec import serialize
 from ftray.util.arrivals import Arrivals
+from ftray.util.multiprocessing.progress import PoolProgress
 from ftray.util.multiprocessing.scheduler import (
     Batch,
     Effect,
@@ -46,6 +47,7 @@ from ftray.wire.threads import start_thread
 from ftray.wire.wakeup import Wakeup
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
     from ftray.util.multiprocessing.results import AsyncResult
@@ -102,6 +104,9 @@ class Engine:
         self._class = ActorClass(PoolWorker, actor_options)
         self._handles: dict[int, ActorHandle] = {}
         self._calls: dict[bytes, _Call] = {}
+        self._direct: dict[bytes, Batch] = {}
+        """The batches that `call` waits for, by the ids of their results."""
+        self._progress = PoolProgress(core, self._batch_of)
         self._unread: deque[_Call] = deque()
         """Replies not yet unpickled, whose workers already have their next batch."""
         self._functions: weakref.WeakKeyDictionary[Any, Function] = weakref.WeakKeyDictionary()
@@ -163,6 +168,7 @@ class Engine:
                 return False, _plain(error)
             raise
         try:
+            self._direct[ref._id] = batch
             ok, value, took_us = self.core.objects.get((ref,), DIRECT_S)[0]
         except BaseException as error:
             if isinstance(error, GetTimeoutError | ActorDiedError | ActorUnavailableError):
@@ -179,10 +185,19 @@ class Engine:
             else:  # interrupted: the call continues and its result is dropped
                 self._track(Run(number, batch), ref)
                 raise
+        finally:
+            self._direct.pop(ref._id, None)
         self._free(number, batch)
+        self._progress.drop(batch)
         if took_us:
             self.scheduler.measured(batch, took_us)
         return ok, value
+
+    def _batch_of(self, task_id: bytes) -> Batch | None:
+        if (batch := self._direct.get(task_id + INDEX0)) is not None:
+            return batch
+        call = self._calls.get(task_id + INDEX0)
+        return call.effect.batch if call is not None and isinstance(call.effect, Run) else None
 
     def _free(self, number: int, batch: Batch) -> None:
         with self.lock:
@@ -240,6 +255,7 @@ class Engine:
                 except FtrayError:
                     pass  # the worker ended with the session
         else:
+            self._progress.drop(effect.batch)
             effect.batch.job.deliver(effect.batch, False, effect.error)
 
     def _sent(self, effect: Effect, ref: ObjectRef[Any], sent: list[bytes]) -> None:
@@ -363,6 +379,7 @@ class Engine:
         ok, value, took_us = self._load(call.ref)
         if took_us:
             self.scheduler.measured(batch, took_us)
+        self._progress.drop(batch)
         batch.job.deliver(batch, ok, value)
 
     def _load(self, ref: ObjectRef[Any]) -> Answer:
@@ -419,6 +436,7 @@ class Engine:
                 if item is None:
                     self.process()
                 elif item is _STOP:
+                    self._progress.close()
                     self._end()
                     return
                 else:

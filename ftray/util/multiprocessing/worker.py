@@ -29,6 +29,8 @@ from ftray.exceptions import ActorExit
 from ftray.serialization.by_value import share_globals
 from ftray.serialization.codec import deserialize, serialize
 from ftray.worker.core import get_core
+from ftray.worker.runtime.context import current_task
+from ftray.worker.runtime.user_calls import SeparateCalls
 
 CALL, MAP, STAR = 0, 1, 2
 """The form of a batch's `items`: `(args, kwargs)` of one call, a list of arguments, or a list of argument tuples."""
@@ -71,6 +73,8 @@ class PoolWorker:
     def run(self, kind: int, function: Any, keep: bool | None, items: Any) -> Answer:
         """Runs a batch. `function` is a pickle, cached if `keep` is true, or the function itself if `keep` is None."""
         started = self._monitor.begin()
+        if (context := current_task.get()) is not None:
+            context.is_pool_batch = True
         try:
             if keep is not None:
                 function = self._load(function, keep)
@@ -80,10 +84,11 @@ class PoolWorker:
             if kind == CALL:
                 args, kwargs = items
                 result = function(*args, **kwargs)
-            elif kind == MAP:
-                result = list(map(function, items))
+            elif len(items) == 1:
+                result = list(map(function, items)) if kind == MAP else [function(*args) for args in items]
             else:
-                result = [function(*args) for args in items]
+                with SeparateCalls(items) as calls:
+                    result = list(map(function, calls)) if kind == MAP else [function(*args) for args in calls]
             return True, result, (time.perf_counter() - started) * 1e6
         except ActorExit:
             raise
@@ -91,6 +96,8 @@ class PoolWorker:
             return False, _carried(error), (time.perf_counter() - started) * 1e6
         finally:
             self._monitor.started = 0.0
+            if context is not None:
+                context.progress = None
 
     def _load(self, pickled: bytes, keep: bool) -> Callable[..., Any]:
         function = self._kept.get(pickled) if keep else None

@@ -1,7 +1,7 @@
 """The owner's and the keeper's part in the progress of tasks (`wire/progress_queries.py`).
 
-Role: shell around `ownership/progress.py`. A keeper puts each part of a value into its node's object store, which
-spills it, and frees it with the keeper. That may block, so it is done in callback threads.
+Role: shell around `ownership/progress.py`. A keeper has one value for each user call of a task, and does not look into
+it. Its space (`progress_space.py`) and its files may block, so it works in callback threads.
 
 Rejected: the GCS (a model's weights would go through the Raft log); the owner as keeper (it may be on a spot node,
 while the job ends with its driver anyway).
@@ -9,34 +9,48 @@ while the job ends with its driver anyway).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+import logging
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
 from msgspec.msgpack import encode
 
 from ftray import system
-from ftray.exceptions import FtrayError
 from ftray.ownership.progress import Ended, Rank, Saved, rank_of
 from ftray.ownership.task_states import SENT
 from ftray.ownership.tasks import TaskRecord
-from ftray.serialization.codec import serialize
 from ftray.wire.messages import PeerHello
-from ftray.wire.progress_queries import Checkpoint, ForgetProgress, LoadProgress, Part, ProgressTurn, SaveProgress, Turn
+from ftray.wire.progress_queries import (
+    STALE_BASE,
+    Checkpoint,
+    ForgetProgress,
+    LoadProgress,
+    Part,
+    PoolTurn,
+    ProgressTurn,
+    ProgressWarning,
+    SaveProgress,
+    Turn,
+)
 from ftray.worker.objects.access import ObjectAccess
-from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.rpc.peers import Peers, Reply
 from ftray.worker.runtime.callbacks import Callbacks
 from ftray.worker.runtime.state import Runtime
+from ftray.worker.submission.progress_space import ProgressSpace, Segment, StoredPart
 from ftray.worker.submission.task_manager import TaskManager
+
+log = logging.getLogger("ftray.worker")
+
+TOPICS_MAX = 10_000
 
 
 class ProgressFiles(Protocol):
     """See `checkpoints/progress_files.py`. The methods block."""
 
-    def write(self, checkpoint: Checkpoint, parts: Sequence[bytes]) -> None: ...
-    def read(self, checkpoint: Checkpoint) -> Iterable[bytes]: ...
-    def delete(self, checkpoint: Checkpoint) -> None: ...
+    def write(self, checkpoint: Checkpoint, call: str, parts: Sequence[bytes]) -> None: ...
+    def read(self, checkpoint: Checkpoint, call: str) -> list[StoredPart]: ...
+    def delete(self, checkpoint: Checkpoint, call: str) -> None: ...
 
 
 class ProgressTurns:
@@ -44,7 +58,13 @@ class ProgressTurns:
 
     def __init__(self, runtime: Runtime, peers: Peers, tasks: TaskManager, keeper: ProgressKeeper) -> None:
         self._runtime, self._peers, self._tasks, self._keeper = runtime, peers, tasks, keeper
+        self.pools: list[Callable[[PoolTurn], Turn | None]] = []
         peers.serve(ProgressTurn, self._on_turn)
+        peers.serve(PoolTurn, self._on_pool_turn)
+
+    def _on_pool_turn(self, peer: PeerHello, query: PoolTurn, reply: Reply) -> None:
+        turns = (pool(query) for pool in self.pools)
+        reply(next((encode(turn) for turn in turns if turn is not None), b""))
 
     def _on_turn(self, peer: PeerHello, query: ProgressTurn, reply: Reply) -> None:
         tasks = self._tasks
@@ -55,7 +75,7 @@ class ProgressTurns:
             reply(b"")
             return
         checkpoint = tasks.checkpoints.key_of(task) if tasks.checkpoints is not None else None
-        tasks.on_end[task.task_id] = partial(self._forget, task.task_id, query.keeper, checkpoint, rank)
+        tasks.on_end[task.task_id] = partial(self.forget, task.task_id, query.keeper, checkpoint, rank)
         if query.saves:
             tasks.costs.on_progress_saved(task.task_id, self._runtime.reactor.now_ms())
         reply(encode(Turn(rank, checkpoint)))
@@ -65,7 +85,7 @@ class ProgressTurns:
             return [each.attempt for each in race.running.values()]
         return [task.attempt] if task.state is SENT else []
 
-    def _forget(
+    def forget(
         self, task_id: bytes, keeper: tuple[bytes, str], checkpoint: Checkpoint | None, turn: Rank, failed: bool
     ) -> None:
         query = ForgetProgress(task_id, None if failed else checkpoint, turn)
@@ -75,19 +95,69 @@ class ProgressTurns:
             self._peers.ask(channel, query, lambda answer: None)
 
 
-class _Slot(Saved[ObjectRef[bytes]]):
-    def __init__(self, owner: bytes) -> None:
+class _Value(Saved[StoredPart]):
+    """The value of one call, with the segments that have its parts."""
+
+    def __init__(self, space: ProgressSpace) -> None:
         super().__init__()
+        self._space = space
+        self._segments: list[Segment] = []
+        self._staging: Segment | None = None
+        self.has_read_file = False
+
+    def store(self, query: SaveProgress) -> bool:
+        """Stores a wanted part, and returns whether a new value has taken effect. Raises OSError."""
+        if query.index == 0:
+            self._release_staging()
+            size_bytes = max(1, query.size_bytes or query.count * len(query.data))
+            self._staging = self._space.reserve(size_bytes, () if query.base else self._segments)
+        assert self._staging is not None
+        try:
+            part = self._staging.add(query.data)
+        except OSError:
+            self._release_staging()
+            raise
+        if not self.add(query.rank, query.index, query.count, part, bool(query.base)):
+            return False
+        if not query.base:
+            self._release_segments()
+        self._segments.append(self._staging)
+        self._staging = None
+        return True
+
+    def release(self) -> None:
+        self._release_staging()
+        self._release_segments()
+
+    def _release_staging(self) -> None:
+        self.drop_staged()
+        if self._staging is not None:
+            self._space.release(self._staging)
+            self._staging = None
+
+    def _release_segments(self) -> None:
+        while self._segments:
+            self._space.release(self._segments.pop())
+
+
+class _Slot:
+    """The progress of one task. Its lock guards `calls`."""
+
+    def __init__(self, owner: bytes) -> None:
         self.owner = owner
+        self.calls: dict[str, _Value] = {}
         self.newest: Rank = ()
-        """Of all parts that have arrived, stored or not."""
+        """The highest rank of all parts that have arrived, stored or not."""
         self.lock = system.Lock()
-        self.has_read_file = self.is_forgotten = False
 
 
 class ProgressKeeper:
     def __init__(self, runtime: Runtime, peers: Peers, objects: ObjectAccess, callbacks: Callbacks) -> None:
-        self._runtime, self._peers, self._objects, self._callbacks = runtime, peers, objects, callbacks
+        self._runtime = runtime
+        self._peers = peers
+        self._callbacks = callbacks
+        self.space = ProgressSpace(objects)
+        self._warned: set[str] = set()
         self.files: ProgressFiles | None = None
         """Set in the driver of a job with a checkpoint directory."""
         self.slots: dict[bytes, _Slot] = {}
@@ -95,6 +165,7 @@ class ProgressKeeper:
         peers.serve(SaveProgress, lambda peer, query, reply: self._start(query, partial(self._save, query), reply))
         peers.serve(LoadProgress, lambda peer, query, reply: self._start(query, partial(self._load, query), reply))
         peers.serve(ForgetProgress, self._on_forget)
+        peers.serve(ProgressWarning, self._on_warning)
 
     def _start(self, query: SaveProgress | LoadProgress, work: Callable[[_Slot], bytes], reply: Reply) -> None:
         if isinstance(query, SaveProgress) and self._ended.is_late(query.task_id, query.rank):
@@ -109,11 +180,17 @@ class ProgressKeeper:
         if is_kept and (slot.owner == self._runtime.worker_id or self._peers.link_to(*query.owner)):
             self.slots[query.task_id] = slot
 
+        def locked() -> bytes:
+            with slot.lock:
+                return work(slot)
+
+        self._answer_in_thread(locked, reply)
+
+    def _answer_in_thread(self, work: Callable[[], bytes | None], reply: Reply) -> None:
         def run() -> None:
             answer = None
             try:
-                with slot.lock:
-                    answer = work(slot)
+                answer = work() or b""
             finally:
                 with self._runtime.lock:
                     reply(answer)
@@ -121,33 +198,55 @@ class ProgressKeeper:
 
         self._callbacks.submit(run)
 
-    def _put(self, data: bytes) -> ObjectRef[bytes]:
-        return ObjectRef(self._objects.put(serialize(data)), self._objects)
-
     def _save(self, query: SaveProgress, slot: _Slot) -> bytes:
+        if self.slots.get(query.task_id) is not slot:
+            return b""
+        value = slot.calls.setdefault(query.call, _Value(self.space))
+        if not value.wants(query.rank, query.index):
+            return b""
+        if query.base and query.base != value.rank:
+            return STALE_BASE
         try:
-            is_new = slot.add(query.rank, query.index, query.count, self._put(query.data))
-            if is_new and query.checkpoint is not None and self.files is not None and not slot.is_forgotten:
-                self.files.write(query.checkpoint, self._objects.get(slot.parts, None))
-        except FtrayError as error:
+            if value.store(query) and query.checkpoint is not None and self.files is not None:
+                self.files.write(query.checkpoint, query.call, [read() for read in value.parts])
+        except OSError as error:
             return str(error).encode(errors="replace")
         return b""
 
     def _load(self, query: LoadProgress, slot: _Slot) -> bytes:
+        value = slot.calls.setdefault(query.call, _Value(self.space))
         try:
-            if not (slot.parts or slot.has_read_file) and query.checkpoint is not None and self.files is not None:
-                slot.parts = [self._put(data) for data in self.files.read(query.checkpoint)]
-                slot.has_read_file = True
-            data = self._objects.get_one(slot.parts[query.index], None) if query.index < len(slot.parts) else b""
-        except FtrayError as error:
-            return encode(Part(error=str(error)))
-        return encode(Part(slot.rank, len(slot.parts), data))
+            if not (value.parts or value.has_read_file) and query.checkpoint is not None and self.files is not None:
+                value.parts = self.files.read(query.checkpoint, query.call)
+                value.has_read_file = True
+            data = value.parts[query.index]() if query.index < len(value.parts) else b""
+        except OSError as error:
+            return encode(Part(error=str(error), knows_calls=True))
+        return encode(Part(value.rank, len(value.parts), data, knows_calls=True))
+
+    def _on_warning(self, peer: PeerHello, query: ProgressWarning, reply: Reply) -> None:
+        self._answer_in_thread(partial(self.warn, query.topic, query.text), reply)
+
+    def warn(self, topic: str, text: str) -> None:
+        """Logs the first text of each topic. Call it without the lock."""
+        with self._runtime.lock:
+            if topic in self._warned:
+                return
+            if len(self._warned) >= TOPICS_MAX:
+                self._warned.clear()
+            self._warned.add(topic)
+        log.warning("%s", text)
 
     def on_process_dead(self, worker_id: bytes) -> None:
-        """It has no successor, so its tasks never run again."""
+        """The process has no successor, so its tasks never run again."""
         for task_id in [x for x, slot in self.slots.items() if slot.owner == worker_id]:
-            del self.slots[task_id]
-            self._runtime.tick_soon()
+            self._drop(task_id)
+
+    def close(self) -> None:
+        """Frees the space at the end of the session. Call it without the lock."""
+        with self._runtime.lock:
+            for task_id in list(self.slots):
+                self._drop(task_id)
 
     def _on_forget(self, peer: PeerHello, query: ForgetProgress, reply: Reply) -> None:
         self.forget(query)
@@ -156,15 +255,22 @@ class ProgressKeeper:
     def forget(self, query: ForgetProgress) -> None:
         """Under the lock."""
         self._ended.add(query.task_id, query.last_turn)
-        if query.task_id in self.slots and not self._ended.is_late(query.task_id, self.slots[query.task_id].newest):
-            return  # A reconstruction has saved its own meanwhile.
-        slot, checkpoint, files = self.slots.pop(query.task_id, None), query.checkpoint, self.files
-        self._runtime.tick_soon()
-        if slot is not None and checkpoint is not None and files is not None:
-            slot.is_forgotten = True
+        slot = self.slots.get(query.task_id)
+        # A reconstruction may have saved its own progress meanwhile.
+        if slot is not None and self._ended.is_late(query.task_id, slot.newest):
+            self._drop(query.task_id, query.checkpoint)
 
-            def delete() -> None:
-                with slot.lock:
-                    files.delete(checkpoint)
+    def _drop(self, task_id: bytes, checkpoint: Checkpoint | None = None) -> None:
+        """Frees a task's space, and with `checkpoint` deletes its files."""
+        slot = self.slots.pop(task_id)
+        files = self.files
 
-            self._callbacks.submit(delete)
+        def release() -> None:
+            with slot.lock:
+                while slot.calls:
+                    call, value = slot.calls.popitem()
+                    value.release()
+                    if checkpoint is not None and files is not None:
+                        files.delete(checkpoint, call)
+
+        self._callbacks.submit(release)

@@ -1,0 +1,238 @@
+"""Sends the progress of one call to its keeper, and fetches what an earlier attempt has sent.
+
+Role: shell, in the task's worker; the methods block. `wire/progress_queries.py` has the protocol.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+
+import msgspec
+
+from ftray import system
+from ftray.api.gcs_queries import ask_gcs
+from ftray.exceptions import ProgressError
+from ftray.gcs.state.tables import JobState
+from ftray.ownership.progress_values import Values, in_parts
+from ftray.wire.peer_messages import PeerQuery
+from ftray.wire.process_endpoints import ProcessEndpoint, driver_socket, format_process_endpoint
+from ftray.wire.progress_queries import (
+    PART_BYTES,
+    STALE_BASE,
+    LoadProgress,
+    Part,
+    PoolTurn,
+    ProgressTurn,
+    ProgressWarning,
+    Rank,
+    SaveProgress,
+    Turn,
+)
+from ftray.worker.core import Core
+from ftray.worker.runtime.context import TaskContext
+from ftray.worker.runtime.waiting import Answer, block
+
+Address = tuple[bytes, str]
+POOL_PAUSES_S = (0.001, 0.01, 0.1, 1.0, 4.0)
+"""A pool records a batch just after it has sent it, so the batch may ask for its first turn too early."""
+
+
+class KeeperError(Exception):
+    """The keeper does not take or give the progress. The message says why."""
+
+
+class _Process:
+    def __init__(self) -> None:
+        self.serials = itertools.count()
+        self.drivers: dict[bytes, Address | None] = {}
+        """By job; None if it has ended."""
+        self.local: dict[bytes, dict[str, Values]] = {}
+        """In local mode: the values by task and call."""
+
+
+_process = system.process_local(_Process)
+
+
+class LocalClient:
+    """In local mode, all attempts of a call share one `Values`."""
+
+    def __init__(self, core: Core, context: TaskContext, call: str) -> None:
+        self._core = core
+        self._values = Values()
+        if not context.actor_id:  # A pool's worker cannot die here.
+            task_id = context.task_id
+            with core.runtime.lock:
+                core.task_manager.on_end[task_id] = lambda failed: _process.local.pop(task_id, None)
+                self._values = _process.local.setdefault(task_id, {}).setdefault(call, self._values)
+
+    def fetch(self) -> Values:
+        return self._values
+
+    def send(self, values: Values, key: bytes) -> None:
+        pass
+
+    def warn(self, topic: str, text: str) -> None:
+        self._core.progress_keeper.warn(topic, text)
+
+
+class KeeperClient:
+    """`fetch` is called once, before any `send`."""
+
+    def __init__(self, core: Core, context: TaskContext, call: str) -> None:
+        self._core = core
+        self._task_id = context.task_id
+        self._attempt = context.attempt
+        self._is_in_pool = bool(context.actor_id)
+        self._call = call
+        peer = context.link.peer
+        self._owner: Address = (peer.worker_id, peer.endpoint)
+        self._is_owned_by_driver: bool = peer.is_driver
+        self._keepers_with_calls: set[Address] = set()
+        self._base: Rank = ()
+        """The rank of the last save, if the keeper has taken it."""
+
+    def fetch(self) -> Values:
+        """The values of earlier attempts. Raises KeeperError."""
+        while (values := self._try_fetch()) is None:
+            pass
+        return values
+
+    def _try_fetch(self) -> Values | None:
+        """None if the keeper has ended, or the values have changed meanwhile."""
+        keeper = self._keeper()
+        turn = self._turn(keeper, saves=False)
+        for pause_s in POOL_PAUSES_S if self._is_in_pool else ():
+            if turn is None:
+                system.sleep(pause_s)
+                turn = self._turn(keeper, saves=False)
+        if (first := self._part(keeper, turn, 0)) is None:
+            return None
+        if self._call and not first.knows_calls:
+            return Values()
+        data = bytearray(first.data)
+        for index in range(1, first.count):
+            part = self._part(keeper, turn, index)
+            if part is None or (part.rank, part.count) != (first.rank, first.count):
+                return None
+            data += part.data
+        values = Values.decode(data)
+        if data and not first.rank:  # They are from the file of an earlier run.
+            from ftray.api.progress_evidence import holds  # Only jobs with checkpoints import their modules.
+
+            if turn is None or turn.checkpoint is None or not holds(self._core, turn.checkpoint[0], values.basis):
+                return Values()
+        return values
+
+    def _part(self, keeper: Address, turn: Turn | None, index: int) -> Part | None:
+        """None if the keeper has ended."""
+        query = LoadProgress(self._id(turn), self._owner, index, turn.checkpoint if turn else None, self._call)
+        if (answer := self._ask_keeper(keeper, query)) is None:
+            return None
+        part = msgspec.msgpack.decode(answer, type=Part)
+        if part.knows_calls:
+            self._keepers_with_calls.add(keeper)
+        if part.error:
+            raise KeeperError(part.error)
+        return part
+
+    def send(self, values: Values, key: bytes) -> None:
+        """Makes the values safe, of which `key` has changed since the last call. Raises KeeperError."""
+        while not self._try_send(values, key):
+            pass
+
+    def _try_send(self, values: Values, key: bytes) -> bool:
+        base = self._base
+        self._base = ()  # If this save is not completed, the next one sends all keys.
+        keeper = self._keeper()
+        if (turn := self._turn(keeper, saves=True)) is None:
+            return True
+        if self._call and keeper not in self._keepers_with_calls:
+            if self._part(keeper, turn, 0) is None:
+                return False
+            if keeper not in self._keepers_with_calls:
+                raise KeeperError("the driver runs ftray 0.2.0, which keeps none for batched calls. Upgrade the driver")
+        if turn.checkpoint is not None:
+            from ftray.api.progress_evidence import commit_basis
+
+            values.basis = commit_basis(self._core, turn.checkpoint[0])
+        chunks = values.encode_change(key) if base and keeper in self._keepers_with_calls else None
+        if chunks is None:
+            base = ()
+            chunks = values.encode()
+        rank = (*turn.rank, next(_process.serials))
+        size_bytes = sum(map(len, chunks))
+        count = -(-size_bytes // PART_BYTES)
+        for index, part in enumerate(in_parts(chunks, PART_BYTES)):
+            query = SaveProgress(
+                self._id(turn), self._owner, rank, index, count, part, turn.checkpoint, self._call, base, size_bytes
+            )
+            answer = self._ask_keeper(keeper, query)
+            if answer is None or answer == STALE_BASE:
+                return False
+            if answer:
+                raise KeeperError(
+                    f"the driver's node cannot store {size_bytes:,} bytes, because {answer.decode()}. Save less, or "
+                    "give that node more disk space (see also the setting spill_bytes_max)"
+                )
+        self._base = rank
+        return True
+
+    def warn(self, topic: str, text: str) -> None:
+        if self._ask(self._keeper(), ProgressWarning(topic, text)) is None:
+            self._core.progress_keeper.warn(topic, text)
+
+    def _id(self, turn: Turn | None) -> bytes:
+        return turn.batch_id if turn is not None and turn.batch_id else self._task_id
+
+    def _turn(self, keeper: Address, saves: bool) -> Turn | None:
+        if self._is_in_pool:
+            answer = self._ask(self._owner, PoolTurn(self._task_id, keeper))
+            if answer is None and self._owner[0] not in self._core.peers.dead:
+                raise ProgressError("a pool of ftray 0.2.0 keeps no progress: upgrade the program that has created it")
+        else:
+            answer = self._ask(self._owner, ProgressTurn(self._task_id, self._attempt, keeper, saves))
+        return msgspec.msgpack.decode(answer, type=Turn) if answer else None
+
+    def _keeper(self) -> Address:
+        return self._owner if self._is_owned_by_driver else _driver(self._core) or self._owner
+
+    def _ask_keeper(self, keeper: Address, query: PeerQuery) -> bytes | None:
+        """None if the driver has ended, so that the owner is the keeper from now on."""
+        if (answer := self._ask(keeper, query)) is not None:
+            return answer
+        job_id = self._core.runtime.job_id
+        if keeper[0] not in self._core.peers.dead:
+            raise KeeperError("the process that keeps it has failed to answer")
+        if _process.drivers.get(job_id) != keeper:
+            raise ProgressError("the progress has no keeper: the task's owner has died")
+        _process.drivers[job_id] = None
+        return None
+
+    def _ask(self, to: Address, query: PeerQuery) -> bytes | None:
+        runtime = self._core.runtime
+        answer = Answer()
+        with runtime.lock:
+            if (channel := self._core.peers.link_to(*to)) is None:
+                return None
+            self._core.peers.ask(channel, query, answer.give)
+            runtime.flush()
+        while not block(runtime.reactor, answer.waiter, 1.0):
+            runtime.check_open()
+        result: bytes | None = answer.message
+        return result
+
+
+def _driver(core: Core) -> Address | None:
+    job_id = core.runtime.job_id
+    if job_id not in _process.drivers:
+        job, found = ask_gcs(core, "finding the job's driver", core.gcs.job, job_id), None
+        if job is not None and job.state is JobState.RUNNING:
+            node = ask_gcs(core, "finding the job's driver", core.gcs.node, job.node_id)
+            address = node.endpoint if node is not None and node.endpoint.startswith("tcp:") else ""
+            session_dir = os.path.dirname(os.path.dirname(core.runtime.raylet_endpoint.removeprefix("unix:")))
+            # On another node that socket does not exist, so the link goes through the node's port.
+            place = ProcessEndpoint(driver_socket(session_dir, job.driver_worker_id), address, job.node_id)
+            found = job.driver_worker_id, format_process_endpoint(place)
+        _process.drivers[job_id] = found
+    return _process.drivers[job_id]

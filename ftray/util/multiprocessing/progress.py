@@ -1,0 +1,55 @@
+"""Gives the batches of a pool their turns to save progress, as an owner does for its tasks.
+
+Role: shell, in the pool's process. Each attempt of a batch is another actor call. Its progress is kept under the id of
+the first call that asks for a turn, so batches without progress cost nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from ftray.util.multiprocessing.scheduler import Batch
+from ftray.wire.progress_queries import PoolTurn, Turn
+from ftray.worker.core import Core
+
+
+@dataclass(slots=True)
+class _Attempts:
+    keeper: tuple[bytes, str]
+    task_ids: list[bytes] = field(default_factory=list)
+
+
+class PoolProgress:
+    def __init__(self, core: Core, batch_of: Callable[[bytes], Batch | None]) -> None:
+        """`batch_of` gives the batch that an unanswered actor call runs."""
+        self._lock = core.runtime.lock
+        self._flush = core.runtime.flush
+        self._turns = core.progress_turns
+        self._batch_of = batch_of
+        self._batches: dict[Batch, _Attempts] = {}
+        with self._lock:
+            self._turns.pools.append(self._turn)
+
+    def _turn(self, query: PoolTurn) -> Turn | None:
+        if (batch := self._batch_of(query.task_id)) is None:
+            return None
+        attempts = self._batches.setdefault(batch, _Attempts(query.keeper))
+        attempts.keeper = query.keeper
+        if query.task_id not in attempts.task_ids:
+            attempts.task_ids.append(query.task_id)
+        return Turn((attempts.task_ids.index(query.task_id),), None, attempts.task_ids[0])
+
+    def drop(self, batch: Batch) -> None:
+        """Drops the progress of a batch that will not run again."""
+        if batch in self._batches:
+            with self._lock:
+                if (attempts := self._batches.pop(batch, None)) is not None:
+                    self._turns.forget(attempts.task_ids[0], attempts.keeper, None, (len(attempts.task_ids),), False)
+                    self._flush()
+
+    def close(self) -> None:
+        with self._lock:
+            self._turns.pools.remove(self._turn)
+        for batch in list(self._batches):
+            self.drop(batch)
