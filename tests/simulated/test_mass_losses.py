@@ -11,8 +11,10 @@ from ftray.chaos.faults import Fault, FaultKind
 from ftray.chaos.programs import FaultSummary, Program, Shape, judge_progress
 from ftray.chaos.programs.records import ProgressEvent
 from ftray.chaos.programs.steps import Actor, Call, Open, Pause, Read, Wait, Where
+from ftray.ownership.progress_values import Values
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Choices, Layout, Scenario, draw_scenario
+from ftray.worker.runtime.user_calls import UserCall
 
 pytestmark = pytest.mark.heavy
 
@@ -69,6 +71,18 @@ def test_a_delayed_value_that_replaces_a_later_attempts_is_found():
     defect = DEFECTS["keeper_takes_a_lower_rank"]
     assert run_scenario(case).ok
     assert re.search(defect.symptom, run_scenario(case, defect.plant).message)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "mistake"),
+    [(UserCall, "name", lambda call: ""), (Values, "encode_change", lambda values, key: [bytes(16)])],
+    ids=["calls share a name", "a change of one key is lost"],
+)
+def test_mixed_up_calls_and_keys_are_found(owner, name, mistake):
+    steps = (Call(1, saves=4, save_ms=5, saved_keys=3, saving_calls=2, where=REMOTE), Read(2, ("r1",)))
+    case = scenario(steps, Fault(FaultKind.OUTAGE, "save", 1, 12.0, duration_ms=2_500.0), markets=("", ""))
+    assert run_scenario(case).ok
+    assert "loaded value" in run_scenario(case, lambda: setattr(owner, name, mistake)).message
 
 
 def test_a_value_that_arrives_after_the_end_of_its_task_is_not_kept():

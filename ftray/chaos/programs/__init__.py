@@ -17,6 +17,7 @@ from ftray.chaos.programs.drawing import (
     with_concurrency_groups,
     with_hungry_tasks,
     with_progress,
+    with_progress_loops,
 )
 from ftray.chaos.programs.oracle import expected_values
 from ftray.chaos.programs.probe import Probe, Reporter, run_program
@@ -29,7 +30,7 @@ from ftray.chaos.programs.verdict import judge, judge_resumed
 
 __all__ = [
     "Program", "Shape", "draw_program", "transfers_stream", "with_concurrency_groups", "with_hungry_tasks",
-    "with_progress", "render", "expected_values",
+    "with_progress", "with_progress_loops", "render", "expected_values",
     "Probe", "Reporter", "run_program",
     "FaultSummary", "Outcome", "Run", "Violation", "judge", "judge_progress", "judge_resumed", "shrink",
 ]  # fmt: skip

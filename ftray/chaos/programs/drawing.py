@@ -87,6 +87,15 @@ def with_progress(rng: Random, program: Program) -> Program:
     return Program(program.shape, tuple(steps))
 
 
+def with_progress_loops(rng: Random, program: Program) -> Program:
+    """Gives keys to some of the tasks that save their progress, and makes some of them batches of calls."""
+    steps = list(program.steps)
+    for position, step in enumerate(steps):
+        if isinstance(step, s.Call) and step.saves and not step.timeout_ms:
+            steps[position] = replace(step, saved_keys=rng.choice((0, 2, 3)), saving_calls=rng.choice((0, 0, 2)))
+    return Program(program.shape, tuple(steps))
+
+
 class _DurableDrawer(Drawer):
     def __init__(self, rng: Random, shape: Shape, cycles: bool) -> None:
         super().__init__(rng, shape)

@@ -58,13 +58,16 @@ def take(generator):
     return next(generator, None) or generator.completed()
 """,
     "progress": """\
-def advance(step, saves, size, sleep):
-    report.load_progress(step)
-    for number in range(saves):
-        time.sleep(sleep)
-        report.load_progress(step)
-        report.save_progress(step, number, size)
-    report.load_progress(step, is_last=True)
+def advance(step, saves, size, sleep, keys=0, calls=0):
+    def loop(call):
+        report.load_progress(step, call, keys)
+        for number in range(saves):
+            time.sleep(sleep)
+            report.load_progress(step, call, keys)
+            report.save_progress(step, call, keys, number, size)
+        report.load_progress(step, call, keys)
+
+    report.run_batch(step, loop, calls)
 """,
     "compute": """\
 def compute(step, attempt, size, args, sleep=0, fails=0, hangs=0):  #? !progress

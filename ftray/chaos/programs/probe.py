@@ -9,7 +9,7 @@ import contextlib
 import os
 import sys
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -22,6 +22,9 @@ from ftray.chaos.programs.records import Outcome, ProgressEvent, Run, Statement,
 from ftray.chaos.programs.rendering import Source, source_of
 from ftray.chaos.programs.steps import Program
 from ftray.exceptions import FtrayError, TaskError
+from ftray.util.executor_calls import call_chunk
+from ftray.worker.runtime.context import current_task
+from ftray.worker.runtime.user_calls import current_call
 
 FILE_NAME = "<random program>"
 TEXT_CHARS_MAX = 2_000
@@ -52,27 +55,62 @@ class Reporter:
             _probes[self.name].record(run)
         return attempt
 
-    def save_progress(self, step: int, number: int, size: int) -> None:
-        name = f"value {number} of attempt {_attempt()}"
-        self._note(ProgressEvent("saving", step, _task(), _attempt(), name))
-        ftray.save_progress((name, size, mix(step, size, [name.encode()])))
-        self._note(ProgressEvent("saved", step, _task(), _attempt(), name))
+    def run_batch(self, step: int, loop: Callable[[int], None], calls: int) -> None:
+        """Runs the loop as each call of an executor's chunk, or without `calls` as the task itself."""
+        if calls:
+            call_chunk(loop, [(call,) for call in range(calls)])
+        else:
+            loop(0)
+        for call in range(calls or 1):
+            self._note(ProgressEvent("done", step, _task(call), _attempt()))
 
-    def load_progress(self, step: int, is_last: bool = False) -> None:
-        self._note(ProgressEvent("loading", step, _task(), _attempt()))
-        name, size, data = ftray.load_progress(("", 0, b""))
-        is_whole = data == mix(step, size, [name.encode()])
-        self._note(ProgressEvent("loaded", step, _task(), _attempt(), name if is_whole else f"a damaged {name}"))
-        if is_last:
-            self._note(ProgressEvent("done", step, _task(), _attempt()))
+    def save_progress(self, step: int, call: int, keys: int, number: int, size: int) -> None:
+        """Saves one key. Its value lists the names that all keys have at this moment."""
+        name = f"value {number} of call {call} of attempt {_attempt()}"
+        names = [each[0] for each in _load_keys(keys)] if keys else [""]
+        index = number % len(names)
+        names[index] = name
+        self._note(ProgressEvent("saving", step, _task(call), _attempt(), name))
+        ftray.save_progress((name, names, size, mix(step, size, [name.encode()])), key=_keys(keys)[index])
+        self._note(ProgressEvent("saved", step, _task(call), _attempt(), name))
+
+    def load_progress(self, step: int, call: int, keys: int) -> None:
+        self._note(ProgressEvent("loading", step, _task(call), _attempt()))
+        with _as_a_retry():
+            values = _load_keys(keys)
+        names = [name if data == mix(step, size, [name.encode()]) else "damage" for name, _, size, data in values]
+        last = next((name for name, listed, _, _ in values if listed == names), f"a mix of {names}")
+        self._note(ProgressEvent("loaded", step, _task(call), _attempt(), last if any(names) else ""))
 
     def _note(self, event: ProgressEvent) -> None:
         if self.name in _probes:
             _probes[self.name].on_progress(event)
 
 
-def _task() -> str:
-    return ftray.get_runtime_context().get_task_id() or ""
+def _keys(count: int) -> list[str | None]:
+    return [f"loop {number}" for number in range(count)] if count else [None]
+
+
+def _load_keys(count: int) -> list[tuple[str, list[str], int, bytes]]:
+    return [ftray.load_progress(("", [], 0, b""), key=key) for key in _keys(count)]
+
+
+@contextlib.contextmanager
+def _as_a_retry() -> Iterator[None]:
+    """Hides the attempt's own copy of its progress, so that a load shows what a retry would get now."""
+    context = current_task.get()
+    assert context is not None
+    holder = current_call(context) or context
+    own = getattr(holder, "progress", None)
+    holder.progress = None
+    try:
+        yield
+    finally:
+        holder.progress = own or holder.progress
+
+
+def _task(call: int) -> str:
+    return f"{ftray.get_runtime_context().get_task_id()}/{call}"
 
 
 def _attempt() -> str:

@@ -2,6 +2,9 @@
 
 Role: logic. The rules restate docs/spot.md ("Progress inside a task").
 
+Each call of a batch is checked as a task of its own. The values of all its keys count as one value, which is named
+after the save that has completed it (`probe.py`). So a mix of keys from different moments was never saved.
+
 An owner counts on one attempt at a time. So if an attempt still counts when its save returns, the values that are later
 are its own next ones, and those of attempts that begin afterwards, or count after the save began: "a value replaces the
 one before", and a save takes effect at some time between its call and its return. An attempt that has a backup is not
@@ -37,7 +40,7 @@ def _check_task(events: Sequence[ProgressEvent], faults: FaultSummary) -> Iterat
                 void.add(event.value)
         elif event.what == "saved" and event.standing == saves[event.value][1].standing == "overtaken":
             void.add(event.value)
-        elif event.what == "saved" and event.standing == "counts":
+        elif event.what == "saved" and event.standing == "counts" and not faults.disk_full:  # A save may lack room.
             safe = at, event
         elif event.what == "loading":
             due[event.attempt] = safe

@@ -59,6 +59,7 @@ class ProgressEvent(msgspec.Struct, frozen=True):
     what: Literal["loading", "loaded", "saving", "saved", "done"]
     step: int
     task: str
+    """The task's id, and the position of the call in its batch."""
     attempt: str
     """Its number and its worker."""
     value: str = ""

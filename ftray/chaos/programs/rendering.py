@@ -258,11 +258,14 @@ class _Renderer:
             "concurrency_group": f'"{call.concurrency_group}"' if call.concurrency_group else None,
             **self._placement(call),
         }
+        loops = (call.saved_keys, call.saving_calls)
         how = {
             "actor": call.handle, "count": 0 if endless else call.count, "padding": call.padding,
             "sleep": call.sleep_ms / 1000, "fails": call.fails, "recut": call.recut, "hangs": call.hangs,
             "copies": puts and call.copies > 1 and call.copies, "source": call.source and self._makers[call.source].id,
-            "progress": call.saves and (call.saves, call.saved_bytes, call.save_ms / 1000),
+            "progress": call.saves and (
+                call.saves, call.saved_bytes, call.save_ms / 1000, *(loops if any(loops) else ())
+            ),
         }  # fmt: skip
         size = (
             []

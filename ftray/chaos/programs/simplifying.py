@@ -37,6 +37,7 @@ def _defaults(program: Program, step: Step) -> list[dict[str, Any]]:
         changes += [{"max_calls": 0}, {"copies": 1}, {"timeout_ms": 0, "hangs": 0}, {"checkpoint": False}]
         changes += [{"memory": 0}, {"priority": 0}, {"heap_percent": 0}, {"concurrency_group": ""}]
         changes += [{"saves": 0, "saved_bytes": 0, "save_ms": 0}, {"saved_bytes": 0}]
+        changes += [{"saved_keys": 0}, {"saving_calls": 0}]
         if not (step.actor and step.fails):  # the actor's own limit may be none
             changes.append({"retries": None})
         if step.count != ENDLESS:

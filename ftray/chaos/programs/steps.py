@@ -170,6 +170,10 @@ class Call(_Step, frozen=True):
     saved_bytes: int = 0
     save_ms: int = 0
     """The time before each save."""
+    saved_keys: int = 0
+    """The saves use so many keys in turn; 0 means that they have no key."""
+    saving_calls: int = 0
+    """The task is a batch of so many calls, each with its own saves; 0 means that it is no batch."""
 
     @property
     def defines(self) -> tuple[str, ...]:

@@ -25,6 +25,7 @@ from ftray.chaos.programs import (
     with_concurrency_groups,
     with_hungry_tasks,
     with_progress,
+    with_progress_loops,
 )
 from ftray.chaos.programs.steps import Actor, Call
 from ftray.sim.cluster import fault_drawing
@@ -139,6 +140,7 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         program = with_hungry_tasks(hungry, program)
     if progress := varied.get("progress"):
         program = with_progress(progress, program)
+        program = with_progress_loops(random.Random(f"{seed}/loops"), program)
     weights = fault_drawing.usual_weights(choices.groups)
     if kinds := varied.get("kinds"):
         weights = fault_drawing.swarm_weights(kinds, choices.groups)
