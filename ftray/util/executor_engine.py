@@ -188,7 +188,7 @@ class Engine:
         self.initializer = (initializer, tuple(initargs)) if initializer is not None else None
         in_worker = (call, call_chunk) if initializer is None else (call_initialized, call_chunk_initialized)
         self.turns = Turns() if max_workers == 1 and _may_take_turns(core, options) else None
-        self.one_by_one = max_workers == 1 and self.turns is None
+        self.one_by_one = (max_workers == 1 and self.turns is None) or core.runtime.config.pipeline_depth_max == 1
         self.refused: list[Call] = []
         """Calls to dispatch again, the next one last. They count as running only for their futures."""
         self.abandoned = False

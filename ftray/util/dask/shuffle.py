@@ -15,6 +15,8 @@ from collections.abc import Iterable, Mapping
 from math import isqrt
 from typing import Any
 
+import dask
+
 from ftray.util.dask.graph import Key, Node, calls_in, is_key, literal
 from ftray.util.dask.shards import Shard, ShuffleStep, StoreAccess
 
@@ -31,8 +33,8 @@ _WRITERS = {"partition", "_shuffle_group", "shuffle_group_3"}
 def reroute_shuffles(graph: dict[Key, Node], wanted: Iterable[Key]) -> list[Key]:
     """Rewrites the disk shuffles in `graph`. Returns the stores that are used in an unknown way and stay on disk."""
     users: dict[Key, list[Key]] = {key: [] for key in graph if _is_store(key)}
-    if not users:
-        return []
+    if not users or not dask.config.get("ftray.reroute-shuffles", True):
+        return list(users)
     for key, node in graph.items():
         for need in node.needs:
             if need in users:

@@ -5,7 +5,7 @@ next batch when one finishes. Here each batch becomes a task, whose future notif
 
 Large numpy arguments are stored once per `Parallel` call, however many batches use them, and are read without a copy.
 As with joblib's process backend, they are read-only in the calls, and an array that is modified between two calls is
-not stored again.
+not stored again. `max_nbytes=None` turns this off, as it does there.
 
 Inside a batch, nested `Parallel` calls use threads, and deeper ones run serially: joblib's rule for process backends.
 
@@ -119,6 +119,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         self._remote_args = self._own_args = {**(ray_remote_args or {}), **(remote_args or {})}
         self._executor: FtrayExecutor | None = None
         self._shared = _Shared()
+        self._shares_arrays = True
         self.parallel: Any = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -145,6 +146,8 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         runs in this process, as with joblib's own backends."""
         given = others.get("remote_args", others.get("ray_remote_args"))
         self._remote_args = self._own_args if given is None else dict(given)
+        if "max_nbytes" in others:
+            self._shares_arrays = others["max_nbytes"] is not None
         jobs = self.effective_n_jobs(n_jobs)
         if jobs == 1:
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
@@ -157,7 +160,7 @@ class FtrayBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         executor = self._executor
         if executor is None:
             raise RuntimeError("this call of Parallel has ended")
-        batch, arrays = self._shared.pack(func)
+        batch, arrays = self._shared.pack(func) if self._shares_arrays else (func, [])
         future: Future[Any] = executor.submit(run_batch, batch, *arrays)
         if callback is not None:
             future.add_done_callback(callback)

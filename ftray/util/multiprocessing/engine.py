@@ -117,7 +117,7 @@ class Engine:
         """Whether shutdown is complete."""
         with core.runtime.lock:
             core.runtime.reactor.watch(self._wakeup.fileno(), self._woken)
-        self.scheduler = PoolScheduler(size, batches_max)
+        self.scheduler = PoolScheduler(size, batches_max, core.runtime.config.pipeline_depth_max)
         self.act()
 
     # --- work --------------------------------------------------------------------------------------------------------

@@ -130,7 +130,8 @@ class WorkerState:
 class PoolScheduler:
     """Schedules batches on workers. A worker is replaced after `batches_max` batches; None means never."""
 
-    def __init__(self, size: int, batches_max: int | None = None) -> None:
+    def __init__(self, size: int, batches_max: int | None = None, depth_max: int = AHEAD_MAX) -> None:
+        self.depth_max = min(depth_max, AHEAD_MAX)
         self.size = size
         self.batches_max = batches_max
         self.workers: dict[int, WorkerState] = {}
@@ -236,7 +237,7 @@ class PoolScheduler:
     def _accepts_more(self, worker: WorkerState) -> bool:
         count = len(worker.batches)
         return (
-            worker.state == BUSY and not worker.slow and worker.load_us < AHEAD_US and count < AHEAD_MAX
+            worker.state == BUSY and not worker.slow and worker.load_us < AHEAD_US and count < self.depth_max
             and (self.batches_max is None or worker.ran + count < self.batches_max)
         )  # fmt: skip
 

@@ -1,0 +1,53 @@
+"""What `ftray.util` does unasked gives the same results as when it is turned off."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+import ftray
+from ftray.util import FtrayExecutor
+from ftray.util.multiprocessing import Pool
+
+pytestmark = pytest.mark.heavy
+
+
+@pytest.fixture(scope="module", params=[True, False], ids=["on", "off"])
+def is_on(request):
+    with ftray.init(num_cpus=2, _system_config={} if request.param else {"pipeline_depth_max": 1}):
+        yield request.param
+
+
+def test_sending_calls_ahead(is_on):
+    numbers = range(-200, 0)
+    with FtrayExecutor(2) as executor, Pool(2) as pool:
+        assert list(executor.map(abs, numbers)) == pool.map(abs, numbers, 1) == list(map(abs, numbers))
+        assert executor._ftray_engine.one_by_one != is_on
+        assert (pool._engine.scheduler.depth_max > 1) == is_on
+
+
+def test_sharing_of_joblibs_arrays(is_on, monkeypatch):
+    joblib = pytest.importorskip("joblib")
+    from ftray.util.joblib import backend, register_ftray
+
+    register_ftray()
+    shared = []
+    monkeypatch.setattr(backend, "put", lambda array: shared.append(array) or ftray.put(array))
+    array = np.ones(200_000)
+    parallel = joblib.Parallel(2, backend="ftray", **({} if is_on else {"max_nbytes": None, "batch_size": 1}))
+    assert parallel(joblib.delayed(np.sum)(array) for _ in range(4)) == [200_000] * 4
+    assert len(shared) == is_on
+
+
+def test_dasks_fusion_and_rerouted_shuffles(is_on, tmp_path):
+    bag = pytest.importorskip("dask.bag")
+    import dask
+
+    from ftray.util.dask import ftray_dask_get
+
+    off = {"optimization.fuse.active": False, "ftray.reroute-shuffles": False}
+    with dask.config.set({} if is_on else off, temporary_directory=str(tmp_path)):
+        groups = bag.range(9, npartitions=3).groupby(lambda number: number % 2, shuffle="disk")
+        totals = groups.starmap(lambda _, numbers: sum(numbers)).compute(scheduler=ftray_dask_get)
+    assert sorted(totals) == [16, 20]
+    assert any(tmp_path.iterdir()) != is_on
