@@ -65,6 +65,11 @@ class Accelerators:
     def of(self, lease_id: int) -> Assigned:
         return {plain_resource(name): numbers(share) for name, share in self._shares.get(lease_id, {}).items()}
 
+    def parts(self, lease_id: int) -> dict[tuple[str, int], int]:
+        """The units of a lease, by the kind and number of each device."""
+        shares = self._shares.get(lease_id, {})
+        return {(plain_resource(name), number): units for name, share in shares.items() for number, units in share}
+
     def open_group(self, group_id: bytes, lease_id: int, offered: Mapping[str, int], sign: int) -> None:
         """Offers the devices of this lease to the bundles whose resources are `offered`, or withdraws them (-1)."""
         for kind, share in self._shares.get(lease_id, {}).items():

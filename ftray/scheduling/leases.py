@@ -386,6 +386,13 @@ class LeaseScheduler:
                 else:
                     self._bundle_gpus.pop(name, None)
 
+    def device_parts(self, lease_id: int) -> dict[tuple[str, int], int]:
+        """The units that a lease has of GPUs and other accelerators, by the kind and number of each device."""
+        lease = self._leases.get(lease_id)
+        if lease is None or not (lease.share or self.accelerators.kinds):
+            return {}
+        return {(GPU, number): units for number, units in lease.share} | self.accelerators.parts(lease_id)
+
     def held(self, client: bytes, class_id: int) -> int:
         """How many leases of a class a client has."""
         owner = self._clients.get(client)

@@ -301,6 +301,10 @@ class CreateActor(Message, tag=49):
     owner: bytes = b""
 
 
+DEVICES_WANTED = "other work waits for its accelerators"
+"""The reason in `ExitWorker` for a worker that exits as soon as a successor can take over what it owns."""
+
+
 class ExitWorker(Message, tag=50):
     """To a worker: finish the pushed tasks, then exit with code 0."""
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -57,6 +59,17 @@ class TestDevices:
         devices = [number for _, (number,) in ftray.get(halves, timeout=GET_S)]
         assert sorted(devices) in ([0, 0, 1], [0, 1, 1])
         assert ftray.get(whole, timeout=GET_S)[0] in ("0", "1")
+
+    def test_the_previous_worker_and_its_children_have_ended(self, tmp_path: Path) -> None:
+        @ftray.remote(num_gpus=2)
+        def lock_until_exit() -> Any:
+            fd = os.open(tmp_path / "device", os.O_CREAT | os.O_RDWR)
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            subprocess.run("sleep 60 &", shell=True, pass_fds=[fd], check=True)
+            return ftray.put("owned")
+
+        owned = ftray.get([lock_until_exit.remote() for _ in range(3)], timeout=GET_S)
+        assert ftray.get(owned, timeout=GET_S) == ["owned"] * 3
 
     def test_retries_and_variables_of_the_task(self, tmp_path: Path) -> None:
         @ftray.remote(num_gpus=2, max_retries=1)

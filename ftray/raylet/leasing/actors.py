@@ -296,6 +296,9 @@ class Actors:
         if actor is None:
             self._leases.release_worker(worker.worker_id)
             return
+        retry = partial(self.on_granted, token, actor.lease_id, actor.gpus)
+        if not self._leases.devices.admit(actor.lease_id, client, (), retry):
+            return
         actor.worker_id = worker.worker_id
         actor.stage = Stage.CREATING
         self._in_worker[worker.worker_id] = actor
@@ -331,6 +334,7 @@ class Actors:
         if actor.stage is not Stage.CREATING:
             return
         if message.waits:
+            self._leases.devices.release(client.pid)  # The constructor has not run, and its arguments may need them.
             self.start_over(actor, client)
             return
         actor.creation = b""

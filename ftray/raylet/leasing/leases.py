@@ -18,6 +18,7 @@ from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.peers import Peer
+from ftray.raylet.leasing.device_handover import DeviceHandover
 from ftray.raylet.leasing.preloading import Preloading, Use
 from ftray.raylet.leasing.suspended_owners import SuspendedOwners
 from ftray.raylet.leasing.task_lease import TaskLease, cpus_of, pool_key
@@ -67,6 +68,7 @@ class Leases:
         self.infeasible: dict[tuple[bytes, int], str] = {}
         """For status: the demand last reported as infeasible."""
         self._suspended = SuspendedOwners(scheduler, self._is_waiting)
+        self.devices = DeviceHandover(reactor, clients, processes, pool, scheduler, self.dispatch_soon)
 
     # --- from clients ------------------------------------------------------------------------------------------------
 
@@ -255,6 +257,8 @@ class Leases:
         if client.lease_id in self.by_id:
             self._detach(self.by_id[client.lease_id], client)
         client.running = KEEPING
+        if message.spare:  # It will not exit by itself, so waiting for its devices would gain nothing.
+            self.devices.release(client.pid)
         surplus = self.pool.keep(client.worker_id, self._reactor.now_ms(), message.spare)
         if surplus is not None:
             self._clients.send(
@@ -393,9 +397,11 @@ class Leases:
             grant.lease_id, grant.client, grant.class_id, grant.job_id, retriable, cpus, grant.gpus, environment,
             grant.heap_bytes,
         )  # fmt: skip
-        self.request_worker(
-            lease.lease_id, lease.lease_id, self._use_of(lease), lease.gpus, self._excluded(grant.client)
-        )
+        self._request_worker_for(lease)
+
+    def _request_worker_for(self, lease: TaskLease) -> None:
+        excluded = self._excluded(lease.client_id)
+        self.request_worker(lease.lease_id, lease.lease_id, self._use_of(lease), lease.gpus, excluded)
 
     def on_worker_not_started(self, lease_id: int, error: str) -> None:
         """The interpreter of the lease's environment cannot run a worker."""
@@ -407,6 +413,10 @@ class Leases:
         lease = self.by_id[lease_id]
         owner = self._clients.owner(lease.client_id)
         assert owner is not None  # its requests end with it
+        if self.has_devices(lease_id, lease.gpus):
+            retry = partial(self._request_worker_for, lease)
+            if not self.devices.admit(lease_id, client, self._ancestors(lease.client_id), retry):
+                return
         lease.worker_id = worker.worker_id
         environment = lease.environment
         if self.assign(worker, client, lease.lease_id, self._use_of(lease), lease.gpus):
@@ -487,6 +497,7 @@ class Leases:
 
     def tidy(self, now_ms: float) -> None:
         """Periodically asks long-idle workers to exit, and kills those that fail to register."""
+        self.devices.tidy(now_ms)
         for worker_id in self.pool.expire(now_ms):
             self._clients.send(worker_id, m.ExitWorker(IDLE_EXIT))
         for worker_id in self.pool.late(now_ms, START_TIMEOUT_MS):

@@ -84,6 +84,7 @@ class WorkerSupervisor:
         else:
             outcome = f"ended before they had registered ({describe_exit(record)})"
             self._on_not_started(process.worker_id, outcome, process.stderr_tail())
+        self._leases.devices.on_process_exit(process)
         self.on_reaped.emit(process.worker_id)
 
     def on_fork_failed(self, worker_id: bytes, error: str) -> None:

@@ -305,7 +305,7 @@ class WorkerPool:
     def retire(self, worker_id: bytes) -> None:
         """The worker is not to be used again, whatever it is doing; `gone` will follow."""
         worker = self.workers.get(worker_id)
-        if worker is None or worker.state is State.LEAVING or worker.state is State.STARTING:
+        if worker is None or worker.state is State.STARTING:
             return
         self._stop_counting(worker)
         worker.state = State.LEAVING

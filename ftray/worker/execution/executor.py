@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from ftray import system
 from ftray.exceptions import ActorExit
-from ftray.wire.messages import CreateActor, ExitWorker, Message, PushActorTask, WorkerAssigned
+from ftray.wire.messages import DEVICES_WANTED, CreateActor, ExitWorker, Message, PushActorTask, WorkerAssigned
 from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.environment import JobSetup
 from ftray.worker.execution.migration import Migration
@@ -150,7 +150,12 @@ class Executor:
     def on_exit_request(self, message: ExitWorker) -> None:
         """From the loop, under the runtime's lock. A drain overtakes the queued calls, and `now` the running ones."""
         state, receiver = self._state, self._receiver
-        if message.now:
+        if message.reason == DEVICES_WANTED:
+            self._owned.transfer_after_ms = 0.0
+            if not state.exit_reason:
+                state.retire(message.reason)
+            receiver.wake()
+        elif message.now:
             if not self._owned.reported and self._owned.is_borrowed():
                 self._owned.report()  # the node must allow time for the ownership transfer
             state.exit_reason, state.migrating = state.exit_reason or message.reason, message.moves

@@ -64,6 +64,8 @@ class OwnedState:
         """The node has been notified that this worker owns something."""
         self._owned_ms = 0.0
         """When that was last true."""
+        self.transfer_after_ms = TRANSFER_AFTER_MS
+        """This is 0 once other work waits for the accelerators of this process."""
 
     def is_borrowed(self) -> bool:
         """Whether others would lose an object now, not counting what the running task may still return."""
@@ -177,12 +179,13 @@ class OwnedState:
         main thread, not under the lock."""
         runtime = self._runtime
         reported: WorkerOwnerOnly | None = None
-        transfer_ms = runtime.reactor.now_ms() + TRANSFER_AFTER_MS
+        started_ms = runtime.reactor.now_ms()
         while True:
             with runtime.lock:
                 runtime.process_releases()
                 busy = bool(deferred_replies) or self._has_work()
                 needed = busy or self.needs_successor()
+                transfer_ms = started_ms + self.transfer_after_ms
                 transfers = not busy and runtime.successor is None and runtime.reactor.now_ms() >= transfer_ms
                 pins = (entry.pinned and entry.owner is None for entry in runtime.entries.values())
                 if (transfers or not needed) and not any(pins):
