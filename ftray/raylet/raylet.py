@@ -134,8 +134,8 @@ class Raylet:
         traces = self.traces = Traces(node_id)
         self.history = HistoryWriter(reactor, gcs)
         self.costs = JobCosts(reactor, gcs)
-        self.garbage = GarbageRequests(reactor, gcs, clients)
-        store.on_short = self.garbage.on_store_short
+        self.garbage = GarbageRequests(reactor, gcs, clients, lambda: self.leases.scheduler.runs_tasks)
+        store.on_stuck = self.garbage.on_store_stuck
 
         exits = self.exits = ExitRecords(reactor, node_id)
         pool = WorkerPool(info.resources.get("CPU", 0.0), config.idle_workers_extra, config.idle_worker_kill_ms)

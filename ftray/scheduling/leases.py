@@ -161,6 +161,11 @@ class LeaseScheduler:
         return bool(self._waiting or self._parked)
 
     @property
+    def runs_tasks(self) -> bool:
+        """Whether any task lease is not blocked."""
+        return self._running > 0
+
+    @property
     def needs_memory_readings(self) -> bool:
         """Whether hungry tasks run or wait."""
         return bool(self.heap.leases or self._sized)

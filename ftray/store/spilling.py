@@ -342,6 +342,11 @@ class SpillingStore:
         return bool(self._creations or self._restores)
 
     @property
+    def stuck_since_ms(self) -> float | None:
+        """Since when a creation has waited for space that spilling will not free."""
+        return min((each.stuck_ms for _, each in self._creations.heads() if each.stuck_ms is not None), default=None)
+
+    @property
     def spare_bytes(self) -> int:
         """How far the store is from spilling."""
         return 0 if self.waiting else max(0, self.limits.threshold_bytes - self.table.unevictable_bytes)

@@ -131,6 +131,8 @@ class CollectGarbage(Message, tag=164):
     raylet, and from each raylet to its clients. There is no answer."""
 
     space: bool = False
+    only_if_idle: bool = False
+    """The wait is still short, so the raylet ignores the request while tasks run on its node."""
 
 
 class TraceEvents(Message, tag=115):

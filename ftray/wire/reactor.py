@@ -83,6 +83,14 @@ def wake(lock: system.Lock) -> None:
         pass  # It has been woken already.
 
 
+class Errand(Protocol):
+    """Work for which a thread interrupts its wait (`worker/runtime/errands.py`)."""
+
+    def suits_thread(self) -> bool: ...
+
+    def run(self) -> None: ...
+
+
 class Timer:
     """A pending `call_later`; `cancel` is idempotent."""
 
@@ -253,6 +261,7 @@ class Reactor:
         self.reader = system.Lock()
         self.followers: dict[int, system.Lock] = {}
         """The locks on which threads sleep that would read, by thread. Whoever releases `reader` wakes one."""
+        self.errand: Errand | None = None
         self.links: dict[int, Link] = {}
         self.connecting: dict[Link, tuple[Connector, Timer]] = {}
         """Links that wait for their TCP connection."""

@@ -16,6 +16,6 @@ STACK_FILE = "ftray-stack"
 PTRACE_SCOPE = "/proc/sys/kernel/yama/ptrace_scope"
 """With 1 in this file, only an ancestor may read a process's stack from outside, unless it names another."""
 RETRY_SIGNAL = signal.SIGRTMIN + 10
-"""Runs the signal handlers that were deferred."""
+"""Runs the signal handlers that were deferred, and errands for the main thread."""
 EXIT_SIGNAL = signal.SIGRTMIN + 11
 """Makes a busy main thread exit."""

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
+import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from integration.harness import wait_until
@@ -21,7 +25,7 @@ LIMIT_S = 30.0
 @pytest.fixture(scope="module", autouse=True)
 def cluster() -> Iterator[None]:
     thresholds = gc.get_threshold()
-    with Cluster(heads=1, nodes=0, object_store_bytes=20_000_000) as made:
+    with Cluster(heads=1, nodes=0, object_store_bytes=20_000_000, config={"spill_bytes_max": 1}) as made:
         made.add_node(num_cpus=1, resources={"rare": 1})
         made.connect()
         made.add_node(num_cpus=0, resources={"there": 1})
@@ -63,6 +67,21 @@ def test_a_task_gets_what_an_actor_in_the_garbage_of_another_node_has():
     assert ftray.get(ftray.remote(lambda: 1).options(resources={"rare": 1}).remote(), timeout=LIMIT_S) == 1
 
 
+def test_a_method_that_sleeps_collects(tmp_path):
+    @ftray.remote(num_cpus=0)
+    class Sleeper:
+        def run(self) -> None:
+            leave_an_actor()
+            (tmp_path / "left").touch()
+            time.sleep(2 * LIMIT_S)
+
+    sleeper = Sleeper.remote()
+    sleeper.run.remote()
+    wait_until((tmp_path / "left").exists)
+    assert ftray.get(Holder.remote().ping.remote(), timeout=LIMIT_S)
+    ftray.kill(sleeper)
+
+
 def test_a_finaliser_may_call_ftray_to_make_room_for_a_group():
     class Reservation:
         def __init__(self) -> None:
@@ -76,13 +95,33 @@ def test_a_finaliser_may_call_ftray_to_make_room_for_a_group():
     Reservation()
 
 
-def test_a_store_that_spills_has_large_garbage_collected():
-    make = ftray.remote(lambda: bytes(6_000_000))
-    first = make.remote()
-    ftray.wait([first], fetch_local=False)
-    object_id = first.binary()
-    forget(first)
-    del first
-    kept = [ftray.put(bytes(6_000_000)) for _ in range(4)] + [make.remote() for _ in range(4)]
-    wait_until(lambda: object_id not in get_core().runtime.entries)
-    del kept
+def test_a_full_store_has_large_garbage_collected():
+    forget(ftray.put(bytes(12_000_000)))
+    ftray.put(bytes(12_000_000))
+
+
+WAITS = {
+    "get": lambda ref: ftray.get(ref, timeout=LIMIT_S),
+    "await": lambda ref: asyncio.run(asyncio.wait_for(ref, LIMIT_S)),
+    "future": lambda ref: ref.future().result(LIMIT_S),
+    "poll": lambda ref: wait_until(ref.future().done, LIMIT_S),
+}
+
+
+@pytest.mark.parametrize(("how", "in_main"), [("get", False), ("await", False), ("future", True), ("poll", True)])
+def test_finalisers_run_in_the_thread_that_waits(how, in_main):
+    threads = []
+
+    class Witness:
+        def __del__(self) -> None:
+            threads.append(threading.current_thread())
+
+    def program() -> None:
+        leave_an_actor()
+        forget(Witness())
+        get_core().garbage._allowed_ms = 0.0  # The heap of a test run is large, so its collections are far apart.
+        WAITS[how](Holder.remote().ping.remote())
+        assert threads == [threading.current_thread()]
+
+    with ThreadPoolExecutor(1) as pool:
+        program() if in_main else pool.submit(program).result()

@@ -4,14 +4,15 @@ Role: shell, under the reactor's lock. A request comes from a client whose work 
 store. The node tells its clients, and writes and deletes a key in the GCS that all nodes watch.
 
 Rules: a node passes on at most one request of each kind in `PAUSE_MS`, and writes no key that soon after another
-node has. So the cluster's rate hardly grows with the number of processes that wait. A store that stays short asks less
-and less often.
+node has. So the cluster's rate hardly grows with the number of processes that wait. A store that stays stuck asks less
+and less often. One that can spill does not ask.
 
 Rejected: a message to each node (large clusters link their nodes only on demand).
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 
 from ftray.backoff import Backoff
@@ -25,8 +26,10 @@ from ftray.wire.reactor import Reactor
 
 NAMESPACE = "ftray.garbage.1"
 PAUSE_MS = 1_000.0
-STORE_PAUSE_MS = Backoff(PAUSE_MS, 8_000.0)
-"""The longest is below the default of `store_room_wait_ms`."""
+STUCK_MS = 200.0
+"""A creation may be stuck for so long while clients release their unused pins."""
+STORE_PAUSE_MS = Backoff(PAUSE_MS, 4_000.0)
+"""The longest is well below the default of `store_room_wait_ms`."""
 
 
 class _Requests:
@@ -53,8 +56,7 @@ class _Requests:
     def _tell(self) -> None:
         self._told_ms = self._reactor.now_ms()
         for client in self._clients.by_id.values():
-            if client.collects_garbage:
-                client.link.send(CollectGarbage(self._space))
+            client.link.send(CollectGarbage(self._space))
         if self._publishes and not self._writing and self._gcs.connected:
             self._writing = True
             self._gcs.command(KvPut(NAMESPACE, self._key, b""), lambda result: None)
@@ -65,18 +67,21 @@ class _Requests:
 
 
 class GarbageRequests:
-    def __init__(self, reactor: Reactor, gcs: GcsClient, clients: Clients) -> None:
+    def __init__(self, reactor: Reactor, gcs: GcsClient, clients: Clients, runs_tasks: Callable[[], bool]) -> None:
         self._reactor = reactor
+        self._runs_tasks = runs_tasks
         self._resources, self._space = (_Requests(reactor, gcs, clients, space) for space in (False, True))
-        self._store_due_ms = self._store_pause_ms = 0.0
+        self._store_asked_ms = -inf
+        self._store_pause_ms = 0.0
 
     def on_request(self, client: Client, message: CollectGarbage) -> None:
-        (self._space if message.space else self._resources).add()
+        if not (message.only_if_idle and self._runs_tasks()):
+            (self._space if message.space else self._resources).add()
 
-    def on_store_short(self) -> None:
+    def on_store_stuck(self, since_ms: float) -> None:
         now_ms = self._reactor.now_ms()
-        if now_ms >= self._store_due_ms:
-            continues = now_ms < self._store_due_ms + self._store_pause_ms
+        continues = since_ms < self._store_asked_ms
+        if now_ms >= (self._store_asked_ms + self._store_pause_ms if continues else since_ms + STUCK_MS):
             self._store_pause_ms = STORE_PAUSE_MS.after(self._store_pause_ms if continues else 0.0)
-            self._store_due_ms = now_ms + self._store_pause_ms
+            self._store_asked_ms = now_ms
             self._space.add()

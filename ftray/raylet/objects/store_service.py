@@ -93,8 +93,8 @@ class StoreService:
         """The nodes of successors (b'': this one), and of owners on other nodes that have had objects here."""
         self._loans: dict[int, tuple[Ledger, Loan, Client]] = {}
         self._loans_total = 0
-        self.on_short: Callable[[], None] = lambda: None
-        """Called while a request waits for space, and when an object goes to disk."""
+        self.on_stuck: Callable[[float], None] = lambda since_ms: None
+        """Called repeatedly while a new object fits neither in memory nor on the disk."""
         self._adopted: deque[tuple[Client, bytes, bytes]] = deque()
         """Creator, id and owner of objects from ledgers, until the callbacks have run."""
 
@@ -344,14 +344,10 @@ class StoreService:
                 self._answer_pins(effect)
             elif isinstance(effect, spilling.Move):
                 self._files.submit(effect.job)
-                if not effect.job.file:
-                    self.on_short()
             elif isinstance(effect, spilling.Unlink):
                 self._files.unlink(effect.numbers)
             else:
                 self._ask(effect)
-        if store.waiting:
-            self.on_short()
         if store.waiting and self._ticker is None:
             self._ticker = self._services.every(TICK_MS, self._tick)
 
@@ -372,6 +368,8 @@ class StoreService:
 
     def _tick(self) -> None:
         self._run_effects()
+        if (since_ms := self._store.stuck_since_ms) is not None:
+            self.on_stuck(since_ms)
         if self._ticker is not None and not self._store.waiting:
             self._ticker.cancel()
             self._ticker = None

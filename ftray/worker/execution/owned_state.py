@@ -19,6 +19,7 @@ Rejected: a message per change (as costly as the task).
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Sized
 
 from ftray import system
@@ -197,7 +198,8 @@ class OwnedState:
             if reported is None:
                 runtime.on_effects_run = self._receiver.wake
                 free_memory()
-                system.collect_garbage()
+                if runtime.config.collect_garbage and gc.isenabled():
+                    system.collect_garbage()
             reported = keeps
             self._receiver.poll(LINGER_POLL_S)
             while (item := self._receiver.next()) is not None:

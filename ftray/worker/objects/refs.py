@@ -203,12 +203,16 @@ class ObjectRef(Generic[R_co]):
         while entry is not None and entry.state is PENDING:  # repeats if it is lost before this coroutine resumes
             wake, wait = waker()
             listeners = objects.when_ready(self._id, wake)
+            objects.runtime.awaiting[wake] = None
             try:
                 await wait()
             finally:
+                del objects.runtime.awaiting[wake]
                 if listeners is not None:
                     listeners.discard(wake)
             waited = True
+            if (errand := objects.runtime.reactor.errand) is not None and errand.suits_thread():
+                errand.run()
             entry = objects.runtime.entries.get(self._id)
         if not waited and asyncio_loop() is None:
             await checkpoint()  # every trio await must be a checkpoint

@@ -15,8 +15,11 @@ then breaks into any of their tasks).
 
 from __future__ import annotations
 
+import _thread
+import dis
 import functools
 import signal
+import sys
 from collections.abc import Callable
 from types import FrameType, FunctionType, MethodType
 from typing import Any
@@ -24,7 +27,7 @@ from typing import Any
 from ftray import system
 from ftray.wire.reactor import Reactor
 from ftray.wire.signals import RETRY_SIGNAL
-from ftray.worker.runtime.waiting import wait_events, wait_lock
+from ftray.worker.runtime.waiting import block, wait_events, wait_lock
 
 USER_FACING_MODULES = ("ftray.serialization.codec", "ftray.worker.diagnostics.debugging")
 """Runtime modules that run user code or wait for user input."""
@@ -122,7 +125,44 @@ def _send_retry() -> None:
         system.pthread_kill(main.ident, RETRY_SIGNAL)
 
 
+_errands: list[Callable[[], None]] = []
+"""The function that was last given to `run_in_main`, until the main thread has seen it."""
+_RESUMING_MODULES = ("threading", "selectors", "trio._core._run", Reactor.__module__)
+"""The waits in these modules resume after a signal. Other native code might fail with EINTR."""
+
+
+def run_in_main(function: Callable[[], None]) -> None:
+    """Makes one attempt to have the main thread call a function, between two bytecodes outside of the runtime."""
+    if not system.owns_interpreter or _getsignal(RETRY_SIGNAL) is not _on_retry:
+        return
+    _errands[:] = [function]
+    main = system.main_thread().ident or 0
+    frame = sys._current_frames().get(main)  # noqa: SLF001
+    if frame is not None and (frame.f_globals.get("__name__") in _RESUMING_MODULES or _is_sleeping(frame)):
+        system.pthread_kill(main, RETRY_SIGNAL)
+    else:
+        _thread.interrupt_main(RETRY_SIGNAL)  # type: ignore[arg-type]  # This interrupts no system call.
+
+
+def _is_sleeping(frame: FrameType) -> bool:
+    """Whether a frame is in a call of `time.sleep`, which resumes after a signal too."""
+    done = [(each.positions[::2], each) for each in dis.get_instructions(frame.f_code) if each.positions]
+    done = [(start, each) for start, each in done if each.offset <= frame.f_lasti]
+    names = [each.argval for start, each in done if start == done[-1][0] and each.opname.startswith("LOAD_")]
+    return names == ["time", "sleep"] or (names == ["sleep"] and frame.f_globals.get("sleep") is system.sleep)
+
+
+def _is_blocked(frame: FrameType | None) -> bool:
+    while frame is not None and frame.f_code is not block.__code__:
+        frame = frame.f_back
+    return frame is not None
+
+
 def _on_retry(signum: int, frame: FrameType | None) -> None:
+    if _errands:
+        errand = _errands.pop()
+        if not _inside_runtime(frame) and not _is_blocked(frame):
+            errand()
     while _deferred_signals:
         number = _deferred_signals.pop()
         handler = _getsignal(number)

@@ -146,7 +146,8 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
     """
     deadline = None if timeout_s is None else system.monotonic() + timeout_s
     reader = reactor.reader
-    if waiter.remaining > 0 and (reader.acquire(blocking=False) or _follow(reactor, waiter, deadline)):
+    while waiter.remaining > 0 and (reader.acquire(blocking=False) or _follow(reactor, waiter, deadline)):
+        errand = None
         try:
             reactor.close_gate()
             while waiter.remaining > 0:
@@ -161,6 +162,9 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
                     break
                 with reactor.lock:
                     reactor.handle(events)
+                if (errand := reactor.errand) is not None and errand.suits_thread():
+                    break
+                errand = None
         except (OSError, ValueError):  # its descriptors were closed under this thread
             if not reactor.closed:
                 raise
@@ -169,6 +173,9 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
             reader.release()
             if reactor.followers:
                 reactor.wake_follower()
+        if errand is None:
+            break
+        errand.run()  # Another thread may read meanwhile.
     return waiter.remaining <= 0
 
 
@@ -186,6 +193,10 @@ def _follow(reactor: Reactor, waiter: Waits, deadline: float | None) -> bool:
             if deadline is not None and left <= 0:
                 break
             wait_lock(lock, left)
+            if (errand := reactor.errand) is not None and errand.suits_thread():
+                followers.pop(thread, None)
+                reactor.wake_follower()  # This thread may have been chosen to read.
+                errand.run()
         wake(lock)  # Another thread may share the waiter.
         return False
     finally:

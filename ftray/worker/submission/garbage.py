@@ -2,29 +2,33 @@
 
 Role: shell, under the runtime's lock unless noted. A process that waits allocates nothing, so Python never collects by
 itself. An owner whose actor, placement group or tasks wait for resources asks its raylet to have all processes
-collect (`raylet/cluster/garbage.py`). A store that is short of space asks likewise.
+collect (`raylet/cluster/garbage.py`). A store in which a creation is stuck asks likewise.
 
 Rules
-- Each wait asks after `PAUSE_MS.first`, and then less and less often.
+- An owner asks only when none of its waits has ended and none of its tasks has started or ended for a while, and then
+  less and less often. A running task may wait for a queued one, and unrelated tasks may go on for ever. So these only
+  delay the request, to `RUNNING_MS` and `STARVED_MS`.
 - Only a process that may hold what is lacking collects: for resources, one with actor handles, groups or generators.
-- Collections take at most `SHARE_MAX` of a process's time. A request that comes too early is put off.
-- They run in a thread of their own, where finalisers may call ftray, and may block.
-- After `gc.disable()` a process neither collects nor asks.
+- A request that comes early is put off, so that collections take `SHARE_MAX` of a process's time at most. One for
+  space is put off by no more than `SPACE_DELAY_MAX_MS`, since the store would soon refuse the object.
+- A thread of the program collects (`runtime/errands.py`), because a finaliser may depend on its thread.
+- After `gc.disable()`, or with the setting `collect_garbage` off, a process neither collects nor asks.
 """
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Set
 from math import inf
 
 from ftray import system
 from ftray.backoff import Backoff
 from ftray.ownership.dispatch import TaskDispatcher
+from ftray.ownership.task_states import QUEUED
 from ftray.wire.messages import CollectGarbage
-from ftray.wire.threads import start_thread
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.errands import Errand
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.placement_groups import GroupWatcher
@@ -32,26 +36,43 @@ from ftray.worker.submission.streams import StreamManager
 
 CHECK_MS = 250.0
 PAUSE_MS = Backoff(500.0, 30_000.0)
+RUNNING_MS = 5_000.0
+STARVED_MS = 20_000.0
 SHARE_MAX = 0.02
+SPACE_DELAY_MAX_MS = 2_000.0
 
 
 class Waits:
-    """When each of the things that wait asks for a collection."""
+    """Decides when the things that wait for resources ask for a collection."""
 
     def __init__(self) -> None:
-        self._due: dict[Hashable, tuple[float, float]] = {}
-        """The time, and the pause before it."""
+        self._since_ms: dict[Hashable, float] = {}
+        self._running: Set[Hashable] = frozenset()
+        self._advanced_ms = -inf
+        self._asked_ms = -inf
 
-    def update(self, waiting: Iterable[Hashable], now_ms: float) -> bool:
-        """Returns whether one asks now."""
-        before, self._due, asks = self._due, {}, False
-        for each in waiting:
-            due_ms, pause_ms = before.get(each, (now_ms + PAUSE_MS.first, PAUSE_MS.first))
-            if due_ms <= now_ms:
-                asks, pause_ms = True, PAUSE_MS.after(pause_ms)
-                due_ms = now_ms + pause_ms
-            self._due[each] = due_ms, pause_ms
-        return asks
+    def update(self, waiting: Iterable[Hashable], running: Set[Hashable], now_ms: float) -> CollectGarbage | None:
+        """Returns the request to send now, if any."""
+        since_ms = {each: self._since_ms.get(each, now_ms) for each in waiting}
+        if running != self._running or not self._since_ms.keys() <= since_ms.keys():
+            self._advanced_ms = now_ms
+        self._since_ms = since_ms
+        self._running = running
+        starts = {max(start_ms, self._advanced_ms) for start_ms in since_ms.values()}
+        is_long = any(self._is_due(start_ms, RUNNING_MS, now_ms) for start_ms in starts)
+        is_starved = bool(since_ms) and self._is_due(min(since_ms.values()), STARVED_MS, now_ms)
+        is_idle = not running and any(self._is_due(start_ms, PAUSE_MS.first, now_ms) for start_ms in starts)
+        if not (is_long or is_starved or is_idle):
+            return None
+        self._asked_ms = now_ms
+        return CollectGarbage(only_if_idle=not is_starved and now_ms < min(starts) + RUNNING_MS)
+
+    def _is_due(self, start_ms: float, patience_ms: float, now_ms: float) -> bool:
+        """A wait asks when its patience ends, and again whenever it has lasted twice as long."""
+        waited_ms = self._asked_ms - start_ms
+        if waited_ms < patience_ms:
+            return now_ms >= start_ms + patience_ms
+        return now_ms >= self._asked_ms + min(waited_ms, PAUSE_MS.longest)
 
 
 class GarbageCollector:
@@ -63,48 +84,60 @@ class GarbageCollector:
         self._actors, self._groups, self._streams = actors, groups, streams
         self._waits = Waits()
         self._check_ms = self._allowed_ms = -inf
-        self._pending = False
-        """A collection is scheduled or running."""
-        raylet.router.register(CollectGarbage, self._on_request)
+        self._start_ms = inf
+        """When the next collection is scheduled."""
+        self._samples: dict[int, bytes] = {}
+        """One queued task of each class that lacks leases. The class has advanced when that task leaves its queue."""
+        raylet.router.register(CollectGarbage, self.on_request)
+
+    def _is_enabled(self) -> bool:
+        return bool(self._runtime.config.collect_garbage) and gc.isenabled()
 
     def tick(self) -> None:
         now_ms = self._runtime.reactor.now_ms()
-        if now_ms < self._check_ms or not gc.isenabled():
+        if now_ms < self._check_ms or not self._is_enabled():
             return
         self._check_ms = now_ms + CHECK_MS
-        classes = self._dispatcher.by_id.values()
-        tasks = [(x.class_id, bool(x.leases)) for x in classes if x.queue and x.want > len(x.leases)]
-        if self._waits.update((*self._actors.unplaced, *self._groups.awaited(), *tasks), now_ms):
-            registered = self._raylet.registered.message
-            if registered is not None and registered.collects_garbage:
-                self._raylet.send(CollectGarbage())
-            else:
-                self._on_request(CollectGarbage())
+        dispatcher = self._dispatcher
+        samples = {}
+        for cls in dispatcher.by_id.values():
+            if cls.queue and cls.want > len(cls.leases):
+                task = dispatcher.tasks.by_id.get(self._samples.get(cls.class_id, b""))
+                samples[cls.class_id] = (task if task is not None and task.state is QUEUED else cls.queue[0]).task_id
+        self._samples = samples
+        waiting = (*self._actors.unplaced, *self._groups.awaited(), *samples.values())
+        running = {next(iter(lease.inflight)) for lease in dispatcher.leases.values() if lease.inflight}
+        if (request := self._waits.update(waiting, running, now_ms)) is not None:
+            self._raylet.send(request)
 
-    def _on_request(self, message: CollectGarbage) -> None:
+    def on_request(self, message: CollectGarbage) -> None:
         runtime = self._runtime
         if message.space:
             holds = bool(runtime.entries or self._objects.pins)
         else:
             holds = bool(self._actors.handles or self._groups.in_use or self._streams.records)
-        if holds and not self._pending and runtime.successor is None and gc.isenabled():
-            self._pending = True
-            runtime.reactor.call_later(max(0.0, self._allowed_ms - runtime.reactor.now_ms()), self._start)
+        now_ms = runtime.reactor.now_ms()
+        delay_ms = min(max(0.0, self._allowed_ms - now_ms), SPACE_DELAY_MAX_MS if message.space else inf)
+        if holds and now_ms + delay_ms + CHECK_MS < self._start_ms and runtime.successor is None and self._is_enabled():
+            self._start_ms = now_ms + delay_ms
+            runtime.reactor.call_later(delay_ms, self._start)
 
     def _start(self) -> None:
-        try:
-            start_thread("ftray-garbage", self._collect)
-        except RuntimeError:  # The work that waits will ask again.
-            self._pending = False
+        self._start_ms = inf
+        if not system.owns_interpreter:  # Simulated processes share one heap and one real thread.
+            self._objects.callbacks.submit(self._collect)
+        elif self._runtime.reactor.errand is None:
+            Errand(self._runtime, self._collect)
 
     def _collect(self) -> None:
-        """Not under the lock."""
-        runtime, started_s = self._runtime, system.thread_time()
+        """Runs the collector. Call it without the lock."""
+        runtime = self._runtime
+        started_s = system.thread_time()
         if gc.isenabled():
             system.collect_garbage()
         took_ms = (system.thread_time() - started_s) * 1000.0
         with runtime.lock:
-            self._pending, self._allowed_ms = False, runtime.reactor.now_ms() + took_ms / SHARE_MAX
+            self._allowed_ms = runtime.reactor.now_ms() + took_ms / SHARE_MAX
             if not runtime.closed:
                 runtime.reactor.call_later(0, self._release)
 
