@@ -118,7 +118,13 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.wire": (*LEAVES, SYSTEM, ATOMIC_FILES, "ftray.user_input"),
     "ftray.ownership": (*LEAVES, "ftray.wire.messages", "ftray.wire.placement", "ftray.wire.store_messages"),
     "ftray.scheduling": (*LEAVES, "ftray.gcs.state.commands", "ftray.wire.domains", "ftray.wire.placement"),
-    "ftray.store": (*LEAVES, "ftray.wire.domains", SYSTEM, "ftray.scheduling.copy_placement"),
+    "ftray.store": (
+        *LEAVES,
+        "ftray.wire.domains",
+        "ftray.wire.store_messages",
+        SYSTEM,
+        "ftray.scheduling.copy_placement",
+    ),
     "ftray.gcs.state": (
         *LEAVES,
         "ftray.wire.messages",
