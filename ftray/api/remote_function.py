@@ -179,7 +179,8 @@ class RemoteFunction(Runs[F]):
         retriable = self._max_retries != 0
         # A small value is safe with its owner. A container is only as safe as the task's lineage.
         is_plain = retriable and self._copies == 1 and checkpointing is None and core.runtime.outbox is None
-        self._slices = MAY_SLICE if is_plain and self._num_returns >= SLICES_MIN else NO_SLICES
+        may_pack = is_plain and core.runtime.config.pack_returns
+        self._slices = MAY_SLICE if may_pack and self._num_returns >= SLICES_MIN else NO_SLICES
         self._solo = not retriable or timeout_s > 0
         info.speculative = info.speculative and retriable
         environment = core.runtime.environment

@@ -81,7 +81,9 @@ class Loss(Struct, eq=False):
 class LineageReferences:
     """Keeps the reference table in step with the lineage and the reruns. Calls `on_revived(object_id)`."""
 
-    __slots__ = ("_lineage", "_on_revived", "_table", "_to_copy", "arguments", "losses", "on_changed", "runs")
+    __slots__ = (
+        "_lineage", "_on_revived", "_table", "_to_copy", "arguments", "losses", "on_changed", "runs", "trimmed",
+    )  # fmt: skip
 
     def __init__(self, lineage: Lineage, table: ReferenceTable, on_revived: Callable[[bytes], None]) -> None:
         self._lineage = lineage
@@ -91,6 +93,8 @@ class LineageReferences:
         self._to_copy: list[bytes] = []
         self.runs: dict[bytes, Rerun] = {}
         self.losses: dict[bytes, Loss] = {}
+        self.trimmed: set[bytes] = set()
+        """The containers that may lack slices, and so cannot stand in for their tasks."""
         self.on_changed: Callable[[bytes, Sequence[bytes]], None] | None = None
         """Called with a task that has entered or left the lineage or holds further arguments, and the arguments that
         are about to be released."""
@@ -202,6 +206,8 @@ class LineageReferences:
     def cut(self, found: LineageEntry) -> None:
         """Drops a task and what only it needs, if its consumers pin all that they need of it. The pins become kept
         arguments."""
+        if found.needed_by and not self.trimmed.isdisjoint(found.held):
+            return
         consumers = [self._lineage.tasks[x] for x in sorted(found.needed_by)]
         needs = [[x for x in each.needs if x[:16] == found.task_id] for each in consumers]
         if any(each.runs for each in consumers) or not all(found.held.issuperset(each) for each in needs):

@@ -125,10 +125,10 @@ class ObjectTable:
         entry.value = None
         return location
 
-    def relocate(self, object_id: bytes, entry: Entry, node_id: bytes) -> None:
-        """Records that another node has the primary copy of a stored object."""
+    def relocate(self, object_id: bytes, entry: Entry, node_id: bytes, size: int = 0) -> None:
+        """Records the node that has the primary copy of a stored object, and the new size of a trimmed container."""
         _check("relocate", object_id, entry)
-        entry.value = Location(node_id, entry.value.size)
+        entry.value = Location(node_id, size or entry.value.size)
 
     def substitute(self, object_id: bytes, entry: Entry, value: bytes) -> None:
         """Replaces an inline value that only says where the real one is."""

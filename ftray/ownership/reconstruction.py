@@ -22,6 +22,8 @@ Rules
   has divided its data differently, and a mix of old and new items would be wrong without any error. A generator that
   was closed or had failed has no such number: its items count at once, and it is closed after the last lost one.
 - A running generator that has passed a lost item is restarted.
+- A container is made again when a rerun needs a slice that was trimmed from it. If that fails, only that rerun fails,
+  and the container keeps the slices that it has.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ from ftray.ownership.recovery_errors import no_lineage_error, replay_error, repl
 from ftray.ownership.references import ReferenceTable
 from ftray.ownership.streams import item_id, item_index
 from ftray.ownership.tasks import TaskRecord
+from ftray.wire.store_messages import SLICE_TRIMMED
 
 PRECAUTION_MS = 60_000.0
 
@@ -74,6 +77,8 @@ class Reconstruction:
         self.early_moves: dict[bytes, list[tuple[bytes, bytes, bytes]]] = {}
         """By unfinished task: results that moved before they were reported, each with the old and the new node."""
         self._to_search: dict[bytes, None] = {}
+        self._stays_trimmed: set[bytes] = set()
+        """The trimmed containers that could not be made again."""
         self.references = self._references = LineageReferences(self.lineage, table, self._on_revived)
         self._precaution_until_ms = 0.0
 
@@ -307,10 +312,12 @@ class Reconstruction:
             run.staged.pop(object_id, None)
         if object_id in self._entries:
             return  # it has been revived since
+        self._references.trimmed.discard(object_id)
         if object_id in self.moved:
             self.moved.discard(object_id)
             self.stranded.pop(object_id, None)
             self._missing.pop(object_id, None)
+            self._stays_trimmed.discard(object_id)
             for lost_node, loss in list(self._references.losses.items()):
                 loss.objects.discard(object_id)
                 if not loss.objects and lost_node not in self.suspects:
@@ -366,8 +373,19 @@ class Reconstruction:
         entry = self._entries.get(object_id)
         location = location_of(entry)
         if entry is not None and entry.owner is None and location is not None and location.node_id == node_id:
-            self._mark_lost(object_id, why)
-            self._recover(object_id)
+            if why == SLICE_TRIMMED:
+                self._refill(object_id, node_id)
+            else:
+                self._mark_lost(object_id, why)
+                self._recover(object_id)
+
+    def _refill(self, container_id: bytes, node_id: bytes) -> None:
+        """Runs the task of a trimmed container again, unless the reader is only an attempt that no longer counts."""
+        is_needed = any(x[:16] == container_id[:16] for run in self._references.runs.values() for x in run.task.holds)
+        if is_needed and container_id not in self._stays_trimmed:
+            self._mark_lost(container_id, SLICE_TRIMMED)
+            if (error := self._reconstruct(container_id, node_id, SLICE_TRIMMED)) is not None:
+                self._on_not_reproduced(container_id, error)
 
     def on_read(self, object_ids: Iterable[bytes]) -> bool:
         """The owner has read these objects. Those of a dead node came from a local copy, which could be evicted: a
@@ -426,9 +444,12 @@ class Reconstruction:
         self.effects.append(e.Wake(object_id, entry))
 
     def _on_not_reproduced(self, object_id: bytes, error: object) -> None:
-        """A rerun has not made the object. It fails unless its node may come back."""
+        """A rerun has not made the object. It fails unless its node may come back, or it is only trimmed."""
         missing = self._missing.get(object_id)
-        if missing is not None and missing.location.node_id in self.suspects:
+        if missing is not None and missing.why == SLICE_TRIMMED:
+            self._stays_trimmed.add(object_id)
+            self._restore(object_id)
+        elif missing is not None and missing.location.node_id in self.suspects:
             self._restore(object_id)
         else:
             self._fail(object_id, error)

@@ -77,6 +77,7 @@ from ftray.raylet.objects.result_moves import ResultMoves
 from ftray.raylet.objects.slice_reads import SliceReads
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.objects.transfers import Fetched, Requested, Sent, Transfers
+from ftray.raylet.objects.trimming import Trimmer
 from ftray.raylet.objects.unreported_results import UnreportedResults
 from ftray.raylet.runtime_envs.environments import Environments
 from ftray.raylet.workers.exit_records import ExitRecords
@@ -154,6 +155,7 @@ class Raylet:
             reactor, node_id, status, traces, peers, store, copies, transfers, self._demand_lease, self._on_taken_over
         )
         self.slices: SliceReads = SliceReads(services, peers, store, transfers)
+        self.trimmer = Trimmer(services, node_id, status, clients, peers, store)
         self.prefetches = Prefetches(node_id, clients, peers, pulls.prefetch)
         environments = self.environments = Environments(reactor, services, gcs, info.session_dir)
 
@@ -293,7 +295,7 @@ class Raylet:
         local.register(m.ReleaseObjects, store.release)
         local.register(m.FileDamaged, lambda client, message: store.damaged(message.object_id, message.why))
         local.register(m.PinObjects, pulls.pin)
-        local.register(m.FreeObjects, self.replicas.free)
+        local.register(m.FreeObjects, self._on_free)
         local.register(KeepCopies, self.replicas.on_keep)
         local.register(CountNodes, self.replicas.on_count)
         local.register(MoveResult, self.result_moves.on_move)
@@ -451,9 +453,16 @@ class Raylet:
     def _on_taken_over(self, object_id: bytes, owner: bytes) -> None:
         self.unreported.on_taken_over(object_id, owner)
 
+    def _on_free(self, client: Client, message: m.FreeObjects) -> None:
+        self.replicas.free(client, message)
+        if message.needed_slices:
+            self.trimmer.on_request(message.needed_slices)
+
     def _on_drop(self, link: Link, message: n.DropCopies) -> None:
         if message.unreported:
             self.unreported.on_verdict(message.object_ids, confirmed=False)
+        elif message.needed_slices:
+            self.trimmer.add(message.needed_slices)
         else:
             self.store.drop_copies(message.object_ids)
 

@@ -123,6 +123,22 @@ class Allocator:
         if pages < whole:
             self._used[start], self._used[start + pages] = pages, whole - pages
 
+    def allocate_before(self, offset: int) -> int | None:
+        """Allocates the whole free block that ends at `offset`, and returns its offset. None if there is none."""
+        end = offset // self.alignment
+        start = self._ends.get(end)
+        if start is None:
+            return None
+        self._remove(start, end - start)
+        self._used[start] = end - start
+        self._used_pages += end - start
+        return start * self.alignment
+
+    def join(self, offset: int) -> None:
+        """Undoes `split`: the allocated block at `offset` takes in the allocated block that follows it."""
+        start = offset // self.alignment
+        self._used[start] += self._used.pop(start + self._used[start])
+
     # --- statistics --------------------------------------------------------------------------------------------------
 
     @property

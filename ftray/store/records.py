@@ -14,7 +14,7 @@ DISK: Final = b""
 """The pseudo-client that pins objects during disk I/O, so that they are not moved."""
 NOWHERE: Final = -1
 """The offset of an object that is not in memory."""
-IDLE, SPILLING, RESTORING = 0, 1, 2
+IDLE, SPILLING, RESTORING, TRIMMING = range(4)
 
 
 class StoreError(Exception):
@@ -200,7 +200,7 @@ class StoredObject(msgspec.Struct, eq=False):
             state = "lost"
         elif not self.sealed:
             state = "creating"
-        elif self.busy:
+        elif self.busy in (SPILLING, RESTORING):
             state = "spilling" if self.busy == SPILLING else "restoring"
         else:
             state = "spilled" if self.offset == NOWHERE else "sealed"

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 from zlib import crc32
 
@@ -45,6 +45,11 @@ def write_file(path: str, parts: Sequence[bytes | memoryview], is_stopped: Calla
 
     Raises OSError, or SpillStoppedError when `is_stopped` returns true; the file is then removed.
     """
+    return write_parts(path, sum(memoryview(part).nbytes for part in parts), parts, is_stopped)
+
+
+def write_parts(path: str, size: int, parts: Iterable[bytes | memoryview], is_stopped: Callable[[], bool]) -> int:
+    """As `write_file`, for pieces that are made one by one and have `size` bytes in all."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
         fd = system.open_fd(path, flags, 0o600)
@@ -52,7 +57,7 @@ def write_file(path: str, parts: Sequence[bytes | memoryview], is_stopped: Calla
         system.makedirs(system.realpath(os.path.dirname(path)), 0o700, exist_ok=True)
         fd = system.open_fd(path, flags, 0o600)
     try:
-        return _write(fd, [memoryview(part).cast("B") for part in parts], is_stopped)
+        return _write(fd, size, (memoryview(part).cast("B") for part in parts), is_stopped)
     except BaseException:
         unlink_file(path)
         raise
@@ -66,10 +71,10 @@ def _reserve(fd: int, size_bytes: int) -> None:
             raise
 
 
-def _write(fd: int, parts: list[memoryview], is_stopped: Callable[[], bool]) -> int:
+def _write(fd: int, size: int, parts: Iterable[memoryview], is_stopped: Callable[[], bool]) -> int:
     checksum = 0
     try:
-        _reserve(fd, sum(part.nbytes for part in parts))
+        _reserve(fd, size)
         for part in parts:
             for start in range(0, part.nbytes, CHUNK_BYTES):
                 if is_stopped():

@@ -334,6 +334,14 @@ class SpillingStore:
         else:
             self._send_to_file(object_id)
 
+    def end_trim(self, object_id: bytes, number: int, size: int, checksum: int) -> None:
+        """See `ObjectTable.end_trim`."""
+        file_bytes = self.table.file_bytes
+        self.table.end_trim(number, size, checksum)
+        if self.table.file_bytes < file_bytes:
+            self._retry_ms = 0.0
+        self._wake(object_id)
+
     # --- decisions ---------------------------------------------------------------------------------------------------
 
     @property

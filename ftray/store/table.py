@@ -17,6 +17,7 @@ Rules:
 - A file is deleted with its generation (`take_unlinks`). A damaged file makes the object *lost*: readers get the reason
   until its owner frees it or any attempt writes it again. Copies and a generator's replayed items come as attempt 0.
 - If memory is full, the creator may write a file directly (`create_file`). The object then counts as spilled.
+- An unpinned container may be **trimmed**: the shell rewrites it smaller while its readers wait.
 - A client may get a **loan** of free space, and write objects there on its own (`ledger.py`). `adopt` enters each as
   if attempt 0 had just created and sealed it.
 - A retried task reuses its object ids. A later attempt's object replaces an earlier one's, sealed or not: the owner
@@ -44,6 +45,7 @@ from ftray.store.records import (
     ON_DISK,
     RESTORING,
     SPILLING,
+    TRIMMING,
     UNSEALED,
     Created,
     CreatedFile,
@@ -72,7 +74,7 @@ class ObjectTable:
 
     __slots__ = (
         "_allocator", "_cached", "_clients", "creating_bytes", "_freed", "_evictable_bytes", "_evicted_total",
-        "_file_bytes", "_files", "_loans",
+        "_file_bytes", "_files", "_loans", "_targets",
         "_freed_count", "_jobs", "_jobs_total", "_objects", "_owned", "_released", "_restored_total", "_spillable",
         "spillable_bytes", "_spilled_bytes", "_spilled_count", "_spilled_total", "spilling_bytes", "_unlinks",
     )  # fmt: skip
@@ -109,6 +111,8 @@ class ObjectTable:
         self._files = self._file_bytes = 0
         self._unlinks: list[int] = []
         self._loans: dict[Loan, None] = {}
+        self._targets: dict[int, tuple[int, int]] = {}
+        """By job: the offset and allocated size of the block that a container is being trimmed into."""
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
@@ -180,11 +184,7 @@ class ObjectTable:
         """After `create` found no space: the client will write the object to a file, then seal or abort."""
         self._jobs_total += 1
         entry = StoredObject(object_id, NOWHERE, size, self._allocator.rounded(size), owner, client, primary, attempt)
-        entry.file = self._jobs_total
-        self._files += 1
-        self._file_bytes += size
-        self._spilled_count += 1
-        self._spilled_bytes += size
+        self._add_only_file(entry, self._jobs_total)
         self._enter(entry)
         return CreatedFile(entry.file)
 
@@ -285,7 +285,7 @@ class ObjectTable:
         entry = self._objects.get(object_id)
         if entry is None:
             return None
-        if not entry.sealed:
+        if not entry.sealed or entry.busy == TRIMMING:
             return UNSEALED
         if entry.lost:
             return Lost(entry.lost)
@@ -307,7 +307,7 @@ class ObjectTable:
     def pin_file(self, object_id: bytes, client: bytes) -> FileLocation | None:
         """Pins an object so that the client may read its file. None if it has no file."""
         entry = self._objects.get(object_id)
-        if entry is None or not entry.file or not entry.sealed:
+        if entry is None or not entry.file or not entry.sealed or entry.busy == TRIMMING:
             return None
         self._add_pin(entry, client)
         return FileLocation(entry.file, entry.size, entry.checksum)
@@ -364,7 +364,7 @@ class ObjectTable:
     def begin_restore(self, object_id: bytes) -> Job | Full | None:
         """Allocates space for an object that is only on disk, else None. End with `restored` or `restore_failed`."""
         entry = self._objects.get(object_id)
-        if entry is None or not entry.is_spilled or not entry.sealed:
+        if entry is None or not entry.is_spilled or not entry.sealed or entry.busy == TRIMMING:
             return None
         offset = self._take(entry.allocated_bytes)
         if offset is None:
@@ -400,6 +400,58 @@ class ObjectTable:
         """Returns and clears the numbers of the files to delete."""
         unlinks, self._unlinks = self._unlinks, []
         return unlinks
+
+    # --- trimming -----------------------------------------------------------------------------------------------------
+
+    def begin_trim(self, object_id: bytes) -> Job | None:
+        """Keeps all readers from an object until `end_trim`. None if it is missing or pinned."""
+        if object_id not in self or self._objects[object_id].pins:
+            return None
+        return self._begin(self._objects[object_id], TRIMMING)
+
+    def place_trimmed(self, number: int, size: int) -> int:
+        """The offset for what remains of an object in memory, which may overlap the object. It is further down if
+        possible: remains that all stayed in place would leave no gap large enough for a whole object."""
+        former = self._jobs[number].offset
+        offset = self._allocator.allocate(size)
+        if offset is not None and offset < former:
+            self._targets[number] = (offset, self._allocator.rounded(size))
+            return offset
+        if offset is not None:
+            self._allocator.free(offset)
+        if (offset := self._allocator.allocate_before(former)) is None:
+            return former
+        self._targets[number] = (offset, former - offset)
+        return offset
+
+    def end_trim(self, number: int, size: int, checksum: int) -> None:
+        """Records an object's new size. If that is no smaller, nothing was written. Otherwise an object in memory loses
+        its file, and a spilled one now has the file with the job's number."""
+        entry = self._end(number, TRIMMING)
+        target, target_bytes = self._targets.pop(number, (entry.offset, 0))
+        if size >= entry.size:
+            if target_bytes:
+                self._allocator.free(target)
+        elif entry.lost:
+            self._unlinks.append(number)
+        else:
+            if entry.file:
+                self._remove_file(entry)
+            allocated_bytes = self._allocator.rounded(size)
+            entry.size = size
+            if entry.offset == NOWHERE:
+                entry.checksum = checksum
+                self._add_only_file(entry, number)
+            elif target_bytes == allocated_bytes:
+                self._allocator.free(entry.offset)
+            elif allocated_bytes < target_bytes + entry.allocated_bytes:
+                if target_bytes:
+                    self._allocator.join(target)
+                self._allocator.split(target, allocated_bytes)
+                self._allocator.free(target + allocated_bytes)
+            entry.offset = target
+            entry.allocated_bytes = allocated_bytes
+        self._drop_pins(entry, DISK)
 
     # --- deaths ------------------------------------------------------------------------------------------------------
 
@@ -503,7 +555,7 @@ class ObjectTable:
         assert len(places) == len(here), "two objects at one offset"
         lent = [(loan.offset, LEDGER_BYTES) for loan in self._loans]
         lent += [(loan.next, loan.end - loan.next) for loan in self._loans if loan.next < loan.end]
-        assert sorted(self._allocator.blocks()) == sorted([*places.items(), *lent])
+        assert sorted(self._allocator.blocks()) == sorted([*places.items(), *lent, *self._targets.values()])
         pinned: dict[bytes, set[StoredObject]] = {}
         for entry in entries:
             assert entry.allocated_bytes >= entry.size >= 0
@@ -516,7 +568,7 @@ class ObjectTable:
             assert (self._spillable.get(entry.object_id) is entry) == spillable
             assert (entry.offset == NOWHERE) == (entry.is_spilled or bool(entry.lost)), "neither in memory nor on disk"
             assert (entry.busy != IDLE) == (DISK in entry.pins) == (entry in self._jobs.values())
-            assert entry.busy == IDLE or (entry.busy == RESTORING) == (entry.file > 0)
+            assert entry.busy in (IDLE, TRIMMING) or (entry.busy == RESTORING) == (entry.file > 0)
             for client in entry.pins:
                 pinned.setdefault(client, set()).add(entry)
         assert {client: set(held) for client, held in self._clients.items()} == pinned
@@ -698,6 +750,14 @@ class ObjectTable:
     def _leave_memory(self, entry: StoredObject) -> None:
         self._allocator.free(entry.offset)
         entry.offset = NOWHERE
+        self._spilled_count += 1
+        self._spilled_bytes += entry.size
+
+    def _add_only_file(self, entry: StoredObject, number: int) -> None:
+        """Gives a file to an object that is not in memory."""
+        entry.file = number
+        self._files += 1
+        self._file_bytes += entry.size
         self._spilled_count += 1
         self._spilled_bytes += entry.size
 

@@ -6,7 +6,7 @@ link; replies and notifications return on it. A driver or worker sends to anothe
 the frame's.
 """
 
-from ftray.wire.store_messages import RemoteLocation
+from ftray.wire.store_messages import NeededSlices, RemoteLocation
 from ftray.wire.values import Amounts, Count, Message
 
 
@@ -72,6 +72,8 @@ class DropCopies(Message, tag=141):
     object_ids: tuple[bytes, ...]
     unreported: bool = False
     """Instead: these objects are located on other nodes, so what a dead worker has stored for them may go."""
+    needed_slices: NeededSlices = {}
+    """Instead: the containers to trim."""
 
 
 class SequencedMessage(Message, tag=142):

@@ -13,6 +13,10 @@ NO_COPY, UNREACHABLE = 0, 1
 """Why a pull failed, besides REFUSED and DISK_FULL of the local store: the source has no copy, or did not answer."""
 NO_SLICE = 2
 """A container is there, but lacks a slice."""
+SLICE_TRIMMED = "this return value had been freed, and only a rerun of its task can make it again"
+"""The reason that a reader reports for a slice which was trimmed from its container. The owner compares the text."""
+NeededSlices = dict[bytes, tuple[Count, ...]]
+"""By container: the indexes of the slices that are still needed."""
 SLICES_BYTES_MAX, SLICES_MAX = 4 << 20, 4096
 """A `ReadSlices` ends with the slice that reaches one of these."""
 
@@ -88,15 +92,13 @@ class ReadSlices(Message, tag=253):
 
 
 class SlicesRead(Message, tag=254):
-    """Payload: the slices in the order of the request, unless a container is `lost` or `whole` is set."""
+    """Payload: the slices in the order of the request, unless a container is `lost`."""
 
     request: int
     sizes: tuple[Count, ...] = ()
     lost: dict[bytes, str] = {}
     code: int = NO_COPY
     """Why they are lost."""
-    whole: bool = False
-    """That node cannot read slices, so the containers must be fetched."""
 
 
 class ReleaseObjects(Message, tag=29):
@@ -125,6 +127,8 @@ class FreeObjects(Message, tag=30):
     """By position, the primary copy's node if it is remote, or EVERYWHERE if there may be unreported copies."""
     attempt: int = -1
     """If set, frees only this attempt's values on these nodes. Other attempts' values stay."""
+    needed_slices: dict[bytes, NeededSlices] = {}
+    """By node: the containers to trim there."""
 
 
 class LoanTerms(msgspec.Struct, array_like=True, gc=False):
@@ -209,6 +213,8 @@ class ObjectsMoved(Message, tag=119):
     from_node: bytes
     to_node: bytes
     object_ids: tuple[bytes, ...]
+    trimmed: dict[bytes, Count] = {}
+    """The new sizes of containers that `to_node` has trimmed."""
 
 
 class ObjectsMovedAck(Message, tag=120):

@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from ftray.worker.submission.streams import StreamManager
     from ftray.worker.submission.task_manager import TaskManager
     from ftray.worker.submission.task_submitter import TaskSubmitter
+    from ftray.worker.submission.trimming import ContainerTrimming
     from ftray.worker.submission.unfinished_tasks import UnfinishedTasks
     from ftray.worker.submission.worker_failures import WorkerFailures
 
@@ -91,6 +92,7 @@ class Core:
     unfinished_tasks: UnfinishedTasks
     escapes: Escapes
     garbage: GarbageCollector
+    trimming: ContainerTrimming
     progress_keeper: ProgressKeeper
     ownership_transfer: Callable[[], OwnershipTransfer]
 
@@ -245,6 +247,7 @@ class Core:
         if self.functions.held.dropped:
             self.functions.release_unused()
         self.garbage.tick()
+        self.trimming.tick()
         busy = self.execution is not None and self.execution.owned.tick()
         busy = self.submitter.tick() or busy
         self.task_manager.costs.tick()

@@ -16,6 +16,8 @@ from ftray.scheduling.device_holders import STAGE_MS
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+ENDS = ("return", "stay idle", "own", "time out", "cancel", "lose the owner", "lose the group", "kill", "restart")
+
 
 def get(refs):
     return ftray.get(refs, timeout=120)
@@ -87,7 +89,7 @@ def test_live_processes_never_have_more_than_the_whole_device(cluster, tmp_path,
     cluster.add_node(2, resources={"TPU": 1}, num_gpus=1)
     (tmp_path / "totals").touch()
     rng = random.Random(kind)
-    ends = 2 * "return,stay idle,own,time out,cancel,lose the owner,lose the group,kill,restart".split(",")
+    ends = [*ENDS, *ENDS]
     rng.shuffle(ends)
     kept = []
     for how in ends:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 from integration.harness import wait_until
@@ -195,3 +196,119 @@ def test_slices_outlive_their_owner(cluster):
     else:
         cluster.kill_node(host)
     assert get(refs) == [piece(3, 0), piece(3, 1)]
+
+
+def stored_bytes(cluster, host=None):
+    usage = store(cluster, host)
+    return usage["used_bytes"] + usage["spill_file_bytes"]
+
+
+def wait_for_trim(cluster, host=None, pieces=1):
+    wait_until(lambda: stored_bytes(cluster, host) < 1.2 * PIECE * pieces, 10, "only the kept pieces take space")
+
+
+@ftray.remote(num_cpus=0)
+class Keeper:
+    def __init__(self):
+        self.refs = []
+
+    def keep(self, refs):
+        self.refs += refs
+        return get(self.refs)
+
+
+@simulated(nodes=0, driver_cpus=1, settings={"pack_returns": 0})
+def test_packing_can_be_turned_off(cluster):
+    assert not any(map(is_slice, cut.remote(0)))
+
+
+@simulated(nodes=0, store_bytes=1 << 20)
+def test_a_borrowers_pieces_keep_no_others_in_memory_or_on_disk(cluster):
+    keeper = Keeper.remote()
+    node = cluster.add_node(1)
+    made = [cut.remote(maker) for maker in range(COUNT)]
+    get(keeper.keep.remote([refs[index] for index, refs in enumerate(made)]))
+    assert store(cluster, node)["spilled_objects"]
+    del made
+    wait_for_trim(cluster, node, COUNT)
+    expected = [piece(index, index) for index in range(COUNT)]
+    assert get(keeper.keep.remote([])) == expected
+
+
+@pytest.mark.parametrize(("count", "rounds"), [(1, 40), (6, 8)])
+@simulated(nodes=0, driver_cpus=1, store_bytes=2 << 20, settings={"spill_bytes_max": 1, "collect_garbage": 0})
+def test_a_full_store_keeps_only_the_pieces_of_queued_calls(cluster, tmp_path, count, rounds):
+    @ftray.remote(num_cpus=0)
+    class Late:
+        def join(self, *pieces):
+            while not (tmp_path / "go").exists():
+                time.sleep(1)
+            return [each[-2:] for each in pieces]
+
+    late = Late.remote()
+    calls = []
+    for maker in range(rounds):
+        refs = cut.remote(maker)[-count:]
+        get(refs)
+        calls.append(late.join.remote(*refs))
+    (tmp_path / "go").touch()
+    assert get(calls) == [[bytes([maker, x]) for x in range(COUNT - count, COUNT)] for maker in range(rounds)]
+
+
+@pytest.mark.parametrize("rerun", ["on its node", "elsewhere", "fails"])
+@simulated(nodes=0)
+def test_a_lost_result_is_made_again_from_trimmed_pieces(cluster, tmp_path, rerun):
+    @ftray.remote(num_returns=COUNT, resources={"maker": 1})
+    def make():
+        attempt = ftray.get_runtime_context().get_attempt_number()
+        (tmp_path / str(attempt)).touch()
+        assert not (attempt and rerun == "fails")
+        return cut.__wrapped__(0)
+
+    maker = cluster.add_node(1, resources={"maker": 1})
+    spot = cluster.add_node(1, resources={"spot": 1})
+    kept, *rest = make.remote()
+    results = [join.options(**SPOT).remote(*part) for part in (rest[:4], rest[4:])]
+    del rest
+    ftray.wait(results, num_returns=2, fetch_local=False)
+    wait_for_trim(cluster, maker)
+    cluster.kill_node(spot)
+    cluster.add_node(1, resources={"spot": 1})
+    if rerun == "elsewhere":
+        cluster.drain(maker)
+        cluster.add_node(1, resources={"maker": 1})
+    if rerun == "fails":
+        with pytest.raises(ObjectLostError, match="only a rerun of its task"):
+            get(results)
+    else:
+        first = get(results[0])
+        time.sleep(3)  # The container would be trimmed again if the other result did not hold it.
+        assert first + get(results[1]) == b"".join(piece(0, index) for index in range(1, COUNT))
+    assert get(kept) == piece(0, 0)
+    assert len(list(tmp_path.iterdir())) == 2
+
+
+@simulated(nodes=2, stable=True)
+def test_a_trimmed_container_can_be_copied(cluster):
+    kept = cut.remote(1)[4]
+    get(kept)
+    wait_until(lambda: sum(stored_bytes(cluster, node) for node in cluster.nodes) < 2 * PIECE)
+    core = get_core()
+    (container_id,) = core.runtime.entries[kept.binary()].contains
+    with core.runtime.lock:
+        core.objects.copies.add_spares([container_id], lambda: None)
+        core.runtime.flush()
+    wait_until(lambda: len(core.objects.copies.state_of(container_id)[1]) == 2)
+
+
+@simulated(nodes=0, driver_cpus=2)
+def test_a_successor_trims_too(cluster):
+    @ftray.remote(max_calls=1)
+    def make():
+        return cut.remote(3)
+
+    refs = get(make.remote())
+    wait_until(lambda: any(core.runtime.successor for _, core in cluster.world.cluster.cores()))
+    del refs[1:]
+    wait_for_trim(cluster)
+    assert get(refs) == [piece(3, 0)]

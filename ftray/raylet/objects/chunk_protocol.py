@@ -16,7 +16,7 @@ Role: shell. `transfers.py` runs the protocol.
     -> received (u8)
 
 A question with `start` = SLICES names no object. If the answer is PRESENT, `ReadSlices` and `SlicesRead` follow, each
-as a block: length (u32), XXH3 (u64), bytes. The slices are a third block. An older node answers ABSENT.
+as a block: length (u32), XXH3 (u64), bytes. The slices are a third block.
 
 Rejected: larger chunks (each node of a chain forwards only whole ones: at 1 MB, 16 nodes need a fifth longer for 100 MB
 than one); smaller ones (at a quarter of that, each byte costs a fifth more work); one checksum per object (known only

@@ -62,9 +62,9 @@ class SliceReads:
         try:
             if is_here:
                 answer, data = await self._read_here(message)
-            elif peer is None:
-                raise OSError(self._peers.dead.get(node_id, f"node {short(node_id)} is unreachable"))
-            else:
+            if not is_here or m.SLICE_TRIMMED in answer.lost.values():  # A rerun may have made it whole elsewhere.
+                if peer is None:
+                    raise OSError(self._peers.dead.get(node_id, f"node {short(node_id)} is unreachable"))
                 answer, data = await self._transfers.exchange(peer.address, partial(_ask, message))
         except (OSError, FtrayError) as error:
             answer, data = (
@@ -121,7 +121,7 @@ class SliceReads:
 
 async def _ask(message: m.ReadSlices, stream: Stream) -> Answer:
     if (await chunks.send_request(stream, _QUESTION))[0] != chunks.PRESENT:
-        return m.SlicesRead(message.request, whole=True), b""
+        raise ProtocolError("a node has refused a request for slices")
     await chunks.send_block(stream, encode(message))
     answer: m.SlicesRead = _decode(await chunks.receive_block(stream, HEADER_BYTES_MAX), m.SlicesRead)
     answer.request = message.request

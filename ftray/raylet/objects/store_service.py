@@ -78,7 +78,7 @@ class StoreService:
         self._config = reactor.config
         self._store = SpillingStore(arena.size_bytes, limits_of(reactor.config, arena.size_bytes))
         self.table = self._store.table
-        """For audits. Only the store changes it."""
+        """For audits, and for changes that wake no request."""
         self.arena = arena
         self._files = SpillFiles(services, spill_directory, arena, self._on_disk_done)
         self._spill_directory = spill_directory
@@ -303,6 +303,13 @@ class StoreService:
         return [owner for owner, at in self._remote_owners.items() if at == node_id]
 
     # --- the disk -----------------------------------------------------------------------------------------------------
+
+    def path_of(self, number: int) -> str:
+        return self._files.path(number)
+
+    def end_trim(self, object_id: bytes, number: int, size: int, checksum: int) -> None:
+        self._store.end_trim(object_id, number, size, checksum)
+        self._run_effects()
 
     def _on_disk_done(self, results: list[Done]) -> None:
         store = self._store

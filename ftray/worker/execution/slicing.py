@@ -1,7 +1,7 @@
 """Chooses which of a task's many returns become slices of one container, and writes it.
 
-Role: shell, in workers. Returns with references, large ones and tiny ones are sent as usual. A slice keeps its whole
-container, and a tiny return beside much larger ones is often a summary that outlives them.
+Role: shell, in workers. Returns with references, large ones and tiny ones are sent as usual. A tiny return beside much
+larger ones is often a summary that outlives them, and would make its node trim the container.
 """
 
 from __future__ import annotations

@@ -10,12 +10,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.exceptions import GetTimeoutError, ObjectLostError
 from ftray.ownership.objects import FAILED, location_of
-from ftray.serialization.codec import deserialize
 from ftray.serialization.pointers import Slice
 from ftray.store.containers import read_pinned
 from ftray.wire import store_messages as m
@@ -49,10 +48,6 @@ class SliceRead:
         local = by_node.pop(runtime.node_id, [])
         requests = deque((node_id, wanted) for node_id, slices in by_node.items() for wanted in _batches(slices))
         asked: deque[tuple[Wanted, Answer]] = deque()
-        if self._raylet.report_link is None:  # a node of the previous release
-            for wanted in (*_batches(local), *(wanted for _, wanted in requests)):
-                self._read_whole(wanted, deadline_s)
-            local, requests = [], deque()
         while local or requests or asked:
             with runtime.lock:
                 runtime.check_open()
@@ -114,18 +109,11 @@ class SliceRead:
             raise GetTimeoutError(f"{len(wanted)} of the objects are ready, but their node has not sent them in time")
         self._runtime.check_open()
         reply: m.SlicesRead = answer.message
-        if reply.whole:
-            self._read_whole(wanted, deadline_s)
-        elif reply.lost:
+        if reply.lost:
             self._on_lost(reply.lost, reply.code)
         else:
             data, start = memoryview(answer.payload), 0
             self._keep(wanted, [bytes(data[start : (start := start + size)]) for size in reply.sizes])
-
-    def _read_whole(self, wanted: Wanted, deadline_s: float | None) -> None:
-        for container_id, indexes in wanted.items():
-            slices: Any = deserialize(self._objects.views_of([container_id], _left(deadline_s))[0])
-            self._keep({container_id: indexes}, [slices[index] for index in indexes])
 
     def _keep(self, wanted: Wanted, slices: list[bytes]) -> None:
         self._found.update(zip(((x, index) for x, indexes in wanted.items() for index in indexes), slices, strict=True))

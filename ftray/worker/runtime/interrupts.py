@@ -137,7 +137,7 @@ def run_in_main(function: Callable[[], None]) -> None:
         return
     _errands[:] = [function]
     main = system.main_thread().ident or 0
-    frame = sys._current_frames().get(main)  # noqa: SLF001
+    frame = sys._current_frames().get(main)
     if frame is not None and (frame.f_globals.get("__name__") in _RESUMING_MODULES or _is_sleeping(frame)):
         system.pthread_kill(main, RETRY_SIGNAL)
     else:

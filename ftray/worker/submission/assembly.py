@@ -48,6 +48,7 @@ from ftray.worker.submission.task_log import TaskLog
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import TaskSubmitter
 from ftray.worker.submission.timeouts import TaskTimeouts
+from ftray.worker.submission.trimming import ContainerTrimming
 from ftray.worker.submission.unfinished_tasks import UnfinishedTasks
 from ftray.worker.submission.wait_reasons import WaitReasons
 from ftray.worker.submission.worker_failures import WorkerFailures
@@ -76,6 +77,15 @@ class Submission:
             history.on_incarnations(message.incarnations)
             recovery.on_outlook(message.lifetime_s, message.has_losses)
             failures.on_suspects(frozenset(message.suspects))
+
+        def on_stuck(message: messages.CollectGarbage) -> None:
+            self.garbage.on_request(message)
+            if message.space:
+                trimming.on_store_stuck()
+
+        def on_moved(message: messages.ObjectsMoved) -> None:
+            trimming.on_trimmed(message)
+            copies.on_moved(message, recovery.on_objects_moved)
 
         def ownership_transfer() -> OwnershipTransfer:
             from ftray.worker.submission.ownership_transfer import OwnershipTransfer  # few processes need it
@@ -133,6 +143,8 @@ class Submission:
         ProgressTurns(runtime, peers, tasks, self.progress_keeper)
         escapes = Escapes(runtime, raylet, functions, objects, logic, resubmitter, actors, keepers)
         self.escapes = runtime.escapes = escapes
+        self.trimming = trimming = ContainerTrimming(runtime, raylet, copies, dispatcher.tasks, logic, escapes)
+        tasks.on_container = trimming.containers.add
         RollCallAnswers(runtime, raylet, liveness, peers, channels_to, callers, escapes.received)
         self.ownership_transfer: Callable[[], OwnershipTransfer] = ownership_transfer
 
@@ -148,7 +160,8 @@ class Submission:
         register(messages.LeaseInfeasible, leases.on_infeasible)
         register(messages.LeaseEnvironmentFailed, leases.on_environment_failed)
         register(messages.WorkerKillNotice, oom.on_kill_announced)
-        register(messages.ObjectsMoved, lambda message: copies.on_moved(message, recovery.on_objects_moved))
+        register(messages.ObjectsMoved, on_moved)
+        register(messages.CollectGarbage, on_stuck)
         register(LeaseUnreachable, lambda message: failures.revoke(message.lease_id, "its node can't be reached"))
         register(PeerStates, on_peer_states)
         peers.router.register(messages.CancelObject, lambda link, message: self.canceller.on_cancel_object(message))

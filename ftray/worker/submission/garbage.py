@@ -88,7 +88,6 @@ class GarbageCollector:
         """When the next collection is scheduled."""
         self._samples: dict[int, bytes] = {}
         """One queued task of each class that lacks leases. The class has advanced when that task leaves its queue."""
-        raylet.router.register(CollectGarbage, self.on_request)
 
     def _is_enabled(self) -> bool:
         return bool(self._runtime.config.collect_garbage) and gc.isenabled()

@@ -205,6 +205,8 @@ class OwnershipTransfer:
         self._restore_actors(snapshot)
         self._reconnect(snapshot)
         self._escapes.record_all((x, name, holds) for x, (name, owned, holds) in snapshot.actors.items() if not owned)
+        if any(entry.contains for entry in runtime.entries.values()):
+            runtime.tick_soon()  # It may have containers to trim.
         self._raylet.send(SuccessorReady())
         runtime.flush()
 

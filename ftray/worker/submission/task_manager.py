@@ -66,6 +66,7 @@ class TaskManager:
         self._pressure, self._counted, self._dispatch = dispatcher.pressure, dispatcher.pressure.counted, dispatch
         self.backups = Backups(dispatcher, self.yields)
         self._held: HeldResults[TaskRecord, Callable[[], None]] = HeldResults(self._finish_held)
+        self.on_container: Callable[[bytes], None] = lambda container_id: None
         self.oom_kills: dict[bytes, int] = {}
         """How often each unfinished task was killed for lack of memory."""
         self.on_end: dict[bytes, Callable[[bool], object]] = {}
@@ -277,6 +278,7 @@ class TaskManager:
         container_id, task.slices = return_id(task.task_id, task.num_returns), SLICED
         self._runtime.table.add_owned(container_id)
         self._objects.take_value(container_id, value, b"")
+        self.on_container(container_id)
         return container_id
 
     def hold(self, task: TaskRecord, reason: str, resolve: Callable[[], None]) -> Holds:

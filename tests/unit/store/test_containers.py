@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import pickle
+import random
 
 import pytest
 
-from ftray.store.containers import container_bytes, parts_of, read_pinned
+from ftray.store.containers import Trim, container_bytes, parts_of, read_pinned, trim_file
+from ftray.store.records import UNSEALED, Created
+from ftray.store.spill_io import SpillDamagedError
+from ftray.store.table import ObjectTable
+from ftray.wire.store_messages import SLICE_TRIMMED
 
 SLICES = [b"first", b"", b"x" * 70_000, b"last"]
 
@@ -55,3 +61,51 @@ def test_any_damage_to_a_slice_or_its_entry_is_found(path):
         assert list(from_file(path, len(data), 3).damaged) == [b"c"]
     path.unlink()
     assert "can't be read" in from_file(path, len(data), 3).damaged[b"c"]
+
+
+def test_a_trimmed_file_has_only_the_needed_slices(path):
+    new = path.with_name("trimmed")
+    size, _ = trim_file(str(path), str(new), path.stat().st_size, {3}, bool)
+    assert size == new.stat().st_size and from_file(new, size, 3).slices == [b"last"]
+    found = from_file(new, size, 2)
+    assert found.lost == {b"c": SLICE_TRIMMED} and not found.damaged and not found.lacks_slice
+
+
+def test_trimming_gives_damage_no_new_checksum(path):
+    path.write_bytes(path.read_bytes().replace(b"last", b"lost"))
+    with pytest.raises(SpillDamagedError):
+        trim_file(str(path), str(path.with_name("trimmed")), path.stat().st_size, {3}, bool)
+    assert not path.with_name("trimmed").exists()
+
+
+def test_trimming_in_a_crowded_arena_harms_no_slice(path):
+    rng = random.Random(0)
+    table = ObjectTable(1 << 18)
+    path.write_bytes(bytes(table.capacity_bytes))
+    stored = {}
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped, memoryview(mapped) as arena:
+        for step in range(300):
+            slices = [rng.randbytes(rng.randrange(1, 9_000)) for _ in range(8)]
+            name = b"%d" % step
+            made = table.create(name, container_bytes(list(map(len, slices))), b"client", b"owner")
+            if isinstance(made, Created):
+                for offset, part in parts_of(slices, len(slices)):
+                    arena[made.offset + offset :][: len(part)] = part
+                table.seal(name, b"client")
+                assert table.begin_trim(name) is None, "it is pinned"
+                table.release(name, b"client")
+                stored[name] = slices
+            name = rng.choice(list(stored))
+            stored[name] = [each if rng.random() < 0.6 else b"" for each in stored[name]]
+            job = table.begin_trim(name)
+            assert table.pin(name, b"client") is UNSEALED
+            trim = Trim(file.fileno(), job.offset, job.size, {i for i, each in enumerate(stored[name]) if each})
+            if trim.size < job.size:
+                trim.move(arena[job.offset :], arena[table.place_trimmed(job.number, trim.size) :])
+            if rng.random() < 0.3:
+                table.free(name)
+                del stored[name]
+            table.check()
+            table.end_trim(job.number, trim.size, 0)
+            table.check()
+            assert {x.object_id: pickle.loads(arena[x.offset :][: x.size]) for x in table.rows()} == stored
