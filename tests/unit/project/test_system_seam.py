@@ -74,7 +74,8 @@ ALLOWED = {
     "worker/objects/call_sites.py": {"os.path.abspath"},  # of our own source, at import
     "worker/execution/shutdown.py": {"threading.local"},  # created after the simulator has replaced the class
     "worker/execution/environment.py": {"time.tzset"},  # runtime environments
-    "worker/runtime/interrupts.py": {"global", "signal.getsignal", "signal.signal"},  # if it owns the interpreter
+    # These are used only if the process owns the interpreter.
+    "worker/runtime/interrupts.py": {"global", "signal.getsignal", "signal.signal", "_thread.interrupt_main"},
     "worker/main.py": {"open"},  # the OOM score, if it owns the interpreter
     "serialization/package_versions.py": {"open", "os.listdir"},  # all simulated processes share the packages
     "serialization/pickler.py": {"threading.local"},  # declared with `system.thread_local`
