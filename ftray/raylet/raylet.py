@@ -78,6 +78,7 @@ from ftray.raylet.objects.result_moves import ResultMoves
 from ftray.raylet.objects.slice_reads import SliceReads
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.objects.transfers import Fetched, Requested, Sent, Transfers
+from ftray.raylet.objects.trimming import Trimmer
 from ftray.raylet.objects.unreported_results import UnreportedResults
 from ftray.raylet.runtime_envs.environments import Environments
 from ftray.raylet.workers.exit_records import ExitRecords
@@ -136,8 +137,8 @@ class Raylet:
         traces = self.traces = Traces(node_id)
         self.history = HistoryWriter(reactor, gcs)
         self.costs = JobCosts(reactor, gcs)
-        self.garbage = GarbageRequests(reactor, gcs, clients)
-        store.on_short = self.garbage.on_store_short
+        self.garbage = GarbageRequests(reactor, gcs, clients, lambda: self.leases.scheduler.runs_tasks)
+        store.on_stuck = self.garbage.on_store_stuck
 
         exits = self.exits = ExitRecords(reactor, node_id)
         pool = WorkerPool(info.resources.get("CPU", 0.0), config.idle_workers_extra, config.idle_worker_kill_ms)
@@ -156,6 +157,7 @@ class Raylet:
             reactor, node_id, status, traces, peers, store, copies, transfers, self._demand_lease, self._on_taken_over
         )
         self.slices: SliceReads = SliceReads(services, peers, store, transfers)
+        self.trimmer = Trimmer(services, node_id, status, clients, peers, store)
         self.prefetches = Prefetches(node_id, clients, peers, pulls.prefetch)
         environments = self.environments = Environments(reactor, services, gcs, info.session_dir)
 
@@ -299,7 +301,7 @@ class Raylet:
         local.register(m.ReleaseObjects, store.release)
         local.register(m.FileDamaged, lambda client, message: store.damaged(message.object_id, message.why))
         local.register(m.PinObjects, pulls.pin)
-        local.register(m.FreeObjects, self.replicas.free)
+        local.register(m.FreeObjects, self._on_free)
         local.register(KeepCopies, self.replicas.on_keep)
         local.register(CountNodes, self.replicas.on_count)
         local.register(MoveResult, self.result_moves.on_move)
@@ -460,9 +462,16 @@ class Raylet:
     def _on_taken_over(self, object_id: bytes, owner: bytes) -> None:
         self.unreported.on_taken_over(object_id, owner)
 
+    def _on_free(self, client: Client, message: m.FreeObjects) -> None:
+        self.replicas.free(client, message)
+        if message.needed_slices:
+            self.trimmer.on_request(message.needed_slices)
+
     def _on_drop(self, link: Link, message: n.DropCopies) -> None:
         if message.unreported:
             self.unreported.on_verdict(message.object_ids, confirmed=False)
+        elif message.needed_slices:
+            self.trimmer.add(message.needed_slices)
         else:
             self.store.drop_copies(message.object_ids)
 

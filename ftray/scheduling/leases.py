@@ -161,6 +161,11 @@ class LeaseScheduler:
         return bool(self._waiting or self._parked)
 
     @property
+    def runs_tasks(self) -> bool:
+        """Whether any task lease is not blocked."""
+        return self._running > 0
+
+    @property
     def needs_memory_readings(self) -> bool:
         """Whether hungry tasks run or wait."""
         return bool(self.heap.leases or self._sized)
@@ -385,6 +390,13 @@ class LeaseScheduler:
                     self._bundle_gpus[name] = numbers(left.take(bundles[name]))
                 else:
                     self._bundle_gpus.pop(name, None)
+
+    def device_parts(self, lease_id: int) -> dict[tuple[str, int], int]:
+        """The units that a lease has of GPUs and other accelerators, by the kind and number of each device."""
+        lease = self._leases.get(lease_id)
+        if lease is None or not (lease.share or self.accelerators.kinds):
+            return {}
+        return {(GPU, number): units for number, units in lease.share} | self.accelerators.parts(lease_id)
 
     def held(self, client: bytes, class_id: int) -> int:
         """How many leases of a class a client has."""

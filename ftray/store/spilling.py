@@ -334,12 +334,25 @@ class SpillingStore:
         else:
             self._send_to_file(object_id)
 
+    def end_trim(self, object_id: bytes, number: int, size: int, checksum: int) -> None:
+        """See `ObjectTable.end_trim`."""
+        file_bytes = self.table.file_bytes
+        self.table.end_trim(number, size, checksum)
+        if self.table.file_bytes < file_bytes:
+            self._retry_ms = 0.0
+        self._wake(object_id)
+
     # --- decisions ---------------------------------------------------------------------------------------------------
 
     @property
     def waiting(self) -> bool:
         """Whether a request waits for space. If so, call `settle` again even without events."""
         return bool(self._creations or self._restores)
+
+    @property
+    def stuck_since_ms(self) -> float | None:
+        """Since when a creation has waited for space that spilling will not free."""
+        return min((each.stuck_ms for _, each in self._creations.heads() if each.stuck_ms is not None), default=None)
 
     @property
     def spare_bytes(self) -> int:

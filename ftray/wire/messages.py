@@ -131,6 +131,8 @@ class CollectGarbage(Message, tag=164):
     raylet, and from each raylet to its clients. There is no answer."""
 
     space: bool = False
+    only_if_idle: bool = False
+    """The wait is still short, so the raylet ignores the request while tasks run on its node."""
 
 
 class TraceEvents(Message, tag=115):
@@ -298,6 +300,10 @@ class CreateActor(Message, tag=49):
     incarnation: int
     job_id: bytes
     owner: bytes = b""
+
+
+DEVICES_WANTED = "other work waits for its accelerators"
+"""The reason in `ExitWorker` for a worker that exits as soon as a successor can take over what it owns."""
 
 
 class ExitWorker(Message, tag=50):

@@ -175,6 +175,9 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
                     break
                 with reactor.lock:
                     reactor.handle(events)
+                if (errand := reactor.errand) is not None and errand.suits_thread():
+                    resumes = True
+                    break
         except SignalPending:
             resumes = True
         except (OSError, ValueError):  # its descriptors were closed under this thread
@@ -189,6 +192,8 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
             wait_lock(system.Lock(), 0)  # It runs the handlers, at a place where they can be interrupted in turn.
         if not resumes:
             break
+        if (errand := reactor.errand) is not None and errand.suits_thread():
+            errand.run()  # Another thread may read meanwhile.
     return waiter.remaining <= 0
 
 
@@ -208,6 +213,10 @@ def _follow(reactor: Reactor, waiter: Waits, deadline: float | None) -> bool:
             if not 0 <= left <= MAIN_SLEEP_MAX_S and in_main_thread():
                 left = MAIN_SLEEP_MAX_S
             wait_lock(lock, left)
+            if (errand := reactor.errand) is not None and errand.suits_thread():
+                followers.pop(thread, None)
+                reactor.wake_follower()  # This thread may have been chosen to read.
+                errand.run()
         wake(lock)  # Another thread may share the waiter.
         return False
     finally:
