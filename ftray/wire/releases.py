@@ -7,6 +7,16 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | it lacks | known by | so |
 | --- | --- | --- |
 | the query `release` | its refusal | a node that joins tells it from older releases by the queries that it lists |
+| `WriteState.size_bytes` | 0 | its state is refused only as it arrives, and displaces no other |
+| `ReplicaRefusal.is_full` | | its refusal is logged only after 5 s |
+| `RecordsHeld.is_full` | | it takes any records, and stays with a full replica |
+| `SaveProgress.call`, `base` | `Part.knows_calls` | its driver keeps no progress of batched calls, and gets all keys |
+| `SaveProgress.size_bytes` | 0 | the keeper estimates the size from the first part |
+| `PoolTurn` | its refusal | progress raises in its pools |
+| `ProgressWarning` | its refusal | the worker logs the warning |
+| `needed_slices`, `ObjectsMoved.trimmed` | | it trims nothing, and its owners cannot rerun for a trimmed slice |
+| `CollectGarbage.only_if_idle` | | it asks for collections while other work advances |
+| the outcomes `..._hit_again` | | its history shows such a loss as pending until the job ends |
 
 Such a peer also expects these flags to be true: `GcsHello.runs_durable` and `reports_loads`, `NodeHello.keeps_records`,
 `RegisterClient.answers_roll_calls` and `collects_garbage`, `Registered.takes_reports` and `collects_garbage`,

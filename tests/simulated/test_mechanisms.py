@@ -6,6 +6,7 @@ was never needed. `ELSEWHERE` names the tests of the mechanisms that the simulat
 
 from __future__ import annotations
 
+import gc
 import re
 import signal
 import time
@@ -189,6 +190,45 @@ def argument_that_changes_between_calls(cluster, effects):
         refs.append(add_up.remote(table))
     arguments = {task.holds[0] for task in get_core().submitter.table.by_id.values()}
     return ftray.get(refs), len(arguments) < 6
+
+
+@turned_off_by("pack_returns")
+def folds_of_which_one_is_kept(cluster, effects):
+    @ftray.remote(num_returns=10)
+    def split(first):
+        effects.add("split", first)
+        return [bytes([first + index]) * (BLOCK // 2) for index in range(10)]
+
+    results = []
+    kept = []
+    for first in range(0, 50, 10):
+        held_out, *folds = split.remote(first)
+        results.append(ftray.get(total.remote(effects, *folds, seconds=0.5)))
+        kept.append(held_out)
+    return [*results, ftray.get(total.remote(effects, *kept))], bool(get_core().trimming.containers.known)
+
+
+@turned_off_by("collect_garbage")
+def actor_in_a_reference_cycle(cluster, effects):
+    gc.set_threshold(0)  # Only ftray and this program collect.
+    gc.enable()
+    cycle = [Reader.options(num_cpus=2).remote()]
+    cycle.append(cycle)
+    first = ftray.get(cycle[0].read.remote(effects, [1]))
+    del cycle
+    ref = square.remote(effects, 2)
+    was_collected = bool(ftray.wait([ref], timeout=10)[0])
+    gc.collect()
+    return [first, ftray.get(ref)], was_collected
+
+
+@turned_off_by("report_unread_errors")
+def call_whose_error_is_not_read(cluster, effects):
+    reader = Reader.remote()
+    reader.read.remote(effects, [])
+    result = ftray.get(reader.read.remote(effects, [1]))
+    time.sleep(1)
+    return result, any("Unhandled error" in line for line in cluster.world.sim.log)
 
 
 @turned_off_by("spill_threshold_percent", 100.0)
