@@ -114,13 +114,13 @@ class Execution:
             runtime, state, receiver, events, raylet, peers, AttemptReports(runtime, state, costs)
         )
         self.owned = owned = OwnedState(runtime, state, receiver, raylet, gcs, objects, submitter, actors)
-        self.replies = replies = ReplySender(runtime, state, receiver.reactor, owned, events)
+        self.replies = replies = ReplySender(runtime, state, receiver, owned, events)
         clock = AttemptClock()
         generators = GeneratorRunner(runtime, state, receiver, replies, cpu, objects, liveness, clock)
         results = ResultWriter(runtime, state, replies, generators, objects, liveness)
         arguments = ArgumentLoader(runtime, objects, receiver.pending, events)
         deferred = DeferredCalls(runtime, state, receiver, objects)
-        self.callers = CrashedCallers(state, receiver, deferred)
+        self.callers = CrashedCallers(runtime, receiver, objects)
         migration = Migration(runtime, state, receiver)
         self.shutdown = shutdown = Shutdown(
             runtime, state, receiver, replies, owned, migration, functions, events, output, raylet, submitter.leave,

@@ -18,8 +18,9 @@ from msgspec.structs import replace
 from ftray import system
 from ftray.ownership.held_results import Holds
 from ftray.wire.messages import Message, PeerHello, Ref, TaskFailed, TasksReturned
-from ftray.wire.reactor import Link, Reactor
+from ftray.wire.reactor import Link
 from ftray.worker.execution.owned_state import OwnedState
+from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.state import Push, WorkerState
 from ftray.worker.execution.task_events import TaskEvents
 from ftray.worker.runtime.state import Runtime
@@ -33,14 +34,15 @@ MAX_CALLS = "its function has run max_calls times"
 
 
 class ReplySender:
-    """Queues replies on the task channels, whose reactor is `channels`."""
+    """Queues replies on the task channels."""
 
     def __init__(
-        self, runtime: Runtime, state: WorkerState, channels: Reactor, owned: OwnedState, events: TaskEvents
+        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, owned: OwnedState, events: TaskEvents
     ) -> None:
         self._runtime = runtime
         self._state = state
-        self._channels = channels
+        self._channels = receiver.reactor
+        self._unanswered = receiver.unanswered
         self._owned = owned
         self._record_event = events.append if events.capacity else None
         self.deferred: dict[Any, tuple[Link, Message, Any]] = {}
@@ -75,6 +77,8 @@ class ReplySender:
             push = replace(message, deps=()) if message.deps else message  # There may be ten thousand.
             failed = type(reply) is TaskFailed
             self._record_event((push, reply.work_us, failed, system.perf_counter(), system.get_ident()))  # type: ignore[attr-defined]
+        if self._unanswered:
+            self._unanswered.pop(id(message), None)
         if state.cancelled:
             state.cancelled.discard(message.task_id)
         if self.deferred and state.actor is None and getattr(reply, "exits", False):
