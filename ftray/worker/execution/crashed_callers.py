@@ -1,16 +1,25 @@
-"""What a worker still has from a caller that has crashed, for roll calls (`worker/submission/roll_call.py`).
+"""Takes over the references in the calls of a caller that has crashed (`worker/submission/roll_call.py`).
 
-Role: shell, in workers, under the runtime's lock.
+Role: shell, in workers, under the runtime's lock. A caller covers the references in a call until the reply. After its
+crash the actor borrows them itself for as long, whether the call is queued, deferred or running.
+
+Rejected: waiting until the calls have loaded their arguments (a busy actor would delay every roll call in the cluster,
+and might itself be waiting for one).
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
 
+from ftray.ownership.references import COVERED, REGISTERING
+from ftray.serialization.reference_scan import references_in
+from ftray.wire.messages import IN_STORE, INLINE, PushActorTask
 from ftray.wire.reactor import Link
-from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.receiver import TaskReceiver
-from ftray.worker.execution.state import WorkerState
+from ftray.worker.objects.access import ObjectAccess
+from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.runtime.state import Runtime
 
 CLOSED_MAX = 1_000
 
@@ -18,29 +27,43 @@ CLOSED_MAX = 1_000
 class CrashedCallers:
     """Implements `Callers`."""
 
-    def __init__(self, state: WorkerState, receiver: TaskReceiver, deferred: DeferredCalls) -> None:
-        self._state, self._receiver, self._deferred = state, receiver, deferred
+    def __init__(self, runtime: Runtime, receiver: TaskReceiver, objects: ObjectAccess) -> None:
+        self._runtime = runtime
+        self._receiver = receiver
+        self._objects = objects
         self._closed: deque[bytes] = deque(maxlen=CLOSED_MAX)
         receiver.close_callbacks.append(lambda link: self._closed.append(link.peer.worker_id))
 
-    def close_from(self, worker_id: bytes, generation: int) -> bool:
+    def take_over(self, worker_id: bytes, generation: int) -> list[bytes]:
         reactor = self._receiver.reactor
         with reactor.lock:
             for link in [x for x in reactor.links.values() if _is_from(x, worker_id, generation)]:
                 reactor.read_rest(link)
                 reactor.drop(link, "its caller has died")
-            return worker_id in self._closed
-
-    def has_queued_from(self, worker_id: bytes, generation: int) -> bool:
-        with self._receiver.reactor.lock:
-            links = [link for link, _, _ in self._receiver.pending.copy() if link is not None]
-        links += [call.link for backlog in self._deferred.backlogs.values() for call in backlog]
-        return any(_is_from(link, worker_id, generation) for link in links)
-
-    def is_busy(self) -> bool:
-        actor = self._state.actor
-        return actor is not None and any(True for _ in actor.running())
+            has_called = worker_id in self._closed
+        for link, message, payload, borrowed in self._receiver.unanswered.copy().values():
+            if link.closed and not borrowed:
+                for object_id, owner, endpoint in _references_of(message, payload):
+                    self._runtime.table.add_borrowed(object_id, owner, endpoint).local += 1
+                    borrowed.append(ObjectRef(object_id, self._objects))
+                self._runtime.tick_soon()
+                has_called = True
+        entries = self._runtime.entries.items() if has_called else ()
+        return [x for x, entry in entries if entry.owner is not None and entry.registration in (COVERED, REGISTERING)]
 
 
 def _is_from(link: Link, worker_id: bytes, generation: int) -> bool:
     return link.peer is not None and link.peer.worker_id == worker_id and link.peer.generation < generation
+
+
+def _references_of(message: PushActorTask, payload: bytes | bytearray) -> Iterator[tuple[bytes, bytes, str]]:
+    """The references inside a call's arguments, and its stored arguments, whose owners hold what these contain."""
+    offset = message.args_bytes
+    yield from references_in(payload[:offset])
+    for dep in message.deps:
+        if dep.value.kind == IN_STORE:
+            yield dep.object_id, dep.owner, dep.endpoint
+            continue
+        if dep.value.kind == INLINE:
+            yield from references_in(payload[offset : offset + dep.value.size])
+        offset += dep.value.size

@@ -49,6 +49,10 @@ class TaskReceiver:
         self.flush_output = output.flush
         self.reactor = Reactor(runtime.config, runtime.token, runtime.cluster_id, None, "tasks", policy=end_worker)
         self.pending: deque[Item] = deque()
+        self.unanswered: dict[int, tuple[Link, PushActorTask, Any, list[Any]]] = {}
+        """The actor calls that have arguments, by the `id` of their message, wherever they wait or run. The list has
+        the references that were borrowed for the call (`crashed_callers.py`). Whoever answers or drops a call removes
+        it, without a lock."""
         self.last_taken = b""
         """The push that `next` returned last."""
         self.reader_thread = system.get_ident()
@@ -92,6 +96,8 @@ class TaskReceiver:
                 self.pending.append((None, Termination(link, message), b""))
                 self._terminating.add(link)
             elif link not in self._terminating or message.attempt:
+                if (payload or message.deps) and type(message) is PushActorTask and message.task_id:
+                    self.unanswered[id(message)] = link, message, payload, []
                 self.pending.append((link, message, payload))
             if system.get_ident() != self.reader_thread:
                 self.wake()  # read by the loop: the reader thread may be blocked on the now empty socket

@@ -4,8 +4,8 @@ Role: shell, under the runtime's lock. The process drops its links to the crashe
 borrows again, and tells the successor what it has lent. It answers when the registrations are acknowledged.
 
 Rule: the crashed process covered references in flight (`ownership/references.py`). So its replies are read to the end
-first, and an actor answers only when it has loaded the calls that it had received. A busy actor that runs calls
-concurrently does not know when that is, and waits for `CALLS_MS`.
+first, and an actor borrows the references in the calls that it has yet to answer (`execution/crashed_callers.py`).
+The answer waits for no user code and no timer.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 
-from ftray.ownership.references import COVERED, REGISTERING
 from ftray.wire.owner_messages import LenderReport, RollCall, RollCallAnswer
 from ftray.wire.reactor import Link
 from ftray.worker.rpc.liveness import Liveness
@@ -22,18 +21,13 @@ from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 
-POLL_MS = 20.0
-CALLS_MS = 10_000.0
-
 
 class Callers(Protocol):
     """The task channels into a worker."""
 
-    def close_from(self, worker_id: bytes, generation: int) -> bool:
-        """Closes the channels of earlier generations. Returns whether there has been one."""
-
-    def has_queued_from(self, worker_id: bytes, generation: int) -> bool: ...
-    def is_busy(self) -> bool: ...
+    def take_over(self, worker_id: bytes, generation: int) -> list[bytes]:
+        """Closes the channels of earlier generations, and holds the references in the calls of all closed channels.
+        Returns the objects that the crashed process may have covered."""
 
 
 class RollCallAnswers:
@@ -48,10 +42,6 @@ class RollCallAnswers:
         self._runtime, self._raylet, self._liveness, self._peers = runtime, raylet, liveness, peers
         self._channels_to, self._callers, self._received = channels_to, callers, received
         self._unanswered: deque[RollCall] = deque()
-        self._calling: dict[bytes, int] = {}
-        """Crashed callers whose calls may not have been loaded -> their successors' generations."""
-        self._calls_until_ms = 0.0
-        self._was_idle = False
         self._registering: list[bytes] = []
         raylet.router.register(RollCall, self._on_roll_call)
 
@@ -70,38 +60,22 @@ class RollCallAnswers:
         for link in list(self._channels_to(owner)):
             runtime.reactor.read_rest(link)
             runtime.reactor.drop(link, "its process has died")
-        if (callers := self._callers()) is not None and callers.close_from(owner, generation):
-            self._calling[owner], self._was_idle = generation, False
-            self._calls_until_ms = runtime.reactor.now_ms() + CALLS_MS
+        callers = self._callers()
+        uncovered = [] if callers is None else callers.take_over(owner, generation)
         runtime.run_effects()
         self._registering += table.register_again(owner)
         replies: Any = tuple(token for token, (receiver, _) in table.handoffs.items() if receiver == owner)
         values = {x: value for x, value in self._received.items() if runtime.entries[x].owner == owner}
         lent = tuple(sorted(table.borrowed_by.get(owner, ())))
         self._peers.restart(owner, endpoint, LenderReport(lent, replies, values))
+        for object_id in uncovered:
+            table.register(object_id)
+        self._registering += uncovered
 
     def _advance(self) -> None:
         runtime = self._runtime
-        if self._calling and self._calls_are_loaded():
-            self._calling.clear()
-            for object_id, entry in list(runtime.entries.items()):
-                if entry.owner is not None and entry.registration in (COVERED, REGISTERING):
-                    runtime.table.register(object_id)
-                    self._registering.append(object_id)
-        if self._calling:
-            runtime.reactor.call_later(POLL_MS, self._advance)
-        elif runtime.table.await_registration(self._registering, self._advance):
+        if runtime.table.await_registration(self._registering, self._advance):
             self._registering = []
             while self._unanswered:
                 self._raylet.send(RollCallAnswer(self._unanswered.popleft().number))
         runtime.flush()
-
-    def _calls_are_loaded(self) -> bool:
-        """Looks twice, because a call is neither queued nor running for a moment."""
-        callers = self._callers()
-        assert callers is not None
-        queued = any(callers.has_queued_from(*each) for each in self._calling.items())
-        was_idle, self._was_idle = self._was_idle, not queued and not (
-            callers.is_busy() and self._runtime.reactor.now_ms() < self._calls_until_ms
-        )  # fmt: skip
-        return was_idle and self._was_idle

@@ -191,6 +191,7 @@ class DurableMode:
             if _borrowed is None:
                 return
         if caller is STALE:
+            self._drop(message)
             return
         if self._state.cancelled and task_id in self._state.cancelled:
             host.reply_cancelled(link, message)
@@ -214,6 +215,10 @@ class DurableMode:
             self._run(call, False)
         if self._blocked.methods:
             self._resume_blocked()
+
+    def _drop(self, message: PushActorTask) -> None:
+        """Forgets a call that gets no reply."""
+        self._receiver.unanswered.pop(id(message), None)
 
     def _on_orphaned_call(self, call: Call) -> None:
         """The successor of a caller repeats a call without a stored reply."""
@@ -340,9 +345,12 @@ class DurableMode:
         while progress and not self._state.exit_reason:
             progress = False
             for call in blocked.oldest():
-                if call.link.closed or self._run(call, True):  # without a channel, it would take an item for no one
-                    blocked.remove(call.message.task_id)
-                    progress = True
+                if call.link.closed:  # without a channel, it would take an item for no one
+                    self._drop(call.message)
+                elif not self._run(call, True):
+                    continue
+                blocked.remove(call.message.task_id)
+                progress = True
 
     def _review_blocked(self) -> bool:
         """Ends the blocked calls that are cancelled or have timed out. Returns whether there are replies to stage."""
@@ -363,6 +371,7 @@ class DurableMode:
         """Drops the blocked calls of channels that are no longer served. Live callers send them again."""
         for call in self._blocked.all():
             if call.link.tag is STALE:
+                self._drop(call.message)
                 self._blocked.remove(call.message.task_id)
 
     # --- staging -----------------------------------------------------------------------------------------------------

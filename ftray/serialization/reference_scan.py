@@ -1,0 +1,74 @@
+"""Finds the references in a serialized value without building the value.
+
+Role: pure in effect. Every class and function in the pickle is replaced by one that does nothing, so no module is
+imported and no user code runs. The scan is therefore safe under the runtime's lock.
+
+Rejected: listing the references in each call's header (all calls would pay for what only a crash needs, and those of
+the previous release lack the list); `pickletools` (it takes a microsecond for each opcode).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copyreg
+import pickle
+from io import BytesIO
+from typing import Any
+
+from ftray.exceptions import SerializationError
+from ftray.serialization.codec import deserialize, load_ref
+
+Found = list[tuple[bytes, bytes, str]]
+"""The id, the owner and the owner's endpoint of each reference."""
+
+
+class _InertType(type):
+    def __setitem__(cls, key: object, value: object) -> None:
+        pass
+
+
+class _Inert(metaclass=_InertType):
+    """Stands in for every class, function and instance. The result of a call may be used as a class again."""
+
+    def __new__(cls, /, *args: object, **kwargs: object) -> Any:
+        return cls
+
+    @staticmethod
+    def __setstate__(state: object) -> None:
+        pass
+
+    append = extend = add = __setstate__
+
+
+class _Scanner(pickle.Unpickler):
+    found: Found
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == (load_ref.__module__, load_ref.__name__):
+            return self._note
+        if (module, name) in vars(copyreg)["_extension_registry"]:  # All unpicklers share the result for these.
+            return super().find_class(module, name)
+        return _Inert
+
+    def _note(self, object_id: object, owner: object, endpoint: object) -> type:
+        if isinstance(object_id, bytes) and isinstance(owner, bytes) and isinstance(endpoint, str):
+            self.found.append((object_id, owner, endpoint))
+        return _Inert
+
+
+def references_in(data: bytes | bytearray) -> Found:
+    """The references in a packed value, and in pickles that it has as bytes. Damaged data ends the search."""
+    found: Found = []
+    left = [data]
+
+    def scan(pickled: bytes, buffers: Any = None) -> None:
+        scanner = _Scanner(BytesIO(pickled), buffers=buffers)
+        scanner.found = found
+        scanner.load()
+        left.extend(x for x in scanner.memo.copy().values() if isinstance(x, bytes))
+
+    while left:
+        if b"load_ref" in (packed := left.pop()):
+            with contextlib.suppress(SerializationError):
+                deserialize(packed, load=scan)
+    return found

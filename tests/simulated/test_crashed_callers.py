@@ -1,0 +1,110 @@
+"""The calls of a caller that has crashed keep their references for as long as they wait."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+
+import pytest
+import trio
+from integration.harness import wait_until
+from simulated.harness import TIMEOUT_S, simulated
+from simulated.test_owner_crashes import LARGE, Maker, crash, get, wait_until_nothing_is_left
+
+import ftray
+from ftray.exceptions import OwnerDiedError
+from ftray.worker.core import get_core
+
+pytestmark = pytest.mark.heavy
+
+BUSY_S = 15
+
+
+class Sink:
+    def __init__(self):
+        self.values = []
+
+    def work(self):
+        time.sleep(BUSY_S)
+
+    def keep(self, box):
+        self.values.append(len(get(box[0])))
+
+    def read(self):
+        return sorted(self.values)
+
+
+class AsyncSink(Sink):
+    async def work(self):
+        await asyncio.sleep(BUSY_S)
+
+
+class TrioSink(Sink):
+    async def work(self):
+        await trio.sleep(BUSY_S)
+
+
+SINKS = {
+    "serial": (Sink, {}),
+    "threaded": (Sink, {"max_concurrency": 2}),
+    "thread group": (Sink, {"concurrency_groups": {"io": 2}}),
+    "asyncio": (AsyncSink, {"max_concurrency": 2}),
+    "asyncio group": (AsyncSink, {"concurrency_groups": {"io": 2}}),
+    "trio": (TrioSink, {"max_concurrency": 2, "event_loop": "trio"}),
+    "durable": (Sink, {"durable": True}),
+}
+
+
+def send(maker, sink, options, borrowed):
+    get(sink.read.remote())
+    for _ in range(2):
+        sink.work.options(**options).remote()
+    large_argument = [ftray.put("lost with the call"), bytes(LARGE)]
+    for box in ([ftray.put("1")], ftray.put([ftray.put("22")]), borrowed, large_argument, [ftray.put(bytes(LARGE))]):
+        sink.keep.options(**options).remote(box)
+    time.sleep(0.5)
+
+
+@pytest.mark.parametrize("kind", SINKS)
+@simulated()
+def test_queued_calls_keep_their_references_and_release_them_afterwards(cluster, kind):
+    cls, options = SINKS[kind]
+    sink = ftray.remote(num_cpus=0, **options)(cls).remote()
+    maker = Maker.remote()
+    get(maker.run.remote(send, sink, {"concurrency_group": "io"} if "group" in kind else {}, [ftray.put("333")]))
+    crash(cluster, maker)
+    time.sleep(BUSY_S + 1)
+    assert get(sink.read.remote()) == [1, 2, 3, LARGE]
+    wait_until_nothing_is_left(cluster)
+
+
+class SlowToLoad:
+    def __reduce__(self):
+        return time.sleep, (BUSY_S,)
+
+
+@simulated()
+def test_a_call_that_is_still_loading_its_arguments_keeps_their_references(cluster):
+    sink = ftray.remote(max_concurrency=2)(Sink).remote()
+    maker = Maker.remote()
+    get(maker.run.remote(lambda _: bool(sink.keep.remote({"first": SlowToLoad(), 0: ftray.put("1")}))))
+    time.sleep(1)
+    crash(cluster, maker)
+    time.sleep(BUSY_S)
+    wait_until(lambda: get(sink.read.remote()) == [1], 1, "the call has run")
+
+
+@simulated()
+def test_a_busy_actor_does_not_delay_the_reader_of_a_lost_object(cluster):
+    sink = ftray.remote(Sink).remote()
+    maker = Maker.remote()
+    process = cluster.process(*get(maker.where.remote()))
+    get(maker.run.remote(send, sink, {}, [ftray.put("333")]))
+    get(maker.put.remote("the first reply waits for its record"))
+    (ref,) = get(maker.put.remote("carried"))
+    get_core().runtime.escapes.received.clear()  # as if the reply's receiver had died
+    process.send_signal(signal.SIGKILL)
+    with pytest.raises(OwnerDiedError):
+        ftray.get(ref, timeout=BUSY_S / 3)
+    assert ftray.get(sink.read.remote(), timeout=TIMEOUT_S) == [1, 2, 3, LARGE]
