@@ -36,7 +36,7 @@ from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterActorWhere
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import GROUP_ID_BYTES
 from ftray.ownership.objects import FAILED, PENDING
-from ftray.ownership.tasks import FunctionInfo
+from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.wire.messages import ActorCreation
 from ftray.wire.placement import Where
 from ftray.worker.core import Core, core_or_none
@@ -220,6 +220,12 @@ class ActorClass(Makes[T, P]):
             if found is not None:
                 return found
             # The actor with that name has died in the meantime. Retry: creation may now succeed.
+        if core.runtime.outbox is not None:
+            constructor = TaskRecord(
+                actor_id, FunctionInfo(b"", f"{facts.class_name} {register.name}"), 1, 0, holds=holds, deps=deps,
+                parent_id=context.task_id, method="__init__",
+            )  # fmt: skip
+            core.runtime.outbox.on_created(constructor, packed)
         if kept:
             kept.clear()
         handle: ActorHandle = ActorHandle(handle_ref, facts)

@@ -31,6 +31,9 @@ class CallRecorder(Protocol):
     def before_creating(self, actor_id: bytes, name: str) -> None:
         """A method is about to create a named actor, which must not outlast the method's loss. Not under the lock."""
 
+    def on_created(self, constructor: TaskRecord, payload: bytes) -> None:
+        """A method has created an actor, whose constructor is described like a call. Not under the lock."""
+
     def on_waiting(self, blocks: bool) -> None:
         """User code waits for a result: a thread if it `blocks`, else a coroutine or a callback. Not under the lock."""
 
