@@ -16,6 +16,7 @@ keep all later replies; and every push of every actor would need the field).
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Generic, TypeVar
 
@@ -29,6 +30,7 @@ LOG_BYTES_MIN = 256 << 10
 OVERHEAD_BYTES = 64
 """An upper bound on the encoding of one reply, value or call, beside its data."""
 SUSPECTS_MAX = 256
+ANY_RESULT = b"result"
 V = TypeVar("V")
 
 
@@ -87,6 +89,31 @@ class OutgoingCall(msgspec.Struct, array_like=True, gc=False):
     cancelled: bool = False
 
 
+class SourceKind(enum.IntEnum):
+    """What a reference in an early call refers to. The numbers are stored."""
+
+    FIXED = 0
+    """An object that has the same id in each run of the method."""
+    PUT = 1
+    """A put of the actor. Its origin is the digest of its value."""
+    BOX = 2
+    """A put of the method that contains references. Its origin leaves them out: they have their own sources."""
+    RESULT = 3
+    HANDLE = 4
+    UNKNOWN = 5
+    """An object of the actor whose origin is not known."""
+
+
+class Source(msgspec.Struct, array_like=True, gc=False, frozen=True):
+    """The evidence by which a reference is recognised in another run (`likeness.py`). An unknown digest is empty."""
+
+    object_id: bytes
+    kind: SourceKind = SourceKind.FIXED
+    origin: bytes = b""
+    family: bytes = b""
+    value: bytes = b""
+
+
 class EarlyCall(msgspec.Struct, array_like=True, gc=False):
     """A call to a durable actor that has left before its method was committed: enough to recognise it again."""
 
@@ -98,7 +125,9 @@ class EarlyCall(msgspec.Struct, array_like=True, gc=False):
     positions: tuple[int | str, ...]
     """Of the top-level references."""
     inputs: tuple[tuple[bytes, bytes], ...]
-    """The id of each reference in the arguments, and a digest if the method has made it."""
+    """The id of each reference in the arguments, with the digest of a put, `ANY_RESULT`, or nothing if it is fixed."""
+    sources: tuple[Source, ...] = ()
+    """The same references, and then those inside its boxes. Empty if `inputs` says all, or version 0.2.0 wrote it."""
 
 
 class BegunCall(msgspec.Struct, array_like=True, gc=False):

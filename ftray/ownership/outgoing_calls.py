@@ -21,13 +21,14 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Final, Generic, TypeVar
 
 from msgspec import Struct
 
-from ftray.ownership.durable_log import DurableLog, EarlyCall, OutgoingCall
+from ftray.ownership.durable_log import DurableLog, EarlyCall, OutgoingCall, Source
+from ftray.ownership.likeness import sources_of
 
 T = TypeVar("T")
 
@@ -172,10 +173,28 @@ class OutgoingCalls(Generic[T]):
                 self.over_limit = True
         return step
 
-    def candidates(self, actor_id: bytes, method: str, args: bytes) -> Iterator[tuple[bytes, EarlyCall]]:
-        """The earlier calls that a new one may repeat: those with the same bytes first, and the oldest first."""
-        groups = (self._alike.get(x, ()) for x in ((actor_id, method, args), (actor_id, method)))
+    def update_early(self, task_id: bytes, early: EarlyCall) -> bool:
+        """Replaces the record of an early call. False if the log does not have it as one."""
+        call = self.calls.get(task_id)
+        if call is None or call.phase is not Phase.EARLY:
+            return False
+        self._log.early.set(call.key, early)
+        return True
+
+    def change_key(self, call: Outgoing[T], key: bytes) -> None:
+        """Gives a call that has not been sent a key that was claimed for it."""
+        self._log.early.remove(call.key)
+        self.on_finished(call.actor_id, call.key)
+        call.key = key
+
+    def candidates(
+        self, actor_id: bytes, method: str, args: bytes, sources: Sequence[Source] = (), undecided: int = 0
+    ) -> Iterator[tuple[bytes, EarlyCall]]:
+        """The earlier calls that a new one may repeat: the most alike first, and the oldest first. `undecided` calls
+        before it may yet take the oldest."""
+        groups = [self._alike.get(x, ()) for x in _groups(actor_id, method, args, sources)]
         keys = dict.fromkeys(chain.from_iterable(islice(group, CANDIDATES_MAX) for group in groups))
+        keys.update(dict.fromkeys(islice(groups[-1], undecided, undecided + 1)))
         return iter([(key, self.earlier[key]) for key in keys])
 
     def claim(self, key: bytes) -> bool:
@@ -287,5 +306,16 @@ class OutgoingCalls(Generic[T]):
                 self._log.functions.remove(function_id)
 
 
-def _groups_of(early: EarlyCall) -> tuple[tuple[bytes | str, ...], ...]:
-    return (early.actor_id, early.method, early.args), (early.actor_id, early.method)
+def _groups_of(early: EarlyCall) -> list[tuple[bytes | str, ...]]:
+    return _groups(early.actor_id, early.method, early.args, sources_of(early))
+
+
+def _groups(actor_id: bytes, method: str, args: bytes, sources: Sequence[Source]) -> list[tuple[bytes | str, ...]]:
+    """The groups of calls that share something with this one, from the narrowest to the widest."""
+    traits: list[tuple[bytes | str, ...]] = []
+    if any(x.value for x in sources):
+        traits.append(("values", *(x.value for x in sources)))
+    if sources:
+        origins = sorted(x.origin or x.object_id for x in sources)
+        traits += [("bytes and origins", args, *origins), ("origins", *origins)]
+    return [(actor_id, method, *trait) for trait in (*traits, (args,), ())]

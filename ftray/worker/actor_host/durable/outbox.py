@@ -8,7 +8,7 @@ the timer, for a method that waits in some way that ftray does not see.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -25,6 +25,7 @@ from ftray.wire.messages import PeerHello, Ref, encode
 from ftray.worker.actor_host.durable.commits import Committer
 from ftray.worker.actor_host.durable.early_arguments import EarlyArguments
 from ftray.worker.actor_host.durable.matching import CallMatcher
+from ftray.worker.actor_host.durable.origins import Origins
 from ftray.worker.actor_host.durable.outcomes import Call
 from ftray.worker.actor_host.durable.references import LogReferences
 from ftray.worker.objects.access import ObjectAccess
@@ -50,7 +51,7 @@ SHARE_OF_HELD_STATE = 8
 class Submitted:
     """The shell's part of an outgoing call."""
 
-    __slots__ = ("former", "former_results", "inputs", "owner", "payload", "refs", "task", "waits")
+    __slots__ = ("former", "former_results", "owner", "payload", "refs", "task", "waits")
 
     def __init__(self, task: TaskRecord, payload: bytes, refs: list[ObjectRef[Any]], owner: tuple[bytes, str]) -> None:
         self.task, self.payload = task, payload
@@ -58,7 +59,6 @@ class Submitted:
         """The process that has submitted it, and its endpoint."""
         self.refs = refs
         """To `task.holds`. The callee's handle among them keeps the channel open for the acknowledgement."""
-        self.inputs: tuple[tuple[bytes, bytes], ...] = ()
         self.former: tuple[Ref, ...] = ()
         """Its task ids and owners in earlier incarnations."""
         self.former_results: list[ObjectRef[Any]] = []
@@ -71,16 +71,20 @@ class Outbox:
 
     def __init__(
         self, runtime: Runtime, content: DurableLog, commits: Committer, references: LogReferences,
-        matcher: CallMatcher, objects: ObjectAccess, functions: FunctionTable, submitter: TaskSubmitter,
+        renamed: Mapping[bytes, bytes], objects: ObjectAccess, functions: FunctionTable, submitter: TaskSubmitter,
         actors: ActorSubmitter, canceller: TaskCanceller, actor_id: bytes, class_name: str,
         early: EarlyArguments, wake: Callable[[], None],
     ) -> None:  # fmt: skip
         self._runtime, self._log, self._commits, self._references = runtime, content, commits, references
-        self._matcher, self._objects, self._functions, self._early = matcher, objects, functions, early
+        self._objects = objects
+        self._functions = functions
+        self._early = early
         self._submitter, self._actors, self._canceller = submitter, actors, canceller
         self.actor_id, self.epoch, self._class_name, self._wake = actor_id, content.epoch, class_name, wake
         self._bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_HELD_STATE
         self.logic: OutgoingCalls[Submitted] = OutgoingCalls(content, self._bytes_max)
+        self._origins = Origins(runtime, objects, references, actors.calls, renamed)
+        self._matcher = CallMatcher(runtime, objects, self.logic, commits, self._origins, renamed)
         self.running: list[Call] = []
         """The calls that have started since the last staging. The main thread appends without the lock."""
         self._begun = 0
@@ -88,7 +92,6 @@ class Outbox:
         self.confirmed = False
         self.due = False
         """There is something to stage, although no call has run."""
-        self._inputs: dict[bytes, tuple[tuple[bytes, bytes], ...]] = {}
         self._held_since_s: float | None = None
         """When the running method made its first call."""
         self._is_staging = self._hold_timer = self._review_timer = self._warned = False
@@ -107,23 +110,14 @@ class Outbox:
         if task.key:  # it is restored
             return
         task.key, task.held = task.task_id, True
-        inputs = self._matcher.inputs_of(task)
-        if self.logic.earlier:
-            with self._runtime.lock:
-                candidates = self.logic.candidates(task.actor.actor_id, task.method, payload)
-            for key in self._matcher.repeated(task, payload, candidates):
-                with self._runtime.lock:
-                    if self.logic.claim(key):
-                        task.key = key
-                        break
-        if inputs:
-            self._inputs[task.task_id] = inputs
+        if len(task.holds) > 1 or self.logic.earlier:
+            self._matcher.match(task, payload)
 
     def on_submitted(self, task: TaskRecord, payload: bytes) -> None:
         if task.task_id in self.logic.calls:  # it is restored
             return
         call = self.outgoing(task, payload)
-        call.item.inputs = self._inputs.pop(task.task_id, ())
+        self._origins.on_submitted(task, payload)
         self.logic.add(call)
         if self.running or not self._log.state:
             self._release_later()
@@ -150,6 +144,8 @@ class Outbox:
         if call.item.waits > 0:
             return
         call.item.former_results = []
+        if not call.key and task_id in self.logic.uncommitted:  # A durable callee repeats the references in its reply.
+            self._origins.on_ended(call.item.task)
         if self.logic.end(task_id) is not None:
             self._acknowledge([(call.actor_id, call.key)])
             call.item.refs = []
@@ -170,6 +166,10 @@ class Outbox:
             if not self.running:
                 self._request_staging()
         block(self._runtime.reactor, answer.waiter, None)
+
+    def on_created(self, constructor: TaskRecord, payload: bytes) -> None:
+        with self._runtime.lock:
+            self._origins.on_submitted(constructor, payload)
 
     def kill_uncommitted_children(self) -> None:
         """Frees their names for the next run of the methods that created them. Not under the lock."""
@@ -224,7 +224,10 @@ class Outbox:
         if not self.logic.held:
             return
         self._held_since_s = None
-        step = self.logic.release_early(_describe_early)
+        for held in self.logic.held if self._matcher.calls else ():
+            if not held.ended:
+                self._matcher.before_leaving(held.task_id)
+        step = self.logic.release_early(self._describe_early)
         begun, self._begun = self.running[self._begun :], len(self.running)
         for call in begun:
             if call.payload is not None and call.key not in self._log.begun.items:
@@ -234,10 +237,16 @@ class Outbox:
         self._commits.commit()
         self._warn_of_limit()
 
+    def _describe_early(self, item: Submitted) -> EarlyCall:
+        return self._matcher.describe(item.task, item.payload)
+
     def withdraw(self) -> None:
         """The call that started last has changed nothing, and is in no batch. In the main thread, without the lock."""
         if not self._begun and not self.logic.uncommitted:
             self.running.pop()
+            if self._origins.in_use and not self.running and not self._log.begun.items:
+                with self._runtime.lock:
+                    self._origins.clear()
             return
         with self._runtime.lock:
             self._log.begun.remove(self.running.pop().key)
@@ -254,6 +263,8 @@ class Outbox:
         """Decides what the next commit has, and counts the references in it. Not under the lock."""
         with self._runtime.lock:
             self.due, self._is_staging = False, True
+            if self._matcher.calls:
+                self._matcher.close()
             plan = self.logic.plan()
         self._references.add([ref for call in plan.recorded for ref in call.item.refs])
         self._references.on_finished([call.task_id for call in plan.finished])
@@ -270,6 +281,8 @@ class Outbox:
         if self._log.begun.items:
             for incoming in calls:
                 self._log.begun.remove(incoming.key)
+        if self._origins.in_use and not self._log.begun.items:
+            self._origins.clear()
         if plan is None:
             return
         recorded = self._log.outgoing.items
@@ -292,6 +305,8 @@ class Outbox:
         with self._runtime.lock:
             self.running.clear()
             self._begun = 0
+            self._matcher.close()
+            self._origins.clear()
             for call in self.logic.roll_back():
                 self.cancel(call.task_id)
             self._runtime.flush()
@@ -317,7 +332,9 @@ class Outbox:
         callees = {}
         for call in step.release:
             task = call.item.task
-            if task.actor is not None:
+            if call.task_id in self._matcher.to_examine:
+                self._matcher.examine(call.task_id, partial(self._on_held, Step([call])))
+            elif task.actor is not None:
                 task.held = False
                 callees[call.actor_id] = task.actor
             elif task.state is DEFERRED:
@@ -356,8 +373,8 @@ class Outbox:
         log.warning(
             "a method of the durable actor %s was cut off or rolled back after it had sent a call of %s%s, and has not "
             "made an equal call again. That call may have taken effect, beside any different one. A method that waits "
-            "for a durable actor must make the same calls in each attempt: take times and random numbers as "
-            "arguments, or derive them from get_call_id()",
+            "for a durable actor must make the same calls in each attempt, also those whose results it passes on: take "
+            "times and random numbers as arguments, or derive them from get_call_id()",
             self._class_name, calls[0].name, more,
         )  # fmt: skip
 
@@ -368,10 +385,3 @@ def _describe(item: Submitted) -> OutgoingCall:
     packed = msgspec.msgpack.encode(pack_tasks([LineageEntry(task.task_id, task, 0, (), ALL_RETURNS)]))
     actor_id, refs = b"" if task.actor is None else task.actor.actor_id, tuple(ref.wire() for ref in item.refs)
     return OutgoingCall(packed, refs, task.key, actor_id, *item.owner, item.former, item.task.cancelled)
-
-
-def _describe_early(item: Submitted) -> EarlyCall:
-    task = item.task
-    positions = tuple(position for position, _ in task.deps if not isinstance(position, tuple))
-    name = task.function.own_name
-    return EarlyCall(task.actor.actor_id, task.method, name, task.num_returns, item.payload, positions, item.inputs)

@@ -18,7 +18,6 @@ from ftray.worker.actor_host.durable.callers import Callers
 from ftray.worker.actor_host.durable.commits import LEASE_WAIT_S, Committer
 from ftray.worker.actor_host.durable.early_arguments import EarlyArguments
 from ftray.worker.actor_host.durable.large_results import LargeResults
-from ftray.worker.actor_host.durable.matching import CallMatcher
 from ftray.worker.actor_host.durable.mode import DurableMode
 from ftray.worker.actor_host.durable.outbox import Outbox
 from ftray.worker.actor_host.durable.outcomes import OutcomePacker
@@ -79,8 +78,8 @@ def start_durable(
     callers = Callers(runtime, log, commits, liveness, gcs)
     references = LogReferences(runtime, objects, log, commits, actors.calls, host.detached, name)
     runtime.outbox = outbox = Outbox(
-        runtime, log, commits, references, CallMatcher(runtime, objects, references, renamed), objects, functions,
-        tasks, actors, canceller, state.actor_id, name, EarlyArguments(log, kept, commits), host.wake,
+        runtime, log, commits, references, renamed, objects, functions, tasks, actors, canceller, state.actor_id, name,
+        EarlyArguments(log, kept, commits), host.wake,
     )  # fmt: skip
     large = LargeResults(runtime, objects, raylet, callers)
     stager = Stager(runtime, spec, receiver, log, codec, runner, commits, callers, references, outbox, large)
