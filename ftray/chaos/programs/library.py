@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 
-from ftray.chaos.programs import accounts
+from ftray.chaos.programs import accounts, drills
 
 IMPORTS = """\
 import asyncio  #? async
@@ -20,6 +20,7 @@ import zlib
 import trio  #? trio
 
 import ftray
+from ftray import system  #? drills
 from ftray.chaos.programs import Probe, Reporter
 from ftray.util import get_placement_group  #? own_group
 from ftray.util import prefetch  #? prefetch
@@ -154,6 +155,7 @@ def pass_box(step, box, padding=0):
     return [box[0], bytes(padding)]
 """,
     "accounts": accounts.SOURCE,
+    "drills": drills.SOURCE,
     "own_group": """\
 @ftray.remote(num_cpus=0, max_retries=-1)
 def echo(value):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from typing import NamedTuple, assert_never
 
-from ftray.chaos.programs import accounts, library
+from ftray.chaos.programs import accounts, drills, library
 from ftray.chaos.programs import steps as s
 from ftray.chaos.programs.expectations import Expectations
 from ftray.chaos.programs.ledger import is_reading
@@ -52,6 +52,7 @@ def render(program: Program) -> str:
     for step in filter(is_reading, program.steps):
         text = balances_text(accounts.expected_balances(program, step)) if isinstance(step, s.Audit) else "a statement"
         allowed.append(f"    {step.id}: {[text]},")
+    allowed += [f"    {step.id}: {['history']}," for step in program.steps if isinstance(step, s.Drill)]
     cluster = f"heads=1, head_num_cpus={shape.driver_cpus}, object_store_bytes={shape.store_bytes}"
     config = {"inline_bytes_max": shape.inline_bytes}
     if shape.lineage_bytes:
@@ -154,6 +155,9 @@ class _Renderer:
                 yield f"{names} = {self._account(step)}"
             case s.Transfer() | s.Collect() | s.Inspect() | s.Audit():
                 yield accounts.line_of(self._program, step)
+            case s.Payroll() | s.Backlog():
+                self._features.update(("drills", "sleep", "async", "trio"))
+                yield drills.line_of(step)
             case s.Enqueue():
                 yield f"{step.target}.put([{step.ref}])"
             case s.Dequeue():

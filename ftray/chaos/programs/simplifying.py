@@ -16,6 +16,8 @@ from ftray.chaos.programs.steps import ENDLESS, SIZE_MIN, Program, Step
 _FIXED_DEFAULTS: dict[type[Step], list[dict[str, Any]]] = {
     s.Account: [{"payments": ()}, {"checkpoint_every": 0}, {"detached": False}],
     s.Transfer: [{"receipts": "drop"}, {"sleep_ms": 0}, {"background": False}],
+    s.Payroll: [{"count": 2}, {"padding": 0}, {"wrap": "none"}, {"maker": "task"}, {"stamped": False}],
+    s.Backlog: [{"count": 2}, {"padding": 0}, {"wrap": "list"}, {"style": "plain"}],
     s.Put: [{"copies": 1}],
     s.Group: [{"wait": False}, {"strategy": "PACK"}],
     s.Prefetch: [{"wait": False}],

@@ -58,6 +58,9 @@ Via = Literal["value", "put", "task"]
 """An amount is passed as it is, or as a reference: from `put`, or to the result of a task that the sender submits."""
 Receipts = Literal["drop", "wait", "keep"]
 """What a sender does with the references to its deposits: nothing, `get`, or keep them in its state for a `Collect`."""
+Wrap = Literal["none", "list", "put"]
+"""A reference is passed as it is, inside a list, or inside a list that has been put."""
+Maker = Literal["task", "actor", "generator"]
 
 
 class Shape(msgspec.Struct, frozen=True, kw_only=True):
@@ -375,13 +378,39 @@ class Audit(_Step, frozen=True):
     """Waits until all transfers have settled, and gets the statements of all accounts."""
 
 
+class Payroll(_Step, frozen=True):
+    """A durable actor posts `count` results to another one. It crashes halfway, and then posts in reverse order."""
+
+    count: int = 2
+    padding: int = 0
+    wrap: Wrap = "none"
+    maker: Maker = "task"
+    stamped: bool = False
+    """The values differ in each run."""
+    waits: bool = False
+    """The results are ready before the first is posted."""
+
+
+class Backlog(_Step, frozen=True):
+    """An actor passes `count` references to one that is busy for `sleep_ms`, and crashes while the calls wait."""
+
+    count: int = 2
+    padding: int = 0
+    wrap: Literal["list", "put"] = "list"
+    style: Style = "plain"
+    sleep_ms: int = 0
+
+
+Drill = Payroll | Backlog
+
+
 def _receivers(payments: Iterable[Payment]) -> tuple[str, ...]:
     return tuple(name for payment in payments for name in payment.route)
 
 
 Step = (
     Put | Call | Actor | Group | Take | Open | Cancel | Kill | Exit | Drop | Read | Wait | Prefetch | Pause
-    | Queue | Enqueue | Dequeue | Account | Transfer | Collect | Inspect | Audit
+    | Queue | Enqueue | Dequeue | Account | Transfer | Collect | Inspect | Audit | Drill
 )  # fmt: skip
 
 

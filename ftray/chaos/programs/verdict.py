@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from ftray.chaos.programs import drills
 from ftray.chaos.programs.durable_histories import DurableHistories
 from ftray.chaos.programs.expectations import NO_RAYLET, Expectations, Expected
 from ftray.chaos.programs.ledger import Ledger, Reading, is_reading
 from ftray.chaos.programs.oracle import expected_values
 from ftray.chaos.programs.records import FaultSummary, Outcome, Run, Violation
-from ftray.chaos.programs.steps import Actor, Call, Exit, Kill, Program, Put, Read, Step, Take
+from ftray.chaos.programs.steps import Actor, Call, Drill, Exit, Kill, Program, Put, Read, Step, Take
 
 
 def judge(program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary) -> list[Violation]:
@@ -86,6 +87,9 @@ class _Case:
             read = self._steps[step]
             if isinstance(read, Reading):
                 yield from ledger.check(read, outcome)
+                continue
+            if isinstance(read, Drill):
+                yield from drills.check(read, outcome, self._faults)
                 continue
             assert isinstance(read, Read)
             expected = Expected() if seen.issuperset(read.refs) else expectations[step]

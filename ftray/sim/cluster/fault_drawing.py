@@ -111,6 +111,13 @@ def add_aimed_crash(rng: Random, program: Program, faults: tuple[Fault, ...]) ->
     return (crash,) if rng.random() < 0.5 else (crash, *faults[:3])
 
 
+def add_crash_at_drill(rng: Random, program: Program, faults: tuple[Fault, ...]) -> tuple[Fault, ...]:
+    """The worker or the node dies that runs the program's last step, before or after that drill's own crash."""
+    kind = rng.choice((Kind.KILL_WORKER, Kind.KILL_NODE))
+    duration_ms = 0.0 if kind == Kind.KILL_WORKER else _draw_duration(rng, kind)
+    return (*faults, Fault(kind, "run", program.steps[-1].id, log_uniform(rng, 10.0, 2_000.0), duration_ms=duration_ms))
+
+
 def add_faults_at_accounts(
     rng: Random, program: Program, faults: tuple[Fault, ...], groups: Sequence[str]
 ) -> tuple[Fault, ...]:

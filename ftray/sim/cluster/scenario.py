@@ -26,6 +26,7 @@ from ftray.chaos.programs import (
     with_hungry_tasks,
     with_progress,
 )
+from ftray.chaos.programs.drills import with_drill
 from ftray.chaos.programs.steps import Actor, Call
 from ftray.sim.cluster import fault_drawing
 from ftray.sim.cluster.fault_drawing import AFTER_DRAIN_MS, GROUPS
@@ -41,12 +42,13 @@ fault."""
 AT_ACCOUNTS_SHARE = 0.9
 """So many programs with transfers get faults that are aimed at accounts. Most of them get no other fault."""
 AT_SAVES_SHARE = 0.7
+AT_DRILL_SHARE = 0.4
 MEMORY_PERIOD_MS = 5
 """Most calls would end between two polls of the usual period."""
 SWARM_SHARE = 0.85
 VARIATION_SHARES = {
     "settings": 0.6, "kinds": 0.5, "messages": 0.45, "holds": 0.35, "memory": 0.08, "permanent": 0.3, "driver": 0.12,
-    "concurrency": 0.5, "cycles": 0.3, "hungry": 0.12, "spot": 0.25, "progress": 0.2,
+    "concurrency": 0.5, "cycles": 0.3, "hungry": 0.12, "spot": 0.25, "progress": 0.2, "drill": 0.15,
 }  # fmt: skip
 """So many swarm seeds have each variation."""
 Market = Literal["", "spot", "on-demand"]
@@ -169,6 +171,10 @@ def draw_scenario(seed: int, choices: Choices) -> Scenario:
         program = _without_unused_scarce(program)
     if spot:
         layout = _with_markets(spot, layout, shape.nodes + layout.spare_nodes)
+    if shape.durable and (drill := varied.get("drill")):
+        program = with_drill(drill, program)
+        if "crash" in choices.groups and drill.random() < AT_DRILL_SHARE:
+            faults = fault_drawing.add_crash_at_drill(drill, program, faults)
     return Scenario(seed=seed, layout=layout, faults=faults, program=program)
 
 

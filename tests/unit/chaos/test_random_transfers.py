@@ -151,7 +151,7 @@ def test_shrinking_leaves_two_accounts_and_one_plain_deposit(scenarios):
 
 def test_a_seed_without_transfers_has_the_scenario_that_it_has_when_they_are_off():
     drawn = {seed: draw_scenario(seed, Choices(calls=4, durable=True)) for seed in range(12)}
-    plain = [seed for seed, each in drawn.items() if not isinstance(each.program.steps[-1], Audit)]
+    plain = [seed for seed, each in drawn.items() if Audit not in map(type, each.program.steps)]
     assert 0 < len(plain) < len(drawn)
     assert all(drawn[seed] == draw_scenario(seed, Choices(calls=4, durable=True, transfers=False)) for seed in plain)
 
