@@ -20,6 +20,7 @@ from ftray.sim.cluster.scenario import Fault
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ftray.wire.process_endpoints import worker_socket
 from ftray.worker.core import get_core
+from ftray.worker.submission.escapes import EXIT_WAIT_S
 
 pytestmark = pytest.mark.heavy
 
@@ -317,10 +318,10 @@ def kill_with_stale_records(cluster, node, change):
     cluster.kill_node(node)
 
 
-@pytest.mark.parametrize("exits", [False, True], ids=["stays", "exits"])
+@pytest.mark.parametrize("owner", ["stays", "exits", "has exited"])
 @pytest.mark.parametrize("argument", ["borrowed", "put"])
 @simulated(nodes=0, driver_cpus=1)
-def test_a_task_keeps_its_arguments_until_the_record_of_its_end_is_held(cluster, tmp_path, argument, exits):
+def test_a_task_keeps_its_arguments_until_the_record_of_its_end_is_held(cluster, tmp_path, argument, owner):
     gate = tmp_path / "gate"
 
     def submit(maker, lent):
@@ -329,8 +330,10 @@ def test_a_task_keeps_its_arguments_until_the_record_of_its_end_is_held(cluster,
     def end_the_task():
         gate.touch()
         wait_until(lambda: get(maker.run.remote(lambda maker: not get_core().task_manager.table.by_id)), TIMEOUT_S)
-        if exits:
+        if owner != "stays":
             maker.run.remote(lambda maker: ftray.exit_actor())
+        if owner == "has exited":
+            time.sleep(EXIT_WAIT_S)
 
     node = cluster.add_node(0, resources={"far": 1})
     maker = Maker.options(resources={"far": 1}).remote()

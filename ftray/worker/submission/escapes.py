@@ -17,6 +17,7 @@ from the lineage, are released only when the records of that change are held.
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable
 from functools import partial
 from typing import Any
@@ -66,8 +67,8 @@ class Escapes:
         self.received: dict[bytes, bytes] = {}
         self._pending: set[bytes] = set()
         """The objects whose records have no value yet."""
-        self._unreleased = 0
-        """The number of tasks whose arguments wait for records."""
+        self.unreleased: Counter[bytes] = Counter()
+        """The arguments that wait for records. After an exit, the successor keeps them until it ends."""
         self.is_final = False
         """The process is exiting, and its records no longer change."""
         self._warned = self._review_due = False
@@ -226,10 +227,10 @@ class Escapes:
             self._release_when_held(self._retain(holds))
 
     def wait_for_releases(self) -> None:
-        """An exit releases all arguments at once, so it waits for the records first. Not under the lock."""
+        """Waits for the records before an exit, so that the successor keeps less. Not under the lock."""
         runtime, answer = self._runtime, Answer()
         with runtime.lock:
-            held = not self._unreleased or self.commit((), partial(answer.give, None))
+            held = not self.unreleased or self.commit((), partial(answer.give, None))
         if not held:
             block(runtime.reactor, answer.waiter, EXIT_WAIT_S)
 
@@ -248,7 +249,7 @@ class Escapes:
     def _retain(self, holds: Collection[bytes]) -> list[bytes]:
         retained = [x for x in holds if x in self._runtime.entries]
         self._runtime.table.add_submitted(retained)
-        self._unreleased += bool(retained)
+        self.unreleased.update(retained)
         return retained
 
     def _release_when_held(self, retained: list[bytes]) -> None:
@@ -256,8 +257,11 @@ class Escapes:
             self._release(retained)
 
     def _release(self, retained: list[bytes]) -> None:
-        self._unreleased -= 1
-        if not self.is_final:  # else the exit has released them
+        for object_id in retained:
+            self.unreleased[object_id] -= 1
+            if not self.unreleased[object_id]:
+                del self.unreleased[object_id]
+        if not self.is_final:  # else the successor has them
             self._runtime.table.remove_submitted(retained)
             self._runtime.run_effects()
 

@@ -101,7 +101,7 @@ class OwnershipTransfer:
         lost_nodes = self._recovery.prepare_transfer(
             lambda x: x.actor is not None or x.function.function_id in functions
         )
-        held = Counter(x for _, _, holds in actors.values() for x in holds)
+        held = Counter(x for _, _, holds in actors.values() for x in holds) + self._escapes.unreleased
         unfinished = self._unfinished_tasks()
         for task_id in unfinished:  # the successor runs them again
             if (task := self._escapes.unfinished(task_id)) is not None:
