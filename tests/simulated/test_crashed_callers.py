@@ -108,3 +108,30 @@ def test_a_busy_actor_does_not_delay_the_reader_of_a_lost_object(cluster):
     with pytest.raises(OwnerDiedError):
         ftray.get(ref, timeout=BUSY_S / 3)
     assert ftray.get(sink.read.remote(), timeout=TIMEOUT_S) == [1, 2, 3, LARGE]
+
+
+class SlowToRestart:
+    def __getstate__(self):
+        return True
+
+    def __setstate__(self, state):
+        time.sleep(5)
+
+    def pass_on(self, other):
+        return [other.work.remote()]
+
+    def work(self):
+        time.sleep(BUSY_S)
+        return "done"
+
+
+@simulated(settings={"infeasible_timeout_ms": 60_000})
+def test_the_holder_of_a_durable_callers_result_waits_for_as_long_as_the_call_runs(cluster, monkeypatch):
+    monkeypatch.setattr("ftray.worker.actor_host.durable.commits.RESEND_WAIT_MS", 8_000.0)
+    remote = ftray.remote(durable=True)(SlowToRestart)
+    caller = remote.remote()
+    callee = remote.options(resources={"late": 1}).remote()
+    (ref,) = get(caller.pass_on.remote(callee))
+    cluster.process(*get(caller.__ftray_call__.remote(Maker.__wrapped__.where))).send_signal(signal.SIGKILL)
+    cluster.add_node(1, resources={"late": 1})
+    assert get(ref) == "done"

@@ -50,9 +50,9 @@ class TaskReceiver:
         self.reactor = Reactor(runtime.config, runtime.token, runtime.cluster_id, None, "tasks", policy=end_worker)
         self.pending: deque[Item] = deque()
         self.unanswered: dict[int, tuple[Link, PushActorTask, Any, list[Any]]] = {}
-        """The actor calls that have arguments, by the `id` of their message, wherever they wait or run. The list has
-        the references that were borrowed for the call (`crashed_callers.py`). Whoever answers or drops a call removes
-        it, without a lock."""
+        """The actor calls that have arguments or a key, by the `id` of their message, wherever they wait or run. The
+        list has the references that were borrowed for the call (`crashed_callers.py`). Whoever answers or drops a call
+        removes it, without a lock."""
         self.last_taken = b""
         """The push that `next` returned last."""
         self.reader_thread = system.get_ident()
@@ -96,7 +96,7 @@ class TaskReceiver:
                 self.pending.append((None, Termination(link, message), b""))
                 self._terminating.add(link)
             elif link not in self._terminating or message.attempt:
-                if (payload or message.deps) and type(message) is PushActorTask and message.task_id:
+                if type(message) is PushActorTask and (payload or message.deps or message.key) and message.task_id:
                     self.unanswered[id(message)] = link, message, payload, []
                 self.pending.append((link, message, payload))
             if system.get_ident() != self.reader_thread:

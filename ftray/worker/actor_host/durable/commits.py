@@ -23,6 +23,7 @@ from ftray import system
 from ftray.ownership.durable_log import DurableLog, Reply
 from ftray.wire.messages import PeerHello
 from ftray.worker.actor_host.durable.outcomes import Call, messages_of
+from ftray.worker.actor_host.host import READ_AHEAD_MAX
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import ReplySender
 from ftray.worker.objects.keeping import KeptReferences
@@ -143,7 +144,11 @@ class Committer:
         that does not happen, the call gets the reply that it has now."""
 
         def give_up() -> None:
-            if call in self._awaited.get(call.key, ()):
+            if call not in self._awaited.get(call.key, ()):
+                return
+            if self._is_sent_again(call.key):
+                self._runtime.reactor.call_later(RESEND_WAIT_MS, give_up)
+            else:
                 self._awaited[call.key].remove(call)
                 if not self._awaited[call.key]:
                     del self._awaited[call.key]
@@ -152,6 +157,15 @@ class Committer:
 
         self._awaited.setdefault(call.key, []).append(call)
         self._runtime.reactor.call_later(RESEND_WAIT_MS, give_up)
+
+    def _is_sent_again(self, key: bytes) -> bool:
+        """Whether a call with this key has arrived that may yet store its reply."""
+        receiver = self._receiver
+        receiver.handle_events(READ_AHEAD_MAX)
+        receiver.wake()  # This read has consumed the main thread's readiness event.
+        waiting = {id(call.message) for call in self._awaited[key]}
+        messages = (message for _, message, _, _ in receiver.unanswered.copy().values())
+        return any(message.key == key and id(message) not in waiting for message in messages)
 
     def answer_read(self, call: Call) -> None:
         """Answers a call that has changed nothing and has no references, without storing its reply."""
