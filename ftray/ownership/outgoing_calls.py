@@ -318,4 +318,6 @@ def _groups(actor_id: bytes, method: str, args: bytes, sources: Sequence[Source]
     if sources:
         origins = sorted(x.origin or x.object_id for x in sources)
         traits += [("bytes and origins", args, *origins), ("origins", *origins)]
+    if any(x.family for x in sources):
+        traits.append(("families", *sorted(x.family for x in sources)))
     return [(actor_id, method, *trait) for trait in (*traits, (args,), ())]

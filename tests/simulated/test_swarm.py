@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from ftray.chaos.faults import Fault
 from ftray.chaos.programs import Program, Shape, library, render
-from ftray.chaos.programs.steps import Actor, Arg, Call, Drop, Pause, Read, Where
+from ftray.chaos.programs.steps import Actor, Arg, Backlog, Call, Drop, Pause, Payroll, Read, Where
 from ftray.config import config_from
+from ftray.ownership.likeness import Likeness
 from ftray.raylet.leasing import memory_monitor
 from ftray.sim import scenario_files
 from ftray.sim.cluster.aims import Aims
@@ -192,3 +193,20 @@ def test_a_concurrency_group_has_its_own_limit():
     report = passed(scenario((Actor(1, "threaded"), *calls, Read(5, ("r2", "r3", "r4")))))
     (first_ms,), (second_ms,), (other_ms,) = (times_ms(report, f"starts step {call.id}") for call in calls)
     assert other_ms < first_ms + 100.0 <= second_ms
+
+
+# --- drills -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("step", "target", "mistake", "symptom"),
+    [
+        (Payroll(1), "actor_host.durable.matching.compare", lambda *_: Likeness.SAME, "has delivered [0, 0]"),
+        (Backlog(1, sleep_ms=2_000), "execution.crashed_callers.references_in", lambda _: [], "the backlog raised"),
+    ],
+    ids=["payroll", "backlog"],
+)
+def test_a_drill_finds_the_mistake_that_it_is_for(monkeypatch, step, target, mistake, symptom):
+    passed(scenario([step]))
+    monkeypatch.setattr(f"ftray.worker.{target}", mistake)
+    assert symptom in run_scenario(scenario([step])).message

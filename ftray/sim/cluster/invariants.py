@@ -167,6 +167,8 @@ def _held_by(core: Core) -> Iterator[str]:
         yield f"objects with copies ({len(core.objects.copies.kept)})"
     if (tasks := core.submitter.table).by_id or tasks.waiting:
         yield f"unfinished tasks ({len(tasks.by_id)}, of which {tasks.waiting} wait for arguments)"
+    if core.execution is not None and (calls := len(core.execution.receiver.unanswered)):
+        yield f"unanswered calls ({calls})"
     history = core.task_manager.history
     if losses := [*history.tasks.open.values(), *history.objects.open.values()]:
         yield f"losses without an outcome ({len(losses)}, among them {losses[0]})"
