@@ -65,7 +65,8 @@ def references_in(data: bytes | bytearray) -> Found:
         scanner = _Scanner(BytesIO(pickled), buffers=buffers)
         scanner.found = found
         scanner.load()
-        left.extend(x for x in scanner.memo.copy().values() if isinstance(x, bytes))
+        memo: dict[int, Any] = scanner.memo.copy()
+        left.extend(x for x in memo.values() if isinstance(x, bytes))
 
     while left:
         if b"load_ref" in (packed := left.pop()):

@@ -133,6 +133,10 @@ def all_first(make):
     return method
 
 
+def closure(name):
+    return ftray.remote(lambda: (name, stamp())).remote()
+
+
 def pops():
     source = Source.remote(NAMES)
     return [source.pop.remote() for _ in NAMES]
@@ -156,6 +160,7 @@ def test_results_that_differ_in_each_run_are_told_apart_by_their_origins(cluster
         "failed": one_by_one(lambda name: [failing.remote(name)]),
         "handles": one_by_one(lambda name: Source.remote(name)),
         "of equal calls": all_first(pops),
+        "of closures": all_first(lambda: map(closure, NAMES)),
         "items": all_first(lambda: items.remote(NAMES)),
         "several returns": all_first(lambda: items.options(num_returns=3).remote(NAMES)),
         "returned": all_first(lambda: get(boxes.remote(NAMES))),

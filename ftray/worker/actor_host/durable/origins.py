@@ -10,11 +10,13 @@ their origins include their ordinal number in the method.
 
 from __future__ import annotations
 
+import contextlib
 import pickle
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Container, Iterable, Mapping
 from functools import lru_cache
 from io import BytesIO
+from types import FunctionType
 from typing import Any, NamedTuple
 
 from ftray import system
@@ -24,6 +26,7 @@ from ftray.ownership.durable_log import Source, SourceKind
 from ftray.ownership.objects import location_of
 from ftray.ownership.outgoing_calls import CALL_BYTES
 from ftray.ownership.tasks import TaskRecord
+from ftray.serialization.by_value import set_class_state
 from ftray.serialization.codec import deserialize
 from ftray.worker.actor_host.durable.replay import DIGEST_BYTES, digest_of
 from ftray.worker.objects.access import ObjectAccess
@@ -32,6 +35,7 @@ from ftray.worker.objects.store_client import UnreadableError
 from ftray.worker.runtime.state import Runtime
 
 DIGESTS_KEPT = 4096
+FUNCTIONS_KEPT = 100_000
 QUEUED_BYTES_MAX = 16 << 20
 """The limit on the arguments that are kept only to be hashed."""
 KNOWN_MIN = 100_000
@@ -86,6 +90,8 @@ class Origins:
         self._renamed = renamed
         self._former: dict[bytes, bytes] | None = None
         """While the methods of the previous incarnation are repeated: the ids that objects had there."""
+        self._variants: OrderedDict[bytes, bytes] = OrderedDict()
+        """By function id: what tells it from others of its name. The id itself differs between processes."""
         self._run = _Run()
         self._hashing = system.RLock()
         self._read_put = lru_cache(DIGESTS_KEPT)(self._hash_put)
@@ -137,6 +143,17 @@ class Origins:
         return entry is not None and bool(entry.local or entry.contained)
 
     # --- not under the lock ------------------------------------------------------------------------------------------
+
+    def on_exported(self, function_id: bytes, code: object) -> None:
+        if not isinstance(code, FunctionType):
+            return
+        parts: list[object] = [code.__module__, code.__code__.co_firstlineno, code.__defaults__, code.__kwdefaults__]
+        for cell in code.__closure__ or ():
+            with contextlib.suppress(ValueError):  # The variable has no value.
+                parts.append(cell.cell_contents)
+        self._variants[function_id] = digest_of(parts)
+        if len(self._variants) > FUNCTIONS_KEPT:
+            self._variants.popitem(last=False)
 
     def sources_of(self, object_ids: Iterable[bytes]) -> list[Source]:
         """The sources of these objects, and then of the references inside the puts among them."""
@@ -191,7 +208,7 @@ class Origins:
         callee_ids = item.holds[-1:] if task.actor is not None else ()
         inputs = [self._names_of(x) for x in (*callee_ids, *(x for _, x in task.deps), *nested_ids)]
         call = task.function.own_name, outline, *(position for position, _ in task.deps)
-        origin = digest_of((*call, task.function.function_id, *(x.origin for x in inputs)))
+        origin = digest_of((*call, self._variants.get(task.function.function_id), *(x.origin for x in inputs)))
         family = digest_of((*call, *sorted(x.family for x in inputs)))
         if task.method:
             run.ordinals[task.parent_id, origin] += 1
@@ -235,8 +252,6 @@ class Origins:
         """Like `_outline`, for an object of this process."""
         entry = self._runtime.entries[object_id]
         try:
-            if entry.value is not None and not entry.contains:
-                return digest_of(self._objects.load_ready(object_id, None)), []
             if location_of(entry) is not None:
                 return _outline(self._objects.views_of([object_id])[0])
         except (FtrayError, UnreadableError):
@@ -258,13 +273,15 @@ def _name(run: _Run, task_id: bytes, origin: bytes, family: bytes) -> None:
     run.task_ids[origin] = task_id
 
 
-class _WithoutHandles(pickle.Unpickler):
-    """Loads a handle or its method as a tuple, because the actor may have ended since."""
+class _OutlineLoader(pickle.Unpickler):
+    """Loads a handle or its method as a tuple, because the actor may have ended since. It leaves the attributes of
+    classes alone, which the method may have changed since."""
 
     def find_class(self, module: str, name: str) -> Any:
         if module.startswith("ftray.") and name in ("_load_handle", "_load_method"):
             return lambda *fields: fields[:-1]
-        return super().find_class(module, name)
+        found = super().find_class(module, name)
+        return (lambda cls, state: None) if found is set_class_state else found
 
 
 def _outline(data: bytes | memoryview) -> tuple[bytes, list[bytes]]:
@@ -276,7 +293,7 @@ def _outline(data: bytes | memoryview) -> tuple[bytes, list[bytes]]:
         return object()
 
     def load(pickled: bytes, buffers: Any = None) -> Any:
-        return _WithoutHandles(BytesIO(pickled), buffers=buffers).load()
+        return _OutlineLoader(BytesIO(pickled), buffers=buffers).load()
 
     try:
         digest = digest_of(deserialize(data, note, load)) if data else b""
