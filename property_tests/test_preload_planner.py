@@ -8,7 +8,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from ftray.preload.planner import DEFER_MS, PAUSE_MS, Load, Phase, Planner, Profile, Work
 
 SERVERS_MAX, IDLE_MS, BYTES_MAX = 2, 60_000, 100
-profiles = st.builds(Profile, st.sampled_from(["", "other"]), st.just(()), st.just(()), st.booleans())
+profiles = st.builds(Profile, st.sampled_from(["", "other"]), st.just(()), st.sampled_from([b"a", b"b"]))
 modules = st.lists(st.sampled_from(["numpy", "numpy.random", "torch", "polars", "named"]), max_size=3).map(tuple)
 works = st.builds(Work, st.sampled_from([b"a", b"b"]), st.sampled_from("fg"), st.booleans(), st.just(()) | modules)
 
@@ -18,6 +18,8 @@ class Servers(RuleBasedStateMachine):
         super().__init__()
         self.planner, self.now_ms = Planner(SERVERS_MAX, IDLE_MS), 0.0
         self.profiles, self.modules, self.sizes = {}, {}, {}
+        self.latest = {}
+        self.learned = set()
         self.loading, self.started, self.barred, self.unsafe = set(), set(), set(), set()
 
     @invariant()
@@ -31,11 +33,11 @@ class Servers(RuleBasedStateMachine):
             assert server_id in self.profiles or server_id not in self.started, "an id is never reused"
             assert server_id not in self.loading and asked
             assert "polars" not in asked and not {(profile, name) for name in asked} & self.unsafe
-            assert not profile.has_devices or all(name.startswith("numpy") for name in asked)
             assert self.profiles.setdefault(server_id, profile) == profile
             assert self.modules.setdefault(server_id, set()).isdisjoint(asked)
             self.modules[server_id].update(asked)
             self.loading.add(server_id)
+            self.latest[server_id] = asked
             self.started.add(server_id)
             assert len(set(self.profiles.values())) == len(self.profiles) <= SERVERS_MAX
         assert {server.server_id for server in self.planner.running()} == set(self.profiles)
@@ -49,6 +51,7 @@ class Servers(RuleBasedStateMachine):
     @rule(profile=profiles, work=works, imported=modules, is_gone=st.booleans())
     def a_worker_imports(self, profile, work, imported, is_gone):
         self.planner.learn(work.job_id, work.code, imported)
+        self.learned.update((work.job_id, work.code, name) for name in imported)
         self.planner.want(profile, imported, self.now_ms)
         if is_gone:
             self.planner.on_importer_gone(profile, work, self.now_ms)
@@ -67,6 +70,8 @@ class Servers(RuleBasedStateMachine):
         self.run_effects()
         assert not server_id or self.profiles[server_id] == profile
         assert work.is_actor or work.named or server_id not in self.loading, "a task never waits unasked"
+        if server_id in self.loading and "torch" in self.latest[server_id]:
+            assert "torch" in work.named or (work.job_id, work.code, "torch") in self.learned
 
     @precondition(lambda self: self.loading)
     @rule(data=st.data(), size=st.integers(1, BYTES_MAX + 10))
@@ -103,7 +108,7 @@ class Servers(RuleBasedStateMachine):
 
 
 TestServers = Servers.TestCase
-PROFILE, ACTOR = Profile("", (), (), False), Work(b"a", "f", True)
+PROFILE, ACTOR = Profile("", (), b""), Work(b"a", "f", True)
 
 
 def test_an_import_waits_for_a_free_cpu_but_not_for_ever():
@@ -138,3 +143,25 @@ def test_a_server_stays_while_a_worker_may_need_replacing():
     planner.want(PROFILE, ["numpy"], 0, at_once=True)
     planner.expire([PROFILE], 10 * IDLE_MS)
     assert planner.running()
+
+
+def test_an_actor_waits_only_for_libraries_that_it_needs():
+    planner = Planner(SERVERS_MAX, IDLE_MS)
+    imports = {"trainer": ["torch"], "table": ["pandas"], "queue": []}
+    for code, names in imports.items():
+        planner.learn(b"a", code, names)
+    planner.want(PROFILE, ["torch", "numpy.random"], 0, at_once=True)
+    assert [code for code in imports if planner.would_serve(PROFILE, Work(b"a", code, True), 0)] == ["trainer"]
+    assert [code for code in imports if planner.server_for(PROFILE, Work(b"a", code, True), 0)] == ["trainer"]
+
+
+def test_servers_do_not_take_turns_when_each_worker_has_variables_of_its_own():
+    planner = Planner(1, IDLE_MS)
+    ranks = [Profile("", (), bytes([rank])) for rank in range(3)]
+    for profile in ranks:
+        planner.want(profile, ["numpy"], 0)
+    planner.advance(0, True)
+    planner.on_loaded(1, (), 1, 1, BYTES_MAX)
+    planner.expire(ranks, IDLE_MS)
+    planner.advance(IDLE_MS, True)
+    assert len(planner.effects) == 1

@@ -1,15 +1,20 @@
 """A worker's imports of libraries: notes them for the node, and serves those that were preloaded.
 
 Role: shell, in workers. `LibraryFinder` comes first in `sys.meta_path`. A preloaded package stays out of `sys.modules`
-until code imports it. Then it appears with all that it needs, unless a fresh import would have given something else.
+until code imports it. Then it appears with all that it needs. If a fresh import would give something else, a
+package of plain Python is imported afresh. Native code cannot be loaded twice, so such a mismatch is reported.
 """
 
 from __future__ import annotations
 
 import copy
+import inspect
 import logging
+import operator
 import os
+import stat
 import sys
+import traceback
 import warnings
 from collections.abc import Callable, Iterable
 from importlib.machinery import ModuleSpec, PathFinder
@@ -18,10 +23,12 @@ from typing import Any
 
 import msgspec
 
-from ftray.preload.libraries import IGNORED_VARIABLES, PRELOADED, is_installed, library_of, package_of
+from ftray.preload.libraries import IGNORED_VARIABLES, PRELOADED, REGISTRIES, is_installed, library_of, package_of
 from ftray.runtime_env import THREAD_VARIABLES
 
-STALE = "a package has changed on disk"
+STALE = "a package or a file that it reads has changed on disk"
+_STAMP = operator.attrgetter("st_ino", "st_size", "st_mtime_ns")
+_putenv = os.putenv
 
 
 class Package(msgspec.Struct):
@@ -29,16 +36,29 @@ class Package(msgspec.Struct):
 
     spec: ModuleSpec | None = None
     """None if it was looked for in vain, or is not hidden."""
-    stamp: tuple[int, ...] = ()
+    files: dict[str, tuple[int, ...]] = {}
+    """The stamps of its top file, and of the files that it read or looked for. A relative path stays relative."""
+    folders: dict[str, frozenset[str]] = {}
+    """The contents of the folders that it listed."""
+    directory: str = ""
+    """The working directory, if it asked for that."""
+    is_native: bool = False
     modules: dict[str, ModuleType] = {}
     needs: set[str] = set()
     reads: set[str] = set()
+    late_reads: set[str] = set()
+    """The variables that its further submodules have read. A fresh worker may import those long after the package."""
     reads_all: bool = False
-    """It is not a known library, and has looped over the variables."""
+    """It is not vetted, and has native code or has looped over the variables."""
     writes: dict[str, str] = {}
     filters: list[tuple[Any, bool]] = []
     """Each warning filter, and whether it was appended."""
     loggers: list[str] = []
+
+    def has_other_files(self) -> bool:
+        if any(file_stamp(path) != stamp for path, stamp in self.files.items()):
+            return True
+        return any(listing(path) != names for path, names in self.folders.items())
 
 
 class Image(msgspec.Struct):
@@ -55,14 +75,19 @@ class Image(msgspec.Struct):
     listings: int = 0
 
     def is_stale(self) -> bool:
-        """Whether a package has been installed or removed, or an imported file has changed."""
+        """Whether a package has been installed or removed, or a file that an import read has changed."""
+        if any(package.has_other_files() for package in self.packages.values()):
+            return True
         return self.read_listings() != self.listings or (bool(self.files) and self.read_stamps() != self.stamps)
 
     def read_listings(self) -> int:
-        return hash(tuple(_listing(path) for path in self.path if is_installed(path)))
+        return hash(tuple(listing(path) for path in self.path if is_installed(path)))
 
     def read_stamps(self) -> int:
-        return hash(tuple(map(file_stamp, self.files.split(b"\0"))))
+        try:  # Each worker does this for up to thousands of files, so the loop runs no Python code.
+            return hash(tuple(map(_STAMP, map(os.stat, self.files.split(b"\0")))))
+        except OSError:
+            return 0
 
     def reseed(self) -> None:
         """Gives a forked worker its own random numbers. The module `random` does so by itself."""
@@ -121,24 +146,27 @@ def was_preloaded(package: str) -> bool:
 def file_stamp(path: str | bytes) -> tuple[int, ...]:
     try:
         status = os.stat(path)
-    except OSError:
+    except (OSError, ValueError):
         return ()
+    if not stat.S_ISREG(status.st_mode):
+        return (status.st_ino,)
     return status.st_ino, status.st_size, status.st_mtime_ns
 
 
 class LibraryFinder:
     """`on_import(module, problem)` is called under the import lock, before a library or a further part of it is
-    imported; `problem` says why this code must not get preloaded workers. `on_mismatch(problem)` is called before a
-    preloaded package appears that differs from a fresh import; it need not return."""
+    imported; `problem` says why this code must not get preloaded workers. `on_mismatch(problem)` is called when a
+    preloaded package appears that may differ from a fresh import."""
 
     def __init__(self, on_import: Callable[[str, str], None], on_mismatch: Callable[[str], None]) -> None:
         self._on_import, self._on_mismatch = on_import, on_mismatch
         self._image = _state.image or Image((), {})
         self.hidden = {name for name, package in self._image.packages.items() if package.spec is not None}
         self.revealed: set[str] = set()
+        self.late_reads = {name for package in self._all() for name in package.late_reads} - IGNORED_VARIABLES
         self._environ: dict[str, str] = {}
         self._outermost = ""
-        self._has_checked_disk = False
+        self._is_stale: bool | None = None
 
     def install(self) -> None:
         _state.finder = self
@@ -152,25 +180,24 @@ class LibraryFinder:
         spec = getattr(sys.modules.get(self._outermost), "__dict__", {}).get("__spec__")
         return bool(getattr(spec, "_initializing", False))
 
-    def has_hidden_libraries(self) -> bool:
-        return not self.hidden <= sys.stdlib_module_names
+    def hidden_libraries(self, after: Iterable[str] = ()) -> set[str]:
+        """The installed packages that are still hidden after the import of these."""
+        return self.hidden.difference(sys.stdlib_module_names, *map(self._closure, after))
 
     def touch_pages(self) -> None:
         """Has the kernel copy now the pages that an import would write, since it counts references."""
         for package in self._all():
             list(package.modules.items()), list(package.needs)
 
-    def forget_disk_check(self) -> None:
-        self._has_checked_disk = False
+    def is_stale(self, again: bool = False) -> bool:
+        """Compares all files once. An import compares only the `files` of its packages again."""
+        if again or self._is_stale is None:
+            self._is_stale = self._image.is_stale()
+        return self._is_stale
 
-    def check_disk_once(self) -> str:
-        """Later, only the top file of each package is compared."""
-        is_first, self._has_checked_disk = not self._has_checked_disk, True
-        return STALE if is_first and self._image.is_stale() else ""
-
-    def is_read_by_hidden(self, variable: str) -> bool:
-        """Whether a package that has yet to appear has read this variable, or may have."""
-        return variable not in IGNORED_VARIABLES and any(self._reads(name, variable) for name in self.hidden.copy())
+    def is_read_by(self, packages: Iterable[str], variable: str) -> bool:
+        """Whether one of these hidden packages has read this variable, or may have."""
+        return variable not in IGNORED_VARIABLES and any(self._reads(name, variable) for name in packages)
 
     def changed_variable(self, packages: Iterable[str]) -> str:
         """Describes a variable that one of these packages has read with another value; empty if there is none."""
@@ -185,6 +212,11 @@ class LibraryFinder:
     # --- the import protocol -----------------------------------------------------------------------------------------
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if name in self.hidden and self._may_import_again(name) and self._mismatch(self._closure(name)):
+            self.hidden.discard(name)
+            for logger in self._image.packages[name].loggers:  # The fresh import adds its handlers again.
+                logging.getLogger(logger).handlers.clear()
+                logging.getLogger(logger).disabled = False
         if name in self.hidden:
             real = self._image.packages[name].spec
             assert real is not None
@@ -201,13 +233,16 @@ class LibraryFinder:
     def reveal(self, name: str) -> ModuleType:
         packages = self._image.packages
         needed = self._closure(name)
-        if name not in sys.stdlib_module_names and (problem := self.check_disk_once() or self._mismatch(needed)):
-            self._on_mismatch(problem)
+        problem = self._mismatch(needed)
         for each in reversed(needed):
             if each in self.hidden and each not in sys.modules:
                 self._show(packages[each])
                 self.revealed.add(each)
             self.hidden.discard(each)
+        if problem and not self._resize_pools(needed, problem):
+            self._on_mismatch(problem)
+        if any(packages[each].late_reads for each in needed if each in self.revealed):
+            os.putenv = self._on_putenv  # `os.environ` calls it.
         if library_of(name) is not None and not self.is_importing():
             self._on_import(name, "")
         return packages[name].modules[name]
@@ -217,8 +252,31 @@ class LibraryFinder:
     def _all(self) -> Iterable[Package]:
         return self._image.packages.values()
 
+    def _resize_pools(self, needed: list[str], problem: str) -> bool:
+        """Applies changed thread counts. True if that has solved the problem."""
+        if set(THREAD_VARIABLES).isdisjoint(_changed(self._image.environ)):
+            return False
+        from ftray.preload.thread_pools import PARTLY_RESIZED, resize_pools  # Few workers need it.
+
+        resize_pools()
+        return problem.partition(" ")[0] in THREAD_VARIABLES and PARTLY_RESIZED.isdisjoint(needed)
+
+    def _on_putenv(self, name: Any, value: Any, /) -> None:
+        _putenv(name, value)
+        variable = os.fsdecode(name)
+        if variable in self.late_reads and os.fsdecode(value) != os.environ.get(variable):
+            for reader in self.revealed.copy():
+                if variable in self._image.packages[reader].late_reads and not _is_called_by(reader):
+                    self.late_reads.discard(variable)
+                    self._on_mismatch(f"{variable} is set, which parts of {reader} read when they are imported")
+
+    def _may_import_again(self, name: str) -> bool:
+        package = self._image.packages[name]
+        is_large = name in PRELOADED and not PRELOADED[name].is_companion
+        return not package.is_native and not is_large and REGISTRIES.isdisjoint(package.needs)
+
     def _reads(self, name: str, variable: str) -> bool:
-        if name in sys.stdlib_module_names or name not in self.hidden:
+        if name not in self.hidden:
             return False
         prefixes = PRELOADED[name].prefixes if name in PRELOADED else ()
         package = self._image.packages[name]
@@ -235,19 +293,29 @@ class LibraryFinder:
         return found
 
     def _mismatch(self, needed: list[str]) -> str:
-        packages, nearby = self._image.packages, self._names_outside_image()
+        """Why a fresh import of the first package, which needs the others, may differ; empty if it would not."""
+        if needed[0] in sys.stdlib_module_names:
+            return self.changed_variable(needed[:1]) if self._image.packages[needed[0]].reads else ""
+        if self.is_stale():
+            return STALE
+        packages = self._image.packages
+        nearby = self._names_outside_image()
         if patchers := [name for name in ("gevent.monkey", "eventlet.patcher") if name in sys.modules]:
             return f"{patchers[0]} may have patched the standard library before {needed[0]} is imported"
         for name in needed:
             spec = packages[name].spec if name in self.hidden else None
             if spec is None:
+                if name in packages and packages[name].spec is not None and name not in self.revealed:
+                    return f"{needed[0]} needs {name}, and the program has imported another {name}"
                 if name in nearby and name not in sys.modules and _origin(name) is not None:
                     return f"{needed[0]} would import {_origin(name)}"
             elif name in sys.modules and sys.modules[name] is not packages[name].modules[name]:
                 return f"{needed[0]} needs {name}, and the program has imported another {name}"
             elif spec.has_location and name in nearby and _origin(name) != spec.origin:
                 return f"{needed[0]} would import {_origin(name)}"
-            elif name not in sys.stdlib_module_names and file_stamp(spec.origin or "") != packages[name].stamp:
+            elif packages[name].directory and file_stamp(packages[name].directory) != file_stamp("."):
+                return f"the working directory is changed before {name} is imported"
+            elif packages[name].has_other_files():
                 return STALE
         return self.changed_variable(needed)
 
@@ -264,10 +332,11 @@ class LibraryFinder:
                     pass
         return names
 
-    @staticmethod
-    def _show(package: Package) -> None:
+    def _show(self, package: Package) -> None:
         sys.modules.update(package.modules)
-        os.environ.update(package.writes)
+        for name, value in package.writes.items():
+            if name not in package.reads or os.environ.get(name) == self._image.environ.get(name):  # Else a default.
+                os.environ[name] = value
         for (action, message, category, module, line), append in reversed(package.filters):
             patterns = [getattr(each, "pattern", each) or "" for each in (message, module)]
             warnings.filterwarnings(action, patterns[0], category, patterns[1], line, append)
@@ -298,11 +367,22 @@ def is_installed_module(name: str) -> bool:
     return isinstance(path, str) and is_installed(path.rpartition(f"/{package_of(name)}/")[0])
 
 
-def _listing(folder: str) -> frozenset[str]:
+def listing(folder: str) -> frozenset[str]:
     try:
         return frozenset(os.listdir(folder)) - {"__pycache__"}
     except OSError:
         return frozenset()
+
+
+def _is_called_by(package: str) -> bool:
+    """Whether the code that is setting a variable is that package's, or the finder's own."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        caller = package_of(frame.f_globals.get("__name__", ""))
+        if frame.f_code.co_name == "_show" and caller == "ftray":
+            return True
+        if caller != "ftray" and caller not in sys.stdlib_module_names:
+            return caller == package
+    return False
 
 
 def _origin(name: str) -> str | None:

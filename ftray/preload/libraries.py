@@ -1,11 +1,13 @@
-"""Which libraries may be imported before a fork, and which variables they read when they load.
+"""The libraries that are vetted for an import before a fork.
 
-Role: pure data. A library is listed once `tests/libraries/test_preloading.py` has shown that it computes the same in
-forked workers. `loading.py` checks each import too, since versions and builds differ.
+Role: pure data. A vetted library reads no configuration file when it is imported, and computes the same in forked
+workers. `tests/libraries/test_preloading.py` checks both. `loading.py` checks that each import is safe to fork, since
+versions and builds differ.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 _THREADS = ("OMP_", "GOMP_", "KMP_", "OPENBLAS_", "GOTO_", "MKL_", "BLIS_", "VECLIB_", "NUMEXPR_")
@@ -14,28 +16,37 @@ _DEVICES = ("CUDA_", "NCCL_", "HIP_", "ROCR_", "HSA_")
 
 class Library(NamedTuple):
     prefixes: tuple[str, ...] = ()
-    """Of the variables that it reads. Reads in Python are also recorded, but those in native code cannot be."""
-    uses_devices: bool = False
-    """It can use a GPU, so workers that have one import it themselves."""
+    """The prefixes of the variables that its native code reads, which cannot be recorded. They only tell whether a
+    variable that user code sets matters. A server has all the variables of its workers."""
+    builds_on: tuple[str, ...] = ()
+    """The other large libraries that it uses."""
     is_companion: bool = False
     """It is quick to import, so it is preloaded only for workers that import a larger library too."""
 
 
 PRELOADED = {
     "numpy": Library((*_THREADS, "NPY_", "NUMPY_")),
-    "pandas": Library((*_THREADS, "PANDAS_")),
-    "pyarrow": Library((*_THREADS, "ARROW_", "PYARROW_", "JE_ARROW_", "MIMALLOC_")),
-    "scipy": Library((*_THREADS, "SCIPY_")),
-    "sklearn": Library((*_THREADS, "SKLEARN_", "JOBLIB_", "LOKY_")),
-    "torch": Library((*_THREADS, *_DEVICES, "TORCH", "PYTORCH_", "ATEN_", "C10_", "DNNL_", "ONEDNN_"), True),
-    "jax": Library((*_DEVICES, "JAX_", "XLA_", "TF_", "TPU_"), True),
-    "xgboost": Library((*_THREADS, *_DEVICES, "XGBOOST_", "DMLC_"), True),
+    "pandas": Library((*_THREADS, "PANDAS_"), ("numpy", "pyarrow")),
+    "pyarrow": Library((*_THREADS, "ARROW_", "PYARROW_", "JE_ARROW_", "MIMALLOC_"), ("numpy",)),
+    "scipy": Library((*_THREADS, "SCIPY_"), ("numpy",)),
+    "sklearn": Library((*_THREADS, "SKLEARN_", "JOBLIB_", "LOKY_"), ("numpy", "scipy")),
+    "torch": Library((*_THREADS, *_DEVICES, "TORCH", "PYTORCH_", "ATEN_", "C10_", "DNNL_", "ONEDNN_"), ("numpy",)),
+    "jax": Library((*_DEVICES, "JAX_", "XLA_", "TF_", "TPU_"), ("numpy",)),
+    "xgboost": Library((*_THREADS, *_DEVICES, "XGBOOST_", "DMLC_"), ("numpy",)),
     "grpc": Library(("GRPC_",)),
     "google": Library(("PROTOCOL_BUFFERS_",), is_companion=True),
-    **dict.fromkeys(
-        ("filelock", "fsspec", "pydantic", "requests", "rich", "tqdm", "wcwidth", "yaml"), Library(is_companion=True)
-    ),
+    "tqdm": Library(("TQDM_",), is_companion=True),
+    **dict.fromkeys(("filelock", "pydantic", "requests", "rich", "wcwidth", "yaml"), Library(is_companion=True)),
 }
+DEPENDENCIES = frozenset((
+    "annotated_types", "bottleneck", "certifi", "charset_normalizer", "cloudpickle", "colorama", "cuda", "dateutil",
+    "grpc_health", "grpc_reflection", "idna", "jaxlib", "joblib", "lz4", "markdown_it", "mdurl", "ml_dtypes", "mpmath",
+    "narwhals", "numexpr", "nvidia", "opt_einsum", "packaging", "psutil", "pydantic_core", "pygments", "pytz", "six",
+    "sympy", "threadpoolctl", "torchgen", "typing_extensions", "typing_inspection", "tzdata", "urllib3",
+))  # fmt: skip
+"""The vetted packages that a server has only because a library imports them."""
+REGISTRIES = frozenset(("google", "jax", "jaxlib", "pyarrow", "torch"))
+"""Other packages register types with these, which refuse a second registration of the same name."""
 UNSAFE = {
     "polars": "it starts threads when it is imported",
     "tensorflow": "it does not support forking after its import",
@@ -46,9 +57,9 @@ UNSAFE = {
 }
 """Never imported before a fork, also if a program names them, and neither is what imports them."""
 
-PREFIXES = tuple(dict.fromkeys(prefix for library in PRELOADED.values() for prefix in library.prefixes))
-IGNORED_VARIABLES = frozenset(("PATH", "PYTHONPATH", "VIRTUAL_ENV", "KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK"))
-"""Runtime environments set the first three, and scikit-learn the others. They change no library's import."""
+IGNORED_VARIABLES = frozenset(("PYTHONPATH", "KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK"))
+"""A running worker may change these, since no import depends on them. The alias sets the first, and scikit-learn the
+others."""
 
 
 def package_of(module: str) -> str:
@@ -68,8 +79,16 @@ def is_installed(folder: str) -> bool:
     return folder.rstrip("/").endswith(("/site-packages", "/dist-packages"))
 
 
-def may_preload(module: str, has_devices: bool) -> bool:
-    """For workers with devices, only libraries that are known to use none."""
-    if has_devices:
-        return (library := library_of(module)) is not None and not library.uses_devices
-    return package_of(module) not in UNSAFE
+def is_vetted(package: str) -> bool:
+    # mypyc puts the native code of a package into a top-level module with a generated name.
+    return package in PRELOADED or package in DEPENDENCIES or package.endswith("__mypyc")
+
+
+def large_packages(modules: Iterable[str]) -> set[str]:
+    """The packages of these modules and those that they build on, without the companions."""
+    found: set[str] = set()
+    for module in modules:
+        library = library_of(module) or Library()
+        if not library.is_companion:
+            found.update((package_of(module), *library.builds_on))
+    return found

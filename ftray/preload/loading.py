@@ -3,8 +3,9 @@
 Role: shell, in a process without threads of its own. It records for each top-level package what its import needed and
 changed, and undoes the changes. `imports.py` repeats them in a worker when its code imports the package.
 
-Rules: only the standard library and installed packages are on the path, so no module of the user's is imported. After
-`UnsafeError` the process must not fork a worker.
+Rules: only the standard library and installed packages are on the path, so no module of the user's is imported. A
+package that is not vetted never runs here, unless the program names it or a module that imports it. Then the files that
+it reads or looks for are recorded. After `UnsafeError` the process must not fork a worker.
 
 Rejected: leaving the modules in `sys.modules` (nothing would notice a variable that is set before the import, and
 libraries use it to tell what a program uses).
@@ -14,23 +15,29 @@ from __future__ import annotations
 
 import builtins
 import contextlib
+import functools
 import gc
 import importlib
-import itertools
+import io
 import logging
 import os
 import random
 import signal
 import sys
+import tempfile
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder
 from typing import Any
 
-from ftray.preload.imports import Image, Package, file_stamp
-from ftray.preload.libraries import PRELOADED, UNSAFE, is_installed, library_of, package_of
+from ftray.preload.imports import Image, Package, file_stamp, listing
+from ftray.preload.libraries import UNSAFE, is_installed, is_vetted, package_of
 from ftray.runtime_env import INSTALLED_FOLDER
 
-DATA_FILES_MAX = 1_000
+FILE_FUNCTIONS = (
+    (builtins, "open"), (io, "open"), (os, "open"), (os, "stat"), (os, "access"), (os, "listdir"), (os, "scandir"),
+    (os, "getcwd"),
+)  # fmt: skip
 FORK_AWARE_THREADS = ("jemalloc_bg_thd",)
 """pyarrow's allocator locks itself around a fork, and in the child frees memory without this thread."""
 
@@ -44,18 +51,22 @@ class UnsafeError(Exception):
 
 
 class Loader:
-    """`paths` are the job's folders of installed packages, and `variables` those in which its workers differ."""
+    """`paths` are the job's folders of installed packages, `environ` all variables of its workers, and `named` the
+    modules in its `preload`."""
 
-    def __init__(self, paths: Sequence[str], variables: Mapping[str, str], has_devices: bool) -> None:
+    def __init__(self, paths: Sequence[str], environ: Mapping[str, str], named: Sequence[str]) -> None:
         library = os.path.dirname(os.__file__)
         own = [path for path in sys.path if is_installed(path) or path.startswith(library)]
         first = [path for path in own if not is_installed(path) or INSTALLED_FOLDER.search(path)]
-        self.image = Image(tuple(dict.fromkeys([*first, *paths, *own])), {**os.environ, **variables})
+        self.image = Image(tuple(dict.fromkeys([*first, *paths, *own])), dict(environ))
         self.image.listings = self.image.read_listings()
-        self._variables = variables
-        self._banned = {*UNSAFE, *(name for name, each in PRELOADED.items() if has_devices and each.uses_devices)}
         self._visible = set(map(package_of, sys.modules))
-        self._named: set[str] = set()
+        self._named = named
+        self._module = ""
+        """The module that is being loaded."""
+        self._is_in_submodule = False
+        self._refused = ""
+        """A package that an import has tried to run, and must not."""
         self._importing: list[str] = []
         """The packages whose import is under way, innermost last."""
         self._copied: set[str] = set()
@@ -71,6 +82,9 @@ class Loader:
                 before, known = _ProcessState(), set(sys.modules)
                 error = self._import(module)
                 new = sys.modules.keys() - known
+                if self._refused:
+                    why = UNSAFE.get(self._refused, "it is not vetted, and the environment's preload does not name it")
+                    raise UnsafeError(module, f"it imports {self._refused} ({why})")
                 if reason := self._misplaced(new) or before.change():
                     raise UnsafeError(module, reason)
                 if error and new:  # Their state may be broken, and a worker would not see the same error.
@@ -79,9 +93,8 @@ class Loader:
                     skipped[module] = error
                 self._package(package_of(module)).needs.update(map(package_of, new))
         files = [getattr(x, "__dict__", {}).get("__file__") for x in self._all_modules() if x is not None]
-        self._named.update(package_of(module) for module in modules if library_of(module) is None)
-        files += itertools.islice(self._data_files(), DATA_FILES_MAX)
-        self.image.files = b"\0".join(os.fsencode(path) for path in files if isinstance(path, str))
+        existing = [path for path in files if isinstance(path, str) and os.path.isabs(path) and os.path.exists(path)]
+        self.image.files = b"\0".join(map(os.fsencode, existing))
         self.image.stamps = self.image.read_stamps()
         return skipped
 
@@ -90,16 +103,16 @@ class Loader:
             if name not in sys.stdlib_module_names:
                 yield from package.modules.values()
 
-    def _data_files(self) -> Iterator[str]:
-        """Those of the packages that are not known: their import may have read any."""
-        for name in self._named:
-            for folder in getattr(self._package(name).spec, "submodule_search_locations", None) or ():
-                for parent, _, names in os.walk(folder):
-                    yield from (os.path.join(parent, each) for each in names if not each.endswith((".py", ".pyc")))
-
     def _import(self, module: str) -> str:
+        self._module = module
+        self._is_in_submodule = False
+        package = package_of(module)
+        watched = FILE_FUNCTIONS if self._is_named() else ()
         try:
-            self._within(package_of(module), importlib.import_module, module)
+            with _patched([(owner, name, _Watched(getattr(owner, name), self._on_file)) for owner, name in watched]):
+                self._within(package, importlib.import_module, package)
+                self._is_in_submodule = True
+                self._within(package, importlib.import_module, module)
         except BaseException as error:
             return f"{type(error).__name__}: {error}"[:200]
         return ""
@@ -107,12 +120,32 @@ class Loader:
     def _misplaced(self, names: set[str]) -> str:
         folders = tuple(os.path.join(path, "") for path in self.image.path)
         for package in sorted(set(map(package_of, names)) - self._visible):
-            if package in self._banned:
-                return f"it imports {package}"
             path = getattr(sys.modules.get(package), "__dict__", {}).get("__file__")
             if isinstance(path, str) and not path.startswith(folders):
                 return f"it imports {path}, which is not installed"
         return ""
+
+    # --- vetting, as a finder and a loader ---------------------------------------------------------------------------
+
+    def _is_named(self) -> bool:
+        return any(f"{name}.".startswith(f"{self._module}.") for name in self._named)
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        """A package that must not run can still be found, since libraries check what is installed."""
+        if path is not None or is_vetted(name) or (self._is_named() and name not in UNSAFE):
+            return None
+        spec = PathFinder.find_spec(name, list(filter(is_installed, sys.path)))
+        if spec is None or name in sys.stdlib_module_names:
+            return None
+        spec.loader = self  # type: ignore[assignment]
+        return spec
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        self._refused = spec.name
+        raise SystemExit  # Libraries catch ImportError, and would go on without the package.
+
+    def exec_module(self, module: object) -> None:
+        """The import protocol requires this method."""
 
     # --- hiding ------------------------------------------------------------------------------------------------------
 
@@ -120,13 +153,16 @@ class Loader:
     def _as_in_a_worker(self) -> Iterator[None]:
         environ, path, filters = dict(os.environ), sys.path[:], list(warnings.filters)
         loggers = set(logging.root.manager.loggerDict)
-        os.environ.update(self._variables)
+        os.environ.update(self.image.environ)
         sys.path[:] = self.image.path
         for package in self.image.packages.values():
             sys.modules.update(package.modules)
         gc.enable()
+        sys.meta_path.insert(0, self)
         with self._recording():
             yield
+        sys.meta_path.remove(self)
+        tempfile.tempdir = None  # Code that imports no library may yet set TMPDIR.
         gc.disable()
         is_appended = False
         for item in warnings.filters:
@@ -152,8 +188,12 @@ class Loader:
             if top not in self._visible and spec is not None and spec.name == top:  # Others cannot be imported by name.
                 package = self._package(top)
                 package.modules[name] = sys.modules.pop(name)
-                if package.spec is None:
-                    package.spec, package.stamp = spec, file_stamp(spec.origin or "")
+                package.spec = spec
+                if isinstance(getattr(specs[name], "loader", None), ExtensionFileLoader):
+                    package.is_native = True
+                    package.reads_all |= _is_unvetted(top)
+                if name == top and spec.origin and top not in sys.stdlib_module_names:
+                    package.files.setdefault(spec.origin, file_stamp(spec.origin))
 
     # --- recording ---------------------------------------------------------------------------------------------------
 
@@ -173,6 +213,24 @@ class Loader:
         if self._importing:
             for item in warnings.filters:
                 self._makers.setdefault(item, self._importing[-1])
+
+    def _on_file(self, function: str, path: object) -> None:
+        if not self._importing or not _is_unvetted(self._importing[-1]):
+            return
+        if not isinstance(path, str | bytes | os.PathLike) or (name := os.fsdecode(path)).startswith("/proc/"):
+            return
+        importing = self._importing
+        package = self._package(importing[-1])
+        self._importing = []  # The calls below are not the package's.
+        try:
+            if function == "getcwd":
+                package.directory = os.getcwd()
+            elif function in ("listdir", "scandir"):
+                package.folders.setdefault(name, listing(name))
+            else:
+                package.files.setdefault(name, file_stamp(name))
+        finally:
+            self._importing = importing
 
     @contextlib.contextmanager
     def _recording(self) -> Iterator[None]:
@@ -194,6 +252,8 @@ class Loader:
                 self._copied.remove(name)
             elif self._importing and isinstance(name, str):
                 self._package(self._importing[-1]).reads.add(name)
+                if self._is_in_submodule and self._importing[-1] not in sys.stdlib_module_names:
+                    self._package(self._importing[0]).late_reads.add(name)
             return real_get(environ, name)
 
         def on_set(environ: Any, name: Any, value: Any) -> None:
@@ -203,7 +263,7 @@ class Loader:
 
         def on_iter(environ: Any) -> Any:
             self._copied = set(real_iter(environ))
-            if self._importing and PRELOADED.keys().isdisjoint(self._importing):
+            if self._importing and _is_unvetted(self._importing[-1]):
                 self._package(self._importing[-1]).reads_all = True
             return real_iter(environ)
 
@@ -216,11 +276,42 @@ class Loader:
             (builtins, "__import__", on_import), (random.Random, "seed", on_seed), (variables, "__getitem__", on_get),
             (variables, "__setitem__", on_set), (variables, "__iter__", on_iter),
         )  # fmt: skip
-        with contextlib.ExitStack() as undo:
-            for owner, name, replacement in patches:
-                undo.callback(setattr, owner, name, getattr(owner, name))
-                setattr(owner, name, replacement)
+        with _patched(patches):
             yield
+
+
+@contextlib.contextmanager
+def _patched(patches: Sequence[tuple[object, str, object]]) -> Iterator[None]:
+    with contextlib.ExitStack() as undo:
+        for owner, name, replacement in patches:
+            undo.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, replacement)
+        yield
+
+
+def _is_unvetted(package: str) -> bool:
+    return not is_vetted(package) and package not in sys.stdlib_module_names
+
+
+class _Watched:
+    """Reports the path that a built-in function gets. A module may keep this object, so it acts like that function: it
+    does not bind as a method, and is found in sets such as `os.supports_fd`."""
+
+    def __init__(self, function: Callable[..., Any], report: Callable[[str, object], None]) -> None:
+        functools.update_wrapper(self, function)
+        self._function = function
+        self._report = report
+
+    def __call__(self, *arguments: Any, **options: Any) -> Any:
+        path = arguments[0] if arguments else options.get("file", options.get("path", "."))
+        self._report(self._function.__name__, path)
+        return self._function(*arguments, **options)
+
+    def __eq__(self, other: object) -> bool:
+        return other == self._function
+
+    def __hash__(self) -> int:
+        return hash(self._function)
 
 
 class _ProcessState:

@@ -5,8 +5,8 @@ Role: pure. The shell (`raylet/leasing/preloading.py`) runs `effects` in order. 
 Rules:
 - A server serves one `Profile`, and only jobs that import its libraries, so other programs do not change.
 - It imports when a CPU is free, or after `DEFER_MS`, or at once when a worker is or will be needed.
-- An actor waits for a server that is importing. A task does so only if its program has named the libraries: it may
-  need none of them, and a plain worker is usually idle.
+- An actor waits for a server only if it cannot start without all that the server is importing. A task waits only if
+  its program has also named libraries: it may need none, and a plain worker is usually idle.
 - Code that a preloaded worker could not serve is *barred* for the rest of its job. All tasks count as one, since they
   share workers.
 """
@@ -21,7 +21,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from ftray.backoff import Backoff
-from ftray.preload.libraries import may_preload
+from ftray.preload.libraries import UNSAFE, large_packages, package_of
 from ftray.runtime_env import PRELOAD_MAX
 
 DEFER_MS = 10_000.0
@@ -53,15 +53,16 @@ TRANSITIONS = {
 
 
 class Profile(NamedTuple):
-    """All that decides what an import gives."""
+    """All that decides what an import gives, apart from files, which each worker compares for itself."""
 
     python: str
     """Empty for the node's interpreter."""
     paths: tuple[str, ...]
     """The folders of installed packages in the driver's import path."""
-    variables: tuple[tuple[str, str], ...]
-    """Those that differ from the node's."""
-    has_devices: bool
+    assignment: bytes
+    """The encoded `WorkerAssigned` from which a worker derives all its variables and its working directory."""
+    named: tuple[str, ...] = ()
+    """The modules in its environment's `preload`."""
 
 
 class Work(NamedTuple):
@@ -96,6 +97,8 @@ class Server(msgspec.Struct, eq=False):
     """Of its current process."""
     modules: dict[str, None] = {}
     """Those that the process has been asked for."""
+    loading: tuple[str, ...] = ()
+    """The modules of its latest `Load`."""
     wanted: dict[str, None] = {}
     """Those that it has yet to be asked for."""
     due_ms: float = 0.0
@@ -126,7 +129,7 @@ class Planner:
     # --- what workers import -----------------------------------------------------------------------------------------
 
     def learn(self, job_id: bytes, code: str, modules: Iterable[str]) -> bool:
-        """Records that this code imports these modules. True if that is news."""
+        """Records that this code imports these modules when it starts. True if that is news."""
         known = self.jobs.setdefault(job_id, JobImports()).by_code
         if code not in known:
             _put(known, code, {}, CODES_MAX)
@@ -155,7 +158,7 @@ class Planner:
             server = self.servers[profile] = Server(profile, now_ms)
         if not server.wanted:
             server.due_ms = now_ms + DEFER_MS
-        new = [each for each in self._usable(profile, modules) if each not in server.modules]
+        new = [each for each in self._usable(profile, (*profile.named, *modules)) if each not in server.modules]
         _extend(server.wanted, new, PRELOAD_MAX - len(server.modules))
         server.used_ms = now_ms
         if at_once:
@@ -177,12 +180,15 @@ class Planner:
             return False
         if server is not None and server.phase is Phase.READY and server.modules:
             return True
-        if not work.is_actor and not work.named:
-            return False
         if (server is None or server.phase is Phase.STOPPED) and self._surplus(now_ms) is None:
             return False
-        is_coming = server is not None and work.job_id in self.jobs and bool(server.modules or server.wanted)
-        return is_coming or bool(self._needed(profile, work))
+        return self._may_wait(profile, work)
+
+    def pending(self, profile: Profile) -> set[str]:
+        """The large packages that the profile's server is importing, or is about to."""
+        if (server := self.servers.get(profile)) is None:
+            return set()
+        return large_packages((*server.wanted, *(server.loading if server.phase is Phase.LOADING else ())))
 
     def keeps_spare(self, profile: Profile, work: Work) -> bool:
         server = self.servers.get(profile)
@@ -190,10 +196,12 @@ class Planner:
 
     def server_for(self, profile: Profile, work: Work, now_ms: float) -> int:
         """The server that forks a worker for work that `would_serve`, which starts if need be; 0 for none."""
-        server, needed = self.servers.get(profile), self._needed(profile, work)
-        is_ready = server is not None and server.phase is Phase.READY
-        waits = not is_ready or (bool(needed) and (work.is_actor or bool(work.named)))
-        server = self.want(profile, needed, now_ms, at_once=waits)
+        server = self.servers.get(profile)
+        waits = self._may_wait(profile, work)
+        if not waits and (server is None or server.phase is not Phase.READY):
+            return 0
+        modules = work.named if waits and not work.is_actor else self._needed(profile, work)
+        server = self.want(profile, modules, now_ms, at_once=waits)
         return server.server_id if server is not None else 0
 
     # --- servers -----------------------------------------------------------------------------------------------------
@@ -272,26 +280,31 @@ class Planner:
 
     # --- internals ---------------------------------------------------------------------------------------------------
 
+    def _may_wait(self, profile: Profile, work: Work) -> bool:
+        needed = self._needed(profile, work) if work.is_actor or self._usable(profile, work.named) else []
+        return bool(needed) and self.pending(profile) <= large_packages(needed)
+
     def _needed(self, profile: Profile, work: Work) -> list[str]:
         job = self.jobs.get(work.job_id)
         return self._usable(profile, (*work.named, *(job.by_code.get(work.code, ()) if job is not None else ())))
 
     def _usable(self, profile: Profile, modules: Iterable[str]) -> list[str]:
         refused = server.refused if (server := self.servers.get(profile)) is not None else ()
-        return [each for each in modules if each not in refused and may_preload(each, profile.has_devices)]
+        return [each for each in modules if each not in refused and package_of(each) not in UNSAFE]
 
     def _load(self, server: Server, now_ms: float) -> bool:
         if not server.wanted or server.phase is Phase.LOADING or now_ms < server.paused_until_ms:
             return False
         if server.phase is Phase.STOPPED:
-            surplus = self._surplus(now_ms)
+            surplus = self._surplus(min(now_ms, server.due_ms))  # An old wish stops no server that was used since.
             if surplus is None:
                 return False
             for other in surplus:
                 self._stop(other, "another one is needed, and preload_servers_max is reached")
             server.server_id, server.started_ms = next(self._ids), now_ms
         self._move(server, Phase.LOADING)
-        self.effects.append(Load(server.server_id, server.profile, tuple(server.wanted)))
+        server.loading = tuple(server.wanted)
+        self.effects.append(Load(server.server_id, server.profile, server.loading))
         server.modules |= server.wanted
         server.wanted = {}
         return True

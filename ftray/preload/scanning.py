@@ -1,30 +1,40 @@
-"""Finds the environment variables that a function or class may set, before it runs.
+"""Finds what pickled code imports and which environment variables it may set, without running any of it.
 
-Role: shell. It reads the bytecode of the user's own code that the object can reach: methods,
-closures, globals, and modules that it imports. Installed code and what arrives in later calls are not read.
+Role: shell. It reads the bytecode in the pickles, and follows names and imports through the user's own modules.
+Installed code and what arrives in later calls are not read.
+
+Rejected: inspecting the loaded function (loading it imports the user's modules, so the work could no longer move).
 """
 
 from __future__ import annotations
 
 import contextlib
 import dis
-import functools
+import io
 import os
+import pickle
+import re
 import sys
 from collections.abc import Iterator
 from importlib.machinery import PathFinder
-from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import Any
+from inspect import CO_OPTIMIZED
+from types import CodeType
+from typing import Any, NamedTuple
 
-from ftray.preload.libraries import package_of
+from ftray.preload.libraries import PRELOADED, package_of
 
 ANY = ""
-"""Stands for a name that is computed."""
-OBJECTS_MAX, ITEMS_MAX = 5_000, 50
+"""Stands for a variable whose name is computed."""
+CODES_MAX = 5_000
+_PICKLED_NAME = re.compile(rb"\x8c.(\w+)[.\x94]", re.DOTALL)
+_LOADERS = frozenset(("import_module", "__import__", "exec", "exec_module", "run_module", "run_path"))
 _SETTERS = frozenset(("environ", "putenv", "unsetenv", "load_dotenv"))
 _READERS = frozenset(("get", "items", "keys", "values", "copy"))
 _READING_STEPS = ("CONTAINS_OP", "DICT_UPDATE", "DICT_MERGE", "GET_ITER")
 _SETUP_STEPS = ("EXTENDED_ARG", "PUSH_NULL", "LOAD_FAST_AND_CLEAR", "SWAP")
+_IMPORT_SHIFT = 2 if sys.version_info >= (3, 15) else 0
+"""The low bits of the argument say whether the import is lazy."""
+_NOT_USERS = frozenset((*sys.stdlib_module_names, *PRELOADED, "__main__", "cloudpickle", "ftray"))
 _OTHERS = (
     os.path.join(os.path.dirname(os.__file__), ""),
     os.path.dirname(os.path.dirname(__file__)) + os.sep,
@@ -32,69 +42,193 @@ _OTHERS = (
 )
 
 
-def variables_set_by(root: object) -> Iterator[str]:
-    """May name a variable that is never set."""
-    pending, seen = [root], dict[int, object]()
-    modules, files = set[tuple[str, str]](), set[str]()
-    while pending and len(seen) < OBJECTS_MAX:
-        item = pending.pop()
-        if id(item) in seen:
-            continue
-        seen[id(item)] = item
-        if type(item) is not CodeType:
-            with contextlib.suppress(Exception):  # A metaclass may define any attribute.
-                pending += _parts(item)
-        elif _is_users(item.co_filename):
-            pending += [each for each in item.co_consts if type(each) is CodeType]
-            if "os.environ" in item.co_consts:  # as for `mock.patch.dict`
-                yield ANY
-            if not _SETTERS.isdisjoint(item.co_names):
-                yield from _writes(item)
-            for name in _imports(item):
-                if name not in modules:
-                    modules.add(name)
-                    found = {code.co_filename: code for code in _module_code(*name) if code.co_filename not in files}
-                    files |= found.keys()
-                    pending += found.values()
+class Step(NamedTuple):
+    """What a part of the code may do."""
+
+    packages: set[str]
+    """The top-level packages that it imports."""
+    variables: set[str]
+    """The variables that it sets."""
 
 
-def _is_users(path: object) -> bool:
-    if not isinstance(path, str):
-        return False
+class Scan:
+    """A scan of a pickled function or class and its pickled arguments. It may find things that never happen."""
+
+    def __init__(self, *pickles: bytes) -> None:
+        self.loading = Step(set(), set())
+        """Unpickling, which imports modules."""
+        self.starting = Step(set(), set())
+        """The function or constructor."""
+        self.later = Step(set(), set())
+        """The other methods."""
+        self.loads_by_name = False
+        """The code imports modules by computed names, or executes text."""
+        self._pickles = pickles
+        self._strings: set[str] = set()
+        self._pending: list[CodeType] = []
+        self._methods: list[CodeType] = []
+        self._unused: dict[str, list[CodeType]] = {}
+        self._used: set[str] = set()
+        self._seen: set[object] = set()
+        readers = [_Reader(data) for data in pickles]
+        for reader in readers:
+            for module in reader.modules:
+                self._import(module, "", self.loading)
+        self._follow(self.loading)
+        for reader in readers:
+            for name in reader.names:
+                self._use(name)
+            for code in reader.codes:
+                self._define(code, is_pickled=True)
+            if reader.hides_code():
+                self.starting.variables.add(ANY)
+        self._follow(self.starting)
+        self._pending = self._methods
+        self._follow(self.later)
+
+    def sets_variables(self) -> bool:
+        return bool(self.loading.variables or self.starting.variables or self.later.variables)
+
+    def mentioned(self) -> set[str]:
+        """The words in the code and its arguments that may be the packages that it loads by name."""
+        found = {name.decode() for data in self._pickles for name in _PICKLED_NAME.findall(data)}
+        return self._strings | (found - self.loading.packages - self.starting.packages - self.later.packages)
+
+    def _follow(self, step: Step) -> None:
+        while self._pending:
+            code = self._pending.pop()
+            if not _is_users(code.co_filename) or not self._is_new((code.co_filename, code)):
+                continue
+            if len(self._seen) > CODES_MAX:
+                step.variables.add(ANY)
+                return
+            for constant in code.co_consts:
+                if type(constant) is CodeType:
+                    self._define(constant, is_pickled=False)
+                else:
+                    values = constant if type(constant) is tuple else (constant,)
+                    self._strings.update(package_of(value) for value in values if type(value) is str)
+            names = _loaded_names(code)
+            for name in names:
+                self._use(name)
+            self.loads_by_name |= not _LOADERS.isdisjoint(names)
+            if "os.environ" in code.co_consts:  # as for `mock.patch.dict`
+                step.variables.add(ANY)
+            if not _SETTERS.isdisjoint(names):
+                step.variables.update(_writes(code))
+            # A module's body may only put a function into a table, so that function's imports may come at any time.
+            is_deferred = step is self.loading and bool(code.co_flags & CO_OPTIMIZED)
+            for module, folder in _imports(code):
+                self._import(module, folder, self.later if is_deferred else step)
+
+    def _define(self, code: CodeType, is_pickled: bool) -> None:
+        """A method, or a function or class of a module, is followed once other code uses its name."""
+        scope = code.co_qualname.rpartition(".")[0]
+        is_method = bool(scope) and not scope.endswith(">") and code.co_name != "__init__"
+        is_in_module = not scope and not is_pickled and code.co_name.isidentifier()
+        if is_method:
+            self._methods.append(code)
+        if (is_method or is_in_module) and code.co_name not in self._used:
+            self._unused.setdefault(code.co_name, []).append(code)
+        else:
+            self._pending.append(code)
+
+    def _use(self, name: str) -> None:
+        self._used.add(name)
+        self._pending += self._unused.pop(name, ())
+
+    def _import(self, module: str, folder: str, step: Step) -> None:
+        if not folder:
+            step.packages.add(package_of(module))
+        if self._is_new((module, folder)):
+            self._pending += self._module_code(module, folder)
+
+    def _module_code(self, name: str, folder: str) -> Iterator[CodeType]:
+        """The code of a module of the user's and of its parents, as far as it is new to this scan."""
+        path = [folder] if folder else None
+        if not name or (not folder and package_of(name) in _NOT_USERS):
+            return
+        with contextlib.suppress(ImportError, SyntaxError, OSError, ValueError, AttributeError):
+            for part in name.split("."):
+                spec: Any = PathFinder.find_spec(part, path)
+                if spec is None or (spec.origin is not None and not _is_users(spec.origin)):
+                    return
+                if spec.origin is not None and self._is_new(spec.origin) and (code := spec.loader.get_code(part)):
+                    yield code
+                path = list(spec.submodule_search_locations or ())
+
+    def _is_new(self, key: object) -> bool:
+        is_new = key not in self._seen
+        self._seen.add(key)
+        return is_new
+
+
+class _Inert(type):
+    """Stands for every class, function and object that a pickle names or builds, and accepts all that it does."""
+
+    def __call__(cls, *arguments: object, **options: object) -> Any:
+        return cls
+
+    __setitem__ = __setstate__ = extend = add = __call__
+
+
+_NOTHING = _Inert("Nothing", (), {"__new__": _Inert.__call__})
+
+
+class _Reader(pickle.Unpickler):
+    """Collects the code objects, modules and names in a pickle, and imports nothing."""
+
+    def __init__(self, data: bytes) -> None:
+        start = max(0, data.find(b"\x80\x05"))  # A header comes first if there are buffers.
+        super().__init__(io.BytesIO(data[start:]), buffers=iter(bytes, None))
+        self._data = data
+        self.codes: list[CodeType] = []
+        self.modules: list[str] = []
+        self.names: list[str] = []
+        with contextlib.suppress(Exception):  # The real load reports a damaged pickle.
+            self.load()
+
+    def find_class(self, module: str, name: str) -> Any:
+        if name == "_builtin_type":
+            return lambda kind: self._make_code if kind == "CodeType" else _NOTHING
+        if name == "subimport":
+            return self.modules.append
+        self.modules.append(module)
+        self.names += name.split(".")
+        return _NOTHING
+
+    def _make_code(self, *fields: Any) -> CodeType:
+        self.codes.append(CodeType(*fields))
+        return self.codes[-1]
+
+    def hides_code(self) -> bool:
+        """Whether code that uses the variables was out of reach, as in a pickle within this one."""
+        return b"\x8c\x07environ" in self._data and not any("environ" in code.co_names for code in self.codes)
+
+
+def _is_users(path: str) -> bool:
     return not path.startswith(_OTHERS) and "/site-packages/" not in path and "/dist-packages/" not in path
 
 
-def _parts(item: Any) -> list[object]:
-    kind = type(item)  # `isinstance` could run a proxy's code.
-    if kind is FunctionType:
-        found = [item.__code__, *(item.__defaults__ or ())]
-        for cell in item.__closure__ or ():
-            with contextlib.suppress(ValueError):  # It is empty.
-                found.append(cell.cell_contents)
-        if _is_users(item.__code__.co_filename):
-            names = set(_names(item.__code__))
-            for value in [item.__globals__[name] for name in names if name in item.__globals__]:
-                is_own = type(value) is ModuleType and _is_users(vars(value).get("__file__"))
-                found += [vars(value)[name] for name in names if name in vars(value)] if is_own else [value]
-        return found
-    if issubclass(kind, type):
-        path = getattr(sys.modules.get(item.__module__), "__dict__", {}).get("__file__")
-        is_other = item.__module__ in sys.stdlib_module_names or (path and not _is_users(path))
-        return [] if is_other and "<locals>" not in item.__qualname__ else [*vars(item).values(), *item.__bases__]
-    if kind in (MethodType, staticmethod, classmethod):
-        return [item.__func__]
-    if kind is functools.partial:
-        return [item.func, *item.args, *item.keywords.values()]
-    if kind in (list, tuple, dict) and len(item) <= ITEMS_MAX:
-        return list(item.values() if kind is dict else item)
-    return [] if kind.__module__ == "builtins" else [kind]
+def _loaded_names(code: CodeType) -> tuple[str, ...]:
+    """The names that the code uses. In the body of a module or class, most names are only defined."""
+    if code.co_flags & CO_OPTIMIZED:
+        return code.co_names
+    shifts = {"LOAD_NAME": 0, "LOAD_METHOD": 0, "LOAD_ATTR": int(sys.version_info >= (3, 12))}
+    return tuple(code.co_names[number >> shifts[name]] for name, number in _operations(code) if name in shifts)
 
 
-def _names(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for each in code.co_consts:
-        if type(each) is CodeType:
-            yield from _names(each)
+def _operations(code: CodeType) -> list[tuple[str, int]]:
+    """The name and argument of each instruction. `dis` would take a new worker milliseconds for each function."""
+    found = []
+    number = 0
+    for operation, argument in zip(code.co_code[::2], code.co_code[1::2]):
+        if operation:  # Zero is space for a cache.
+            number = number << 8 | argument
+            if operation != dis.EXTENDED_ARG:
+                found.append((dis.opname[operation], number))
+                number = 0
+    return found
 
 
 def _writes(code: CodeType) -> Iterator[str]:
@@ -141,30 +275,15 @@ def _imports(code: CodeType) -> Iterator[tuple[str, str]]:
     module too."""
     if dis.opmap["IMPORT_NAME"] not in code.co_code[::2]:
         return
-    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    steps = _operations(code)
     module = folder = ""
-    for at, step in enumerate(steps):
-        if step.opname == "IMPORT_NAME":
-            module, level = step.argval, steps[at - 2].argval
+    for at, (name, number) in enumerate(steps):
+        if name == "IMPORT_NAME":
+            module = code.co_names[number >> _IMPORT_SHIFT]
+            kind, level = steps[at - 2]
+            level = code.co_consts[level] if kind == "LOAD_CONST" else level
             is_relative = isinstance(level, int) and level > 0
             folder = os.path.normpath(os.path.join(code.co_filename, *[".."] * level)) if is_relative else ""
             yield module, folder
-        elif step.opname == "IMPORT_FROM":
-            yield f"{module}.{step.argval}".lstrip("."), folder
-
-
-def _module_code(name: str, folder: str) -> list[CodeType]:
-    """The code of a module of the user's and of its parents, without running it."""
-    found: list[CodeType] = []
-    path = [folder] if folder else None
-    if not name or (not folder and package_of(name) in sys.stdlib_module_names):
-        return found
-    with contextlib.suppress(ImportError, SyntaxError, OSError, ValueError, AttributeError):
-        for part in name.split("."):
-            spec: Any = PathFinder.find_spec(part, path)
-            if spec is None or (spec.origin is not None and not _is_users(spec.origin)):
-                break
-            if spec.origin is not None and (code := spec.loader.get_code(part)) is not None:
-                found.append(code)
-            path = list(spec.submodule_search_locations or ())
-    return found
+        elif name == "IMPORT_FROM":
+            yield f"{module}.{code.co_names[number]}".lstrip("."), folder

@@ -1,6 +1,6 @@
 """Gives the thread pools of preloaded native libraries the sizes that the variables now ask for.
 
-Role: shell, in a worker whose code has set such a variable before an import, and cannot start over elsewhere. Only
+Role: shell, in a worker whose running code has set such a variable before an import. Only
 OpenBLAS and OpenMP read theirs when they are loaded. The others do at their first use.
 
 Rejected: `threadpoolctl` (every installation would need it for this rare case).
@@ -18,6 +18,8 @@ POOLS = {
 }
 """By a part of the file's name: the function's possible names, the variables by precedence, and whether the number of
 CPUs limits their value."""
+PARTLY_RESIZED = frozenset(("numexpr", "sklearn", "torch", "xgboost"))
+"""These have a pool of their own, or use OpenMP, whose new size holds only in the calling thread."""
 
 
 def resize_pools() -> None:

@@ -363,6 +363,13 @@ def test_a_submitted_job_and_its_tasks_get_the_packages(index: Index, tmp_path: 
 
 @pytest.mark.parametrize("tool", ["pip", "uv"])
 def test_libraries_are_preloaded_in_the_environments_interpreter(tool: str) -> None:
-    preloaded = "__import__('ftray.preload.imports').preload.imports.was_preloaded"
-    facts = f"version('alpha'), __import__('numpy').__name__, {preloaded}('alpha'), {preloaded}('numpy')"
-    assert run(facts, **{tool: ["alpha==2.0"]}, preload=["alpha", "numpy"]) == ("2.0", "numpy", True, True)
+    @ftray.remote(runtime_env={tool: ["alpha==2.0"], "preload": ["alpha", "numpy"]})
+    def facts() -> tuple[str, bool, bool]:
+        import alpha
+        import numpy  # noqa: F401
+
+        from ftray.preload.imports import was_preloaded
+
+        return alpha.VERSION, was_preloaded("alpha"), was_preloaded("numpy")
+
+    assert ftray.get(facts.remote(), timeout=50) == ("2.0", True, True)

@@ -19,6 +19,7 @@ from integration.harness import freeze, is_running, run_driver, wait_until
 import ftray
 from ftray.cluster_utils import Cluster
 from ftray.preload.imports import was_preloaded
+from ftray.raylet.workers.library_servers import HOLD_S
 from ftray.util.multiprocessing import Pool
 
 pytestmark = pytest.mark.heavy
@@ -33,6 +34,14 @@ LIBRARIES = {
             TEXT = file.read()
         OWN = [name for name in os.environ if name.startswith("APP_")]
     """,
+    "settings": "import pathlib\nfile = pathlib.Path('settings.rc')\nTEXT = file.exists() and file.read_text()",
+    # These two stand for the vetted libraries of their names, which cannot be imported twice.
+    "xgboost": "",
+    "jax": """
+        while "libraries" in open("/proc/self/comm").read() and not os.path.exists(os.environ["GATE"]):
+            pass  # A server that uses no CPU would count as stuck.
+    """,
+    "unvetted": "open(os.environ['IMPORTERS'], 'a').write(open('/proc/self/comm').read())",
     "upgraded": "VERSION = 1",
     "chatty": """
         import logging, warnings
@@ -49,6 +58,7 @@ LIBRARIES = {
     "crashing": "if 'libraries' in open('/proc/self/comm').read(): os._exit(1)",
 }
 PLAIN = {"preload": ["plain"]}
+LARGE = {"preload": ["xgboost.part"]}
 
 
 @pytest.fixture(scope="module")
@@ -59,6 +69,8 @@ def folder(tmp_path_factory):
         (made / "site-packages" / name).mkdir(parents=True)
         (made / "site-packages" / name / "__init__.py").write_text(HEAD + textwrap.dedent(source))
     (made / "site-packages" / "reading" / "data").write_text("old")
+    (made / "site-packages" / "xgboost" / "plots.py").write_text("import unvetted")
+    (made / "site-packages" / "xgboost" / "part.py").write_text("import os\nPART = os.environ.get('PART')")
     (made / "own_module.py").write_text(HEAD)
     (made / "sets_mode.py").write_text("import os\nos.environ['MODE'] = 'module'\nimport plain")
     with pytest.MonkeyPatch.context() as patch:
@@ -96,7 +108,7 @@ class Runner:
     """Runs code that it gets as text or in a later call, which no check can see beforehand."""
 
     def __init__(self, source=""):
-        exec(source, {})
+        eval(compile(source, "<text>", "exec"), {})
 
     def run(self, function, *arguments):
         return function(*arguments)
@@ -200,7 +212,7 @@ def test_threads_variables_and_devices_follow_the_work(start):
     assert ask(runner(both, num_cpus=2), seen) == (True, min(2, len(os.sched_getaffinity(0))), True, None)
     assert ask(runner({**both, "env_vars": {"MODE": "x"}}, num_cpus=0), seen) == (True, 1, True, "x")
     with_gpu = runner(both, num_gpus=1, num_cpus=0)
-    assert ask(with_gpu, seen) == (True, 1, False, None)  # Nothing is known of what `plain` does with devices.
+    assert ask(with_gpu, seen) == (False, 1, False, None)
     assert ask(with_gpu, os.getenv, "CUDA_VISIBLE_DEVICES") == "0"
 
 
@@ -249,23 +261,85 @@ def test_code_that_sets_a_variable_runs_once_in_an_ordinary_worker(start, tmp_pa
     assert ask(runner(), facts, "plain") == (True, None)
 
 
-def test_a_variable_that_is_found_only_at_the_import_moves_the_work(start):
-    source = "import os; os.environ['MODE'] = 'late'; import plain"
+def test_code_that_has_begun_runs_once_and_imports_a_plain_library_afresh(start, tmp_path):
+    source = f"open('{tmp_path}/runs', 'a').write('x'); import os; os.environ['MODE'] = 'late'; import plain"
+    start()
+    task = ftray.remote(max_calls=1, runtime_env=PLAIN)(lambda: (Runner(source), facts("plain"))[1])
+    assert ftray.get(task.remote(), timeout=40) == (False, "late")
+    actor = runner(PLAIN, source)
+    assert ask(actor, facts, "plain") == (False, "late")
+    assert (tmp_path / "runs").read_text() == "xx"
 
-    @ftray.remote(max_retries=1, runtime_env=PLAIN)
-    def task(source):
-        exec(source, {})
-        return *facts("plain"), ftray.get_runtime_context().get_task_id()
 
-    @ftray.remote(runtime_env=PLAIN)
-    def owner():
-        return [ftray.put(was_preloaded("plain") or "kept")]
+def test_a_module_that_sets_a_variable_is_imported_once_in_an_ordinary_worker(start, folder, tmp_path):
+    source = f"""
+        import os
+        if "worker" in open("/proc/self/comm").read():
+            open("{tmp_path}/runs", "a").write("x")
+            os.environ["MODE"] = "module"
+            import xgboost
+        class Model:
+            def mode(self):
+                return xgboost.MODE
+    """
+    (folder / "model.py").write_text(textwrap.dedent(source))
+    start()
+    with warnings.catch_warnings(action="ignore"):  # about the file that it leaves open
+        actor = ftray.remote(runtime_env=LARGE)(importlib.import_module("model").Model).remote()
+    assert ftray.get(actor.mode.remote(), timeout=40) == "module"
+    by_name = ftray.remote(runtime_env=LARGE)(lambda name: importlib.import_module(name).Model().mode())
+    assert ftray.get(by_name.remote("model"), timeout=40) == "module"
+    assert (tmp_path / "runs").read_text() == "xx"
+    del sys.modules["model"]
+
+
+def test_forked_workers_see_the_variables_and_files_that_fresh_ones_do(start, tmp_path):
+    def seen(prepare):
+        prepare()
+        import settings
+
+        return was_preloaded("settings"), settings.MODE, settings.TEXT
+
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "other").write_text(name)
+    (tmp_path / "a" / "settings.rc").write_text("a")
+    start()
+    a = {"preload": ["settings"], "working_dir": str(tmp_path / "a"), "env_vars": {"MODE": "${MODE}1"}}
+    b = {"preload": ["settings"], "working_dir": str(tmp_path / "b")}
+    assert ask(runner(a), seen, int) == (True, "1", "a")
+    assert ask(runner(b), seen, int) == (True, None, False)
+    assert ask(runner(b), seen, lambda: os.chdir(tmp_path / "a")) == (False, None, "a")
+    assert ask(runner(b), seen, lambda: Path("settings.rc").write_text("b")) == (False, None, "b")
+    assert ask(runner(b), seen, int)[1:] == (None, "b")
+
+
+def test_a_package_that_is_not_vetted_never_runs_in_a_server(start, tmp_path):
+    logs = Path(start().session_dir, "logs")
+    environment = {"env_vars": {"IMPORTERS": str(tmp_path / "importers"), "MODE": "x"}}
+    first = runner(environment, "import xgboost.plots")
+    ask(first, os.getpid)
+    ftray.kill(first)
+    wait_until(lambda: any("it imports unvetted" in path.read_text() for path in logs.glob("*.log")))
+    assert ask(runner(environment, "import xgboost.plots"), facts, "xgboost") == (True, "x")
+    assert (tmp_path / "importers").read_text().split() == ["ftray:worker"] * 2
+
+
+def test_only_an_actor_that_starts_with_a_library_waits_for_its_server(start, tmp_path):
+    class Trainer(Runner):
+        def __init__(self):
+            import jax  # noqa: F401
 
     start()
-    (kept,) = ftray.get(owner.remote(), timeout=40)
-    assert ftray.get(task.remote(source), timeout=40)[:2] == (False, "late")
-    assert ftray.get(kept, timeout=40) == "kept"
-    assert ask(runner(PLAIN, source), facts, "plain") == (False, "late")
+    environment = {"env_vars": {"GATE": str(tmp_path / "gate")}}
+    first = runner(environment)
+    ask(first, facts, "jax")
+    ftray.kill(first)
+    wait_until(servers)
+    trainer = ftray.remote(runtime_env=environment)(Trainer).remote()
+    ftray.get(runner(environment).run.remote(os.getpid), timeout=HOLD_S - 5)
+    (tmp_path / "gate").touch()
+    assert ask(trainer, facts, "jax") == (True, None)
 
 
 def test_a_setup_hook_may_set_variables(start):
@@ -282,12 +356,17 @@ def test_a_setup_hook_may_set_variables(start):
 def test_work_that_cannot_move_is_warned_and_its_successors_are_right(start, capfd):
     def set_and_import():
         os.environ["MODE"] = "late"
-        return facts("plain")
+        return facts("xgboost")
 
-    start()
-    assert ask(runner(), set_and_import) == (True, None)
-    wait_until(lambda: "MODE is set before plain is imported" in capfd.readouterr().err)
-    assert ask(runner(), set_and_import) == (False, "late")
+    logs = Path(start().session_dir, "logs")
+    other = runner(LARGE, "import xgboost")
+    ask(other, os.getpid)
+    assert ask(runner(LARGE), set_and_import) == (True, None)
+    wait_until(lambda: "MODE is set before xgboost is imported" in capfd.readouterr().err)
+    ask(other, lambda: os.environ.update(PART="late"))
+    wait_until(lambda: "PART is set, which parts of xgboost read" in capfd.readouterr().err)
+    wait_until(lambda: any("get no preloaded workers" in path.read_text() for path in logs.glob("*.log")))
+    assert ask(runner(LARGE), set_and_import) == (False, "late")
 
 
 def test_thread_counts_are_put_right_where_work_cannot_move(start):

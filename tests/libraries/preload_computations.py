@@ -160,12 +160,11 @@ def with_grpc(seed: int) -> list[Any]:
             server.stop(None).wait()
 
 
-COMPANIONS = ["filelock", "fsspec", "google.protobuf", "pydantic", "requests", "rich", "tqdm", "wcwidth", "yaml"]
+COMPANIONS = ["filelock", "google.protobuf", "pydantic", "requests", "rich", "tqdm", "wcwidth", "yaml"]
 
 
 def with_companions(seed: int) -> list[Any]:
     import filelock
-    import fsspec
     import pydantic
     import requests
     import rich.console
@@ -177,9 +176,9 @@ def with_companions(seed: int) -> list[Any]:
     assert len({was_preloaded(name.partition(".")[0]) for name in COMPANIONS}) == 1
     row = pydantic.create_model("Row", seed=(int, ...))(seed=str(seed)).model_dump()
     with tempfile.TemporaryDirectory() as folder, filelock.FileLock(f"{folder}/lock"):
-        with fsspec.open(f"{folder}/row.gz", "wt", compression="gzip") as file:
+        with open(f"{folder}/row", "w") as file:
             rich.console.Console(file=file).print(yaml.safe_dump(row))
-        with fsspec.open(f"{folder}/row.gz", "rt", compression="gzip") as file:
+        with open(f"{folder}/row") as file:
             text = file.read()
     url = requests.Request("GET", "http://localhost/", params=yaml.safe_load(text)).prepare().url
     total = sum(tqdm.tqdm(range(seed + 9), file=io.StringIO()))
@@ -272,3 +271,19 @@ def thread_counts() -> tuple[list[str], dict[str, int]]:
         "torch.get_num_threads": torch.get_num_threads(),
         "torch.get_num_interop_threads": torch.get_num_interop_threads(),
     }
+
+
+CONFIGURED_MODULES = ["pandas", "sklearn", "tqdm"]
+
+
+def configuration() -> tuple[list[str], list[Any]]:
+    """The preloaded ones of `CONFIGURED_MODULES`, and settings that imports take from variables and files."""
+    preloaded = preloaded_among(CONFIGURED_MODULES)
+    import fsspec
+    import pandas
+    import sklearn
+    import tqdm
+
+    width = tqdm.tqdm(file=io.StringIO()).ncols
+    dpi = pandas.Series([1, 2]).plot().figure.dpi
+    return preloaded, [sklearn.get_config()["working_memory"], width, dpi, fsspec.config.conf["dir"]]

@@ -8,21 +8,26 @@ that is never preloaded. `PRELOADING_RUNS=8` lowers the count for a quick check.
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
 from libraries.preload_computations import (
     COMPANIONS,
     COMPUTATIONS,
+    CONFIGURED_MODULES,
     POOL_MODULES,
     RANDOM_MODULES,
     THREADS,
     Dice,
     Outcome,
     compute,
+    configuration,
     preloaded_among,
     thread_counts,
 )
@@ -116,3 +121,48 @@ def test_thread_pools_of_forked_workers_have_the_sizes_of_fresh_ones() -> None:
     assert (one["pyarrow.cpu_count"], two["pyarrow.cpu_count"]) == (1, 2)
     with forked_session(POOL_MODULES):
         assert by_num_cpus(POOL_MODULES, 1, 2, 1) == [one, two, one]
+
+
+def test_forked_workers_follow_the_variables_and_configuration_files_that_fresh_ones_do(tmp_path: Path) -> None:
+    def configured(number: int) -> tuple[list[str], list[Any]]:
+        folder = tmp_path / str(number)
+        folder.mkdir(exist_ok=True)
+        (folder / "matplotlibrc").write_text(f"figure.dpi: {number}")
+        (folder / "fsspec.ini").write_text(f"[dir]\npath = {number}")
+        variables = {"SKLEARN_WORKING_MEMORY": str(number), "TQDM_NCOLS": str(number), "FSSPEC_CONFIG_DIR": "."}
+        environment = {"working_dir": str(folder), "env_vars": variables}
+        return ftray.get(in_new_worker(configuration).options(runtime_env=environment).remote())
+
+    with fresh_session():
+        fresh = {number: configured(number)[1] for number in (50, 70)}
+    assert all(first != second for first, second in zip(*fresh.values()))
+    with forked_session(CONFIGURED_MODULES):
+        for number in fresh:
+            assert configured(number) == (CONFIGURED_MODULES, fresh[number])
+        for number in fresh:  # By now the node has learned of further imports.
+            assert configured(number)[1] == fresh[number]
+
+
+LOOKS_FOR_FILES = """
+import importlib, os, sys
+
+def note(path):
+    if isinstance(path, str | os.PathLike) and os.path.abspath(path).startswith(os.getcwd() + "/"):
+        print(path)
+
+real_stat = os.stat
+os.stat = lambda path, **options: note(path) or real_stat(path, **options)
+sys.addaudithook(lambda event, arguments: event in ("open", "os.listdir", "os.scandir") and note(arguments[0]))
+for name in sys.argv[1:]:
+    importlib.import_module(name)
+"""
+
+
+def test_no_vetted_library_looks_for_a_file_in_the_working_or_home_directory(tmp_path: Path) -> None:
+    def looked_for(*modules: str) -> set[str]:
+        command = [sys.executable, "-P", "-c", LOOKS_FOR_FILES, *modules]
+        paths = subprocess.check_output(command, cwd=tmp_path, env={"HOME": str(tmp_path)}, text=True).splitlines()
+        return {path for path in paths if not path.endswith((".py", ">"))}  # `inspect` looks for source files.
+
+    assert looked_for("matplotlib") and looked_for("fsspec")
+    assert not looked_for(*(name for each in COMPUTATIONS.values() for name in each.modules if name not in UNSAFE))

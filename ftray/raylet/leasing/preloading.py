@@ -10,7 +10,7 @@ import contextlib
 import logging
 import os
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import msgspec
 
@@ -19,7 +19,7 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.tables import KvRecord, Record, Table, kv_key
 from ftray.ids import content_hash
-from ftray.preload.libraries import PREFIXES, is_installed, library_of
+from ftray.preload.libraries import is_installed, library_of
 from ftray.preload.planner import Load, Planner, Profile, Work
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Event
@@ -27,11 +27,12 @@ from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.leasing.memory_usage import process_bytes
 from ftray.raylet.runtime_envs.environments import Environment
 from ftray.raylet.workers import fork_messages
-from ftray.raylet.workers.pool import Request, State, WorkerPool
+from ftray.raylet.workers.pool import Libraries, Request, State, WorkerPool
 from ftray.raylet.workers.processes import Process, Processes
-from ftray.runtime_env import PRELOAD_MAX, PRELOAD_VARIABLE, THREAD_VARIABLES, expand, is_module_name
+from ftray.runtime_env import PRELOAD_MAX, PRELOAD_VARIABLE, is_module_name
 from ftray.session.machine import memory_groups, memory_readings
 from ftray.wire.lease_messages import LibrariesImported
+from ftray.wire.messages import WorkerAssigned
 from ftray.wire.reactor import Reactor
 from ftray.wire.text import is_text
 
@@ -43,7 +44,7 @@ SHARED_MAX = 100
 """The most entries that a node writes for one job."""
 SPARES_MAX = 4
 CPU_POLL_MS = 50
-PROFILE_CHARS_MAX = 16_000
+PROFILE_BYTES_MAX = 64_000
 """Workers with more in their variables and paths are not preloaded, since a request would not fit in a message."""
 
 
@@ -113,6 +114,15 @@ class Preloading:
         self._run_effects()
         return server_id
 
+    def may_wait(self, worker_id: bytes) -> bool:
+        """Whether this worker's actor could have had a server's libraries, had its imports been known. A worker that
+        was requested from a server never qualifies, so an actor moves only once."""
+        use = self.uses.get(worker_id)
+        worker = self._pool.workers.get(worker_id)
+        if not self._planner.servers or use is None or worker is None or worker.libraries is not Libraries.NONE:
+            return False
+        return use.job_id in self._planner.jobs and self._profile(use) in self._planner.servers
+
     def load_named(self, use: Use) -> None:
         """Starts to import what the environment names."""
         if use.work.named and self._is_on and (profile := self._profile(use)) is not None:
@@ -125,7 +135,9 @@ class Preloading:
         use = self.uses.get(client.worker_id)
         if use is None or not self._is_on:
             return
-        if message.problem:
+        if message.is_stale:
+            self.on_stale(client)
+        elif message.problem:
             self.bar(client, message.problem)
         if self._planner.is_barred(use.work) or (profile := self._profile(use)) is None:
             self._importing.discard(client.worker_id)
@@ -137,10 +149,17 @@ class Preloading:
         if (worker := self._pool.workers.get(client.worker_id)) is not None:
             self._recent.pop((use.job_id, worker.environment), None)
             self._recent[use.job_id, worker.environment] = use, profile
-        if modules and self._planner.learn(use.job_id, use.code, modules):
+        if self._planner.learn(use.job_id, use.code, () if message.in_method else modules):
             self._share(use)
         self._planner.want(profile, modules, self._reactor.now_ms())
         self._advance()
+
+    def on_needed(self, client: Client, packages: tuple[str, ...]) -> bool:
+        """The worker's actor imports these packages when it starts. True if it should wait for a preloaded worker."""
+        if (use := self.uses.get(client.worker_id)) is None:
+            return False
+        self._planner.learn(use.job_id, use.code, _known(packages))
+        return self.choose(use)[0] is not None
 
     def bar(self, client: Client, problem: str) -> None:
         """The worker's code gets no more preloaded workers in its job."""
@@ -250,7 +269,8 @@ class Preloading:
 
     def _advance(self) -> None:
         planner, now_ms = self._planner, self._reactor.now_ms()
-        planner.advance(now_ms, planner.is_waiting_for_cpu(now_ms) and not self._importing and self._has_free_cpu())
+        is_quiet = not self._importing and not self._pool.requests
+        planner.advance(now_ms, planner.is_waiting_for_cpu(now_ms) and is_quiet and self._has_free_cpu())
         self._run_effects()
         if planner.is_waiting_for_cpu(now_ms):
             self._poll.schedule(CPU_POLL_MS)
@@ -259,10 +279,10 @@ class Preloading:
         effects, self._planner.effects = self._planner.effects, []
         for effect in effects:
             if isinstance(effect, Load):
-                python, paths, variables, has_devices = effect.profile
                 log.info("library server %d imports %s", effect.server_id, ", ".join(effect.modules))
-                load = fork_messages.Load(effect.server_id, effect.modules, python, paths, dict(variables), has_devices)
-                self._processes.forker.send(load)
+                self._processes.forker.send(fork_messages.Load(effect.server_id, effect.modules, *effect.profile))
+                waiting = [each for each in self._pool.waiting() if isinstance(each.preload, Use)]
+                self._pool.stop_preloading([x.token for x in waiting if self.choose(cast(Use, x.preload))[0] is None])
             else:
                 log.info("stopping library server %d: %s", *effect)
                 self._processes.forker.send(fork_messages.StopServer(effect.server_id))
@@ -284,22 +304,24 @@ class Preloading:
     # --- the machine -------------------------------------------------------------------------------------------------
 
     def _profile(self, use: Use) -> Profile | None:
-        """Mirrors what `worker/execution/environment.py` sets. A worker checks the result before it relies on it."""
-        variables = {name: str(max(1, int(use.num_cpus))) for name in THREAD_VARIABLES if name not in os.environ}
-        if self._info.gpus.ids:
-            variables |= self._info.gpus.shown(())[0]
-        if use.environment is not None:
-            own = expand(use.environment.env.env_vars(), {**os.environ, **variables})
-            if own.get(PRELOAD_VARIABLE) == "0":
-                return None
-            has_others = any(library_of(name) is None for name in use.work.named)
-            variables |= {name: value for name, value in own.items() if has_others or name.startswith(PREFIXES)}
-        python = use.environment.python if use.environment is not None else ""
+        """None for work that is never preloaded. Devices give each worker variables of its own, and a setup hook is
+        user code that runs before the work can be checked."""
+        environment = use.environment
         job = self._clients.jobs.get(use.job_id)
+        if use.has_devices:
+            return None
+        assigned = WorkerAssigned(b"", cwd=job.cwd if job is not None else "", num_cpus=max(1, int(use.num_cpus)))
+        if self._info.gpus.ids:
+            assigned.gpu_variables = self._info.gpus.shown(())[0]
+        if environment is not None:
+            env = environment.env
+            if env.env_vars().get(PRELOAD_VARIABLE) == "0" or env.get("worker_process_setup_hook"):
+                return None
+            assigned.environment = environment.resolved
+        python = environment.python if environment is not None else ""
         paths = tuple(filter(is_installed, job.sys_path)) if job is not None else ()
-        profile = Profile(python, paths, tuple(sorted(variables.items())), use.has_devices)
-        text = "".join((python, *paths, *variables, *variables.values()))
-        return profile if len(text) <= PROFILE_CHARS_MAX and is_text(text) else None
+        profile = Profile(python, paths, fork_messages.encode(assigned), use.work.named)
+        return profile if is_text(python) and len(fork_messages.encode(profile)) <= PROFILE_BYTES_MAX else None
 
     def _limit_bytes(self) -> int:
         config = self._reactor.config

@@ -72,8 +72,8 @@ class Load(msgspec.Struct, array_like=True, tag=8):
     modules: tuple[str, ...]
     python: str = ""
     paths: tuple[str, ...] = ()
-    variables: dict[str, str] = {}
-    has_devices: bool = False
+    assignment: bytes = b""
+    named: tuple[str, ...] = ()
 
 
 class StopServer(msgspec.Struct, array_like=True, tag=9):

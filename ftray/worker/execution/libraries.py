@@ -1,38 +1,31 @@
 """Tells the node which libraries this worker imports, and gives up work that its preloaded ones do not suit.
 
-Role: shell, in workers. A mismatch is found before the user's function starts if its code shows that it sets a
-variable, and otherwise at the import. The raylet then decides (`raylet/leasing/preload_mismatches.py`).
+Role: shell, in workers. `check` reads the pickles of a task or actor before they are loaded, and may have the raylet
+move the work (`raylet/leasing/preload_mismatches.py`).
 
-Rule: work that has submitted or put anything never starts over, since the same attempt would reuse those ids.
+Rule: only `check` moves work, so user code that has begun is never started again. A mismatch that is found at an import
+is put right in this process, or else printed.
 """
 
 from __future__ import annotations
 
-import contextlib
-import inspect
-import logging
-import traceback
+import sys
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from ftray import system
 from ftray.preload.imports import STALE, LibraryFinder, is_installed_module
-from ftray.preload.libraries import PRELOADED, package_of
-from ftray.runtime_env import PRELOAD_MAX, THREAD_VARIABLES, is_module_name
+from ftray.preload.libraries import PRELOADED, large_packages, package_of
+from ftray.runtime_env import PRELOAD_MAX, is_module_name
 from ftray.wire.lease_messages import LibrariesImported, PreloadMismatch
-from ftray.wire.messages import PushTask
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.rpc.raylet_client import RayletClient
-from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.state import Runtime
-
-log = logging.getLogger("ftray.worker")
 
 REPORT_MS = 20
 SPARE_AFTER_MS = 20
-T = TypeVar("T")
 
 
 class LibraryWatch:
@@ -47,9 +40,8 @@ class LibraryWatch:
         self.is_preloaded = bool(self._finder.hidden)
         self._noted: deque[str] = deque(maxlen=PRELOAD_MAX)
         self._has_library = self._is_reporting = False
-        self._has_begun = True
-        self._has_given_up = False
-        """A mismatch was found when the work could not move."""
+        self._may_wait = False
+        self._runs_methods = False
         if self._is_on:
             self._finder.install()
         if self._finder.hidden:
@@ -64,63 +56,65 @@ class LibraryWatch:
         if self._is_on:
             self._finder.on_variables_set()
 
-    def on_actor_starting(self) -> None:
-        """The worker may have checked the disk long ago, for a task. An actor's methods could not move."""
-        self._finder.forget_disk_check()
+    def on_actor_starting(self, may_wait: bool) -> None:
+        self._may_wait = may_wait
+
+    def on_actor_started(self) -> None:
+        """Reports the constructor's imports. Call it under the runtime's lock."""
+        self.report()
+        self._runs_methods = True
 
     # --- before user code --------------------------------------------------------------------------------------------
 
-    @contextlib.contextmanager
-    def before_start(self) -> Iterator[None]:
-        """Around code that runs in each new worker anyway, such as the imports of a function's modules."""
-        before, self._has_begun = self._has_begun, self._state.actor is not None
-        try:
-            yield
-        finally:
-            self._has_begun = before
+    def check(self, *pickles: bytes) -> None:
+        """Does not return if the task or actor with this code and these arguments needs another worker."""
+        if self._may_wait:
+            from ftray.preload.scanning import Scan  # Most workers never need it.
 
-    def check(self, code: T) -> T:
-        """Does not return if a function, class or argument that is about to be used needs an ordinary worker."""
+            scan = Scan(*pickles)
+            imported = scan.loading.packages | scan.starting.packages
+            if missing := large_packages(imported & PRELOADED.keys()) & imported:
+                self._move("", tuple(sorted(missing)))
+        elif (self._finder.hidden_libraries() or self._finder.late_reads) and (problem := self._find_problem(pickles)):
+            self._move(problem)
+
+    def _find_problem(self, pickles: tuple[bytes, ...]) -> str:
+        from ftray.preload.scanning import ANY, Scan  # The library server has imported it.
+
         finder = self._finder
-        if finder.has_hidden_libraries() and not self._has_given_up and self._state.actor is None:
-            from ftray.preload.scanning import ANY, variables_set_by  # A library server has imported it.
+        scan = Scan(*map(bytes, pickles))
+        hidden = finder.hidden_libraries()
+        # A function imports a package again if its module does so only under a condition.
+        remaining = finder.hidden_libraries(scan.loading.packages - scan.starting.packages - scan.later.packages)
+        for step, packages in ((scan.loading, hidden), (scan.starting, remaining), (scan.later, remaining)):
+            for name in sorted(step.variables):
+                is_read = name in finder.late_reads or finder.is_read_by(packages, name)
+                if is_read or (name == ANY and (packages or finder.late_reads)):
+                    return f"its code sets {name or 'a variable'}"
+        if remaining and scan.loads_by_name and scan.mentioned().isdisjoint((*hidden, *finder.revealed, *PRELOADED)):
+            return "its code loads other code by name, which may set a variable"
+        # An actor's worker may have compared the files long ago, for a task.
+        return finder.changed_variable(hidden) or (STALE if finder.is_stale(bool(self._state.actor_id)) else "")
 
-            names = (x or "a variable" for x in variables_set_by(code) if x == ANY or finder.is_read_by_hidden(x))
-            problem = finder.changed_variable(finder.hidden.copy()) or next((f"its code sets {x}" for x in names), "")
-            if problem := problem or finder.check_disk_once():
-                with self.before_start():
-                    self._move(problem)
-        return code
+    def _move(self, problem: str, missing: tuple[str, ...] = ()) -> None:
+        """Returns only if the work must go on here. The raylet kills an actor's worker instead of replying."""
+        if self._runtime.closed or self._state.exit_reason:
+            return
+        verdict = self._raylet.ask(lambda request: PreloadMismatch(request, problem, problem == STALE, missing))
+        if verdict.returns_task and self._state.running is not None:
+            self._return_task(f"its preloaded libraries do not suit its task: {problem}")
 
     # --- at imports --------------------------------------------------------------------------------------------------
 
     def _on_mismatch(self, problem: str) -> None:
-        self._move(problem)
-        if problem.partition(" ")[0] in THREAD_VARIABLES:
-            from ftray.preload.thread_pools import resize_pools  # Few workers need it.
-
-            resize_pools()
-        elif not self._state.exit_reason:
-            log.warning(
-                "%s, but this worker had loaded that library in advance, and its work cannot start over. Later workers "
-                "for this code will not; set variables in runtime_env's env_vars, or set FTRAY_PRELOAD_LIBRARIES=0",
-                problem,
-            )
-
-    def _move(self, problem: str) -> None:
-        """Returns only if the work must go on here."""
-        runtime, state, task = self._runtime, self._state, current_task.get()
-        if runtime.closed or runtime.inside() or state.exit_reason:
-            return
-        running = state.running
-        may_restart = not self._has_begun or not (state.actor_id if task is None else task.has_children())
-        if running is not None:
-            may_have_yielded = self._has_begun and (running.num_returns < 0 or _yields_returns(running))
-            may_restart = may_restart and not may_have_yielded and system.get_ident() == state.main_thread
-        facts = problem, self._has_begun, may_restart, problem == STALE
-        if self._raylet.ask(lambda request: PreloadMismatch(request, *facts)).returns_task and running is not None:
-            self._return_task(f"its preloaded libraries do not suit its task: {problem}")
-        self._has_given_up = True
+        self._runtime.run_in_loop(partial(self._on_begun, "", problem, self._runs_methods))
+        # This is no log record, since the program's logging configuration could drop that.
+        print(
+            f"ftray: {problem}, but this worker had loaded that library in advance, so the change may have no effect "
+            "here. Later workers for this code will see it. Set variables in runtime_env's env_vars, or set "
+            "FTRAY_PRELOAD_LIBRARIES=0 there.",
+            file=sys.stderr,
+        )
 
     def _on_import(self, module: str, problem: str) -> None:
         """Under the import lock, which the service loop may need. So it only queues the work."""
@@ -129,12 +123,13 @@ class LibraryWatch:
             self._has_library = self._has_library or not PRELOADED[package_of(module)].is_companion
             if self._has_library and (problem or not self._is_reporting):
                 self._is_reporting = True
-                self._runtime.run_in_loop(partial(self._on_begun, module, problem))
+                self._runtime.run_in_loop(partial(self._on_begun, module, problem, self._runs_methods))
 
-    def _on_begun(self, module: str, problem: str) -> None:
+    def _on_begun(self, module: str, problem: str, in_method: bool) -> None:
         with self._runtime.lock:
-            if self._is_reporting or problem:  # Otherwise it is exiting, and has reported.
-                self._raylet.send(LibrariesImported((module,), not self._is_reporting, problem))
+            if self._is_reporting or problem:  # Otherwise it has reported.
+                is_done = not self._is_reporting
+                self._raylet.send(LibrariesImported((module,), is_done, problem, problem == STALE, in_method))
             self._runtime.reactor.call_later(REPORT_MS, self._report_when_done)
             self._runtime.flush()
 
@@ -149,10 +144,5 @@ class LibraryWatch:
         if self._is_reporting:
             self._is_reporting = False  # first, so that a later import is reported too
             noted = [self._noted.popleft() for _ in range(len(self._noted))]
-            self._raylet.send(LibrariesImported(tuple(filter(is_installed_module, noted)), True))
-
-
-def _yields_returns(task: PushTask) -> bool:
-    flags = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
-    frames = traceback.walk_stack(inspect.currentframe())
-    return task.num_returns > 1 and any(frame.f_code.co_flags & flags for frame, _ in frames)
+            modules = tuple(filter(is_installed_module, noted))
+            self._raylet.send(LibrariesImported(modules, True, in_method=self._runs_methods))

@@ -1,4 +1,4 @@
-"""Which variables a function or class is seen to set."""
+"""What a pickled function or class is seen to set and to import."""
 
 from __future__ import annotations
 
@@ -8,7 +8,13 @@ import sys
 
 import pytest
 
-from ftray.preload.scanning import ANY, variables_set_by
+from ftray.preload.scanning import ANY, Scan
+from ftray.serialization.codec import dump_inband
+
+
+def variables_set_by(code):
+    scan = Scan(dump_inband(code))
+    return scan.loading.variables | scan.starting.variables | scan.later.variables
 
 
 def defined(source):
@@ -53,6 +59,7 @@ def test_writes_are_told_from_reads(body, expected):
         "code = functools.partial(print, sets)",
         "class Base:\n    method = staticmethod(sets)\nclass code(Base): pass",
         "class Callable:\n    __call__ = sets\ncode = ([Callable()], {})",
+        "import collections as c, enum\ncode = [c.deque([1]), c.OrderedDict(a={1}), enum.Enum('E', 'a').a, sets]",
         "code = functools.wraps(print)(lambda: sets())",
     ],
 )
@@ -73,3 +80,34 @@ def test_the_users_modules_are_read_without_running_them(tmp_path, monkeypatch):
 
 def test_installed_code_is_not_read():
     assert list(variables_set_by([pytest.MonkeyPatch, os.execvpe])) == []
+
+
+def test_a_pickle_within_the_pickle_may_set_anything():
+    assert variables_set_by(dump_inband(defined("def code(): os.environ['A'] = '1'"))) == {ANY}
+
+
+CLASS = """
+def unused():
+    import jax
+class code:
+    def __init__(self):
+        self.prepare()
+    def prepare(self):
+        import pandas
+    def train(self):
+        import torch
+"""
+
+
+def test_the_imports_of_a_constructor_are_told_from_those_of_methods(tmp_path, monkeypatch):
+    (tmp_path / "models.py").write_text("import numpy" + CLASS)
+    monkeypatch.syspath_prepend(tmp_path)
+    by_reference = Scan(b"cmodels\ncode\n.")
+    assert by_reference.loading.packages == {"models", "numpy"} and "models" not in sys.modules
+    for scan in (by_reference, Scan(dump_inband(defined(CLASS)))):
+        assert (scan.starting.packages, scan.later.packages) == ({"pandas"}, {"torch"})
+
+
+def test_code_that_loads_by_name_is_found_with_the_names_that_it_may_load():
+    scan = Scan(dump_inband(defined("def code(name): import numpy; __import__(name)")), dump_inband(("scipy.stats",)))
+    assert scan.loads_by_name and scan.mentioned() & {"numpy", "scipy"} == {"scipy"}
