@@ -162,7 +162,7 @@ class Raylet:
         preloading = self.preloading = Preloading(reactor, info, gcs, clients, processes, pool)
         leases = Leases(reactor, info, status, clients, traces, processes, pool, scheduler, pulls, setups, preloading)
         actors = Actors(reactor, status, gcs, clients, processes, exits, environments, setups, leases)
-        self.mismatches = PreloadMismatches(processes, setups, leases, actors)
+        self.mismatches = PreloadMismatches(processes, leases, actors)
         groups = PlacementGroups(reactor, status, gcs, clients, leases, actors)
         demand = ClusterDemand(reactor, info, status, clients, traces, peers, store, leases, gcs, self.far)
         self.leases, self.actors, self.groups, self.demand = leases, actors, groups, demand

@@ -216,23 +216,25 @@ class LibrariesImported(Message, tag=165):
     """False if the import has only begun."""
     problem: str = ""
     """Why the code must not get preloaded workers."""
+    is_stale: bool = False
+    """The problem is that files have changed, which is no fault of the code's."""
+    in_method: bool = False
+    """An actor's method made the import, so other actors of the class may never make it."""
 
 
 class PreloadMismatch(Message, tag=166):
-    """From a preloaded worker: its libraries differ from those that its code would import."""
+    """From a worker to its own raylet: its libraries do not suit its work, of which no code has run."""
 
     request: int
     problem: str
-    has_begun: bool
-    """The user's function has started."""
-    may_restart: bool
-    """As far as the worker knows, its work can start over elsewhere."""
     is_stale: bool
     """The libraries have changed on disk, which is no fault of the code's."""
+    missing: tuple[str, ...] = ()
+    """From an ordinary worker: the libraries that its actor imports when it starts."""
 
 
 class PreloadVerdict(Message, tag=167):
-    """The reply, unless the raylet kills the worker to start its setup or its actor elsewhere."""
+    """The reply, unless the raylet kills the worker to start its actor elsewhere."""
 
     request: int
     returns_task: bool

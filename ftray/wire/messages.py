@@ -299,6 +299,8 @@ class CreateActor(Message, tag=49):
     incarnation: int
     job_id: bytes
     owner: bytes = b""
+    may_wait: bool = False
+    """A library server may have what the actor imports. The worker then names that in a `PreloadMismatch`."""
 
 
 class ExitWorker(Message, tag=50):

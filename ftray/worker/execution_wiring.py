@@ -108,7 +108,7 @@ class Execution:
         self.receiver = receiver = TaskReceiver(runtime, liveness, output)
         self.state = state = WorkerState(receiver.wake)
         libraries = LibraryWatch(runtime, state, raylet, return_task)
-        self.functions = functions = FunctionCache(runtime, function_table, callbacks, libraries)
+        self.functions = functions = FunctionCache(runtime, function_table, callbacks)
         self.events = events = TaskEvents(runtime.config.task_events_max, functions.task_name)
         self.cpu = cpu = CpuRelease(
             runtime, state, receiver, events, raylet, peers, AttemptReports(runtime, state, costs)

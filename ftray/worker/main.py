@@ -10,6 +10,8 @@ import contextlib
 import logging
 import traceback
 
+import msgspec
+
 from ftray import system
 from ftray.ids import content_hash
 from ftray.store.arena import Arena
@@ -27,6 +29,7 @@ from ftray.worker.assembly import assemble, begin
 from ftray.worker.core import Core, set_core
 from ftray.worker.diagnostics import debugging
 from ftray.worker.diagnostics.stacks import allow_profiling, install_stack_signal
+from ftray.worker.execution.environment import imitate_worker
 from ftray.worker.execution.printing import OutputCapture, TaskStream, wrap_streams
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution_wiring import Execution
@@ -68,9 +71,11 @@ def prepare(start: WorkerStart) -> None:
     _prepared[_arguments(start)] = _assemble(start)
 
 
-def prepare_libraries() -> None:
-    """In a library server: libraries keep the streams that they find, for their logging handlers."""
-    _outputs.append(wrap_streams())
+def prepare_libraries(assignment: bytes) -> None:
+    """In a library server: takes the streams, variables and directory that a worker with this assignment has."""
+    _outputs.append(wrap_streams())  # Libraries keep the streams that they find, for their logging handlers.
+    imitate_worker(assignment)
+    msgspec.msgpack.Decoder(import_paths.Stamp)  # Otherwise each worker would evaluate its annotations.
 
 
 def _arguments(start: WorkerStart) -> tuple[object, ...]:

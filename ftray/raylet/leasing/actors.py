@@ -307,7 +307,8 @@ class Actors:
             self._create(actor, client)
 
     def _create(self, actor: HostedActor, client: Client) -> None:
-        client.link.send(CreateActor(*actor.token, actor.job_id, actor.owner), actor.creation)
+        may_wait = self._leases.preloading.may_wait(client.worker_id)
+        client.link.send(CreateActor(*actor.token, actor.job_id, actor.owner, may_wait), actor.creation)
 
     def _on_setup_done(self, actor: HostedActor, client: Client, error: str) -> None:
         """The worker has applied the environment, or failed to (and is killed)."""

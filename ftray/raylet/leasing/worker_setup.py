@@ -171,11 +171,6 @@ class WorkerSetups:
                 setup.lease, setup.done = None, partial(done, setup.worker_id)
         return leases
 
-    def excuse(self, worker: Client) -> None:
-        """The worker is about to be killed, which is no fault of its environment."""
-        if (setup := self._setups.get(worker.worker_id)) is not None:
-            setup.lease, setup.done = None, lambda error: None
-
     def is_under_way(self, worker: Client) -> bool:
         """Whether it is applying its environment."""
         return worker.worker_id in self._setups

@@ -36,6 +36,7 @@ from __future__ import annotations
 
 import enum
 import math
+from collections import Counter
 from collections.abc import Collection, Hashable
 from typing import NamedTuple
 
@@ -370,16 +371,22 @@ class WorkerPool:
 
     def launches(self) -> list[Request]:
         """The requests for which to launch a worker now."""
-        starting = list(self._launching.values())
         if not self._launch_requests:
-            return [each for key, each in self.spares.items() if key not in starting and self._spare(key) is None]
+            keys = list(self._launching.values())
+            return [each for key, each in self.spares.items() if key not in keys and self._spare(key) is None]
+        # Each library server has a limit of its own, so that one that is importing holds up no other launch.
+        starting = [(key, self.workers[x].libraries is Libraries.PRELOADED) for x, key in self._launching.items()]
+        counts = Counter(key if is_preloaded else None for key, is_preloaded in starting)
         found = []
         for request in self._launch_requests.values():
-            if (request.job_id, request.environment) in starting:
-                starting.remove((request.job_id, request.environment))
-            else:
+            key = (request.job_id, request.environment)
+            source = key if request.preload is not None else None
+            if (key, source is not None) in starting:
+                starting.remove((key, source is not None))
+            elif counts[source] < (self._starting_max if source is None else STARTING_MAX):  # A server forks batches.
+                counts[source] += 1
                 found.append(request)
-        return found[: max(0, self._starting_max - len(self._launching))]
+        return found
 
     def expire(self, now_ms: float) -> list[bytes]:
         """Marks surplus idle workers LEAVING and returns them. Call again within `idle_kill_ms`."""

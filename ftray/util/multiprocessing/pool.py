@@ -26,7 +26,7 @@ from ftray.api.entry import get_core
 from ftray.api.job_config import with_variable
 from ftray.api.lifecycle import init, is_initialized
 from ftray.exceptions import FtrayError, TaskCancelledError
-from ftray.preload.scanning import variables_set_by
+from ftray.preload.scanning import Scan
 from ftray.runtime_env import PRELOAD_VARIABLE
 from ftray.serialization.codec import dump_inband
 from ftray.util.multiprocessing.engine import Engine
@@ -104,7 +104,7 @@ class Pool:
         setup = None if initializer is None else dump_inband((initializer, tuple(initargs or ())))
         self._processes = processes
         options: dict[str, Any] = {"num_cpus": 0, **(ray_remote_args or {})}
-        if initializer is not None and list(variables_set_by(initializer)):  # It runs too late to change workers.
+        if setup is not None and Scan(setup).sets_variables():  # It runs too late to change workers.
             options["runtime_env"] = with_variable(options.get("runtime_env"), PRELOAD_VARIABLE, "0")
         self._engine = Engine(processes, setup, maxtasksperchild, options)
         self._state = RUN

@@ -64,7 +64,7 @@ class ActorStartup:
             return
         state.actor_id, state.incarnation, state.creation = message.actor_id, message.incarnation, spec
         self._output.set_actor(spec.class_name)
-        self._libraries.on_actor_starting()
+        self._libraries.on_actor_starting(message.may_wait)
         self._host.detached = self._runtime.detached = not message.owner
         self._runtime.actor_place = spec.place
         if self._runtime.observer is not None:
@@ -95,13 +95,14 @@ class ActorStartup:
         text = b""
         mode: ActorMode | None = None
         try:
-            state.actor_class = self._functions.load(spec.class_id)
+            check = partial(self._libraries.check, spec.args, *spec.inline)
+            state.actor_class = self._functions.load(spec.class_id, inspect=check)
             push = PushActorTask(actor_id, actor_id, "__init__", 0, incarnation, len(spec.args), spec.deps)
             load = partial(self._arguments.load_with_refs, push, spec.args + b"".join(spec.inline), wait=False)
             if spec.durable:
                 mode = self._start_durable(spec, load)
             else:
-                mode = await make(state.actor_class, *self._libraries.check(load()))
+                mode = await make(state.actor_class, *load())
             if hasattr(state.actor_class, "__ray_shutdown__"):
                 system.at_exit(_shut_down, state)
             self._output.set_actor(actor_display_name(mode.instance, spec.class_name))
@@ -121,6 +122,7 @@ class ActorStartup:
         with runtime.lock:
             runtime.process_releases()
             state.actor = mode
+            self._libraries.on_actor_started()
             ready = ActorReady(actor_id, incarnation, mode is not None, stateless=state.stateless)
             link = self._raylet.link
             # Register kept references first: the creator may release the arguments once the actor is alive.

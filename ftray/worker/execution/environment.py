@@ -23,9 +23,11 @@ import warnings
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 from ftray import system
 from ftray.ids import driver_prefix
-from ftray.runtime_env import HOOK_URI, HOOKS_VARIABLE, THREAD_VARIABLES, decode, expand
+from ftray.runtime_env import HOOK_URI, HOOKS_VARIABLE, THREAD_VARIABLES, RuntimeEnv, decode, expand
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import EnvironmentReady, WorkerAssigned
 from ftray.wire.paths import received
@@ -68,22 +70,13 @@ class JobSetup:
         runtime.namespace = message.namespace
         # Ids created outside tasks (by a hook or a user thread) must be unique to this process.
         runtime.root_context = TaskContext(driver_prefix(message.job_id, runtime.worker_id), b"")
-        threads = str(max(1, int(message.num_cpus)))
-        for name in THREAD_VARIABLES:
-            os.environ.setdefault(name, threads)
-        if message.gpu_variables or message.accelerators:
-            set_visible_gpus(message)
         if message.trace and message.job_id:
             self._start_tracing()
         installed = installed_paths()
         enter(message.sys_path)
         if installed:  # the driver's path may lead to the node's versions
             enter(installed)
-        if message.cwd:
-            try:
-                system.chdir(received(message.cwd))
-            except OSError as error:
-                log.warning("cannot enter the driver's directory %s: %s", message.cwd, error)
+        _enter_job(message)
         self._libraries.on_variables_set()
         if message.environment:
             self._post(message)
@@ -100,9 +93,7 @@ class JobSetup:
             env = decode(packed["environment"])
             runtime.environment = packed["environment"]
             step = "env_vars"
-            _set_variables(env.get("env_vars", {}))
-            if env.installer:
-                _activate_interpreter()
+            _set_variables(env)
             step = "py_modules and working_dir"
             _set_paths(packed["paths"], packed["working_dir"])
             self._libraries.on_variables_set()
@@ -136,8 +127,31 @@ class JobSetup:
         function()
 
 
-def _set_variables(variables: dict[str, str]) -> None:
-    expanded = expand(variables, dict(os.environ))
+def imitate_worker(assignment: bytes) -> None:
+    """Gives a library server the variables and the directory of a worker with this encoded `WorkerAssigned`."""
+    message = msgspec.msgpack.decode(assignment, type=WorkerAssigned)
+    _enter_job(message)
+    if message.environment:
+        packed = json.loads(message.environment)
+        _set_variables(decode(packed["environment"]))
+        _set_paths(packed["paths"], packed["working_dir"])
+
+
+def _enter_job(message: WorkerAssigned) -> None:
+    threads = str(max(1, int(message.num_cpus)))
+    for name in THREAD_VARIABLES:
+        os.environ.setdefault(name, threads)
+    if message.gpu_variables or message.accelerators:
+        set_visible_gpus(message)
+    if message.cwd:
+        try:
+            system.chdir(received(message.cwd))
+        except OSError as error:
+            log.warning("cannot enter the driver's directory %s: %s", message.cwd, error)
+
+
+def _set_variables(env: RuntimeEnv) -> None:
+    expanded = expand(env.get("env_vars", {}), dict(os.environ))
     os.environ.update(expanded)
     # The interpreter reads these only at startup, so apply them here.
     if "PYTHONPATH" in expanded:
@@ -149,6 +163,8 @@ def _set_variables(variables: dict[str, str]) -> None:
     if "PYTHONWARNINGS" in expanded:
         # The interpreter's own parser, which reports and skips an invalid filter.
         vars(warnings)["_processoptions"]([each for each in expanded["PYTHONWARNINGS"].split(",") if each])
+    if env.installer:
+        _activate_interpreter()
 
 
 def _activate_interpreter() -> None:

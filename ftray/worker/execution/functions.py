@@ -10,12 +10,12 @@ for each function (a message for each load, in every program).
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from ftray.backoff import Backoff
 from ftray.wire.messages import PeerHello, PushTask
-from ftray.worker.execution.libraries import LibraryWatch
 from ftray.worker.execution.state import Push
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.runtime.callbacks import Callbacks
@@ -27,8 +27,8 @@ RECHECKS_MAX = 8
 
 
 class FunctionCache:
-    def __init__(self, runtime: Runtime, table: FunctionTable, callbacks: Callbacks, libraries: LibraryWatch) -> None:
-        self._runtime, self._table, self._callbacks, self._libraries = runtime, table, callbacks, libraries
+    def __init__(self, runtime: Runtime, table: FunctionTable, callbacks: Callbacks) -> None:
+        self._runtime, self._table, self._callbacks = runtime, table, callbacks
         self.loaded: dict[bytes, Any] = {}
         self._sizes: dict[bytes, int] = {}
         self._new_bytes = 0
@@ -37,13 +37,13 @@ class FunctionCache:
         self._names: OrderedDict[bytes, str | None] = OrderedDict()
         """Of unloaded functions, for the timeline."""
 
-    def load(self, function_id: bytes, submitter: PeerHello | None = None) -> Any:
+    def load(
+        self, function_id: bytes, submitter: PeerHello | None = None, inspect: Callable[[bytes], None] | None = None
+    ) -> Any:
         """An exported function or class, fetched once. Unpickling runs user code, and may raise."""
         function = self.loaded.get(function_id)
         if function is None:
-            with self._libraries.before_start():
-                function, size_bytes = self._table.fetch_sized(function_id, submitter)
-            self._libraries.check(function)
+            function, size_bytes = self._table.fetch_sized(function_id, submitter, inspect)
             self.loaded[function_id], self._sizes[function_id] = function, size_bytes
             self._new_bytes += size_bytes
             if self._new_bytes >= CHECK_BYTES:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from ftray import system
@@ -100,9 +101,12 @@ class TaskRunner:
                 self._clock.hold(link, task_id)
             if function is None:
                 self._before_user_code()
-                function = self._functions.load(message.function_id, link.peer)
+                check = None if self._libraries is None else partial(self._libraries.check, payload)
+                function = self._functions.load(message.function_id, link.peer, check)
                 if observer is not None:
                     observer.on_function_loaded(message.function_id, function)
+            elif self._libraries is not None and b"environ" in payload:  # Code in the arguments may set variables.
+                self._libraries.check(payload)
             context.function_name = function.__name__
             if message.name:
                 context.rename(message.name)
@@ -114,8 +118,6 @@ class TaskRunner:
                     args, kwargs = self._arguments.load_with_refs(message, payload, wait=False)
                 else:
                     args, kwargs = deserialize_args(payload)
-                if self._libraries is not None and b"environ" in payload:  # They may have code that sets variables.
-                    self._libraries.check((args, kwargs))
                 if message.timed:
                     self._clock.start(link, task_id)
                 result = function(*args, **kwargs)

@@ -267,12 +267,16 @@ class FunctionTable:
         """An exported function or class. Not under the lock. Raises unpickling errors, or FtrayError if refused."""
         return self.fetch_sized(function_id, submitter)[0]
 
-    def fetch_sized(self, function_id: bytes, submitter: PeerHello | None) -> tuple[Any, int]:
-        """Like `fetch`, with the bytes that it counts for."""
+    def fetch_sized(
+        self, function_id: bytes, submitter: PeerHello | None, inspect: Callable[[bytes], None] | None = None
+    ) -> tuple[Any, int]:
+        """Like `fetch`, with the bytes that it counts for. `inspect` gets the pickle before it is loaded."""
         data = self._read(function_id, submitter)
         if data is None:
             raise FtrayError("the function could not be fetched: no GCS answers")
         data = unstamped(data)
+        if inspect is not None:
+            inspect(data)
         with loading_refs(None):
             function = deserialize(data)
         if isinstance(function, Refused):

@@ -52,10 +52,6 @@ class TaskContext:
             prefix = self._prefix = children_prefix(self.task_id, self.attempt)
         return prefix
 
-    def has_children(self) -> bool:
-        """Whether a task has submitted or put anything."""
-        return bool(self._prefix)
-
 
 def task_context(task_id: bytes, attempt: int, name: str, actor_id: bytes = b"") -> TaskContext:
     """The context in which a task runs; its children's prefix is a hash of its id and attempt."""

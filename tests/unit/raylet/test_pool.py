@@ -367,6 +367,16 @@ def test_a_preloaded_worker_that_does_not_start_costs_no_request():
     assert pool.launches() == [] and pool.forks(0) == 1
 
 
+def test_launches_that_wait_for_a_library_server_hold_up_no_other():
+    pool = WorkerPool(0, 0, 10_000)
+    for number in range(8):
+        pool.request(number, b"job", dedicated=True, python="other", preload="torch")
+    for request in pool.launches():
+        pool.launched(bytes([request.token]), request, 0)
+    pool.request("plain", b"job", dedicated=True, python="other")
+    assert [request.token for request in pool.launches()] == ["plain"]
+
+
 def test_one_spare_is_kept_and_taken_last():
     pool = WorkerPool(0, 0, 10)
     pool.spares = {(b"job", ""): Request(None, b"job", False, "", (), "", "numpy")}
