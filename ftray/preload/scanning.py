@@ -12,7 +12,6 @@ import contextlib
 import dis
 import io
 import os
-import pickle
 import re
 import sys
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ from inspect import CO_OPTIMIZED
 from types import CodeType
 from typing import Any, NamedTuple
 
+from ftray.inert_pickles import Inert, InertUnpickler
 from ftray.preload.libraries import PRELOADED, package_of
 
 ANY = ""
@@ -163,19 +163,7 @@ class Scan:
         return is_new
 
 
-class _Inert(type):
-    """Stands for every class, function and object that a pickle names or builds, and accepts all that it does."""
-
-    def __call__(cls, *arguments: object, **options: object) -> Any:
-        return cls
-
-    __setitem__ = __setstate__ = extend = add = __call__
-
-
-_NOTHING = _Inert("Nothing", (), {"__new__": _Inert.__call__})
-
-
-class _Reader(pickle.Unpickler):
+class _Reader(InertUnpickler):
     """Collects the code objects, modules and names in a pickle, and imports nothing."""
 
     def __init__(self, data: bytes) -> None:
@@ -190,12 +178,12 @@ class _Reader(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         if name == "_builtin_type":
-            return lambda kind: self._make_code if kind == "CodeType" else _NOTHING
+            return lambda kind: self._make_code if kind == "CodeType" else Inert
         if name == "subimport":
             return self.modules.append
         self.modules.append(module)
         self.names += name.split(".")
-        return _NOTHING
+        return super().find_class(module, name)
 
     def _make_code(self, *fields: Any) -> CodeType:
         self.codes.append(CodeType(*fields))

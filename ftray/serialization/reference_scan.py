@@ -10,50 +10,29 @@ the previous release lack the list); `pickletools` (it takes a microsecond for e
 from __future__ import annotations
 
 import contextlib
-import copyreg
-import pickle
 from io import BytesIO
 from typing import Any
 
 from ftray.exceptions import SerializationError
+from ftray.inert_pickles import Inert, InertUnpickler
 from ftray.serialization.codec import deserialize, load_ref
 
 Found = list[tuple[bytes, bytes, str]]
 """The id, the owner and the owner's endpoint of each reference."""
 
 
-class _InertType(type):
-    def __setitem__(cls, key: object, value: object) -> None:
-        pass
-
-
-class _Inert(metaclass=_InertType):
-    """Stands in for every class, function and instance. The result of a call may be used as a class again."""
-
-    def __new__(cls, /, *args: object, **kwargs: object) -> Any:
-        return cls
-
-    @staticmethod
-    def __setstate__(state: object) -> None:
-        pass
-
-    append = extend = add = __setstate__
-
-
-class _Scanner(pickle.Unpickler):
+class _Scanner(InertUnpickler):
     found: Found
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == (load_ref.__module__, load_ref.__name__):
             return self._note
-        if (module, name) in vars(copyreg)["_extension_registry"]:  # All unpicklers share the result for these.
-            return super().find_class(module, name)
-        return _Inert
+        return super().find_class(module, name)
 
     def _note(self, object_id: object, owner: object, endpoint: object) -> type:
         if isinstance(object_id, bytes) and isinstance(owner, bytes) and isinstance(endpoint, str):
             self.found.append((object_id, owner, endpoint))
-        return _Inert
+        return Inert
 
 
 def references_in(data: bytes | bytearray) -> Found:
