@@ -301,6 +301,39 @@ def test_durable_actors_and_references_survive_crashes_on_nodes_of_both_releases
         assert driver.communicate()[0].split() == ["1", "2", "3", "value"] * 2
 
 
+PROGRESS_AND_KEPT_PIECES = """
+import os, sys, ftray
+
+address, node, other = sys.argv[1:]
+ftray.init(address=address)
+
+@ftray.remote(num_cpus=0, resources={node: 1})
+def train():
+    if (epoch := ftray.load_progress(0)) == 0:
+        ftray.save_progress(5)
+        os._exit(1)
+    return epoch
+
+@ftray.remote(num_cpus=0, resources={node: 1}, num_returns=8)
+def cut():
+    return [bytes([index]) * 100_000 for index in range(8)]
+
+piece = cut.remote()[3]
+print(ftray.get(train.remote(), timeout=30))
+print(ftray.get(ftray.remote(num_cpus=0, resources={other: 1})(sum).remote(piece), timeout=30))
+"""
+
+
+@pytest.mark.slow
+def test_progress_and_kept_pieces_work_between_releases(previous: Path, cluster: MixedCluster) -> None:
+    wait_ready(cluster.start_only_head(ROOT))
+    wait_ready(cluster.start_node(previous, "old", "--address", cluster.heads[0], "--num-cpus", "1"))
+    for release, home in ((ROOT, "head"), (previous, "old")):
+        for nodes in (("head", "old"), ("old", "head")):
+            driver = cluster.python(release, home, "-c", PROGRESS_AND_KEPT_PIECES, cluster.heads[0], *nodes)
+            assert driver.communicate()[0].split() == ["5", "300000"]
+
+
 KEEP_AND_CHECKPOINT = """
 import os, sys, ftray
 from ftray.util import metrics

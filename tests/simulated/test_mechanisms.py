@@ -32,6 +32,7 @@ BLOCK = 200_000
 MIB = 1 << 20
 PROGRAMS = {}
 ELSEWHERE = {
+    "preload_libraries": "integration/test_mechanisms.py::test_a_program_does_the_same_with_all_mechanisms_on_and_off",
     "move_idle_actors": (
         "simulated/test_autoscaling.py::test_a_program_has_the_same_results_and_effects_with_moves_on_and_off"
     ),
