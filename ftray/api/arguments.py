@@ -93,8 +93,6 @@ def serialize_code(core: Core, code: Any, name: str) -> tuple[FunctionInfo, byte
     with noting_pinned() as captured:
         data, function_id = serialize_function(code)
     info = FunctionInfo(function_id, name)
-    if core.runtime.outbox is not None:
-        core.runtime.outbox.on_exported(function_id, code)
     if captured and core.runtime.escapes is not None:
         info.holds = _bundle(core, list(captured))
     return info, data

@@ -151,6 +151,8 @@ class RemoteFunction(Runs[F]):
             code = checkpointing.runner if checkpointing else self._function
             info, data = serialize_code(core, code, self._function.__name__)
             core.functions.export(info, data, droppable=True)
+            if core.runtime.outbox is not None:
+                core.runtime.outbox.on_exported(info.function_id, self._function, checkpointing is not None)
             exported[variant] = info
         name = self._options.get("name")
         placing = self._placing

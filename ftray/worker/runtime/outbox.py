@@ -31,8 +31,9 @@ class CallRecorder(Protocol):
     def before_creating(self, actor_id: bytes, name: str) -> None:
         """A method is about to create a named actor, which must not outlast the method's loss. Not under the lock."""
 
-    def on_exported(self, function_id: bytes, code: object) -> None:
-        """A function or class has been serialized for remote calls. Not under the lock."""
+    def on_exported(self, function_id: bytes, code: object, has_ticket: bool) -> None:
+        """A remote function is about to be called. `has_ticket`: its last positional argument is not the user's, but
+        names the call in a job with checkpoints. Not under the lock."""
 
     def on_created(self, constructor: TaskRecord, payload: bytes) -> None:
         """A method has created an actor, whose constructor is described like a call. Not under the lock."""
