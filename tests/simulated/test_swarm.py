@@ -198,6 +198,11 @@ def test_a_concurrency_group_has_its_own_limit():
 # --- drills -----------------------------------------------------------------------------------------------------------
 
 
+def test_a_payroll_is_right_in_a_job_whose_tasks_have_checkpoint_tickets():
+    program = Program(Shape(nodes=1, checkpoints=True), (Payroll(1, stamped=True),))
+    passed(replace(scenario([]), program=program))
+
+
 @pytest.mark.parametrize(
     ("step", "target", "mistake", "symptom"),
     [

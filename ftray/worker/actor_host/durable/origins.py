@@ -90,8 +90,9 @@ class Origins:
         self._renamed = renamed
         self._former: dict[bytes, bytes] | None = None
         """While the methods of the previous incarnation are repeated: the ids that objects had there."""
-        self._variants: OrderedDict[bytes, bytes] = OrderedDict()
-        """By function id: what tells it from others of its name. The id itself differs between processes."""
+        self._variants: OrderedDict[bytes, tuple[bytes, bool]] = OrderedDict()
+        """By function id: what tells it from others of its name, and whether its calls have a checkpoint ticket. The
+        id and the ticket differ between incarnations."""
         self._run = _Run()
         self._hashing = system.RLock()
         self._read_put = lru_cache(DIGESTS_KEPT)(self._hash_put)
@@ -144,14 +145,14 @@ class Origins:
 
     # --- not under the lock ------------------------------------------------------------------------------------------
 
-    def on_exported(self, function_id: bytes, code: object) -> None:
-        if not isinstance(code, FunctionType):
-            return
-        parts: list[object] = [code.__module__, code.__code__.co_firstlineno, code.__defaults__, code.__kwdefaults__]
-        for cell in code.__closure__ or ():
-            with contextlib.suppress(ValueError):  # The variable has no value.
-                parts.append(cell.cell_contents)
-        self._variants[function_id] = digest_of(parts)
+    def on_exported(self, function_id: bytes, code: object, has_ticket: bool) -> None:
+        parts: list[object] = []
+        if isinstance(code, FunctionType):
+            parts += [code.__module__, code.__code__.co_firstlineno, code.__defaults__, code.__kwdefaults__]
+            for cell in code.__closure__ or ():
+                with contextlib.suppress(ValueError):  # The variable has no value.
+                    parts.append(cell.cell_contents)
+        self._variants[function_id] = digest_of(parts), has_ticket
         if len(self._variants) > FUNCTIONS_KEPT:
             self._variants.popitem(last=False)
 
@@ -204,11 +205,12 @@ class Origins:
 
     def _name_submission(self, run: _Run, item: _Submission) -> None:
         task = item.task
-        outline, nested_ids = _outline(item.payload)
+        variant, has_ticket = self._variants.get(task.function.function_id, (b"", False))
+        outline, nested_ids = _outline(item.payload, has_ticket)
         callee_ids = item.holds[-1:] if task.actor is not None else ()
         inputs = [self._names_of(x) for x in (*callee_ids, *(x for _, x in task.deps), *nested_ids)]
         call = task.function.own_name, outline, *(position for position, _ in task.deps)
-        origin = digest_of((*call, self._variants.get(task.function.function_id), *(x.origin for x in inputs)))
+        origin = digest_of((*call, variant, *(x.origin for x in inputs)))
         family = digest_of((*call, *sorted(x.family for x in inputs)))
         if task.method:
             run.ordinals[task.parent_id, origin] += 1
@@ -256,7 +258,7 @@ class Origins:
                 return _outline(self._objects.views_of([object_id])[0])
         except (FtrayError, UnreadableError):
             return b"", []
-        return _outline(entry.value if isinstance(entry.value, bytes) else b"")
+        return _outline(entry.value) if isinstance(entry.value, bytes) else (b"", [])
 
     def _forget_freed(self, run: _Run) -> None:
         with self._runtime.lock:
@@ -284,7 +286,7 @@ class _OutlineLoader(pickle.Unpickler):
         return (lambda cls, state: None) if found is set_class_state else found
 
 
-def _outline(data: bytes | memoryview) -> tuple[bytes, list[bytes]]:
+def _outline(data: bytes | memoryview, has_ticket: bool = False) -> tuple[bytes, list[bytes]]:
     """The digest of a packed value without its references, and their ids. The digest is empty if it does not load."""
     object_ids: dict[bytes, None] = {}
 
@@ -296,7 +298,9 @@ def _outline(data: bytes | memoryview) -> tuple[bytes, list[bytes]]:
         return _OutlineLoader(BytesIO(pickled), buffers=buffers).load()
 
     try:
-        digest = digest_of(deserialize(data, note, load)) if data else b""
+        value = deserialize(data, note, load) if data else ()
     except FtrayError:
-        digest = b""
-    return digest, list(object_ids)
+        return b"", list(object_ids)
+    if has_ticket:
+        value = value[:-1] if type(value) is tuple else [value[0][:-1], value[1]]
+    return digest_of(value), list(object_ids)

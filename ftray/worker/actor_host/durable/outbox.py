@@ -167,8 +167,8 @@ class Outbox:
                 self._request_staging()
         block(self._runtime.reactor, answer.waiter, None)
 
-    def on_exported(self, function_id: bytes, code: object) -> None:
-        self._origins.on_exported(function_id, code)
+    def on_exported(self, function_id: bytes, code: object, has_ticket: bool) -> None:
+        self._origins.on_exported(function_id, code, has_ticket)
 
     def on_created(self, constructor: TaskRecord, payload: bytes) -> None:
         with self._runtime.lock:
