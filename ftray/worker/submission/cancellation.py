@@ -92,10 +92,14 @@ class TaskCanceller:
             return
         task = self.find(message.object_id[:16]) if self._may_be_running(message.object_id, entry) else None
         if task is not None:
+            is_orphaned = self._runtime.successor is not None and task.state is not SENT
             # Only the owner knows whether it is an actor call, which cannot be forced.
             self._cancel(task, message.force and task.actor is None, message.recursive)
             self._submitter.dispatch()
-        elif (task := self._recovery.on_cancelled(message.object_id)) is not None and task.actor is not None:
+        else:
+            task = self._recovery.on_cancelled(message.object_id)
+            is_orphaned = True
+        if is_orphaned and task is not None and task.actor is not None:
             cancel = CancelTask(task.task_id, False, message.recursive, task.attempt)
             self._gcs.actor(task.actor.actor_id, partial(self._cancel_at_actor, cancel))
         self._runtime.flush()
