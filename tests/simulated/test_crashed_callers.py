@@ -135,3 +135,23 @@ def test_the_holder_of_a_durable_callers_result_waits_for_as_long_as_the_call_ru
     cluster.process(*get(caller.__ftray_call__.remote(Maker.__wrapped__.where))).send_signal(signal.SIGKILL)
     cluster.add_node(1, resources={"late": 1})
     assert get(ref) == "done"
+
+
+@pytest.mark.parametrize("kind", ["threaded", "asyncio", "asyncio group", "durable"])
+@simulated()
+def test_a_successor_gets_the_reply_to_a_call_whose_first_attempt_is_still_queued(cluster, kind):
+    def submit(maker, sink, options):
+        for _ in range(2):
+            sink.work.options(**options).remote()
+        return [sink.keep.options(**options).remote([ftray.put("1")])]
+
+    cls, options = SINKS[kind]
+    sink = ftray.remote(num_cpus=0, max_task_retries=-1, **options)(cls).remote()
+    maker = Maker.remote()
+    refs = get(maker.run.remote(submit, sink, {"concurrency_group": "io"} if "group" in kind else {}))
+    time.sleep(0.5)
+    crash(cluster, maker)
+    assert get(refs) == [None]
+    assert get(sink.read.remote()) == [1]
+    del refs
+    wait_until_nothing_is_left(cluster)

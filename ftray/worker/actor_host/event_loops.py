@@ -95,9 +95,12 @@ class Lane:
         """Starts waiting calls, up to the limit."""
         queued = self.mode.queued
         while self.waiting and self.running < self.limit and not self.host.state.exit_reason:
-            link, message, payload = self.waiting.popleft()
-            if queued.pop(message.task_id, None) is not None:
-                self.start(link, message, payload)
+            _, message, _ = self.waiting.popleft()
+            latest = queued.pop(message.task_id, None)
+            if latest is None or latest[1] is not message:
+                self.host.drop_call(message)
+            if latest is not None:
+                self.start(*latest)
 
     def start(self, link: Link, message: PushActorTask, payload: Any) -> None:
         """Creates a loop task that runs the call."""
@@ -196,7 +199,7 @@ class LoopMode(BaseMode):
         if self._reply_if_cancelled(link, message):
             return
         if lane.running >= lane.limit:
-            self.queued[message.task_id] = link, message
+            self.queued[message.task_id] = link, message, payload
             lane.waiting.append((link, message, payload))
         else:
             lane.start(link, message, payload)
@@ -250,7 +253,7 @@ class LoopMode(BaseMode):
                 break
             if not self._reply_if_cancelled(link, message):
                 lane = self.lanes[self.group(message)]
-                self.queued[message.task_id] = link, message
+                self.queued[message.task_id] = link, message, payload
                 lane.post((link, message, payload))
                 if lane is not self.main and lane.thread is None:
                     until_started(host.runtime, lane.start_thread)

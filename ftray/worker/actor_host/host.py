@@ -80,7 +80,13 @@ class ActorHost:
         self._receiver.handle_events(READ_AHEAD_MAX)
         removed = self._receiver.remove(lambda _, push: push.task_id == task_id)
         self.wake()  # this read consumed the reader thread's readiness event
-        return removed[0] if removed else None
+        for _, superseded in removed[:-1]:
+            self.drop_call(superseded)
+        return removed[-1] if removed else None
+
+    def drop_call(self, message: PushActorTask) -> None:
+        """Forgets a call that gets no reply."""
+        self._receiver.unanswered.pop(id(message), None)
 
     def call_later(self, delay_s: float, function: Callable[[], None]) -> None:
         """Schedules a function in the service loop."""

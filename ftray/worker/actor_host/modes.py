@@ -102,7 +102,9 @@ class BaseMode(ActorMethods):
     def __init__(self, host: ActorHost, spec: ActorCreation, instance: Any) -> None:
         super().__init__(spec, instance)
         self.host = host
-        self.queued: dict[bytes, tuple[Link, PushActorTask]] = {}
+        self.queued: dict[bytes, tuple[Link, PushActorTask, Any]] = {}
+        """The latest attempt of each waiting call. A crashed caller's successor may repeat one that still waits. The
+        latest then runs in the place of the first, because only its reply has a reader."""
 
     def call(self, link: Link, message: PushActorTask, payload: Any, context: TaskContext) -> None:
         """One synchronous call."""
@@ -156,7 +158,7 @@ class BaseMode(ActorMethods):
         found = self.queued.pop(task_id, None) or self.host.remove_call(task_id)
         if found is None:
             return False
-        self.host.reply_cancelled(*found)
+        self.host.reply_cancelled(*found[:2])
         return True
 
 
@@ -229,8 +231,8 @@ class ThreadMode(BaseMode):
 
     def dispatch(self, link: Link, message: PushActorTask, payload: Any) -> None:
         pool = self._pools[self.group(message)]
-        self.queued[message.task_id] = link, message
-        pool.queue.put((link, message, payload))
+        self.queued[message.task_id] = item = link, message, payload
+        pool.queue.put(item)
         pool.dispatched += 1
         if pool.needs_thread:
             until_started(self.host.runtime, partial(self._grow, pool))
@@ -254,22 +256,27 @@ class ThreadMode(BaseMode):
             item = pool.queue.get()
             if item is None:
                 return
-            link, message, payload = item
-            del item
+            link, message, payload = self.queued.get(item[1].task_id, item)
             task_id = message.task_id
             name = self._names.get(message.method) or self.name(message.method)
             context = TaskContext(b"", task_id, message.attempt, name, message.actor_id)
             if message.name:
                 context.rename(message.name)
-            self._running[task_id] = context
-            if self.queued.pop(task_id, None) is not None:
+            if task_id in self.queued:  # Otherwise another thread may be running it.
+                self._running[task_id] = context
+            latest = self.queued.pop(task_id, None)
+            if latest is not item:
+                host.drop_call(item[1])
+            if latest is not None:
+                link, message, payload = latest
                 self.call(link, message, payload, context)
-            self._running.pop(task_id, None)
+            if self._running.get(task_id) is context:
+                self._running.pop(task_id, None)
             pool.done[number] += 1
             if host.state.exit_reason:
                 host.wake()
             host.flush()
-            del link, message, payload, context
+            del item, latest, link, message, payload, context
 
     def running(self) -> Iterable[bytes]:
         return tuple(self._running)

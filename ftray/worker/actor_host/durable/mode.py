@@ -191,13 +191,15 @@ class DurableMode:
             if _borrowed is None:
                 return
         if caller is STALE:
-            self._drop(message)
+            self._host.drop_call(message)
             return
         if self._state.cancelled and task_id in self._state.cancelled:
             host.reply_cancelled(link, message)
             return
         call = Call(link, message, payload, caller or b"")
         owner = None if message.key else link.peer.worker_id  # a key is the same from the successor of its caller
+        if message.rerun:
+            self.stage()  # The batch may have its first attempt.
         stored = self._log.reply(owner, call.key)
         if stored is not None:
             self.stage()
@@ -215,10 +217,6 @@ class DurableMode:
             self._run(call, False)
         if self._blocked.methods:
             self._resume_blocked()
-
-    def _drop(self, message: PushActorTask) -> None:
-        """Forgets a call that gets no reply."""
-        self._receiver.unanswered.pop(id(message), None)
 
     def _on_orphaned_call(self, call: Call) -> None:
         """The successor of a caller repeats a call without a stored reply."""
@@ -346,7 +344,7 @@ class DurableMode:
             progress = False
             for call in blocked.oldest():
                 if call.link.closed:  # without a channel, it would take an item for no one
-                    self._drop(call.message)
+                    self._host.drop_call(call.message)
                 elif not self._run(call, True):
                     continue
                 blocked.remove(call.message.task_id)
@@ -371,7 +369,7 @@ class DurableMode:
         """Drops the blocked calls of channels that are no longer served. Live callers send them again."""
         for call in self._blocked.all():
             if call.link.tag is STALE:
-                self._drop(call.message)
+                self._host.drop_call(call.message)
                 self._blocked.remove(call.message.task_id)
 
     # --- staging -----------------------------------------------------------------------------------------------------
