@@ -298,7 +298,7 @@ def _outline(data: bytes | memoryview, has_ticket: bool = False) -> tuple[bytes,
         return _OutlineLoader(BytesIO(pickled), buffers=buffers).load()
 
     try:
-        value = deserialize(data, note, load) if data else ()
+        value: Any = deserialize(data, note, load) if data else ()
     except FtrayError:
         return b"", list(object_ids)
     if has_ticket:
