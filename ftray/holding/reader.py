@@ -20,7 +20,7 @@ from ftray.holding.choice import Failure
 from ftray.holding.client import Outcome, ReplicaLink
 from ftray.holding.copies import SUPERSEDED, is_current
 from ftray.holding.parts import Part
-from ftray.ids import short
+from ftray.ids import short, short_object
 from ftray.wire.messages import Message
 from ftray.wire.state_replica_messages import PeekState, ReadState, ReplicaHello, StateFound, StatePart
 
@@ -240,7 +240,7 @@ class StateReader(c.StateClient[Phase]):
         self.waits_for, self._pause_ms = why, PAUSE_MS.after(self._pause_ms)
         if self._rank and now_ms >= self._warn_ms:
             self._warn_ms = inf
-            self.effects.append(c.Warn(f"durable actor {short(self._actor_id)} waits for its state: {why}"))
+            self.effects.append(c.Warn(f"durable actor {short_object(self._actor_id)} waits for its state: {why}"))
         self.effects.append(c.SetTimer(self._pause_ms))
 
     def _explain_loss(self) -> str:

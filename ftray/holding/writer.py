@@ -26,7 +26,7 @@ from ftray.holding.choice import RETRY_MS, Failure, Plan, ReplicaChoice
 from ftray.holding.client import Outcome, ReplicaLink
 from ftray.holding.copies import NODES_WANTED, SUPERSEDED
 from ftray.holding.parts import PART_BYTES, STARTS_SNAPSHOT, Part, size_of, split
-from ftray.ids import short
+from ftray.ids import short_object
 from ftray.wire.messages import Message
 from ftray.wire.state_replica_messages import (
     ReplicaCandidates,
@@ -260,7 +260,7 @@ class StateWriter(c.StateClient[Phase]):
         kind = (plan.shortfall.partition(" (")[0], calls)
         if plan.shortfall and is_due and kind not in self._warned:
             self._warned.add(kind)
-            actor = short(self._actor_id)
+            actor = short_object(self._actor_id)
             self.effects.append(c.Warn(f"the state of durable actor {actor}: {plan.shortfall}; {calls}"))
         if not self._has_timer:
             self._has_timer = True

@@ -133,6 +133,14 @@ def all_first(make):
     return method
 
 
+@ftray.remote(num_cpus=0)
+def applied(function):
+    return function(), stamp()
+
+
+LAMBDAS = {"a": lambda: "a", "b": lambda: "b", "c": lambda: "c"}
+
+
 def closure(name):
     return ftray.remote(lambda: (name, stamp())).remote()
 
@@ -157,6 +165,9 @@ def test_results_that_differ_in_each_run_are_told_apart_by_their_origins(cluster
         "of a large argument": one_by_one(lambda name: stamped.remote((name, bytes(LARGE)))),
         "of a chain": one_by_one(lambda name: stamped.remote([stamped.remote((name, source, {"x", "y"}))])),
         "of an actor": one_by_one(lambda name: source.echo.remote(name)),
+        "of a new closure": one_by_one(closure),
+        "of a closure in the arguments": one_by_one(lambda name: applied.remote(lambda: name)),
+        "of one of several lambdas": one_by_one(lambda name: applied.remote(LAMBDAS[name])),
         "failed": one_by_one(lambda name: [failing.remote(name)]),
         "handles": one_by_one(lambda name: Source.remote(name)),
         "of equal calls": all_first(pops),

@@ -127,8 +127,8 @@ class CallMatcher:
             return load(present.get(object_id, object_id), owner, endpoint)
 
         try:
-            earlier = digest_of(deserialize_args(early.args, load_present))
-            return earlier == digest_of(deserialize_args(call.payload, load))
+            earlier = digest_of(deserialize_args(early.args, load_present), with_closures=True)
+            return earlier == digest_of(deserialize_args(call.payload, load), with_closures=True)
         except FtrayError:
             return False
 

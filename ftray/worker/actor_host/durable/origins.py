@@ -10,13 +10,11 @@ their origins include their ordinal number in the method.
 
 from __future__ import annotations
 
-import contextlib
 import pickle
 from collections import Counter, OrderedDict, deque
 from collections.abc import Container, Iterable, Mapping
 from functools import lru_cache
 from io import BytesIO
-from types import FunctionType
 from typing import Any, NamedTuple
 
 from ftray import system
@@ -146,13 +144,7 @@ class Origins:
     # --- not under the lock ------------------------------------------------------------------------------------------
 
     def on_exported(self, function_id: bytes, code: object, has_ticket: bool) -> None:
-        parts: list[object] = []
-        if isinstance(code, FunctionType):
-            parts += [code.__module__, code.__code__.co_firstlineno, code.__defaults__, code.__kwdefaults__]
-            for cell in code.__closure__ or ():
-                with contextlib.suppress(ValueError):  # The variable has no value.
-                    parts.append(cell.cell_contents)
-        self._variants[function_id] = digest_of(parts), has_ticket
+        self._variants[function_id] = digest_of(code, with_closures=True), has_ticket
         if len(self._variants) > FUNCTIONS_KEPT:
             self._variants.popitem(last=False)
 
@@ -209,8 +201,10 @@ class Origins:
         outline, nested_ids = _outline(item.payload, has_ticket)
         callee_ids = item.holds[-1:] if task.actor is not None else ()
         inputs = [self._names_of(x) for x in (*callee_ids, *(x for _, x in task.deps), *nested_ids)]
-        call = task.function.own_name, outline, *(position for position, _ in task.deps)
-        origin = digest_of((*call, variant, *(x.origin for x in inputs)))
+        environment = task.cls.environment if task.cls is not None else ""
+        own_environment = "" if environment == self._runtime.environment else environment
+        call = task.function.own_name, variant, own_environment, outline, *(position for position, _ in task.deps)
+        origin = digest_of((*call, *(x.origin for x in inputs)))
         family = digest_of((*call, *sorted(x.family for x in inputs)))
         if task.method:
             run.ordinals[task.parent_id, origin] += 1
@@ -303,4 +297,4 @@ def _outline(data: bytes | memoryview, has_ticket: bool = False) -> tuple[bytes,
         return b"", list(object_ids)
     if has_ticket:
         value = value[:-1] if type(value) is tuple else [value[0][:-1], value[1]]
-    return digest_of(value), list(object_ids)
+    return digest_of(value, with_closures=True), list(object_ids)

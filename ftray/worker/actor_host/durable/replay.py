@@ -11,10 +11,11 @@ from __future__ import annotations
 import dis
 import marshal
 from collections.abc import Iterable
+from contextlib import suppress
 from hashlib import blake2b
 from itertools import pairwise
 from pickle import PickleBuffer
-from types import BuiltinFunctionType, FunctionType
+from types import BuiltinFunctionType, CodeType, FunctionType
 from typing import Any
 
 from ftray.serialization.libraries import reduce_by_content
@@ -27,10 +28,13 @@ _MARSHAL_VERSION = 2
 _REFLECTION = frozenset(("super", "locals", "vars", "eval", "exec", "_getframe", "currentframe"))
 
 
-def digest_of(value: Any) -> bytes:
-    """A hash that is the same for equal values in any process. What cannot be taken apart counts by its type alone."""
+def digest_of(value: Any, with_closures: bool = False) -> bytes:
+    """A hash that is the same for equal values in any process. What cannot be taken apart counts by its type alone.
+
+    A function counts by its name, as in the stored digests of results, unless `with_closures` is set.
+    """
     try:
-        return _digest(value, {})
+        return _digest(value, {}, with_closures)
     except RecursionError:
         return bytes(DIGEST_BYTES)
 
@@ -42,25 +46,27 @@ def _hash(*parts: Any) -> bytes:
     return hashed.digest()
 
 
-def _digest(value: Any, seen: dict[int, tuple[Any, bytes]]) -> bytes:
+def _digest(value: Any, seen: dict[int, tuple[Any, bytes]], with_closures: bool) -> bytes:
     kind = type(value)
     if kind in _SCALARS or (kind in (list, tuple) and _SCALARS.issuperset(map(type, value))):
         return _hash(marshal.dumps(value, _MARSHAL_VERSION))
     if id(value) not in seen:
         seen[id(value)] = value, b"cycle"
-        seen[id(value)] = value, _hash(kind.__name__.encode(), *_parts(value, kind, seen))
+        seen[id(value)] = value, _hash(kind.__name__.encode(), *_parts(value, kind, seen, with_closures))
     return seen[id(value)][1]
 
 
-def _parts(value: Any, kind: type, seen: dict[int, tuple[Any, bytes]]) -> list[Any]:
+def _parts(value: Any, kind: type, seen: dict[int, tuple[Any, bytes]], with_closures: bool) -> list[Any]:
     if kind is list or kind is tuple:
-        return [_digest(item, seen) for item in value]
+        return [_digest(item, seen, with_closures) for item in value]
     if kind is dict or isinstance(value, set | frozenset):
-        return sorted(_digest(item, seen) for item in (value.items() if kind is dict else value))
+        return sorted(_digest(item, seen, with_closures) for item in (value.items() if kind is dict else value))
     if kind is PickleBuffer:
         return [value.raw()]
     if kind is bytearray or kind is memoryview:
         return [bytes(value)]
+    if with_closures and kind is FunctionType:
+        return [_digest(_traits_of(value), seen, with_closures)]
     if isinstance(value, type | FunctionType | BuiltinFunctionType):
         return [value.__name__.encode()]
     if kind is ObjectRef:  # reducing it would pin its object
@@ -72,7 +78,19 @@ def _parts(value: Any, kind: type, seen: dict[int, tuple[Any, bytes]]) -> list[A
             reduced = args, state, list(items or ()), dict(pairs or ())
     except Exception:
         return []
-    return [_digest(reduced, seen)]
+    return [_digest(reduced, seen, with_closures)]
+
+
+def _traits_of(function: FunctionType) -> list[object]:
+    """What tells a function from others. Only a lambda counts by its code, so a named function may be corrected."""
+    code = function.__code__
+    traits: list[object] = [function.__module__, code.co_qualname, function.__defaults__, function.__kwdefaults__]
+    if code.co_name == "<lambda>":
+        traits += [code.co_code, code.co_names, [each for each in code.co_consts if type(each) is not CodeType]]
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # The variable has no value.
+            traits.append(cell.cell_contents)
+    return traits
 
 
 class Readers:
