@@ -312,3 +312,13 @@ def test_a_successor_trims_too(cluster):
     del refs[1:]
     wait_for_trim(cluster)
     assert get(refs) == [piece(3, 0)]
+
+
+@simulated(nodes=0, store_bytes=4 * COUNT * PIECE, settings={"spill_bytes_max": 1})
+def test_pieces_that_are_reconstructed_for_one_get_do_not_keep_their_siblings(cluster):
+    first = cluster.add_node(1, {"spot": 1})
+    kept = [cut.options(**SPOT).remote(maker)[3] for maker in range(10)]
+    ftray.wait(kept, num_returns=len(kept), fetch_local=False)
+    cluster.kill_node(first)
+    cluster.add_node(1, {"spot": 1})
+    assert get(kept) == [piece(maker, 3) for maker in range(10)]

@@ -511,7 +511,7 @@ class ObjectAccess(StoreClient):
         """As `load_stored`, for objects whose inline data is a pointer, each given with its id."""
         slices, containers = [slice_in(data) for _, data in pointers], dict[bytes, ObjectRef[Any]]()
         for (object_id, data), (container_id, _, _) in zip(pointers, slices):
-            if container_id not in containers:
+            if container_id not in containers and not self._keeps_container(object_id, container_id):
                 containers[container_id] = self.ref_loader(object_id)(container_id, *owner_in(data))
         try:
             failed = self.wait_ready(list(containers.values()), timeout_s if patient else ARGUMENT_WAIT_S)
@@ -522,6 +522,11 @@ class ObjectAccess(StoreClient):
         if failed is not None:
             raise self.error_of(failed)
         return self.load_slices(slices, timeout_s, patient)
+
+    def _keeps_container(self, object_id: bytes, container_id: bytes) -> bool:
+        """Whether a return of this owner holds the container. A further reference would prevent its trimming."""
+        entry = self.runtime.entries.get(object_id)
+        return entry is not None and entry.owner is None and container_id in (entry.contains or ())
 
     def load_slices(self, slices: list[Slice], timeout_s: float | None = None, patient: bool = True) -> list[Any]:
         """As `load_stored`. The caller holds the containers."""
