@@ -38,6 +38,8 @@ def journal_reserve_bytes(usable_bytes: int) -> int:
     return min(max(usable_bytes // 8, JOURNAL_BYTES_MIN), 1 << 30)
 
 
-def optional_reserve_bytes(usable_bytes: int) -> int:
-    """The disk space that a node keeps free of the copies that their owners can do without."""
-    return min(max(usable_bytes * 3 // 4, JOURNAL_BYTES_MIN), 2 << 30)
+def optional_copy_bytes(store_bytes: int, usable_bytes: int, spill_bytes_max: float) -> int:
+    """A node that holds more bytes of objects takes no copies that their owners can do without. Copies are never
+    evicted, so most of a small store and disk must stay free for the node's own work."""
+    reserve_bytes = min(max(usable_bytes * 3 // 4, JOURNAL_BYTES_MIN), 2 << 30)
+    return store_bytes // 4 + int(max(0, min(usable_bytes - reserve_bytes, spill_bytes_max / 4)))

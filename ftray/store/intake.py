@@ -15,8 +15,8 @@ class Intake:
     def refusal(
         self, size: int, held_bytes: int, bytes_max: int, room_bytes: int, bytes_per_s: int, now_ms: float
     ) -> str:
-        """Why the copy is refused; empty if it is taken. `room_bytes`: what fits in memory, or on disk above
-        its reserve. A second's worth of bytes may come at once."""
+        """Why the copy is refused; empty if it is taken. `room_bytes`: what is left of the node's
+        budget for such copies. A second's worth of bytes may come at once."""
         if held_bytes + size > bytes_max:
             return f"it holds {held_bytes >> 20:,} MiB of objects, and protected_bytes_max is {bytes_max >> 20:,} MiB"
         if size > room_bytes:

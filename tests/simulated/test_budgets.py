@@ -195,3 +195,18 @@ def test_records_that_outgrow_the_head_move_and_still_survive_their_node(cluster
     assert "records of owners" in cluster.query(host, "node")["exposed"][0]
     cluster.kill_node(host)
     assert [each[0] for each in ftray.get(refs, timeout=LIMIT_S)] == list(range(40))
+
+
+@simulated(nodes=0, store_bytes=4 * ROOM, settings={"spill_bytes_max": ROOM})
+def test_protected_results_leave_room_for_the_drivers_own_objects(cluster):
+    @ftray.remote
+    def shard():
+        time.sleep(10)
+        return bytes(ROOM // 4)
+
+    cluster.add_node(2, labels={"ray.io/market-type": "spot"}, object_store_bytes=10 * ROOM)
+    shards = [shard.remote() for _ in range(20)]
+    ftray.wait(shards, num_returns=len(shards), fetch_local=False)
+    time.sleep(30)
+    assert cluster.world.cluster.home.node.raylet.store.table.stats().pinned_bytes >= ROOM
+    assert len(ftray.get(ftray.put(bytes(2 * ROOM)))) == 2 * ROOM

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from math import inf
 
 from msgspec.structs import astuple
 
@@ -26,7 +25,7 @@ from ftray.raylet.objects.copy_search import Copy
 from ftray.raylet.objects.pull_manager import PullManager, check_positions
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
-from ftray.scheduling.budgets import journal_reserve_bytes, optional_reserve_bytes
+from ftray.scheduling.budgets import journal_reserve_bytes, optional_copy_bytes
 from ftray.store.intake import NEARLY_FULL, Intake
 from ftray.store.replication import PAUSE_MS, Clear, Replication, Report, Search, Take
 from ftray.wire.node_messages import CopiesFreed, ObjectsTaken, TakeObjects
@@ -126,27 +125,30 @@ class Replicas:
 
     def _refusal(self, size: int, is_optional: bool) -> str:
         """Why a copy is refused, if it is. One that its owner needs is refused only to protect a head's journal."""
-        if not is_optional and not self._info.head:
-            return ""
-        config, stats = self._reactor.config, self._store.table.stats()
-        threshold = int(stats.capacity_bytes * config.spill_threshold_percent / 100)
-        room = threshold - stats.pinned_bytes - self._arriving_bytes
-        if size > room:
-            room = int(min(size, self._disk_room(is_optional) - self._arriving_bytes))
+        config = self._reactor.config
         if not is_optional:
-            return NEARLY_FULL if size > room else ""
-        held, now_ms = stats.pinned_bytes + stats.spilled_bytes, self._reactor.now_ms()
+            return NEARLY_FULL if self._info.head and not self._spares_journal(size) else ""
+        stats = self._store.table.stats()
+        held = stats.pinned_bytes + stats.spilled_bytes
+        try:
+            usable = system.free_disk_bytes(self._info.session_dir) + self._store.table.file_bytes
+        except OSError:
+            usable = 0
+        spill_bytes_max = self._store.spill_room_bytes() + self._store.table.file_bytes
+        room = optional_copy_bytes(stats.capacity_bytes, usable, spill_bytes_max) - held - self._arriving_bytes
+        now_ms = self._reactor.now_ms()
         return self._intake.refusal(size, held, config.protected_bytes_max, room, config.protected_bytes_per_s, now_ms)
 
-    def _disk_room(self, is_optional: bool) -> float:
+    def _spares_journal(self, size: int) -> bool:
+        stats = self._store.table.stats()
+        needed = size + self._arriving_bytes
+        if stats.pinned_bytes + needed <= stats.capacity_bytes * self._reactor.config.spill_threshold_percent / 100:
+            return True
         try:
             free = system.free_disk_bytes(self._info.session_dir)
         except OSError:
-            return 0 if is_optional else inf
-        usable = free + self._store.table.file_bytes
-        if is_optional:
-            return min(free - optional_reserve_bytes(usable), self._store.spill_room_bytes())
-        return free - journal_reserve_bytes(usable)
+            return True
+        return needed <= free - journal_reserve_bytes(free + self._store.table.file_bytes)
 
     def on_taken(self, peer: Peer, message: ObjectsTaken) -> None:
         for object_id, error in {**dict.fromkeys(message.object_ids, ""), **message.failed}.items():
