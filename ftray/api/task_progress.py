@@ -13,7 +13,6 @@ the same calls as several loops do, so only a warning is right for both.
 from __future__ import annotations
 
 import sys
-from types import FrameType
 from typing import Any
 
 import msgspec
@@ -21,6 +20,7 @@ import msgspec
 from ftray import system
 from ftray.api.entry import running_core
 from ftray.api.progress_client import KeeperClient, KeeperError, LocalClient
+from ftray.api.progress_sites import is_in_loop, place_of
 from ftray.checkpoints import class_ids
 from ftray.exceptions import ProgressError, SerializationError
 from ftray.ownership.progress_values import NO_KEY, Values
@@ -86,7 +86,7 @@ def save_progress(value: Any, *, key: str | None = None) -> None:
             progress.client.send(progress.values, name)
         except KeeperError as error:
             progress.warn(
-                f"unsafe {_place(sys._getframe(1))}",
+                f"unsafe {place_of(sys._getframe(1))}",
                 f"the progress is not safe: {error}. The task goes on, but a retry would repeat the work since the "
                 "last save that succeeded",
             )
@@ -103,23 +103,18 @@ def load_progress(default: Any = None, *, key: str | None = None) -> Any:
     progress = _progress_of_caller("load_progress")
     caller = sys._getframe(1)
     if key is None:
-        progress.reader = _SEVERAL if progress.reader else _place(caller)
+        progress.reader = _SEVERAL if progress.reader else place_of(caller)
     if (data := progress.values.by_key.get(name)) is None:
         return default
     value, saved_for = _unpack(data)
-    if key is None and (progress.reader == _SEVERAL or saved_for not in ("", progress.reader)):
+    if key is None and (progress.reader == _SEVERAL or saved_for not in ("", progress.reader) or is_in_loop(caller)):
         progress.warn(
-            f"shared {_place(caller)}",
+            f"shared {place_of(caller)}",
             f"load_progress ({caller.f_code.co_filename}, line {caller.f_lineno}) returns a value that may be another "
-            "loop's, because the task loads its progress more than once without a key. Give each loop its own key= in "
-            "load_progress and save_progress. A loop that reloads its own value on purpose may use any key",
+            "loop's, because the task can load its progress more than once without a key. Give each loop its own "
+            "key= in load_progress and save_progress. A loop that reloads its own value on purpose may use any key",
         )
     return value
-
-
-def _place(frame: FrameType) -> str:
-    """Names a line in a way that edits of other functions do not change."""
-    return f"{frame.f_code.co_qualname}+{frame.f_lineno - frame.f_code.co_firstlineno}"
 
 
 def _encode_key(function: str, key: object) -> bytes:

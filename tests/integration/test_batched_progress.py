@@ -95,6 +95,14 @@ def dask_blocks_fused_by_dask(function):
     return [3, 9, *array.compute(scheduler=dask_get())]
 
 
+def dask_steps_that_return_generators(function):
+    def step(items):
+        yield function(next(iter(items)))
+
+    bag = pytest.importorskip("dask.bag").from_sequence([1], npartitions=1)
+    return [3, 9, *bag.map_partitions(step).map_partitions(step).map_partitions(step).compute(scheduler=dask_get())]
+
+
 def dask_bag_items(function):
     bag = pytest.importorskip("dask.bag").from_sequence(AMOUNTS, npartitions=1)
     return bag.map(function).compute(scheduler=dask_get())
@@ -111,6 +119,7 @@ def dask_bag_items(function):
         dask_steps_fused_by_ftray,
         dask_nested_tasks,
         dask_blocks_fused_by_dask,
+        dask_steps_that_return_generators,
         dask_bag_items,
     ],
 )

@@ -79,7 +79,26 @@ def test_a_load_that_may_get_another_loops_value_warns_once_and_still_returns_it
             crash_once()
         return ftray.load_progress()
 
-    for task in (calls_a_helper_twice, reloads, first_loop_gets_the_seconds, retry_skips_the_first_loop):
+    def retry_calls_the_helper_elsewhere():
+        if not is_retry():
+            count(2)
+            crash_once()
+        return count(3)
+
+    def retry_skips_a_round():
+        for end in [2, 3][is_retry() :]:
+            first = count(end)
+            crash_once()
+        return first
+
+    for task in (
+        calls_a_helper_twice,
+        reloads,
+        first_loop_gets_the_seconds,
+        retry_skips_the_first_loop,
+        retry_calls_the_helper_elsewhere,
+        retry_skips_a_round,
+    ):
         result, (warning,) = run(task)
         assert result == 2 and task.__name__ in warning and "key=" in warning
 

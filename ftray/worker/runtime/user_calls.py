@@ -10,10 +10,12 @@ calls that use progress (a call that skips its loop in a retry would shift the o
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing
 from contextvars import ContextVar
 from itertools import chain, count
-from typing import Any, Generic, TypeVar
+from types import GeneratorType
+from typing import Any, Generic, TypeVar, cast
 
 from msgspec import Struct
 
@@ -80,12 +82,28 @@ class SeparateCalls(Generic[T]):
 
 
 def run_separately(label: object, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-    """Runs a function as a call of its own."""
-    token = _current.set(UserCall(current_task.get(), _current.get(), label))
+    """Runs a function as a call of its own. If it returns a generator, the code of that belongs to the call too."""
+    call = UserCall(current_task.get(), _current.get(), label)
+    token = _current.set(call)
     try:
-        return function(*args, **kwargs)
+        result: Any = function(*args, **kwargs)
     finally:
         _current.reset(token)
+    return cast(T, _resumed_in(call, result) if type(result) is GeneratorType else result)
+
+
+def _resumed_in(call: UserCall, generator: Generator[T, Any, Any]) -> Generator[T, Any, Any]:
+    sent = None
+    with closing(generator):
+        while True:
+            token = _current.set(call)
+            try:
+                item = generator.send(sent)
+            except StopIteration as end:
+                return end.value
+            finally:
+                _current.reset(token)
+            sent = yield item
 
 
 def each_separately(label_of: Callable[[Any, int, Any, Any], object], name: object, function: Any) -> Any:
