@@ -94,6 +94,8 @@ def test_each_unread_failure_is_reported_once(cluster):
     assert reported.take() == []
     held.clear()
     assert reported.take() == ["Writer.__init__", "argument", "held"]
+    Writer.options(name="detached", lifetime="detached").remote(0)
+    assert reported.take() == ["Writer.__init__"]
     for _ in range(20):
         fail.remote()
     assert reported.take() == ["fail", "fail repeated 19 times (20 in all)"]

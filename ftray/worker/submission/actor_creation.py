@@ -93,6 +93,8 @@ class ActorCreator:
         """For the owned actors without a name, while they may restart."""
         self.waiting: set[bytes] = set()
         """Actors waiting for arguments, not yet known to the GCS."""
+        self.starting: set[bytes] = set()
+        """Detached actors created here whose constructors have not ended."""
         self._exports: dict[bytes, object] = {}
         """What keeps the class of each owned actor in the GCS."""
         self._captured: dict[bytes, tuple[bytes, ...]] = {}
@@ -128,6 +130,8 @@ class ActorCreator:
                 self._exports[actor_id] = export
                 if register.max_restarts and not register.name:
                     self.recipes[actor_id] = Recipe(creation, register, deps, holds, export)
+            else:
+                self.starting.add(actor_id)
             self._register(creation, register, deps, wait, answer)
             self._runtime.tick_soon()
             self._runtime.flush()
@@ -219,9 +223,13 @@ class ActorCreator:
     def on_failed(self, calls: ActorCalls, of_argument: Failure | None = None) -> None:
         """The actor could not be constructed. Its creator reports that, unless a call of its own gets the error."""
         handle = self._runtime.entries.get(calls.handle_id)
-        if handle is not None and handle.owner is None and handle not in self._objects.unread.held:
+        if handle is None:
+            is_unreported = calls.actor_id in self.starting
+        else:
+            is_unreported = handle.owner is None and handle not in self._objects.unread.held
+        if is_unreported:
             failure = of_argument or Failure(f"{calls.name}.__init__", death_error(calls))
-            self._objects.error_reports.add(failure, [handle])
+            self._objects.error_reports.add(failure, [] if handle is None else [handle])
 
     def abort_creation(self, actor_id: bytes) -> None:
         """Another actor has the name, so there is nothing to kill."""
@@ -262,6 +270,7 @@ class ActorCreator:
         """Releases the arguments: the constructor will not run again."""
         self._captured.pop(actor_id, None)
         self.waiting.discard(actor_id)
+        self.starting.discard(actor_id)
         self.recipes.pop(actor_id, None)
         holds = self.holds.pop(actor_id, None)
         if holds is not None and self._runtime.escapes is not None:
@@ -269,6 +278,10 @@ class ActorCreator:
         if holds:
             self._runtime.table.remove_submitted(holds)
             self._runtime.run_effects()
+
+    def follows(self, actor_id: bytes) -> bool:
+        """Whether a detached actor matters here without a handle: it may restart, or its constructor may fail."""
+        return actor_id in self.holds or actor_id in self.starting
 
     def on_handle_freed(self, calls: ActorCalls) -> bool:
         """No handle is left here (for an owned actor, anywhere). False if its record must still be watched."""
@@ -285,8 +298,8 @@ class ActorCreator:
                 self._gcs.command(end, lambda result: None)
             self._exports.pop(actor_id, None)  # The GCS ends the actor before it deletes the class.
             return True
-        if actor_id in self.holds and calls.state != DEAD:
-            return False  # detached, and it may restart
+        if self.follows(actor_id) and calls.state != DEAD:
+            return False
         self.release_arguments(actor_id)
         return True
 

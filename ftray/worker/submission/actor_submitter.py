@@ -490,7 +490,9 @@ class ActorSubmitter:
             self.creation.on_durable(actor_id)
         elif record.state == ActorState.ALIVE and 0 <= record.max_restarts <= record.restarts:
             self.creation.release_arguments(actor_id)
-        if calls.unowned and actor_id not in self.creation.holds:
+        if record.state == ActorState.ALIVE:
+            self.creation.starting.discard(actor_id)
+        if calls.unowned and not self.creation.follows(actor_id):
             self.forget(actor_id)
 
     def _may_get_replies(self, calls: ActorCalls, record: ActorRecord) -> bool:
