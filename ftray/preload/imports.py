@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 import inspect
-import logging
 import operator
 import os
 import stat
@@ -24,6 +23,7 @@ from typing import Any
 import msgspec
 
 from ftray.preload.libraries import IGNORED_VARIABLES, PRELOADED, REGISTRIES, is_installed, library_of, package_of
+from ftray.preload.loggers import HiddenLogger, show_loggers
 from ftray.runtime_env import THREAD_VARIABLES
 
 STALE = "a package or a file that it reads has changed on disk"
@@ -41,7 +41,7 @@ class Package(msgspec.Struct):
     folders: dict[str, frozenset[str]] = {}
     """The contents of the folders that it listed."""
     directory: str = ""
-    """The working directory, if it asked for that."""
+    """The working directory, if it asked for that or used a relative path."""
     is_native: bool = False
     modules: dict[str, ModuleType] = {}
     needs: set[str] = set()
@@ -53,7 +53,7 @@ class Package(msgspec.Struct):
     writes: dict[str, str] = {}
     filters: list[tuple[Any, bool]] = []
     """Each warning filter, and whether it was appended."""
-    loggers: list[str] = []
+    loggers: list[HiddenLogger] = []
 
     def has_other_files(self) -> bool:
         if any(file_stamp(path) != stamp for path, stamp in self.files.items()):
@@ -199,6 +199,9 @@ class LibraryFinder:
         """Whether one of these hidden packages has read this variable, or may have."""
         return variable not in IGNORED_VARIABLES and any(self._reads(name, variable) for name in packages)
 
+    def depends_on_directory(self, packages: Iterable[str]) -> bool:
+        return any(self._image.packages[name].directory for name in packages)
+
     def changed_variable(self, packages: Iterable[str]) -> str:
         """Describes a variable that one of these packages has read with another value; empty if there is none."""
         changed = _changed(self._image.environ)
@@ -214,9 +217,8 @@ class LibraryFinder:
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         if name in self.hidden and self._may_import_again(name) and self._mismatch(self._closure(name)):
             self.hidden.discard(name)
-            for logger in self._image.packages[name].loggers:  # The fresh import adds its handlers again.
-                logging.getLogger(logger).handlers.clear()
-                logging.getLogger(logger).disabled = False
+            for each in self._image.packages[name].loggers:
+                each.logger.disabled = False
         if name in self.hidden:
             real = self._image.packages[name].spec
             assert real is not None
@@ -340,9 +342,7 @@ class LibraryFinder:
         for (action, message, category, module, line), append in reversed(package.filters):
             patterns = [getattr(each, "pattern", each) or "" for each in (message, module)]
             warnings.filterwarnings(action, patterns[0], category, patterns[1], line, append)
-        for name in package.loggers:  # `dictConfig` disables the loggers that exist, and these would not have.
-            if isinstance(logger := logging.root.manager.loggerDict.get(name), logging.Logger):
-                logger.disabled = False
+        show_loggers(package.loggers)
 
 
 class _Revealer:

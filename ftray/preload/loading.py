@@ -32,6 +32,7 @@ from typing import Any
 
 from ftray.preload.imports import Image, Package, file_stamp, listing
 from ftray.preload.libraries import UNSAFE, is_installed, is_vetted, package_of
+from ftray.preload.loggers import HiddenLogger, show_loggers
 from ftray.runtime_env import INSTALLED_FOLDER
 
 FILE_FUNCTIONS = (
@@ -152,11 +153,12 @@ class Loader:
     @contextlib.contextmanager
     def _as_in_a_worker(self) -> Iterator[None]:
         environ, path, filters = dict(os.environ), sys.path[:], list(warnings.filters)
-        loggers = set(logging.root.manager.loggerDict)
         os.environ.update(self.image.environ)
         sys.path[:] = self.image.path
         for package in self.image.packages.values():
             sys.modules.update(package.modules)
+            show_loggers(package.loggers)
+            package.loggers = []
         gc.enable()
         sys.meta_path.insert(0, self)
         with self._recording():
@@ -171,9 +173,11 @@ class Loader:
                 self._package(self._makers.get(item, "")).filters.append((item, is_appended))
         for name, value in os.environ.items() - self.image.environ.items():
             self._package(self._makers.get(name, "")).writes[name] = value
-        for name in logging.root.manager.loggerDict.keys() - loggers:
-            self._package(package_of(name)).loggers.append(name)
         self._hide()
+        for name, logger in logging.root.manager.loggerDict.items():
+            owner = self.image.packages.get(package_of(name))
+            if owner is not None and owner.spec is not None and isinstance(logger, logging.Logger):
+                owner.loggers.append(HiddenLogger(logger))
         warnings.filters[:] = filters  # type: ignore[index]
         sys.path[:] = path
         os.environ.clear()
@@ -223,11 +227,11 @@ class Loader:
         package = self._package(importing[-1])
         self._importing = []  # The calls below are not the package's.
         try:
-            if function == "getcwd":
+            if not os.path.isabs(name):
                 package.directory = os.getcwd()
-            elif function in ("listdir", "scandir"):
+            if function in ("listdir", "scandir"):
                 package.folders.setdefault(name, listing(name))
-            else:
+            elif function != "getcwd":
                 package.files.setdefault(name, file_stamp(name))
         finally:
             self._importing = importing

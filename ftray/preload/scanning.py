@@ -26,6 +26,7 @@ from ftray.preload.libraries import PRELOADED, package_of
 ANY = ""
 """Stands for a variable whose name is computed."""
 CODES_MAX = 5_000
+WORDS_MAX = 500
 _PICKLED_NAME = re.compile(rb"\x8c.(\w+)[.\x94]", re.DOTALL)
 _LOADERS = frozenset(("import_module", "__import__", "exec", "exec_module", "run_module", "run_path"))
 _SETTERS = frozenset(("environ", "putenv", "unsetenv", "load_dotenv"))
@@ -88,6 +89,15 @@ class Scan:
 
     def sets_variables(self) -> bool:
         return bool(self.loading.variables or self.starting.variables or self.later.variables)
+
+    def changes_directory(self) -> bool:
+        return "chdir" in self._used
+
+    def mentions_users_module(self) -> bool:
+        """Whether a word that the code may load by name is a module of the user's."""
+        words = [word for word in self.mentioned() - _NOT_USERS if word.isidentifier()]
+        specs = map(PathFinder.find_spec, words)
+        return len(words) > WORDS_MAX or any(spec is not None and _is_users(spec.origin or "") for spec in specs)
 
     def mentioned(self) -> set[str]:
         """The words in the code and its arguments that may be the packages that it loads by name."""

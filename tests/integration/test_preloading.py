@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
+import io
 import logging.config
 import os
 import signal
@@ -312,6 +314,35 @@ def test_forked_workers_see_the_variables_and_files_that_fresh_ones_do(start, tm
     assert ask(runner(b), seen, lambda: os.chdir(tmp_path / "a")) == (False, None, "a")
     assert ask(runner(b), seen, lambda: Path("settings.rc").write_text("b")) == (False, None, "b")
     assert ask(runner(b), seen, int)[1:] == (None, "b")
+
+
+def test_a_plugin_and_a_change_of_directory_get_ordinary_workers(start, folder, tmp_path):
+    class Loader(Runner):
+        def __init__(self, *names):
+            for name in names:
+                importlib.import_module(name)
+
+    class Mover(Runner):
+        def __init__(self):
+            os.chdir(tmp_path)
+
+    start()
+    loader = ftray.remote(runtime_env=LARGE)(Loader).remote("sets_mode", "xgboost")
+    assert ask(loader, facts, "xgboost") == (False, "module")
+    mover = ftray.remote(runtime_env={"preload": ["settings", "plain"]})(Mover).remote()
+    assert ask(mover, facts, "plain") == (False, None)
+
+
+def test_a_logger_gets_its_handlers_and_their_stream_at_the_import(start):
+    def import_and_log():
+        before = list(logging.getLogger("chatty").handlers)
+        with contextlib.redirect_stderr(io.StringIO()) as output:
+            import chatty
+        chatty.log.warning("captured")
+        return before, output.getvalue(), was_preloaded("chatty")
+
+    start()
+    assert ask(runner({"preload": ["chatty"]}), import_and_log) == ([], "captured\n", True)
 
 
 def test_a_package_that_is_not_vetted_never_runs_in_a_server(start, tmp_path):

@@ -91,8 +91,11 @@ class LibraryWatch:
                 is_read = name in finder.late_reads or finder.is_read_by(packages, name)
                 if is_read or (name == ANY and (packages or finder.late_reads)):
                     return f"its code sets {name or 'a variable'}"
-        if remaining and scan.loads_by_name and scan.mentioned().isdisjoint((*hidden, *finder.revealed, *PRELOADED)):
-            return "its code loads other code by name, which may set a variable"
+        if remaining and scan.loads_by_name:
+            if scan.mentioned().isdisjoint((*hidden, *finder.revealed, *PRELOADED)) or scan.mentions_users_module():
+                return "its code loads other code by name, which may set a variable"
+        if scan.changes_directory() and finder.depends_on_directory(hidden):
+            return "its code changes the working directory"
         # An actor's worker may have compared the files long ago, for a task.
         return finder.changed_variable(hidden) or (STALE if finder.is_stale(bool(self._state.actor_id)) else "")
 
