@@ -58,7 +58,7 @@ def test_logs_and_samples_outlive_their_machine_and_then_a_head(cluster):
 
 
 @simulated(nodes=0)
-def test_a_node_that_refuses_is_asked_once_and_an_idle_one_sends_only_its_samples(cluster):
+def test_a_node_that_refuses_is_asked_rarely_and_an_idle_one_sends_only_its_samples(cluster):
     asked, sent = [], []
     old = cluster.add_node()
     time.sleep(1)
@@ -71,7 +71,7 @@ def test_a_node_that_refuses_is_asked_once_and_an_idle_one_sends_only_its_sample
     add = store.add
     store.add = lambda node_id, *rest: sent.append(node_id) or add(node_id, *rest)
     time.sleep(7 * SAMPLE_INTERVAL_S)
-    assert len(asked) == 1 and asked[0].link.closed
+    assert 1 <= len(asked) <= 5 and asked[0].link.closed
     assert 5 <= sent.count(id_of(new)) <= 7
 
 

@@ -103,7 +103,7 @@ def check_module(module: ModuleType, installed: str) -> None:
     missing = [name for name in MODULE_NAMES if not hasattr(module, name)]
     if not missing:
         missing = [f"SyncObj.__{name}" for name in METHODS if not hasattr(module.SyncObj, _P + name)]
-    if missing or not VERSION_MIN <= numbers < (0, 4):
+    if missing or not VERSION_MIN <= numbers <= VERSION_TESTED:
         what = f"lacks {', '.join(missing)}" if missing else "is outside the supported range"
         tested = ".".join(map(str, VERSION_TESTED))
         raise UnsupportedLibraryError(

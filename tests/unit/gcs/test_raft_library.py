@@ -27,10 +27,11 @@ def test_the_range_that_is_installed_is_the_range_that_is_accepted() -> None:
     root = Path(library.__file__).parents[3]
     asked = tomllib.loads((root / "pyproject.toml").read_text())["project"]["dependencies"]
     lowest = ".".join(map(str, library.VERSION_MIN))
-    assert f"pysyncobj>={lowest},<0.4" in asked
-    for version in (lowest, "0.3.17", "0.3.99"):
+    newest = ".".join(map(str, library.VERSION_TESTED))
+    assert f"pysyncobj>={lowest},<={newest}" in asked
+    for version in (lowest, newest):
         library.check_module(library._lib, version)
-    for version in ("0.3.15", "0.4.0", "1.0"):
+    for version in ("0.3.15", "0.3.99", "0.4.0", "1.0"):
         with pytest.raises(UnsupportedLibraryError, match="outside the supported range"):
             library.check_module(library._lib, version)
 
