@@ -109,5 +109,5 @@ def _bundle(core: Core, captured: list[ObjectRef[Any]]) -> tuple[bytes, ...]:
     contents = replace(serialize(None), refs=owned)
     bundle: ObjectRef[Any] = ObjectRef(core.objects.put(contents), core.objects)
     with runtime.lock:
-        runtime.table.pin_forever(bundle._id)
+        runtime.table.pin_forever(bundle._id, for_code=True)
     return (bundle._id,)

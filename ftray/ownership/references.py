@@ -85,13 +85,15 @@ class ReferenceTable:
 
     __slots__ = (
         "_borrowed_from", "_declined", "_handoffs_to", "_open_at", "_tasks", "borrowed_by", "effects", "entries",
-        "handoffs", "watched", "worker_id",
+        "handoffs", "has_unknown_holders", "watched", "worker_id",
     )  # fmt: skip
 
     def __init__(self, worker_id: bytes) -> None:
         self.worker_id = worker_id
         self.entries: dict[bytes, Entry] = {}
         self.effects: list[Effect] = []
+        self.has_unknown_holders = False
+        """An owned object is pinned, and not only for the code of this process's own tasks and actors."""
         self._open_at = 0  # index in `effects` of the newest message to an owner, if that is still there
         self._tasks: dict[Token, dict[bytes, Entry] | None] = {}  # running tasks, and the borrowed entries they cover
         self.handoffs: dict[Token, tuple[bytes, tuple[bytes, ...]]] = {}  # replies not acknowledged: receiver, objects
@@ -208,11 +210,13 @@ class ReferenceTable:
                 entry.contained += 1
             self._replace_contains(outer, inner_ids)
 
-    def pin_forever(self, object_id: bytes) -> bool:
+    def pin_forever(self, object_id: bytes, for_code: bool = False) -> bool:
         """Pins an object permanently; a borrower asks its owner to do the same. False for an unknown object."""
         entry = self.entries.get(object_id)
         if entry is None:
             return False
+        if entry.owner is None and not for_code:
+            self.has_unknown_holders = True
         if not entry.pinned:
             entry.pinned = True
             if entry.owner is not None and entry.registration != LOST:

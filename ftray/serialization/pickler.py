@@ -74,6 +74,10 @@ def note_ref(ref: Any) -> bool:
     return True
 
 
+def is_noting_pinned() -> bool:
+    return context.pinned is not None
+
+
 @contextmanager
 def noting_pinned() -> Iterator[dict[Any, None]]:
     """Collects the references that this thread pickles out of band."""

@@ -76,6 +76,8 @@ class WorkerOwnerOnly(Message, tag=51):
     """
 
     spare: bool = False
+    must_stay: bool = False
+    """It has objects whose holders are unknown, so it would not exit for the sake of its accelerators."""
 
 
 class LeaseOwnerDied(Message, tag=57):

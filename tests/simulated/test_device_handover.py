@@ -16,7 +16,10 @@ from ftray.scheduling.device_holders import STAGE_MS
 from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-ENDS = ("return", "stay idle", "own", "time out", "cancel", "lose the owner", "lose the group", "kill", "restart")
+ENDS = (
+    "return", "stay idle", "own", "capture", "time out", "cancel", "lose the owner", "lose the group", "kill",
+    "restart",
+)  # fmt: skip
 
 
 def get(refs):
@@ -49,6 +52,11 @@ class User:
         return function()
 
 
+def run_closure():
+    weights = ftray.put([1, 2])
+    return get(ftray.remote(num_cpus=0, max_calls=1)(lambda: sum(get(weights))).remote())
+
+
 def end_somehow(how, folder, amount, needs, kept):
     task = ftray.remote(use).options(**needs)
     if how == "return":
@@ -57,6 +65,8 @@ def end_somehow(how, folder, amount, needs, kept):
         get([task.options(max_calls=0).remote(folder, amount) for _ in range(3)])
     elif how == "own":
         kept += get(task.remote(folder, amount, lambda: [ftray.put(bytes(200_000))]))
+    elif how == "capture":
+        assert get([task.remote(folder, amount, run_closure) for _ in range(3)]) == [3] * 3
     elif how == "time out":
         ftray.wait([task.options(timeout_s=0.5, max_retries=0).remote(folder, amount, lambda: time.sleep(99))])
     elif how in ("cancel", "lose the owner"):

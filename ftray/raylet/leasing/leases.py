@@ -257,7 +257,7 @@ class Leases:
         if client.lease_id in self.by_id:
             self._detach(self.by_id[client.lease_id], client)
         client.running = KEEPING
-        if message.spare:  # It will not exit by itself, so waiting for its devices would gain nothing.
+        if message.must_stay:  # Waiting for its devices would gain nothing.
             self.devices.release(client.pid)
         surplus = self.pool.keep(client.worker_id, self._reactor.now_ms(), message.spare)
         if surplus is not None:

@@ -151,7 +151,7 @@ class Executor:
         """From the loop, under the runtime's lock. A drain overtakes the queued calls, and `now` the running ones."""
         state, receiver = self._state, self._receiver
         if message.reason == DEVICES_WANTED:
-            self._owned.transfer_after_ms = 0.0
+            self._owned.are_devices_wanted = True
             if not state.exit_reason:
                 state.retire(message.reason)
             receiver.wake()

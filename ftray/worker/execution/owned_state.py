@@ -12,7 +12,7 @@ Rules:
   exit when there are many.
 - A retiring worker leaves its objects and actors to a successor, which has none of its leaks. That costs a process, so
   it first waits `TRANSFER_AFTER_MS` for their release. It stays for what a successor would not take over: unfinished
-  tasks, and objects pickled out of band.
+  tasks, and objects pickled out of band. What its own code has captured is no reason to keep an accelerator.
 
 Rejected: a message per change (as costly as the task).
 """
@@ -65,8 +65,8 @@ class OwnedState:
         """The node has been notified that this worker owns something."""
         self._owned_ms = 0.0
         """When that was last true."""
-        self.transfer_after_ms = TRANSFER_AFTER_MS
-        """This is 0 once other work waits for the accelerators of this process."""
+        self.are_devices_wanted = False
+        """Other work waits for the accelerators of this process."""
 
     def is_borrowed(self) -> bool:
         """Whether others would lose an object now, not counting what the running task may still return."""
@@ -186,12 +186,13 @@ class OwnedState:
                 runtime.process_releases()
                 busy = bool(deferred_replies) or self._has_work()
                 needed = busy or self.needs_successor()
-                transfer_ms = started_ms + self.transfer_after_ms
+                transfer_ms = started_ms + (0.0 if self.are_devices_wanted else TRANSFER_AFTER_MS)
                 transfers = not busy and runtime.successor is None and runtime.reactor.now_ms() >= transfer_ms
                 pins = (entry.pinned and entry.owner is None for entry in runtime.entries.values())
-                if (transfers or not needed) and not any(pins):
+                must_stay = runtime.table.has_unknown_holders
+                if (transfers or not needed) and not must_stay and (self.are_devices_wanted or not any(pins)):
                     return
-                keeps = WorkerOwnerOnly(spare=not needed)
+                keeps = WorkerOwnerOnly(spare=not needed, must_stay=must_stay)
                 if keeps != reported:
                     self._raylet.send(keeps)
                 runtime.flush()

@@ -22,6 +22,7 @@ from ftray.ids import OBJECT_ID_BYTES, TaskID, from_hex
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.serialization.codec import load_ref, note_ref
 from ftray.serialization.pickled_names import stable_name
+from ftray.serialization.pickler import is_noting_pinned
 from ftray.serialization.pointers import is_pointer
 from ftray.wire.messages import Ref
 from ftray.worker.objects.futures import ObjectFuture
@@ -160,7 +161,7 @@ class ObjectRef(Generic[R_co]):
         wire = self.wire()
         if not contained:
             with objects.runtime.lock:
-                objects.runtime.table.pin_forever(self._id)
+                objects.runtime.table.pin_forever(self._id, for_code=is_noting_pinned())
                 objects.runtime.flush()
         return load_ref, (wire.object_id, wire.owner, wire.endpoint)
 
