@@ -204,7 +204,7 @@ def test_protected_results_leave_room_for_the_drivers_own_objects(cluster):
         time.sleep(10)
         return bytes(ROOM // 4)
 
-    cluster.add_node(2, labels={"ray.io/market-type": "spot"}, object_store_bytes=10 * ROOM)
+    cluster.add_node(10, labels={"ray.io/market-type": "spot"}, object_store_bytes=10 * ROOM)
     shards = [shard.remote() for _ in range(20)]
     ftray.wait(shards, num_returns=len(shards), fetch_local=False)
     time.sleep(30)
