@@ -73,11 +73,12 @@ class _Task(msgspec.Struct, array_like=True):
     key: bytes = b""
     slices: int = 0
     priority: float = 0.0
+    durable_caller: bytes = b""
 
 
 _COPIED = (
     "num_returns", "retries_left", "node_retries_left", "holds", "args", "deps", "frame", "solo", "attempt",
-    "last_attempt", "method", "ahead_max", "group", "unstarted", "key", "slices", "priority",
+    "last_attempt", "method", "ahead_max", "group", "unstarted", "key", "slices", "priority", "durable_caller",
 )  # fmt: skip
 
 

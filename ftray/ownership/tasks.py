@@ -133,6 +133,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     work_us: int = 0
     """How long it ran, once it has returned stored results."""
     has_spent_retry: bool = False
+    durable_caller: bytes = b""
+    """With `key`: see `PushActorTask.durable_caller`."""
     is_error_handled: bool = False
     """If it fails, that is not reported as unread (`unread_errors.py`)."""
 

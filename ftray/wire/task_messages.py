@@ -93,6 +93,8 @@ class PushActorTask(Message, tag=3):
     """It reconstructs a lost result, and may overtake its caller's earlier calls."""
     key: bytes = b""
     """From a durable actor to another: the same in each incarnation that sends the call, unlike `task_id`."""
+    durable_caller: bytes = b""
+    """With `key`: the id of the calling actor, whose successor may be the sender."""
 
 
 class TaskDone(Message, tag=4):

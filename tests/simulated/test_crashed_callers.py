@@ -13,7 +13,7 @@ from simulated.harness import TIMEOUT_S, simulated
 from simulated.test_owner_crashes import LARGE, Maker, crash, get, wait_until_nothing_is_left
 
 import ftray
-from ftray.exceptions import OwnerDiedError
+from ftray.exceptions import ActorUnavailableError, OwnerDiedError
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
@@ -127,7 +127,7 @@ class SlowToRestart:
 
 @simulated(settings={"infeasible_timeout_ms": 60_000})
 def test_the_holder_of_a_durable_callers_result_waits_for_as_long_as_the_call_runs(cluster, monkeypatch):
-    monkeypatch.setattr("ftray.worker.actor_host.durable.commits.RESEND_WAIT_MS", 8_000.0)
+    monkeypatch.setattr("ftray.worker.actor_host.durable.resends.RESEND_WAIT_MS", 8_000.0)
     remote = ftray.remote(durable=True)(SlowToRestart)
     caller = remote.remote()
     callee = remote.options(resources={"late": 1}).remote()
@@ -135,6 +135,44 @@ def test_the_holder_of_a_durable_callers_result_waits_for_as_long_as_the_call_ru
     cluster.process(*get(caller.__ftray_call__.remote(Maker.__wrapped__.where))).send_signal(signal.SIGKILL)
     cluster.add_node(1, resources={"late": 1})
     assert get(ref) == "done"
+
+
+class Relay:
+    def pass_on(self, other):
+        return [other.work.remote()]
+
+    def work(self):
+        return "done"
+
+
+def lose_the_callers_node(cluster):
+    """Returns a durable caller that has nowhere to restart, and the result of a call that it has not delivered."""
+    node = cluster.add_node(1, resources={"caller": 1})
+    remote = ftray.remote(durable=True)(Relay)
+    caller = remote.options(resources={"caller": 1}).remote()
+    callee = remote.options(resources={"late": 1}).remote()
+    (ref,) = get(caller.pass_on.remote(callee))
+    cluster.kill_node(node)
+    cluster.add_node(1, resources={"late": 1})
+    return caller, ref
+
+
+@simulated(settings={"infeasible_timeout_ms": 120_000})
+def test_the_holder_of_a_durable_callers_result_waits_for_as_long_as_the_caller_restarts(cluster, monkeypatch):
+    monkeypatch.setattr("ftray.worker.actor_host.durable.resends.RESEND_WAIT_MS", 8_000.0)
+    _caller, ref = lose_the_callers_node(cluster)
+    assert ftray.wait([ref], timeout=30) == ([], [ref])
+    cluster.add_node(1, resources={"caller": 1})
+    assert get(ref) == "done"
+
+
+@simulated(settings={"infeasible_timeout_ms": 120_000})
+def test_the_holder_of_a_durable_callers_result_stops_waiting_when_the_caller_is_dead(cluster):
+    caller, ref = lose_the_callers_node(cluster)
+    assert ftray.wait([ref], timeout=5) == ([], [ref])
+    ftray.kill(caller)
+    with pytest.raises(ActorUnavailableError, match="lost with its caller"):
+        ftray.get(ref, timeout=10)
 
 
 @pytest.mark.parametrize("kind", ["threaded", "asyncio", "asyncio group", "durable"])

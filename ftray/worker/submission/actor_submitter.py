@@ -217,7 +217,7 @@ class ActorSubmitter:
             header = encode(
                 PushActorTask(
                     task_id, calls.actor_id, task.method, task.num_returns, 0, len(payload), (), task.group,
-                    task.ahead_max, task.function.given, 0, False, task.key,
+                    task.ahead_max, task.function.given, 0, False, task.key, task.durable_caller,
                 )
             )  # fmt: skip
             task.frame = PREFIX.pack(len(header), len(payload)) + header + payload

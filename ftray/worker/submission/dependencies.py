@@ -195,6 +195,7 @@ class DependencyResolver:
                 PushActorTask(
                     task.task_id, task.actor.actor_id, task.method, task.num_returns, task.attempt, len(task.args),
                     tuple(deps), task.group, task.ahead_max, task.function.given, kept, task.rerun, task.key,
+                    task.durable_caller,
                 )
             )  # fmt: skip
         else:

@@ -23,17 +23,17 @@ from ftray import system
 from ftray.ownership.durable_log import DurableLog, Reply
 from ftray.wire.messages import PeerHello
 from ftray.worker.actor_host.durable.outcomes import Call, messages_of
-from ftray.worker.actor_host.host import READ_AHEAD_MAX
+from ftray.worker.actor_host.durable.resends import AwaitedResends
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import ReplySender
 from ftray.worker.objects.keeping import KeptReferences
+from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.held_state import STATE_BYTES_MAX, HeldState
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Waiter, block
 
 RECHECK_S = 0.05
-RESEND_WAIT_MS = 60_000.0
 LEASE_S = 0.008
 LEASE_WAIT_S = 0.01
 """What the next incarnation waits. The difference allows for clocks that run at different rates."""
@@ -42,7 +42,7 @@ LEASE_WAIT_S = 0.01
 class Committer:
     def __init__(
         self, runtime: Runtime, log: DurableLog, held: HeldState, kept: KeptReferences, receiver: TaskReceiver,
-        replies: ReplySender, liveness: Liveness,
+        replies: ReplySender, liveness: Liveness, gcs: GcsAccess,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._log = log
@@ -56,8 +56,8 @@ class Committer:
         self._dropped: list[Any] = []
         """References that the next record no longer names."""
         self._when_held: list[Callable[[], None]] = []
-        self._awaited: dict[bytes, list[Call]] = {}
-        """By key: calls of successors that wait for its reply."""
+        self.resends = AwaitedResends(runtime, receiver, gcs, self._answer)
+        self._awaited = self.resends.by_key
         self._due = False
         self._sent: list[Call] | None = None
         """The calls of the commit in flight."""
@@ -138,34 +138,6 @@ class Committer:
         call.refs = self._reply_refs.get(call.key)
         self._staged.append(call)
         self.commit()
-
-    def repeat_when_stored(self, call: Call) -> None:
-        """Answers the successor of a durable caller, once the caller's next incarnation has sent the call again. If
-        that does not happen, the call gets the reply that it has now."""
-
-        def give_up() -> None:
-            if call not in self._awaited.get(call.key, ()):
-                return
-            if self._is_sent_again(call.key):
-                self._runtime.reactor.call_later(RESEND_WAIT_MS, give_up)
-            else:
-                self._awaited[call.key].remove(call)
-                if not self._awaited[call.key]:
-                    del self._awaited[call.key]
-                self._answer(call)
-                self._receiver.flush_channels()
-
-        self._awaited.setdefault(call.key, []).append(call)
-        self._runtime.reactor.call_later(RESEND_WAIT_MS, give_up)
-
-    def _is_sent_again(self, key: bytes) -> bool:
-        """Whether a call with this key has arrived that may yet store its reply."""
-        receiver = self._receiver
-        receiver.handle_events(READ_AHEAD_MAX)
-        receiver.wake()  # This read has consumed the main thread's readiness event.
-        waiting = {id(call.message) for call in self._awaited[key]}
-        messages = (message for _, message, _, _ in receiver.unanswered.copy().values())
-        return any(message.key == key and id(message) not in waiting for message in messages)
 
     def answer_read(self, call: Call) -> None:
         """Answers a call that has changed nothing and has no references, without storing its reply."""

@@ -232,7 +232,7 @@ class DurableMode:
             return
         call.reply = Reply(error=error_payload(error))
         with self._runtime.lock:
-            self._commits.repeat_when_stored(call)
+            self._commits.resends.add(call)
 
     def _may_join(self, message: PushActorTask) -> bool:
         if message.method not in self._quick or message.deps or self._batch_bytes > BATCH_BYTES_MAX:

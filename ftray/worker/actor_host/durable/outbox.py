@@ -107,6 +107,7 @@ class Outbox:
     # --- calls -------------------------------------------------------------------------------------------------------
 
     def assign_key(self, task: TaskRecord, payload: bytes) -> None:
+        task.durable_caller = self.actor_id
         if task.key:  # it is restored
             return
         task.key, task.held = task.task_id, True
@@ -385,6 +386,7 @@ class Outbox:
 def _describe(item: Submitted) -> OutgoingCall:
     task = item.task.for_lineage(tuple(ref.binary() for ref in item.refs))
     task.frame, task.args = b"", item.payload
+    task.durable_caller = b""  # It is this actor.
     packed = msgspec.msgpack.encode(pack_tasks([LineageEntry(task.task_id, task, 0, (), ALL_RETURNS)]))
     actor_id, refs = b"" if task.actor is None else task.actor.actor_id, tuple(ref.wire() for ref in item.refs)
     return OutgoingCall(packed, refs, task.key, actor_id, *item.owner, item.former, item.task.cancelled)

@@ -73,7 +73,7 @@ def start_durable(
     renamed: dict[bytes, bytes] = {}
     codec = StateCodec(state.actor_class, CONTENT_BYTES_MAX)
     packer = OutcomePacker(runtime.node_id, runtime.config.inline_bytes_max, CONTENT_BYTES_MAX)
-    commits = Committer(runtime, log, held, kept, receiver, replies, liveness)
+    commits = Committer(runtime, log, held, kept, receiver, replies, liveness, gcs)
     runner = CallRunner(runtime, host, spec, codec, packer, commits.end_task, renaming_loader(objects, renamed))
     callers = Callers(runtime, log, commits, liveness, gcs)
     references = LogReferences(runtime, objects, log, commits, actors.calls, host.detached, name)
