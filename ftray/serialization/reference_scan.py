@@ -1,6 +1,6 @@
 """Finds the references in a serialized value without building the value.
 
-Role: pure in effect. Every class and function in the pickle is replaced by one that does nothing, so no module is
+Role: pickling shell. Every class and function in the pickle is replaced by one that does nothing, so no module is
 imported and no user code runs. The scan is therefore safe under the runtime's lock.
 
 Rejected: listing the references in each call's header (all calls would pay for what only a crash needs, and those of
