@@ -195,6 +195,24 @@ def test_a_fault_while_results_are_copied_never_mixes_attempts(cluster, fault, v
             assert ftray.get(first_byte.remote(ref)) == expected[0]
 
 
+@simulated(nodes=0, latency_ms=50.0, seeds=range(12))
+def test_a_node_that_comes_back_does_not_serve_the_value_of_an_attempt_that_has_lost(cluster):
+    @ftray.remote(**THERE)
+    def by_attempt():
+        return value(ftray.get_runtime_context().get_attempt_number())
+
+    node = cluster.add_node(resources=PLACES)
+    ref = by_attempt.remote()
+    wait_until(lambda: copy_hosts(cluster, ref), LIMIT_S)
+    heal = isolate(cluster, node)
+    cluster.add_node(resources=PLACES)
+    assert ftray.get(ref, timeout=LIMIT_S)[0] == 1
+    heal()
+    on_node = NodeAffinitySchedulingStrategy(id_of(node), soft=False)
+    first_byte = ftray.remote(num_cpus=0, scheduling_strategy=on_node)(lambda data: data[0])
+    assert ftray.get(first_byte.remote(ref), timeout=LIMIT_S) == 1
+
+
 @simulated(nodes=2, stable=True)
 def test_a_result_that_has_lost_all_copies_gets_them_again(cluster, tmp_path):
     head = cluster.world.cluster.heads[0]

@@ -383,7 +383,9 @@ class TaskSubmitter:
                     self._retries.requeue_unstarted([original])
         self.push()
         while self.backups.cancels:
-            self.attempts.cancel(*self.backups.cancels.pop(), stale=True)
+            stale = self.backups.cancels.pop()
+            self.attempts.cancel(*stale, stale=True)
+            self._tasks.discard(stale.lease, stale.attempt)  # Readers may reach its node before its reply arrives.
         if dispatcher.recalls:
             for lease, task_ids in dispatcher.recalls:
                 self._peers.recall(lease.worker_id, lease.endpoint, task_ids)
