@@ -191,7 +191,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     admit_by_memory: int = 1
     """0: tasks start whatever memory their function was measured to need."""
     pace_blocked_workers: int = 1
-    """0: a node starts further workers at once, however many are blocked in `get`."""
+    """0: a node starts further workers at once, however much memory those take that are blocked in `get`."""
+    stall_after_ms: int = 1_000
+    """A limit that holds work back gives way after this long without progress, or a multiple while tasks run."""
     share_leases: int = 1
     """0: a task never runs on a worker that was leased with larger amounts of resources."""
     share_arguments: int = 1

@@ -114,7 +114,7 @@ class Ledger(RuleBasedStateMachine):
         resources = dict.fromkeys(names, amount)
         if actor:
             self.actors += 1
-            self.scheduler.allocate_dedicated(("actor", self.actors), resources, self.now_ms)
+            self.scheduler.allocate_dedicated(("actor", self.actors), resources)
         else:
             class_id = self.classes.setdefault((*names, str(amount)), len(self.classes) + 1)
             self.scheduler.set_demand(owner, class_id, count, resources)

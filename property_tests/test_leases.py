@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftray.scheduling.admission import BLOCKED_MIN, FORCE_PAUSE_MS
+from ftray.holds import STALL_AFTER_MS
 from ftray.scheduling.leases import DedicatedGrant, Grant, LeaseScheduler
 from ftray.scheduling.resources import ResourceSet
 
@@ -29,6 +29,7 @@ REQUESTS: list[dict[str, float]] = [
 ]
 SIZES = {9: 100, 10: 250}
 """The measured sizes of these requests."""
+JOBS = {b"a": b"nested", b"b": b"nested", b"c": b"plain"}
 
 clients = st.sampled_from([b"a", b"b", b"c"])
 numbers = st.integers(0, 100)
@@ -76,7 +77,7 @@ class Model:
         """Whether nothing at all could hold the class back."""
         if key[1] in SIZES and self.hungry():
             return False
-        return self.fits(key[1]) and len(self.blocked) < BLOCKED_MIN
+        return self.fits(key[1])
 
     def check(self) -> None:
         held = Counter[str]()
@@ -112,10 +113,11 @@ class Model:
         before = self.scheduler.available
         top = max([0.0, *map(self.priority, self.unmet())])
         top_fits = any(self.priority(key) == top and self.may_start(key) for key in self.unmet())
-        top_fits = top_fits and self.scheduler._fairness.reserved is None
+        reservations = self.scheduler._policy.reservations.by_shape
+        top_fits = top_fits and not reservations
         found = self.scheduler.dispatch(self.now_ms, max_grants)
         assert len(found) <= max_grants
-        if found and top_fits:
+        if found and top_fits and not reservations:
             first = (found[0].client, found[0].class_id) if isinstance(found[0], Grant) else None
             assert self.priority(first) == top, "a higher priority fits"
         for grant in found:
@@ -123,7 +125,7 @@ class Model:
             if isinstance(grant, Grant):
                 key = (grant.client, grant.class_id)
                 hungry = self.hungry()
-                if grant.heap_bytes and not self.blocked.issuperset(hungry) and self.now_ms < FORCE_PAUSE_MS.first:
+                if grant.heap_bytes and not self.blocked.issuperset(hungry) and self.now_ms < STALL_AFTER_MS:
                     assert sum(hungry.values()) + grant.heap_bytes <= self.budget, "admitted without memory"
                 self.leases[grant.lease_id] = (key, grant.class_id)
                 assert self.held(key) <= self.wants[key], "granted more than wanted"
@@ -136,13 +138,14 @@ class Model:
                 assert before[name] > 0
                 assert self.scheduler.available[name] >= 0, "granted more than was free"
             assert all(self.devices()[number] >= 0 for number in grant.gpus), "a device is given out twice"
-        if len(found) < max_grants and self.scheduler._fairness.reserved is None:
+        if len(found) < max_grants:
+            for row in self.scheduler.demands():
+                assert row.missing or row.want <= row.held or row.class_id in SIZES, "idle without a reason"
+        if len(found) < max_grants and not reservations:
             granted = {owner for owner, _ in self.leases.values()}
             actors = [request for token, request in self.tokens.items() if token not in granted]
-            highest = max([*map(self.priority, self.unmet()), *(0.0 for _ in actors)], default=0.0)
-            for key in self.unmet():
-                assert self.priority(key) < highest or not self.may_start(key), "idle though wanted"
-            assert highest > 0 or not any(map(self.fits, actors))
+            assert not any(map(self.may_start, self.unmet())), "idle though wanted"
+            assert not any(map(self.fits, actors))
 
     def end(self, lease_id: int) -> None:
         owner, _ = self.leases.pop(lease_id)
@@ -157,7 +160,8 @@ class Model:
     def apply(self, event: tuple[Any, ...]) -> None:
         match event:
             case ("demand", client, request, want):
-                self.scheduler.set_demand(client, request, want, REQUESTS[request], b"", None, SIZES.get(request, 0))
+                job = JOBS[client]
+                self.scheduler.set_demand(client, request, want, REQUESTS[request], job, None, SIZES.get(request, 0))
                 self.wants[client, request] = want
             case ("rank", number, priority) if self.wants:
                 key = sorted(self.wants)[number % len(self.wants)]
@@ -186,7 +190,7 @@ class Model:
                 self.wants = {key: want for key, want in self.wants.items() if key[0] != client}
                 self.priorities = {key: value for key, value in self.priorities.items() if key[0] != client}
             case ("dedicate", token, request):
-                self.scheduler.allocate_dedicated(token, REQUESTS[request], self.now_ms)
+                self.scheduler.allocate_dedicated(token, REQUESTS[request])
                 self.tokens.setdefault(token, request)
             case ("cancel", token):
                 lease = self.scheduler.cancel_dedicated(token)
@@ -230,8 +234,8 @@ def test_resources_are_conserved_and_demand_is_respected(sequence: list[tuple[An
     assert model.scheduler.available == model.scheduler.total
     assert not model.scheduler.waiting
     assert not model.scheduler.needs_memory_readings
-    assert not model.scheduler._fairness.ranked
-    assert model.scheduler._crowd.workers == model.scheduler._running == 0
+    assert not model.scheduler._policy.reservations.by_shape
+    assert not model.scheduler.crowd.leases and not model.scheduler.runs_tasks
     assert not model.scheduler.demands()
     assert not model.scheduler.leases()
     assert not model.scheduler.infeasible()
@@ -265,7 +269,7 @@ def rounds_until_all_are_served(demands: list[tuple[bytes, int]], hold_rounds: i
         now_ms = round_number * 10
         if round_number < 20:
             client, request = demands[round_number % len(demands)]
-            scheduler.set_demand(client, request, 50, REQUESTS[request])
+            scheduler.set_demand(client, request, 50, REQUESTS[request], JOBS[client])
         for reclaim in scheduler.reclaims(now_ms):
             if reclaim.lease_id is not None:
                 ending.append((round_number + random.randint(1, hold_rounds), reclaim.lease_id))

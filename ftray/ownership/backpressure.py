@@ -1,268 +1,408 @@
-"""Holds producers back while results that are ready to be read fill the store.
+"""Holds back the producers of a consumer that has enough to read, while unread results fill the store.
 
-Role: pure. A *reader* is a task or actor call that has all its arguments, some of them stored results. It counts for
-its share of those until it ends. A *producer* is a task whose function has stored results before, of at least half the
-size of what the task reads. From its start it counts for the expected size. While all this exceeds `SHARE` of the
-stores, or of those on whose nodes they could start, further producers are THROTTLED: they leave their queue, so other
-tasks pass them and get their leases.
+Role: pure, a part of the owner's policy (`policy.py`); `pipelines.py` has the terms. A reader counts for its share of
+its arguments until it ends, and a producer for its expected results. Work is held only if all of this is true:
+- The counted bytes exceed `SHARE` of the stores, or of those on whose nodes the task could start.
+- Its own pipeline has a real part in that. So other pipelines pass.
+- Its consumer is *fed*: it has its next input already, or will end sooner than a spill would take.
+- Neither a barrier nor the program waits for the result, and it is no retry or reconstruction.
 
-Throttling is only a preference, and never waits for what cannot happen:
-- It needs a reader that can advance. A barrier has none, so its producers run and their results are spilled.
-- A slow producer, for which spilling costs less than waiting, is throttled only while readers queue for their turn.
-- Readers may wait for a throttled task in a way that the owner does not see. So the limit doubles each time that they
-  have freed nothing for `PATIENCE_US`. A reader that has ended late without such help raises the patience. Readers that
-  needed it, such as an actor that gathers a batch, are not waited for again until they have as much.
-- Retries and reconstruction are never throttled.
+A held task is THROTTLED: it leaves its queue, so other tasks get its leases. A held source is asked to pause. A pause
+expires unless it is renewed, so no lost message or stopped owner can hang a source.
 
-Rejected: letting the store refuse a result (its task would keep a worker and its heap meanwhile).
+When a pipeline stalls (`holds.py`), its budget doubles. It keeps that budget if a reader then ends at once, as when an
+actor gathers a batch. If not, the reader was only slow, and the pipeline is more patient from then on.
+
+Rejected: letting the store refuse a result (its task would keep a worker and its heap meanwhile); holding an actor's
+calls in the owner (they are sent before the size of their results is known).
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
-from itertools import islice
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping
+from itertools import chain, islice
 from typing import Any, Final
 
 from msgspec import Struct
 
-from ftray.ownership.task_queue import Rank, TaskQueue
-from ftray.ownership.task_states import QUEUED, THROTTLED
+from ftray.holds import STALL_AFTER_MS, Hold, Patience, Stall
+from ftray.ownership.pipelines import Consumer, Consumers, Pipeline, Source, origin_of
+from ftray.ownership.references import Entry
+from ftray.ownership.stored_results import StoredResults
+from ftray.ownership.task_queue import Rank
+from ftray.ownership.task_states import QUEUED, SENT, THROTTLED
 from ftray.ownership.task_table import TaskTable
 from ftray.ownership.tasks import TaskRecord
-from ftray.wire.store_messages import THROTTLED_REASON
 
 SHARE: Final = 0.6
 """Spilling begins at 0.8 by default. The rest is for results that are not counted, and those that are being freed."""
-PIPELINE_SHARES: Final = 64
-"""The expected results of the tasks that queue at one worker take at most one in so many bytes of a store."""
+SOURCE_SHARE: Final = 0.4
+"""A source goes on until the request to pause has reached it."""
+MINOR_SHARE: Final = 0.2
+"""This much of the stores is divided among the pipelines. Each may use its part whatever the others hold."""
 SPILL_BYTES_PER_US: Final = 100
-"""A producer is slow if it makes fewer."""
-MINOR_FACTOR: Final = 16
-"""A result that is so many times smaller than the mean of the counted ones is not worth holding back."""
-OUTPUT_BYTES_MIN: Final = 1024
-DECAY: Final = 0.9
-"""The expected size is the largest recent one: a filter may have many small results between two large ones."""
-PATIENCE_US: Final = 5e6
-UNRELATED_US: Final = 1e6
-"""A reader that ends so long after the last producer has not waited for it."""
-DOUBLINGS_MAX: Final = 48
+"""A task is *quick* if it takes less time than spilling its data at this rate."""
+PAUSE_MS: Final = 2_000
 SEARCHED_MAX: Final = 16
-"""How many classes with throttled tasks, queues of readers, and leases one decision looks at."""
+"""How many pipelines, readers, calls and leases one decision looks at."""
+REMEMBERED_MAX: Final = 64
 
 
 class _Count(Struct, eq=False):
-    queue: Any = None
-    """A reader's `ClassQueue` or `ActorCalls`."""
-    input_bytes: int = 0
-    input_node: bytes = b""
-    """The node that has its largest argument."""
-    output_bytes: int = 0
-    output_node: bytes = b""
-    """Where it was about to start, if that was known."""
-
-
-class Throttled(TaskQueue):
-    """The throttled tasks of one class."""
-
-    __slots__ = ("cls", "released")
-
-    def __init__(self, cls: Any) -> None:
-        super().__init__()
-        self.cls = cls
-        self.released: TaskRecord | None = None
-        """The last task that was let go although the limit was exceeded."""
-
-    def has(self, task: TaskRecord) -> bool:
-        return task.state is THROTTLED and task.cls is self.cls
+    pipeline: Pipeline
+    size_bytes: int
+    node_id: bytes
 
 
 class Backpressure:
-    def __init__(self, tasks: TaskTable) -> None:
+    def __init__(self, tasks: TaskTable, entries: Mapping[bytes, Entry]) -> None:
         self._tasks = tasks
-        self.enabled = True
-        self.counted: dict[TaskRecord, _Count] = {}
-        self.throttled: dict[Any, Throttled] = {}
-        """By class. None is empty."""
+        self.stored = StoredResults()
+        self.consumers = Consumers(entries)
+        self.is_active = False
+        self.stall_after_ms: float = STALL_AFTER_MS
+        self.on_due: Callable[[], None] = lambda: None
+        """Asks the shell to call `release` soon."""
+        self.pauses: list[tuple[Source, int]] = []
+        """Effects: for how many milliseconds a source should pause. 0 lets it go on."""
+        self.inputs: dict[TaskRecord, _Count] = {}
+        self.outputs: dict[TaskRecord, _Count] = {}
+        self.throttled: dict[TaskRecord, Pipeline] = {}
+        self.held: dict[Pipeline, None] = {}
+        """Those with throttled tasks or paused sources, in the order in which `release` visits them."""
+        self._pipelines: dict[Consumer, Pipeline] = {}
+        self._remembered: dict[Consumer, Pipeline] = {}
+        """The latest ones that have stalled, also while they are empty."""
+        self._paused: dict[Any, Source] = {}
+        self._changed: dict[Pipeline, None] = {}
+        self._rerouted: dict[TaskRecord, None] = {}
+        """Throttled tasks whose results have got new waiters."""
         self._bytes = 0
         self._bytes_on: Counter[bytes] = Counter()
-        self._readers: Counter[Any] = Counter()
-        """By `_Count.queue`."""
-        self._stores: dict[bytes, int] = {}
-        """The capacity of each node that has stored a result since the owner was last idle."""
-        self._capacity_bytes = 0
-        self._lowest_bytes = 0
-        """The least that was counted since the last release. A new low is progress."""
-        self._stalled_us = self._quiet_us = 0.0
-        """The time without progress, and without the start or end of a producer."""
-        self._patience_us = PATIENCE_US
-        self._has_doubled = False
-        """A doubling has released producers, and no reader has ended since."""
-        self._gathered_bytes: dict[Any, int] = {}
-        """By `_Count.queue`, for the latest readers that needed a doubling."""
+        self._now_ms = 0.0
 
     # --- counting ----------------------------------------------------------------------------------------------------
 
-    def on_readable(self, task: TaskRecord, input_bytes: int, node_id: bytes) -> None:
-        if task.original is None and not task.rerun and task not in self.counted:
-            self.counted[task] = _Count(task.actor or task.cls, input_bytes, node_id)
-            self._readers[task.actor or task.cls] += 1
-            self._bytes += input_bytes
-            self._bytes_on[node_id] += input_bytes
+    def _pipeline_of(self, consumer: Consumer) -> Pipeline:
+        pipeline = self._pipelines.get(consumer)
+        if pipeline is None:
+            pipeline = self._remembered.get(consumer) or Pipeline(consumer, Stall(self.stall_after_ms))
+            self._pipelines[consumer] = pipeline
+        return pipeline
 
-    def on_returned(self, task: TaskRecord, stored_bytes: int, node_id: bytes = b"", capacity_bytes: int = 0) -> None:
-        """Learns the size of a function's stored results, and of the store that has them."""
-        function = task.function
-        expected = max(stored_bytes, int(function.output_bytes * DECAY))
-        function.output_bytes = expected if stored_bytes or expected >= OUTPUT_BYTES_MIN else 0
-        if stored_bytes and node_id not in self._stores:
-            self._stores[node_id] = capacity_bytes
-            self._capacity_bytes += capacity_bytes
+    def _add(self, count: _Count, sign: int) -> None:
+        count.pipeline.size_bytes += sign * count.size_bytes
+        self._bytes += sign * count.size_bytes
+        self._bytes_on[count.node_id] += sign * count.size_bytes
 
-    def on_node_dead(self, node_id: bytes) -> None:
-        self._capacity_bytes -= self._stores.pop(node_id, 0)
-
-    def on_ended(self, task: TaskRecord) -> bool:
-        """Returns whether `release` may now find a task."""
-        count = self._uncount(task)
-        if count is not None and self._has_doubled:
-            self._learn_gathering(count)
-        if count is None or not self.throttled:
-            return False
-        if count.input_bytes and self._bytes < self._lowest_bytes:
-            if self._quiet_us >= UNRELATED_US:
-                self._patience_us = max(self._patience_us, 2 * self._stalled_us)
-            self._lowest_bytes, self._stalled_us = self._bytes, 0.0
-        elif count.output_bytes:
-            self._quiet_us = 0.0
-        return True
-
-    def _learn_gathering(self, ended: _Count) -> None:
-        if not ended.input_bytes:
-            self._quiet_us = 0.0
+    def _on_changed(self, pipeline: Pipeline) -> None:
+        if pipeline.is_held:
+            self.held[pipeline] = self._changed[pipeline] = None
+            self.on_due()
             return
-        self._has_doubled = False
-        if self._quiet_us < UNRELATED_US:
-            self._gathered_bytes[ended.queue] = self._bytes + ended.input_bytes
-            if len(self._gathered_bytes) > SEARCHED_MAX:
-                del self._gathered_bytes[next(iter(self._gathered_bytes))]
+        self.held.pop(pipeline, None)
+        self._changed.pop(pipeline, None)
+        pipeline.stall.on_progress()
+        pipeline.released = None
+        if not pipeline.size_bytes and not pipeline.unread:
+            self._pipelines.pop(pipeline.consumer, None)
 
-    def _uncount(self, task: TaskRecord) -> _Count | None:
-        count = self.counted.pop(task, None)
-        if count is not None:
-            self._bytes -= count.input_bytes + count.output_bytes
-            self._bytes_on[count.input_node] -= count.input_bytes
-            self._bytes_on[count.output_node] -= count.output_bytes
-            if count.queue is not None:
-                self._readers[count.queue] -= 1
-                if not self._readers[count.queue]:
-                    del self._readers[count.queue]
-        return count
+    def on_readable(self, task: TaskRecord, input_bytes: int, node_id: bytes) -> None:
+        """`node_id` has the task's largest argument."""
+        if task.original is not None or task.rerun or task in self.inputs:
+            return
+        pipeline = self._pipeline_of(self.consumers.of_reader(task))
+        pipeline.readers[task] = None
+        pipeline.supplied_ms = self._now_ms
+        self.inputs[task] = _Count(pipeline, input_bytes, node_id)
+        self._add(self.inputs[task], 1)
+        for _, object_id in islice(task.deps, SEARCHED_MAX):
+            if (result := self.stored.by_id.get(object_id)) is not None:
+                self.consumers.remember(result.origin, pipeline.consumer)
 
-    def tick(self, elapsed_us: float) -> None:
-        self._quiet_us += elapsed_us
-        if self.throttled:
-            self._stalled_us += elapsed_us
-        elif not self._tasks.by_id:
-            self._stores.clear()
-            self._bytes_on.clear()
-            self._capacity_bytes, self._patience_us, self._has_doubled = 0, PATIENCE_US, False
+    def on_started(self, task: TaskRecord) -> None:
+        """Counts a producer that has started before there was pressure."""
+        if (consumer := self.consumers.of_results(task)) is not None:
+            self._count_output(task, self._pipeline_of(consumer))
+
+    def _count_output(self, task: TaskRecord, pipeline: Pipeline) -> None:
+        room = task.cls.room
+        pipeline.producers += 1
+        self.outputs[task] = _Count(pipeline, max(1, task.function.output_bytes), room[0].node_id if room else b"")
+        self._add(self.outputs[task], 1)
+
+    def on_unread(self, object_id: bytes) -> None:
+        """No task takes this stored result, so the program will read it."""
+        result = self.stored.by_id[object_id]
+        pipeline = self._pipeline_of(Consumer(program_reads=result.origin))
+        pipeline.unread_bytes += result.size_bytes - pipeline.unread.get(object_id, 0)
+        pipeline.unread[object_id] = result.size_bytes
+
+    def on_read(self, object_id: bytes, is_dropped: bool) -> None:
+        """The program has dropped a result, or has passed it to a task."""
+        result = self.stored.by_id.get(object_id)
+        pipeline = None if result is None else self._pipelines.get(Consumer(program_reads=result.origin))
+        if pipeline is not None and object_id in pipeline.unread:
+            pipeline.unread_bytes -= pipeline.unread.pop(object_id)
+            pipeline.program_drops_results = is_dropped
+            self._on_progress(pipeline)
+            self._on_changed(pipeline)
+
+    def on_ended(self, task: TaskRecord) -> None:
+        if task in self.inputs:
+            self._on_progress(self.inputs[task].pipeline)
+        self._uncount(task)
+
+    def _uncount(self, task: TaskRecord) -> None:
+        if (count := self.inputs.pop(task, None)) is not None:
+            del count.pipeline.readers[task]
+            self._add(count, -1)
+            self._on_changed(count.pipeline)
+        if (count := self.outputs.pop(task, None)) is not None:
+            count.pipeline.producers -= 1
+            self._add(count, -1)
+            self._on_changed(count.pipeline)
+
+    def reset(self) -> None:
+        """The pressure is over, and nothing is held."""
+        for task in [*self.inputs, *self.outputs]:
+            self._uncount(task)
+        for pipeline in list(self._pipelines.values()):
+            self._forget_unread(pipeline)
+        self._bytes_on.clear()
+        self.consumers.latest.clear()
+
+    def _forget_unread(self, pipeline: Pipeline) -> None:
+        pipeline.unread.clear()
+        pipeline.unread_bytes = 0
+        pipeline.program_drops_results = False
+        self._on_changed(pipeline)
+
+    # --- stalls ------------------------------------------------------------------------------------------------------
+
+    def tick(self, now_ms: float) -> None:
+        self._now_ms = now_ms
+        for pipeline in self.held:
+            if pipeline.stall.is_due(now_ms, _patience(pipeline)):
+                self._on_stalled(pipeline)
+
+    def _on_stalled(self, pipeline: Pipeline) -> None:
+        pipeline.needed_bytes = 2 * (pipeline.size_bytes + pipeline.unread_bytes)
+        if pipeline.stalled_since_ms is None:
+            pipeline.stalled_since_ms = self._now_ms - _patience(pipeline) * self.stall_after_ms
+        self._changed[pipeline] = None
+        self._remembered[pipeline.consumer] = pipeline
+        if len(self._remembered) > REMEMBERED_MAX:
+            del self._remembered[next(iter(self._remembered))]
+
+    def _on_progress(self, pipeline: Pipeline) -> None:
+        pipeline.stall.on_progress()
+        if pipeline.stalled_since_ms is None:
+            return
+        if self._now_ms - pipeline.supplied_ms >= self.stall_after_ms:
+            pipeline.needed_bytes = 0
+            pipeline.stall.expect(self._now_ms - pipeline.stalled_since_ms)
+        pipeline.stalled_since_ms = None
 
     # --- deciding ----------------------------------------------------------------------------------------------------
 
-    def admits(self, task: TaskRecord, rank: Rank) -> bool:
-        """Whether a queued task with expected results may start. If not, the caller must `throttle` it."""
-        count = self.counted.get(task)
-        if task.attempt or task.original is not None or (count is not None and count.output_bytes):
+    def _is_full(self, pipeline: Pipeline, more_bytes: int, share: float, room: deque[Any] | None = None) -> bool:
+        """Whether the pipeline has used up its budget. If not, the first lease in `room` is on a node with space."""
+        capacity_bytes, own_bytes = self.stored.capacity_bytes, pipeline.size_bytes + pipeline.unread_bytes
+        if own_bytes < pipeline.needed_bytes or not capacity_bytes:
+            return False
+        if (own_bytes + more_bytes) * len(self._pipelines) <= MINOR_SHARE * capacity_bytes < self._bytes:
+            return False
+        if self._bytes + pipeline.unread_bytes + more_bytes > share * capacity_bytes:
             return True
-        output_bytes, earlier = task.function.output_bytes, self.throttled.get(task.cls)
-        is_producer = count is None or 2 * output_bytes >= count.input_bytes
-        if self.enabled and is_producer and MINOR_FACTOR * output_bytes * len(self.counted) >= self._bytes:
-            if (earlier is not None and earlier.rank >= rank) or (self._is_full(task) and self._readers_advance(task)):
-                return False
-        self._count_output(task)
-        return True
-
-    def share_of_pipeline(self, task: TaskRecord, node_id: bytes) -> float:
-        """How much of a worker's pipeline the expected results of a task take."""
-        store_bytes = self._stores.get(node_id)
-        return PIPELINE_SHARES * task.function.output_bytes / store_bytes if store_bytes else 0.0
-
-    def _count_output(self, task: TaskRecord) -> None:
-        count, room = self.counted.get(task) or self.counted.setdefault(task, _Count()), task.cls.room
-        count.output_bytes, count.output_node = task.function.output_bytes, room[0].node_id if room else b""
-        self._bytes += count.output_bytes
-        self._bytes_on[count.output_node] += count.output_bytes
-
-    def _is_full(self, task: TaskRecord) -> bool:
-        """If not, the first of its class's free leases is one whose node has space."""
-        doublings = min(int(self._stalled_us / self._patience_us), DOUBLINGS_MAX) if self.throttled else 0
-        share, output_bytes, room = SHARE * (1 << doublings), task.function.output_bytes, task.cls.room
-        if 0 < share * self._capacity_bytes < self._bytes + output_bytes:
-            return True
+        if not room:
+            return False
         for _ in range(min(len(room), SEARCHED_MAX)):
             node_id = room[0].node_id
-            if not 0 < share * self._stores.get(node_id, 0) < self._bytes_on[node_id] + output_bytes:
+            if not 0 < share * self.stored.capacities.get(node_id, 0) < self._bytes_on[node_id] + more_bytes:
                 return False
             room.rotate(-1)
-        return bool(room)
+        return True
 
-    def _readers_advance(self, task: TaskRecord) -> bool:
-        """Whether other tasks will free space, and are worth waiting for."""
-        own, function = self.counted.get(task), task.function
-        is_quick = function.mean_us * SPILL_BYTES_PER_US < function.output_bytes
-        for queue, readers in islice(self._readers.items(), SEARCHED_MAX):
-            if own is not None and own.queue is queue:
-                readers -= 1
-            if self._bytes <= self._gathered_bytes.get(queue, -1):
-                continue
-            if readers and queue.advances and (is_quick or (queue is not task.cls and queue.has_backlog(readers))):
+    def _is_fed(self, pipeline: Pipeline, producer: TaskRecord | None) -> bool:
+        """Whether the consumer loses less by going without this producer, or a source, than a spill would cost."""
+        is_quick = producer is None or _is_quick(producer, producer.function.output_bytes)
+        if is_quick and pipeline.producers:
+            return True
+        if pipeline.consumer.program_reads:
+            return len(pipeline.unread) > 2 and (is_quick or pipeline.program_drops_results)
+        readers = [reader for reader in islice(reversed(pipeline.readers), SEARCHED_MAX) if reader is not producer]
+        if (calls := pipeline.consumer.actor) is not None:
+            return len(readers) > 1 and bool(calls.advances)
+        for reader in readers:
+            if reader.state is QUEUED:
+                if is_quick or (producer is not None and reader.cls is not producer.cls):
+                    return True
+            elif is_quick and (_is_quick(reader, self.inputs[reader].size_bytes) or not reader.cls.resources):
                 return True
         return False
 
-    def throttle(self, task: TaskRecord, rank: Rank) -> None:
-        """Takes a task that has been popped from its queue."""
-        self._uncount(task)
-        if not self.throttled:
-            self._lowest_bytes, self._stalled_us, self._quiet_us = self._bytes, 0.0, 0.0
-        self._tasks.park(task, THROTTLED, THROTTLED_REASON)
-        if task.cls not in self.throttled:
-            self.throttled[task.cls] = Throttled(task.cls)
-        self.throttled[task.cls].add(task, rank)
+    # --- tasks -------------------------------------------------------------------------------------------------------
+
+    def throttles(self, task: TaskRecord, rank: Rank) -> bool:
+        """It is the turn of a task with expected results. If it is THROTTLED now, the caller pops it from its queue."""
+        if task.attempt or task.original is not None or task in self.outputs:
+            return False
+        consumer = self.consumers.of_results(task)
+        if consumer is None:
+            return False
+        pipeline, output_bytes = self._pipeline_of(consumer), task.function.output_bytes
+        frees_space = task in self.inputs and 2 * output_bytes < self.inputs[task].size_bytes
+        is_behind_others = bool(pipeline.throttled) and pipeline.rank >= rank
+        if not frees_space and (is_behind_others or self._must_wait(task, pipeline)):
+            self._tasks.park(task, THROTTLED, Hold.UNREAD_RESULTS.value)
+            self._enter(task, pipeline, rank)
+            self._uncount(task)
+            self.consumers.watch(task, self._on_new_waiter)
+            return True
+        self._count_output(task, pipeline)
+        return False
+
+    def _must_wait(self, task: TaskRecord, pipeline: Pipeline) -> bool:
+        is_full = self._is_full(pipeline, task.function.output_bytes, SHARE, task.cls.room)
+        return is_full and self._is_fed(pipeline, task)
+
+    def _enter(self, task: TaskRecord, pipeline: Pipeline, rank: Rank) -> None:
+        self.throttled[task] = pipeline
+        pipeline.throttled.add(task)
+        pipeline.add(task, rank)
+        self.held[pipeline] = None
+
+    def take_out(self, task: TaskRecord) -> None:
+        """Removes a throttled task. The caller changes its state."""
+        pipeline = self.throttled.pop(task)
+        self._rerouted.pop(task, None)
+        pipeline.throttled.remove(task)
+        pipeline.on_left()
+        if not pipeline.is_held:
+            self._on_changed(pipeline)
+
+    def _on_new_waiter(self, task: TaskRecord, is_argument: bool) -> None:
+        pipeline = self.throttled.get(task)
+        if pipeline is None:
+            return
+        if not is_argument and pipeline.unread:  # The program wants more before it drops what it has.
+            self._forget_unread(pipeline)
+        self._rerouted[task] = None
+        self.on_due()
+
+    def let_pass(self, task: TaskRecord) -> None:
+        """Makes a throttled task QUEUED, and keeps it from being throttled again. The caller queues it."""
+        self._count_output(task, self.throttled[task])
+        self.take_out(task)
+        self._tasks.move(task, QUEUED)
 
     def release(self) -> Iterator[tuple[TaskRecord, Rank]]:
-        """Makes the tasks QUEUED that may start now. Above the limit, a class gets only as many as it can use."""
-        for waiting in sorted(islice(self.throttled.values(), SEARCHED_MAX), key=lambda x: x.rank, reverse=True):
-            has_started = waiting.released is None or waiting.released.state is not QUEUED
-            above_limit = len(waiting.cls.leases) + 1 if has_started else 0
-            size = waiting.size
-            while waiting.queue:
-                task, rank = waiting.queue[0], waiting.rank
-                if self._is_full(task):
-                    if not above_limit or self._readers_advance(task):
-                        break
-                    above_limit, waiting.released = above_limit - 1, task
-                self._tasks.move(waiting.pop(), QUEUED)
-                waiting.settle()
-                self._count_output(task)
-                self._lowest_bytes, self._quiet_us = self._bytes, 0.0
-                self._has_doubled |= self._stalled_us >= self._patience_us
+        """Makes the tasks QUEUED that may start now, and lets sources go on. The caller queues the tasks."""
+        for task in list(self._rerouted):
+            consumer, rank = self.consumers.of_results(task), (task.priority, task.wave)
+            if consumer is None:
+                self.take_out(task)
+                self._tasks.move(task, QUEUED)
                 yield task, rank
-            if waiting.size != size:
-                del self.throttled[waiting.cls]
-                if waiting.queue:
-                    self.throttled[waiting.cls] = waiting  # at the back
+            elif consumer != self.throttled[task].consumer:
+                self.take_out(task)
+                self._enter(task, self._pipeline_of(consumer), rank)
+                self._changed[self.throttled[task]] = None
+        self._rerouted.clear()
+        visited = list(dict.fromkeys(chain(self._changed, islice(self.held, SEARCHED_MAX))))
+        self._changed.clear()
+        for pipeline in visited:
+            yield from self._release_tasks(pipeline)
+            for source in list(pipeline.sources):
+                self._review(source)
+            if pipeline in self.held:
+                self.held[pipeline] = self.held.pop(pipeline)  # to the back
 
-    def on_left(self, cls: Any) -> None:
-        """A throttled task of this class has been cancelled."""
-        self.throttled[cls].on_left()
-        if not self.throttled[cls].queue:
-            del self.throttled[cls]
+    def _release_tasks(self, pipeline: Pipeline) -> Iterator[tuple[TaskRecord, Rank]]:
+        """Beyond its budget a pipeline gets one task at a time, so that each finds a CPU while it is still needed."""
+        while pipeline.queue:
+            task, rank = pipeline.queue[0], pipeline.rank
+            if self._is_full(pipeline, task.function.output_bytes, SHARE, task.cls.room):
+                is_one_queued = pipeline.released is not None and pipeline.released.state is QUEUED
+                if is_one_queued or self._is_fed(pipeline, task):
+                    return
+                pipeline.released = task
+                self.on_due()
+            self.let_pass(task)
+            pipeline.stall.on_progress()
+            yield task, rank
 
     def throttled_names(self) -> tuple[str, ...]:
-        """For status: the function that is next in each of the first classes."""
-        return tuple(sorted({each.queue[0].function.name for each in islice(self.throttled.values(), SEARCHED_MAX)}))
+        """For status: the functions that are next in the first pipelines."""
+        names: set[str] = set()
+        for pipeline in islice(self.held, SEARCHED_MAX):
+            names.update(task.function.name for task in islice(pipeline.queue, 1))
+            names.update(source.task.function.name for source in pipeline.sources)
+        return tuple(sorted(names))
 
-    def withdraw(self, cls: Any) -> list[TaskRecord]:
-        waiting = self.throttled.pop(cls, None)
-        return [] if waiting is None else [task for _, task in waiting.ranked()]
+    # --- sources -----------------------------------------------------------------------------------------------------
+
+    def on_output(self, source: Source) -> None:
+        """A generator or an actor has stored a result."""
+        known = self._paused.get(source.key, source)
+        known.worker_id, known.endpoint, known.renewal_ms = source.worker_id, source.endpoint, 0.0
+        self._review(known)
+
+    def _review(self, source: Source) -> None:
+        former, pipeline = source.paused_for, self._pauses_for(source)
+        if pipeline is not former:
+            source.paused_for = pipeline
+            if former is not None:
+                del former.sources[source], self._paused[source.key]
+                self._on_changed(former)
+            if pipeline is None:
+                self.pauses.append((source, 0))
+            else:
+                self._paused[source.key] = source
+                pipeline.sources[source] = self.held[pipeline] = None
+        if pipeline is not None and source.renewal_ms <= self._now_ms:
+            source.renewal_ms = self._now_ms + PAUSE_MS / 4
+            self.pauses.append((source, PAUSE_MS))
+
+    def _pauses_for(self, source: Source) -> Pipeline | None:
+        """The pipeline that gets the source's next result, if none of its consumers needs more."""
+        first = None
+        for consumer in self._consumers_of(source):
+            pipeline = None if consumer is None or consumer.program_reads else self._pipelines.get(consumer)
+            if pipeline is None or self._is_paused_for(pipeline.consumer.actor, source.task.actor):
+                return None
+            if not self._is_full(pipeline, 0, SOURCE_SHARE) or not self._is_fed(pipeline, None):
+                return None
+            first = first or pipeline
+        return first
+
+    def _consumers_of(self, source: Source) -> Iterator[Consumer | None]:
+        """Of an actor, those of its next and its latest calls: a pause delays them all."""
+        task = source.task
+        if source.is_generator:
+            if task.state is SENT and not task.cancelled:
+                yield self.consumers.latest.get(origin_of(task))
+            return
+        calls = task.actor.inflight.values()
+        for call in chain(islice(calls, SEARCHED_MAX // 2), islice(reversed(calls), 2)):
+            yield None if call.attempt else self.consumers.of_results(call)
+
+    def _is_paused_for(self, actor: Any, other: Any) -> bool:
+        """Whether the actor is the other one, or waits for it through a chain of pauses."""
+        for _ in range(SEARCHED_MAX):
+            source = self._paused.get(actor)
+            if actor is other or source is None or source.paused_for is None:
+                break
+            actor = source.paused_for.consumer.actor
+        return actor is not None and actor is other
+
+
+def _is_quick(task: TaskRecord, size_bytes: int) -> bool:
+    return 0 <= task.function.mean_us * SPILL_BYTES_PER_US < size_bytes
+
+
+def _patience(pipeline: Pipeline) -> Patience:
+    reads = pipeline.program_drops_results or pipeline.readers or pipeline.producers
+    return Patience.READERS_RUN if reads else Patience.NOTHING_RUNS

@@ -111,10 +111,6 @@ class ActorCalls:
         """Whether a call runs, or will once the actor has started."""
         return bool(self.inflight) or not self.queue or self.queue[0].state is not WAITING
 
-    def has_backlog(self, ready: int) -> bool:
-        """Whether one of so many ready calls waits for its turn."""
-        return ready > 1
-
     # --- sending -----------------------------------------------------------------------------------------------------
 
     def try_push(self, task: TaskRecord) -> bool:

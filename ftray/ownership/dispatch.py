@@ -9,8 +9,6 @@ Rules:
 - An unmeasured function is assumed to be long: pipelining must not cost parallelism.
 - A lease whose head task has not finished between two ticks is *stuck*. The tasks behind it are recalled, and the lease
   takes nothing until the head is done. This needs only ticks, no clock.
-- A class's limit on leases yields, one lease at a time, while the tasks of all its leases wait: they may wait for one
-  that is queued behind them. The pauses grow, because they may as well wait for something slow.
 - After a worker's death its oldest unfinished task spends a retry. The tasks behind it may or may not have run. They
   run again *solo* (alone on their lease), to identify a task that kills its worker. A task without retries is solo from
   the start: it runs at most once, and no neighbour's crash can fail it.
@@ -20,8 +18,8 @@ Rules:
 - When a worker is killed on purpose (`ending`), its other tasks are requeued as if never pushed.
 - A task of a `speculative` function is a straggler when it has run for `STRAGGLES` times the function's mean and
   nothing else waits for a lease. It is reported on each tick; `backups.py` ignores duplicates.
-- A queue is ordered by priority and wave (`task_queue.py`, `order.py`). A task with large results may be throttled when
-  its turn comes (`backpressure.py`).
+- A queue is ordered by priority and wave (`task_queue.py`), and a task with large results may be throttled when its
+  turn comes. `policy.py` decides both.
 - A cancelled task that returns from a lease goes to `ended`.
 - Many classes that differ only in their amounts share leases (`siblings.py`). So a task in flight may have another
   class than its lease.
@@ -43,6 +41,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from ftray.ownership.backpressure import Backpressure
+from ftray.ownership.references import Entry
 from ftray.ownership.siblings import ASKING_MAX, HELD_TASKS_MAX, Siblings, covers
 from ftray.ownership.task_queue import TaskQueue
 from ftray.ownership.task_states import QUEUED, SENT, SETTLING, TAKEN, THROTTLED
@@ -59,8 +58,6 @@ CLASSES_KEPT = 64
 """No class is deleted while there are at most this many."""
 WIDENED_FROM = 256
 """A lower `want_max` is a deliberate limit, and does not grow with the nodes."""
-STALL_US, STALL_STEPS = 1e6, 16
-"""The first pause before a limit yields. It grows by as much with every so many leases beyond `want_max`."""
 RECLAIMED_EARLY_MAX = 4096
 UNNEEDED_MAX = 16
 """So many unneeded leases in a row are returned at once. Later ones linger like any idle lease. The raylet replaces a
@@ -181,7 +178,7 @@ class ClassQueue(TaskQueue):
         self.want_max = 0
         """The most leases it may hold: how many of its tasks may run at once."""
         self.want_extra = 0
-        """So many more while it spreads over several nodes, or its tasks wait: see `_widen`, `_yield_limit`."""
+        """So many more while it spreads over several nodes, or its tasks wait: see `_widen`, `raise_limit`."""
         self.workers_max = sys.maxsize
         """The user's own limit for the sum of both."""
         self.want = 0
@@ -191,12 +188,6 @@ class ClassQueue(TaskQueue):
         """How many leases in a row were granted beyond `want`, with nothing queued."""
         self.declared = False
         self.siblings: Siblings[ClassQueue] | None = None
-
-    advances = True
-    """As for an actor's calls: no task of a class holds back another."""
-
-    def has_backlog(self, ready: int) -> bool:
-        return bool(self.queue)
 
     def has(self, task: TaskRecord) -> bool:
         return task.state is QUEUED and task.cls is self
@@ -219,10 +210,15 @@ class TaskDispatcher:
     """The task queues and leases of one owner. Not thread-safe: the shell holds its lock."""
 
     def __init__(
-        self, tasks: TaskTable, want_max: int, depth_max: int, pipeline_work_us: float, tick_us: float = 20_000.0
-    ) -> None:
+        self, tasks: TaskTable, want_max: int, depth_max: int, pipeline_work_us: float, tick_us: float = 20_000.0,
+        entries: Mapping[bytes, Entry] | None = None,
+    ) -> None:  # fmt: skip
         self.tasks = tasks
-        self.pressure = Backpressure(tasks)
+        self.backpressure = Backpressure(tasks, {} if entries is None else entries)
+        self.now_ms = 0.0
+        """The sum of the ticks."""
+        self.blocked_classes: dict[ClassQueue, None] = {}
+        """Those with blocked and queued tasks at the last tick."""
         self.tick_us = tick_us
         self.want_max = want_max
         self.depth_max = depth_max
@@ -327,6 +323,18 @@ class TaskDispatcher:
         made = self._variant(cls, "retry", nodes, full_nodes, node_id in cls.family.paused[1])
         made.failed_on, made.full_nodes = nodes, full_nodes
         return made
+
+    def set_apart(self, cls: ClassQueue, matches: Callable[[TaskRecord], bool]) -> None:
+        """Moves queued tasks to a variant that the limits on this class's workers do not hold."""
+        if not self.has_variants(cls) or cls.speculative:
+            return
+        for task in self._taken(cls.take_out(matches)):
+            task.cls = made = self._variant(cls, "apart", cls.class_id)
+            made.prefer, made.spread = cls.prefer, cls.spread
+            made.failed_on, made.full_nodes = cls.failed_on, cls.full_nodes
+            self.enqueue(task)
+        self._report_priority(cls)
+        self.lower_demand(cls, self.lagging)
 
     def move_if_late(self, lease: Lease, task: TaskRecord, now_ms: float) -> bool:
         """Takes back a pushed task that would outlast its node, and queues it in a variant that states its run time."""
@@ -497,7 +505,7 @@ class TaskDispatcher:
     def enqueue(self, task: TaskRecord) -> None:
         """Queues a task whose dependencies are ready."""
         if task.function.heap_bytes or task.cls.heap_bytes:
-            task.cls = self.with_heap(task.cls, task.function.heap_bytes)
+            task.cls = self.with_heap(task.cls, max(task.function.heap_bytes, task.heap_bytes))
         cls = task.cls
         self.tasks.move(task, QUEUED)
         if task.wave or task.priority or cls.priority or cls.irregular:
@@ -521,7 +529,7 @@ class TaskDispatcher:
             if task.cancelled or task.original is not None:
                 self.ended.append(task)
             else:
-                task.cls = self.with_heap(task.cls, task.function.heap_bytes)
+                task.cls = self.with_heap(task.cls, max(task.function.heap_bytes, task.heap_bytes))
                 touched[self._put_first(task)] = None
         self._serve(touched)
 
@@ -534,13 +542,19 @@ class TaskDispatcher:
     def promote(self, task: TaskRecord, wave: int) -> None:
         """Moves a task into this wave, if it waits for its turn."""
         if task.state is THROTTLED:
-            self.pressure.throttled[task.cls].promote(task, (task.priority, wave))
+            self.backpressure.throttled[task].promote(task, (task.priority, wave))
         elif task.state is QUEUED and task.actor is None:
             task.cls.promote(task, (task.priority, wave))
 
+    def let_pass(self, task: TaskRecord) -> None:
+        """Queues a throttled task, whatever its pipeline holds."""
+        self.backpressure.let_pass(task)
+        task.cls.add(task, (task.priority, task.wave))
+        self._serve([task.cls])
+
     def release_throttled(self) -> None:
         touched: dict[ClassQueue, None] = {}
-        for task, (priority, wave) in self.pressure.release():
+        for task, (priority, wave) in self.backpressure.release():
             task.cls.add(task, (priority, max(wave, 1)))  # before the tasks that were submitted since
             touched[task.cls] = None
         self._serve(touched)
@@ -595,13 +609,14 @@ class TaskDispatcher:
             function = task.function
             expect_us = work_us if function.mean_us < 0 else function.mean_us + OVERHEAD_US
             if function.output_bytes:
-                if not self.pressure.admits(task, cls.rank):
-                    self.pressure.throttle(queue.popleft(), cls.rank)
+                if self.backpressure.is_active and self.backpressure.throttles(task, cls.rank):
+                    queue.popleft()
                     queue = self._settle(cls)
                     self.lower_demand(cls, self.lagging)
                 if task.state is THROTTLED or room[0] is not lease:
                     continue
-                expect_us = max(expect_us, work_us * self.pressure.share_of_pipeline(task, lease.node_id))
+                share = self.backpressure.stored.share_of_worker_queue(function.output_bytes, lease.node_id)
+                expect_us = max(expect_us, work_us * share)
             if task.solo:
                 if inflight:
                     passed += 1
@@ -645,7 +660,7 @@ class TaskDispatcher:
         self.tasks.move(task, TAKEN)
         task.cancelled = True
         if was_throttled:
-            self.pressure.on_left(cls)
+            self.backpressure.take_out(task)
         else:
             cls.on_left()
             self._report_priority(cls)
@@ -804,13 +819,11 @@ class TaskDispatcher:
             cls.want_extra = max(limit, min(2 * limit, nodes * cls.want_max, cls.workers_max)) - cls.want_max
             self._raise_demand(cls)
 
-    def _yield_limit(self, cls: ClassQueue) -> None:
-        """Raises the limit of a class by one, if it has reached it and the tasks of all its leases have waited long."""
+    def raise_limit(self, cls: ClassQueue) -> None:
+        """Lets a class that has reached its limit have one more lease, unless the limit is the user's."""
         if cls.want_max + cls.want_extra <= len(cls.leases) < cls.workers_max:
-            pause_ticks = STALL_US * (1 + cls.want_extra / STALL_STEPS) / self.tick_us
-            if all(lease.has_waited and lease.slow_ticks >= pause_ticks for lease in cls.leases.values()):
-                cls.want_extra = len(cls.leases) + 1 - cls.want_max
-                self._raise_demand(cls)
+            cls.want_extra = len(cls.leases) + 1 - cls.want_max
+            self._raise_demand(cls)
 
     def owns(self, lease: Lease) -> None:
         """Records that the lease's worker now owns objects that others hold."""
@@ -904,12 +917,13 @@ class TaskDispatcher:
 
     def tick(self, linger_ticks: int) -> bool:
         """Recalls tasks from stuck leases and returns long idle leases. True while further ticks are needed."""
-        waiting: dict[ClassQueue, None] = {}
+        self.now_ms += self.tick_us / 1000.0
+        self.blocked_classes.clear()
         for lease in list(self.leases.values()):
             if lease.inflight:
                 lease.idle_ticks = 0
                 if lease.has_waited and lease.cls.queue:
-                    waiting[lease.cls] = None
+                    self.blocked_classes[lease.cls] = None
                 stuck = lease.seen_count == lease.done_count
                 if stuck and len(lease.inflight) > 1 and not lease.blocked:
                     self._block(lease)
@@ -927,22 +941,22 @@ class TaskDispatcher:
                 lease.idle_ticks += 1
                 if lease.idle_ticks > linger_ticks:
                     self.give_back(lease)
-        for cls in waiting:
-            self._yield_limit(cls)
-        self.pressure.tick(self.tick_us)
         for siblings in list(self._holding):
             for _ in range(siblings.tick()):
                 self._release(siblings, siblings.oldest())
             if siblings.oldest() is None and not siblings.asking():
                 del self._holding[siblings]
-        return bool(self.leases or self.pressure.throttled) or any(siblings.oldest() for siblings in self._holding)
+        return bool(self.leases or self.backpressure.held) or any(siblings.oldest() for siblings in self._holding)
 
     def withdraw(self, class_id: int) -> list[TaskRecord]:
         """Removes the queued tasks and the demand of an infeasible class."""
         cls = self.by_id.get(class_id)
         if cls is None:
             return []
-        tasks = self._taken(cls.take_out(lambda task: True) + self.pressure.withdraw(cls))
+        throttled = [task for task in self.backpressure.throttled if task.cls is cls]
+        for task in throttled:
+            self.backpressure.take_out(task)
+        tasks = self._taken(cls.take_out(lambda task: True) + throttled)
         cls.want = len(cls.leases)
         self.demands[class_id] = cls
         return tasks

@@ -1,7 +1,8 @@
 """Runs first the tasks that let stored results be freed, however the program has submitted its stages.
 
-Role: pure. The end of each task with stored results begins a *wave*, and later waves run first, so the graph is worked
-off depth first. Within a wave tasks keep their order. A task without stored arguments is in wave 0.
+Role: pure, a part of the owner's policy (`policy.py`). Under pressure, the end of each task with stored results begins
+a *wave*, and later waves run first, so the graph is worked off depth first. Within a wave tasks keep their order. All
+other tasks are in wave 0.
 
 Rules:
 - A task that a stored result makes ready is in that result's wave.
@@ -9,9 +10,11 @@ Rules:
   this consumer depends on join the wave. Each waiting task is expanded once, so the cost is linear in the graph.
 - A task whose stored arguments were ready when it was submitted is in wave 1. So are the inputs of the next calls of an
   actor that reads stored results, since it runs them in order.
-- Tasks for which other processes' workers block, and their unstarted inputs, go before all waves, oldest first. A node
-  admits few tasks beside blocked ones, and the oldest is the least likely to block as well.
-- While a program keeps submitting, a task that later waves overtake joins the newest one after about a second.
+- Each wave takes along the next task of wave 0, unless that would store results for further tasks.
+- While a program keeps submitting, a task that later waves overtake goes first after a stall (`holds.py`).
+
+With or without pressure, *senior* tasks go before all waves, oldest first. They are those that have had their turn and
+must run again, and those for which other processes' workers block, with their unstarted inputs.
 
 Rejected: ordering the whole graph in advance, as Dask does (the owner cannot know when it is complete, nor which
 results will be large).
@@ -23,6 +26,9 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Final
 
+from msgspec import Struct
+
+from ftray.holds import Patience, Stall
 from ftray.ids import PUT_INDEX
 from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
 from ftray.ownership.objects import IN_STORE
@@ -31,38 +37,38 @@ from ftray.ownership.task_states import QUEUED, THROTTLED, WAITING
 from ftray.ownership.tasks import TaskRecord
 
 FIRST_WAVE: Final = 1
-BARRIER_ARGUMENTS: Final = 16
-"""A task that lacks more is a barrier: its arguments will not be freed soon, whatever else reads them."""
 CALLS_AHEAD: Final = 32
-OVERTAKEN_US: Final = 1e6
-AWAITED_WAVES: Final = range(1 << 64, 1 << 96)
-"""Each awaited task has its own, by its time of submission and its number."""
+SENIOR_WAVES: Final = range(1 << 64, 1 << 96)
+"""Each senior task has its own, by its time of submission and its number."""
 AWAITED_MAX: Final = 64
 """Bounds the search for an awaited task's inputs. One that blocks for a further input starts another."""
 _UNSTARTED: Final = (WAITING, QUEUED, THROTTLED)
 
 
+class _Overtaken(Struct):
+    """The task that was last in line in its class a period ago, and the newest of all tasks then."""
+
+    stall: Stall
+    task: TaskRecord | None = None
+    newest: bytes = b""
+
+
 class TaskOrder:
     def __init__(self, dispatcher: TaskDispatcher, entries: Mapping[bytes, Entry]) -> None:
-        self._dispatcher, self._entries, self._pressure = dispatcher, entries, dispatcher.pressure
+        self._dispatcher, self._entries = dispatcher, entries
         self.enabled = True
-        """If False, all tasks stay in wave 0."""
+        """If False, only tasks that run again leave wave 0."""
         self._wave = FIRST_WAVE
         self._producer = b""
         """The task that began the wave."""
         self.lacking: dict[bytes, TaskRecord] = {}
         """By stored result: the consumer to pursue. By actor: a call that reads stored results."""
-        self._at_barrier: set[bytes] = set()
-        self._ticks = 0
-        self._newest = b""
-        self._last_in_line: dict[ClassQueue, TaskRecord] = {}
+        self._overtaken: dict[ClassQueue, _Overtaken] = {}
 
     def on_stored(self, consumer: TaskRecord, object_id: bytes) -> None:
         """A waiting task has got a stored argument. `pursue` follows when all consumers have."""
         if object_id[:16] != self._producer:
             self._producer, self._wave = object_id[:16], self._wave + 1
-        if consumer.deps_left > BARRIER_ARGUMENTS:
-            self._at_barrier.add(object_id)
         if consumer.deps_left and consumer.deps_left < self.lacking.setdefault(object_id, consumer).deps_left:
             self.lacking[object_id] = consumer
 
@@ -75,21 +81,34 @@ class TaskOrder:
                 return
 
     def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
-        """A task or actor call has all its arguments. Counts those that it will read, and sets its wave."""
-        entries, share, reads, largest = self._entries, 0, False, (0, b"")
-        for position, object_id in task.deps:
-            entry = entries[object_id]
-            if entry.state is IN_STORE and not object_id.endswith(PUT_INDEX):
-                reads = True
-                if object_id not in self._at_barrier:
-                    size = position[2] if isinstance(position, tuple) else entry.value.size // max(entry.submitted, 1)
-                    share, largest = share + size, max(largest, (size, entry.value.node_id))
-        if share:
-            self._pressure.on_readable(task, share, largest[1])
-        if reads and task.actor is not None:
+        """A task or actor call has all its arguments, and reads stored results or is pursued."""
+        if task.actor is not None:
             self.lacking[task.actor.actor_id] = task
-        if self.enabled and (reads or task.pursued) and task.wave < AWAITED_WAVES.start:
+        elif self.enabled and task.wave not in SENIOR_WAVES:
             task.wave = self._wave if has_waited else FIRST_WAVE
+            if task.cls.queue:
+                self._take_along(task)
+                self._watch_last_in_line(task.cls)
+
+    def _take_along(self, task: TaskRecord) -> None:
+        plain = task.cls.first_of((task.priority, 0))
+        if plain is None or plain is task:
+            return
+        if not plain.function.output_bytes or not self._dispatcher.backpressure.consumers.feeds_tasks(plain):
+            self._dispatcher.promote(plain, task.wave)
+
+    def _watch_last_in_line(self, cls: ClassQueue) -> None:
+        dispatcher = self._dispatcher
+        if cls not in self._overtaken:
+            self._overtaken[cls] = _Overtaken(Stall(dispatcher.backpressure.stall_after_ms))
+        seen = self._overtaken[cls]
+        if not seen.stall.is_due(dispatcher.now_ms, Patience.NOTHING_RUNS):
+            return
+        task, newest = cls.last_in_line(), next(reversed(dispatcher.tasks.by_id), b"")
+        if task is not None and task is seen.task and newest != seen.newest:
+            make_senior(task)
+            dispatcher.promote(task, task.wave)
+        seen.task, seen.newest = task, newest
 
     def on_awaited(self, task: TaskRecord) -> None:
         """A worker blocks until this task has ended."""
@@ -102,13 +121,11 @@ class TaskOrder:
                 if producer is not None and producer.state in _UNSTARTED and producer not in found:
                     found.append(producer)
         for each in found:
-            if each.wave < AWAITED_WAVES.start:
-                age = int(each.created_s * 1e6) << 32 | int.from_bytes(each.task_id[12:], "little")
-                each.wave = AWAITED_WAVES.stop - age
+            if each.wave not in SENIOR_WAVES:
+                make_senior(each)
                 self._dispatcher.promote(each, each.wave)
-
-    def on_freed(self, object_id: bytes) -> None:
-        self._at_barrier.discard(object_id)
+            if each.state is THROTTLED:
+                self._dispatcher.let_pass(each)
 
     def pursue(self) -> None:
         """Promotes what the chosen consumers wait for."""
@@ -133,14 +150,12 @@ class TaskOrder:
                 task.pursued = True
                 ahead += [x for _, object_id in reversed(task.deps) if (x := tasks.get(object_id[:16])) is not None]
 
-    def tick(self) -> None:
-        self._ticks += 1
-        if not self.enabled or self._ticks * self._dispatcher.tick_us < OVERTAKEN_US or self._wave == FIRST_WAVE:
-            return
-        newest, before = next(reversed(self._dispatcher.tasks.by_id), b""), self._last_in_line
-        classes = (cls for cls in self._dispatcher.by_id.values() if cls.irregular)
-        self._last_in_line = {cls: task for cls in classes if (task := cls.last_in_line()) is not None}
-        for cls, task in self._last_in_line.items():
-            if newest != self._newest and before.get(cls) is task:
-                self._dispatcher.promote(task, self._wave)
-        self._ticks, self._newest = 0, newest
+    def forget_idle_classes(self) -> None:
+        if self._overtaken:
+            self._overtaken = {cls: seen for cls, seen in self._overtaken.items() if cls.queue}
+
+
+def make_senior(task: TaskRecord) -> None:
+    """Ranks a task before all waves, by its age. If it is queued already, the caller promotes it."""
+    age = int(task.created_s * 1e6) << 32 | int.from_bytes(task.task_id[12:], "little")
+    task.wave = SENIOR_WAVES[-1] - age

@@ -45,7 +45,7 @@ def check_tasks(dispatcher: TaskDispatcher, races: Mapping[bytes, Race], actors:
             _require(task.deps_left > 0, task, "lacks no argument")
         else:
             _require(task in placed, task, "is nowhere")
-    for task in dispatcher.pressure.counted:
+    for task in (*dispatcher.backpressure.inputs, *dispatcher.backpressure.outputs):
         _require(task.state is not ENDED, task, "still counts for backpressure")
     records = (*table.by_id.values(), *(race.queued for race in races.values() if race.queued is not None))
     waiting = sum(task.state is WAITING for task in records)
@@ -61,8 +61,8 @@ def _places(
         yield from ((task, SENT, "flight on a lease") for task in lease.inflight.values())
     for cls in dispatcher.by_id.values():
         yield from ((task, QUEUED, "the queue of its class") for task in _tasks_in(cls))
-    for waiting in dispatcher.pressure.throttled.values():
-        yield from ((task, THROTTLED, "the throttled tasks of its class") for task in _tasks_in(waiting))
+    for waiting in dispatcher.backpressure.held:
+        yield from ((task, THROTTLED, "the throttled tasks of its pipeline") for task in _tasks_in(waiting))
     yield from ((race.task, RACING, "a race") for race in races.values())
     for calls in actors:
         yield from ((task, SENT, "flight at its actor") for task in calls.inflight.values())

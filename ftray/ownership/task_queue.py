@@ -127,7 +127,15 @@ class TaskQueue:
                 self.add(task, rank)
         return taken
 
+    def first_of(self, rank: Rank) -> TaskRecord | None:
+        """The next task of this rank."""
+        level = self.queue if rank == self.rank else self._lower.get(rank)
+        while level and len(level) > 1 and not self.has(level[0]):
+            level.popleft()
+            self._stale -= 1
+        return level[0] if level and self.has(level[0]) else None
+
     def last_in_line(self) -> TaskRecord | None:
-        """The first task of the oldest wave, if later waves of its priority come before it."""
-        ranks = sorted(rank for rank in self._lower if rank[0] == self.rank[0])
-        return next((task for rank in ranks for task in self._lower[rank] if self.has(task)), None)
+        """The first task of the oldest wave of the highest priority."""
+        ranks = sorted(rank for rank in (self.rank, *self._lower) if rank[0] == self.rank[0])
+        return next(filter(None, map(self.first_of, ranks)), None)

@@ -137,6 +137,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """With `key`: see `PushActorTask.durable_caller`."""
     is_error_handled: bool = False
     """If it fails, that is not reported as unread (`unread_errors.py`)."""
+    heap_bytes: int = 0
+    """If it was killed for lack of memory: what its retry is admitted by, whatever its function usually needs."""
 
     @property
     def result_count(self) -> int:

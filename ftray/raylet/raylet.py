@@ -162,7 +162,9 @@ class Raylet:
         environments = self.environments = Environments(reactor, services, gcs, info.session_dir)
 
         first_lease = lease_base(node_id) if info.address else 0
-        scheduler = LeaseScheduler(info.resources, first_lease, bool(config.pace_blocked_workers))
+        scheduler = LeaseScheduler(
+            info.resources, first_lease, bool(config.pace_blocked_workers), config.stall_after_ms
+        )
         setups = self.setups = WorkerSetups(reactor, clients, processes, pool, exits, environments)
         preloading = self.preloading = Preloading(reactor, info, gcs, clients, processes, pool)
         leases = Leases(reactor, info, status, clients, traces, processes, pool, scheduler, pulls, setups, preloading)

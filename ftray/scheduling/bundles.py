@@ -8,7 +8,8 @@ Role: pure, on the ledger of `LeaseScheduler`. A *reservation* is all that the n
                  gone                  gone ◄─leases ended─ RETURNING
 
 - Prepare takes all of a reservation's resources at once. If tasks use them, their leases are reclaimed as for an actor.
-  A reservation is refused after `PREPARE_WAIT_MS`, because other nodes hold theirs meanwhile.
+  It waits for the running tasks as long as other work would take its place. Otherwise it is refused after
+  `PREPARE_WAIT_MS`, because other nodes hold their bundles meanwhile, and the GCS may find a node that is free.
 - Commit offers the resources under the bundle's names (`ids.bundle_resources`). Leases that request those run in it.
 - Give back withdraws the offer and ends the leases in the bundle. After the last one has ended, the resources are freed
   and the bundle is reported as returned.
@@ -146,7 +147,7 @@ class NodeBundles:
             effects += self._give_back(other, "its bundles are being rescheduled")
         reservation = Reservation(token, {index: dict(each) for index, each in bundles.items()}, now_ms)
         try:
-            self._scheduler.allocate_dedicated(token, _sum(reservation.bundles.values()).amounts(), now_ms)
+            self._scheduler.allocate_dedicated(token, _sum(reservation.bundles.values()).amounts())
         except (TypeError, ValueError) as error:  # includes DemandError
             return [*effects, BundlesRefused(*token, self._node_id, str(error))]
         self._reservations[token] = reservation
@@ -212,7 +213,11 @@ class NodeBundles:
         """Refuses reservations that have waited too long."""
         effects: list[BundleEffect] = []
         for reservation in list(self._reservations.values()):
-            if reservation.stage is Stage.QUEUED and now_ms - reservation.since_ms >= PREPARE_WAIT_MS:
+            if reservation.stage is not Stage.QUEUED:
+                continue
+            if self._scheduler.is_contended(reservation.token):
+                reservation.since_ms = now_ms
+            elif now_ms - reservation.since_ms >= PREPARE_WAIT_MS:
                 reason = f"tasks have held its resources for {PREPARE_WAIT_MS / 1000:g} s"
                 effects += self._refuse(reservation, reason)
         return effects

@@ -1,26 +1,16 @@
-"""The lease scheduler: decides which client may use a worker of this node.
+"""The lease scheduler: keeps the books of a node's demand, leases and resources.
 
 Role: pure. Clients (drivers and workers, as task owners) declare demand by class: "n leases of these resources in
 total". Each actor requests one dedicated allocation. `dispatch` turns free resources into grants, `reclaims` lists the
-leases that clients should return (see `fairness.py`), and `infeasible` reports demand that can never fit. The shell
+leases that clients should return, and `infeasible` reports demand that can never fit. `policy.py` decides. The shell
 finds a worker for each grant, and calls `end_lease` when the owner returns it or the worker dies.
 
 Rules:
 - Demand is a level, not a request. It is idempotent, and a lease that ends while still wanted is granted again without
   a message from the client.
-- Grants are round-robin. Among requests that fit, the least recently served client is next (the queue of actors counts
-  as one client), then its least recently served class. Clients without leases come first, in FIFO order. They can make
-  no progress at all, and are often workers waiting for a child task; finishing it beats starting more like it.
 - A blocked worker lends only its CPU, and takes it back unconditionally: free CPU may be negative for a while.
-- A higher priority goes before all that (`priorities.py`). Actors have priority 0.
-- Demand that fits may still wait for memory, or because too many workers are blocked (`admission.py`).
 
-Cost: a grant checks each *distinct* waiting request once. The end of a client's last lease visits its waiting classes.
-Other events touch only the records that they name; none scans leases, clients or classes. Only priorities and measured
-sizes cost scans of the leases, while they are in use.
-
-Rejected: priority by age alone (one client with many old classes monopolizes the node); strict FIFO (a request for all
-CPUs idles the node for as long as the longest task runs); revoking leases by killing workers.
+Cost: the end of a client's last lease visits its waiting classes. Other events touch only the records that they name.
 """
 
 from __future__ import annotations
@@ -29,10 +19,11 @@ from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
+from ftray.holds import STALL_AFTER_MS
 from ftray.scheduling.accelerators import Accelerators
-from ftray.scheduling.admission import Crowd, Heap
 from ftray.scheduling.devices import Devices, numbers
-from ftray.scheduling.fairness import Fairness, Reclaim
+from ftray.scheduling.policy import NodePolicy
+from ftray.scheduling.reclaims import Reclaim
 from ftray.scheduling.records import Client, Dedicated, DemandClass, Lease, Shape, Turns
 from ftray.scheduling.resources import CPU, GPU, NodeResources, ResourceSet
 from ftray.wire.placement import AWAITS_ANYTHING, Awaited
@@ -112,12 +103,14 @@ class LeaseScheduler:
     """The leases of one node. All methods are synchronous and cheap; times are milliseconds of any steady clock."""
 
     __slots__ = (
-        "_bundle_gpus", "_clients", "_dedicated", "_fairness", "_group_gpus", "_leases", "_next_lease_id", "_node",
-        "_reports", "_shapes", "_turns", "_waiting", "accelerators", "cpus", "heap", "_crowd", "_parked", "_running",
-        "_sized", "_sized_waited",
+        "_bundle_gpus", "_clients", "_dedicated", "_policy", "_group_gpus", "_leases", "_next_lease_id", "_node",
+        "_reports", "_shapes", "_turns", "accelerators", "cpus", "heap", "crowd",
     )  # fmt: skip
 
-    def __init__(self, total: Mapping[str, float], base: int = 0, paces_blocked_workers: bool = True) -> None:
+    def __init__(
+        self, total: Mapping[str, float], base: int = 0, paces_blocked_workers: bool = True,
+        stall_after_ms: float = STALL_AFTER_MS,
+    ) -> None:  # fmt: skip
         """`total`: the node's resources. Lease ids start after `base`. Raises like `ResourceSet.of`."""
         self._node = NodeResources(ResourceSet.of(total))
         self.accelerators = Accelerators(ResourceSet.of(total).units)
@@ -131,20 +124,12 @@ class LeaseScheduler:
         self._next_lease_id = base + 1
         self._dedicated: dict[Hashable, Dedicated] = {}
         self._turns = Turns()
-        self._shapes: WeakValueDictionary[tuple[ResourceSet, float, int], Shape] = WeakValueDictionary()
-        self._waiting: dict[Shape, None] = {}
-        self._fairness = Fairness(self._node, self._waiting, self._turns)
+        self._shapes: WeakValueDictionary[tuple[ResourceSet, bytes | None, float, int], Shape] = WeakValueDictionary()
+        self._policy = NodePolicy(self._node, self._turns, stall_after_ms, paces_blocked_workers)
         self._reports: dict[DemandClass | Dedicated, None] = {}
         self.cpus = total.get(CPU, 0.0)
-        self.heap = Heap()
-        self._crowd = Crowd(self._node.total_units(CPU), paces_blocked_workers)
-        self._parked: dict[DemandClass, None] = {}
-        self._running = 0
-        """The number of task leases that are not blocked."""
-        self._sized: dict[DemandClass, None] = {}
-        """The classes with a measured size that lack leases."""
-        self._sized_waited = False
-        """There have been such classes since the last dispatch."""
+        self.heap = self._policy.heap
+        self.crowd = self._policy.crowd
 
     @property
     def total(self) -> dict[str, float]:
@@ -158,17 +143,17 @@ class LeaseScheduler:
     @property
     def waiting(self) -> bool:
         """Whether feasible demand waits: `dispatch` and `reclaims` should then be called again within 50 ms."""
-        return bool(self._waiting or self._parked)
+        return bool(self._policy.waiting or self._policy.parked)
 
     @property
     def runs_tasks(self) -> bool:
         """Whether any task lease is not blocked."""
-        return self._running > 0
+        return self._policy.running > 0
 
     @property
     def needs_memory_readings(self) -> bool:
         """Whether hungry tasks run or wait."""
-        return bool(self.heap.leases or self._sized)
+        return bool(self.heap.leases or self._policy.sized)
 
     def set_demand(
         self, client: bytes, class_id: int, want: int, resources: Mapping[str, float] | None = None,
@@ -189,7 +174,7 @@ class LeaseScheduler:
                 if want:
                     raise DemandError(f"class {class_id} is new: its first demand must declare its resources")
                 return
-            shape = self._intern(self._request(class_id, resources), priority or 0.0, heap_bytes)
+            shape = self._intern(self._request(class_id, resources), job_id, priority or 0.0, heap_bytes)
             if owner is None:
                 owner = self._clients[client] = Client(client, self._turns.front())
             demand = owner.classes[class_id] = DemandClass(owner, class_id, job_id, shape)
@@ -198,11 +183,18 @@ class LeaseScheduler:
         if priority is not None and priority != demand.shape.priority:
             demand.want = 0  # It leaves its queue.
             self._refresh(demand)
-            demand.shape = self._intern(demand.shape.request, priority, demand.shape.heap_bytes)
+            demand.shape = self._intern(demand.shape.request, demand.job_id, priority, demand.shape.heap_bytes)
         demand.want = want
         if not want:
             demand.reported = False  # later demand is reported again
         self._refresh(demand)
+
+    def describe_class(self, client: bytes, class_id: int, is_retriable: bool, parent_lease_id: int) -> None:
+        """Says whether a class's tasks survive a kill, and under which lease its client runs, if on this node."""
+        owner = self._clients.get(client)
+        if owner is not None and class_id in owner.classes:
+            owner.parent = self._leases.get(parent_lease_id)
+            owner.classes[class_id].is_retriable = is_retriable
 
     def forget_class(self, client: bytes, class_id: int) -> None:
         """Deletes a class that the client no longer uses. Its leases hold their resources until `end_lease`."""
@@ -216,21 +208,21 @@ class LeaseScheduler:
         if owner is None:
             return []
         owner.dropped = True
+        owner.parent = None
         for demand in owner.classes.values():
             self._refresh(demand)
         for lease in owner.leases.values():
-            self._fairness.delist(lease, owner)
             lease.recalled = True
         return list(owner.leases)
 
-    def allocate_dedicated(self, token: Hashable, resources: Mapping[str, float], now_ms: float) -> None:
+    def allocate_dedicated(self, token: Hashable, resources: Mapping[str, float]) -> None:
         """Queues an allocation for an actor; `dispatch` answers. Ignores a known token.
 
         Raises DemandError for amounts that are not valid.
         """
         if token in self._dedicated:
             return
-        dedicated = Dedicated(token, self._intern(self._request(token, resources)), self._turns.last(), now_ms)
+        dedicated = Dedicated(token, self._intern(self._request(token, resources)), self._turns.last())
         self._dedicated[token] = dedicated
         self._refresh_dedicated(dedicated)
 
@@ -245,27 +237,29 @@ class LeaseScheduler:
         self._refresh_dedicated(dedicated)
         return None
 
+    def is_contended(self, token: Hashable) -> bool:
+        """Whether a waiting allocation will be granted when running tasks have ended, and others wait behind it."""
+        return self._policy.is_contended(self._dedicated[token].shape)
+
     def dispatch(self, now_ms: float, max_grants: int) -> list[Grant | DedicatedGrant]:
         """Grants what fits, up to `max_grants` leases, in fair order. The resources are taken when it returns."""
-        if not self._waiting and not self._parked:
-            return []
-        self._review_held(now_ms)
-        self._fairness.stamp(now_ms)
+        policy = self._policy
+        policy.advance(now_ms)
+        for demand in [demand for demand in policy.parked if not policy.must_park(demand)]:
+            self._park(demand, False)
         grants: list[Grant | DedicatedGrant] = []
-        while len(grants) < max_grants:
-            chosen = self._next_by_rank(now_ms) if self._fairness.ranked or self._sized else self._next_in_turn()
+        while policy.waiting and len(grants) < max_grants:
+            chosen = policy.next_waiter()
             if chosen is None:
                 break
-            if isinstance(chosen, DemandClass) and self._is_held(chosen):
+            if isinstance(chosen, DemandClass) and policy.must_park(chosen):
                 self._park(chosen, True)
                 continue
-            chosen.shape.hold_ms = 0.0
-            self._fairness.settled(chosen)
             self._node.allocate(chosen.shape.request)
             if isinstance(chosen, Dedicated):
                 grants.append(self._grant_dedicated(chosen))
             else:
-                grants.append(self._grant(chosen, now_ms))
+                grants.append(self._grant(chosen))
         return grants
 
     def end_lease(self, lease_id: int) -> None:
@@ -273,7 +267,7 @@ class LeaseScheduler:
         lease = self._leases.pop(lease_id, None)
         if lease is None:
             return
-        self._node.release(lease.shape.rest if lease.blocked else lease.shape.request)
+        self._node.release(lease.held)
         if lease.share:
             self._devices_of(lease).give_back(lease.share)
         if self.accelerators.kinds:
@@ -281,17 +275,10 @@ class LeaseScheduler:
         dedicated, demand = lease.dedicated, lease.demand
         if demand is None:
             assert dedicated is not None
-            self._fairness.dedicated_holds(lease.shape, -1)
             del self._dedicated[dedicated.token]
             return
         client = demand.client
-        if not lease.blocked:
-            self._running -= 1
-        elif lease.shape.cpu:
-            self._crowd.on_woken(lease, demand, is_progress=False)
-        if lease_id in self.heap.leases:
-            self.heap.on_ended(lease)
-        self._fairness.delist(lease, client)
+        self._policy.on_task_lease_ended(lease, demand)
         del demand.held[lease_id]
         del client.leases[lease_id]
         if not client.leases and not client.dropped:
@@ -306,12 +293,14 @@ class LeaseScheduler:
         lease = self._leases.get(lease_id)
         if lease is None or lease.demand is None:
             return
-        old, new = lease.shape, self._intern(self._request(lease_id, resources))
+        old, new = lease.shape, self._intern(self._request(lease_id, resources), lease.shape.job_id)
         had, has = old.request.units, new.request.units
         if had.keys() != has.keys() or any(has[x] > had[x] for x in had) or old.cpu != new.cpu or lease.share:
             raise DemandError(f"lease {lease_id} has {old.amounts}, and cannot shrink to {new.amounts}")
         self._node.release(old.rest)
         self._node.force_allocate(new.rest)
+        self._policy.holders.remove(lease, old.rest)
+        self._policy.holders.add(lease, new.rest)
         lease.shape = new
 
     def expect_heap(self, lease_id: int, size_bytes: int) -> None:
@@ -329,28 +318,18 @@ class LeaseScheduler:
         lease = self._leases.get(lease_id)
         if lease is not None and not lease.blocked:
             self._node.release(lease.shape.cpu)
-            self._set_blocked(lease, True)
-            if lease.demand is not None and lease.shape.cpu:
-                self._crowd.on_blocked(lease, lease.demand, awaited, after_task)
+            lease.blocked = True
+            if lease.demand is not None:
+                self._policy.on_blocked(lease, lease.demand, awaited, after_task)
 
-    def unblock(self, lease_id: int, timed_out: bool = False) -> None:
+    def unblock(self, lease_id: int) -> None:
         """Undoes `block`, whether or not the CPU is free."""
         lease = self._leases.get(lease_id)
         if lease is not None and lease.blocked:
             self._node.force_allocate(lease.shape.cpu)
-            self._set_blocked(lease, False)
-            if lease.demand is not None and lease.shape.cpu:
-                self._crowd.on_woken(lease, lease.demand, is_progress=not timed_out)
-
-    def _set_blocked(self, lease: Lease, blocked: bool) -> None:
-        if lease.demand is not None:
-            self._running += -1 if blocked else 1
-        if lease.demand is None or not lease.shape.cpu:
-            lease.blocked = blocked
-            return
-        self._fairness.delist(lease, lease.demand.client)
-        lease.blocked = blocked
-        self._fairness.enlist(lease, lease.demand.client)
+            lease.blocked = False
+            if lease.demand is not None:
+                self._policy.on_woken(lease, lease.demand)
 
     def change_total(self, units: Mapping[str, int], sign: int) -> None:
         """Adds (`sign` 1) or removes (-1) units of these resources, as for a bundle. Rechecks only their demand."""
@@ -448,27 +427,14 @@ class LeaseScheduler:
 
     def reclaims(self, now_ms: float) -> list[Reclaim]:
         """The leases to reclaim because others wait: idle ones, and busy ones for higher priorities and fairness."""
-        found: list[Reclaim] = []
-        if self._fairness.ranked:
-            from ftray.scheduling.priorities import displaced  # few programs need it
-
-            wanted = [(shape, self._lacking(shape)) for shape in self._waiting]
-            found += map(self._fairness.recall, list(displaced(wanted, self._node, self._leases.values())))
-        return found + self._fairness.reclaims(now_ms)
-
-    def _lacking(self, shape: Shape) -> int:
-        """How many more leases of this shape could be used now."""
-        if shape.heap_bytes:
-            return int(self.heap.admits(shape))
-        classes = (demand for client in shape.waiting for demand in client.waiting.values() if demand.shape is shape)
-        return len(shape.dedicated) + sum(demand.want - len(demand.held) for demand in classes)
+        return self._policy.reclaims(now_ms)
 
     def demands(self) -> list[DemandRow]:
         """For status: all classes with demand or leases, then all actors that wait for an allocation."""
         rows = [
             DemandRow(
                 client.client_id, demand.class_id, None, demand.job_id, demand.want, len(demand.held),
-                demand.shape.amounts, self._reason(demand) if demand.want > len(demand.held) else "",
+                demand.shape.amounts, self._policy.explain(demand) if demand.want > len(demand.held) else "",
             )
             for client in self._clients.values()
             for demand in client.classes.values()
@@ -476,25 +442,8 @@ class LeaseScheduler:
         ]  # fmt: skip
         for entry in self._dedicated.values():
             if not entry.lease_id:
-                missing = self._node.missing(entry.shape.request)
-                rows.append(DemandRow(b"", 0, entry.token, b"", 1, 0, entry.shape.amounts, missing))
+                rows.append(DemandRow(b"", 0, entry.token, b"", 1, 0, entry.shape.amounts, self._policy.explain(entry)))
         return rows
-
-    def _reason(self, demand: DemandClass) -> str:
-        """Why a class waits."""
-        shape = demand.shape
-        missing = self._node.missing(shape.request)
-        if not shape.feasible:
-            return missing
-        if self._crowd.holds(demand):
-            return self._crowd.explain()
-        if shape.heap_bytes and (not self.heap.admits(shape) or self.heap.holds(demand)):
-            return self.heap.explain(shape)
-        if any(
-            each.priority > shape.priority and not set(each.names).isdisjoint(shape.names) for each in self._waiting
-        ):
-            return "; ".join(filter(None, (missing, "work of a higher priority goes first")))
-        return missing
 
     def leases(self) -> list[LeaseRow]:
         """For status: all leases, oldest first."""
@@ -513,106 +462,19 @@ class LeaseScheduler:
             )  # fmt: skip
         return rows
 
-    # --- choosing the next grant ------------------------------------------------------------------------------------
-
-    def _next_in_turn(self) -> DemandClass | Dedicated | None:
-        """The next waiter in turn among those that fit, or None."""
-        reserved = self._fairness.reserved
-        if reserved is not None and self._node.fits(reserved.shape.request):
-            return reserved
-        best: DemandClass | Dedicated | None = None
-        best_turn = (0, 0)
-        for shape in self._waiting:
-            if reserved is None:
-                if not self._node.fits(shape.request):
-                    continue
-            elif not self._node.fits_beside(shape.request, reserved.shape.request):
-                continue
-            turn, waiter = self._head(shape)
-            if best is None or turn < best_turn:
-                best, best_turn = waiter, turn
-        return best
-
-    def _next_by_rank(self, now_ms: float) -> DemandClass | Dedicated | None:
-        """As `_next_in_turn`, while priorities or measured sizes are in use."""
-        node, reserved = self._node, self._fairness.reserved
-        if reserved is not None and reserved.shape.heap_bytes and not self.heap.admits(reserved.shape):
-            reserved = None
-        heads = [(shape, *self._head(shape)) for shape in self._waiting]
-        heads.sort(key=lambda x: (-x[0].priority, reserved is None or x[0] is not reserved.shape, x[1]))
-        ahead: list[Shape] = []  # the requests whose resources lower priorities must leave
-        memory_is_claimed = False
-        for shape, _, waiter in heads:
-            if shape.heap_bytes:
-                if memory_is_claimed:
-                    continue
-                if not self.heap.admits(shape):
-                    if node.fits(shape.request):
-                        memory_is_claimed = not self.heap.may_be_overtaken(shape, self._next_lease_id)
-                    continue
-            if not node.fits(shape.request):
-                if shape.priority > heads[-1][0].priority:
-                    from ftray.scheduling.priorities import holds_back  # few programs need it
-
-                    if holds_back(shape, node, self._leases.values(), now_ms):
-                        ahead.append(shape)
-                continue
-            first = [each for each in ahead if each.priority > shape.priority]
-            if reserved is not None and reserved.shape is shape:
-                waiter = reserved
-            elif reserved is not None and reserved.shape.priority >= shape.priority:
-                first.append(reserved.shape)
-            if all(node.fits_beside(shape.request, each.request) for each in first):
-                return waiter
-        return None
-
-    def _review_held(self, now_ms: float) -> None:
-        """Lets time pass for the limits of `admission.py`, and releases the classes that they no longer hold."""
-        self._crowd.relax(now_ms)
-        if self._sized:
-            self.heap.advance(now_ms, self._sized_waited, self._running > 0)
-            self._sized_waited = True
-        if self._parked:
-            if any(map(self._crowd.holds, self._parked)):
-                self._crowd.advance(now_ms, self._running > 0)
-            for demand in [demand for demand in self._parked if not self._is_held(demand)]:
-                self._park(demand, False)
-
-    def _is_held(self, demand: DemandClass) -> bool:
-        return self._crowd.holds(demand) or self.heap.holds(demand)
+    # --- granting ----------------------------------------------------------------------------------------------------
 
     def _park(self, demand: DemandClass, parked: bool) -> None:
         demand.parked = parked
-        if parked:
-            self._parked[demand] = None
-        else:
-            del self._parked[demand]
+        _include(self._policy.parked, demand, parked)
         self._refresh(demand)
 
-    def _head(self, shape: Shape) -> tuple[tuple[int, int], DemandClass | Dedicated]:
-        """The next waiter with this request, and its turn."""
-        demand = shape.head()
-        if shape.dedicated:
-            dedicated = next(iter(shape.dedicated.values()))
-            turn = (self._fairness.dedicated_turn, dedicated.turn)
-            if demand is None or turn < (demand.client.turn, demand.turn):
-                return turn, dedicated
-        assert demand is not None  # a shape is listed only while it has waiters
-        return (demand.client.turn, demand.turn), demand
-
-    def _grant(self, demand: DemandClass, now_ms: float) -> Grant:
+    def _grant(self, demand: DemandClass) -> Grant:
         client, shape = demand.client, demand.shape
         lease = self._lease(shape, demand=demand)
-        lease.since_ms = now_ms
-        self._running += 1
-        if shape.heap_bytes:
-            self.heap.on_granted(lease)
         demand.held[lease.lease_id] = lease
         client.leases[lease.lease_id] = lease
-        self._fairness.enlist(lease, client)
-        client.turn = demand.turn = self._turns.last()
         self._refresh(demand)
-        self._fairness.served(demand, now_ms)
         gpus = numbers(lease.share) if lease.share else ()
         return Grant(
             client.client_id, demand.class_id, lease.lease_id, demand.job_id, shape.amounts, gpus, shape.heap_bytes
@@ -622,8 +484,6 @@ class LeaseScheduler:
         shape = dedicated.shape
         lease = self._lease(shape, dedicated=dedicated)
         dedicated.lease_id = lease.lease_id
-        self._fairness.dedicated_holds(shape, 1)
-        self._fairness.dedicated_turn = self._turns.last()
         self._refresh_dedicated(dedicated)
         return DedicatedGrant(dedicated.token, lease.lease_id, shape.amounts, numbers(lease.share))
 
@@ -637,6 +497,7 @@ class LeaseScheduler:
             lease.share = self._devices_of(lease).take(shape.group_gpus[1], own)
         if self.accelerators.kinds:
             self.accelerators.take(lease.lease_id, shape.request.units)
+        self._policy.on_granted(lease)
         return lease
 
     def _devices_of(self, lease: Lease) -> Devices:
@@ -654,11 +515,13 @@ class LeaseScheduler:
         except (TypeError, ValueError) as error:
             raise DemandError(f"{what!r}: {error}") from None
 
-    def _intern(self, request: ResourceSet, priority: float = 0.0, heap_bytes: int = 0) -> Shape:
-        key = request, priority, heap_bytes
+    def _intern(
+        self, request: ResourceSet, job_id: bytes | None = None, priority: float = 0.0, heap_bytes: int = 0
+    ) -> Shape:
+        key = request, job_id, priority, heap_bytes
         shape = self._shapes.get(key)
         if shape is None:
-            shape = self._shapes[key] = Shape(request, self._node.feasible(request), priority, heap_bytes)
+            shape = self._shapes[key] = Shape(request, self._node.feasible(request), job_id, priority, heap_bytes)
         return shape
 
     def _refresh(self, demand: DemandClass) -> None:
@@ -667,27 +530,21 @@ class LeaseScheduler:
         unmet = demand.want > len(demand.held) and not client.dropped
         self._report(demand, unmet and not shape.feasible)
         waiting = unmet and shape.feasible
-        if shape.priority:
-            _include(self._fairness.ranked, demand, waiting or bool(demand.held))
-        elif self._fairness.ranked:
-            self._fairness.ranked.pop(demand, None)
         if shape.heap_bytes:
-            _include(self._sized, demand, waiting)
+            _include(self._policy.sized, demand, waiting)
             self.heap.is_known = True
-            self._sized_waited = self._sized_waited and bool(self._sized)
         if demand.parked:
             demand.parked = waiting
-            _include(self._parked, demand, waiting)
+            _include(self._policy.parked, demand, waiting)
             waiting = False
         if waiting == demand.waiting:
             return
         demand.waiting = waiting
         if waiting:
-            self._fairness.begins(demand)
             client.waiting[demand.class_id] = demand
             demand.turn = self._turns.last()
             shape.enqueue(demand, self._turns.last())
-            self._start_waiting(shape)
+            self._policy.on_waiting(demand)
         else:
             del client.waiting[demand.class_id]
             shape.dequeue(demand)
@@ -703,8 +560,7 @@ class LeaseScheduler:
         dedicated.waiting = waiting
         if waiting:
             shape.dedicated[dedicated.token] = dedicated
-            self._start_waiting(shape)
-            self._fairness.begins(dedicated)
+            self._policy.on_waiting(dedicated)
         else:
             del shape.dedicated[dedicated.token]
             self._stop_waiting(dedicated)
@@ -715,15 +571,9 @@ class LeaseScheduler:
         elif self._reports and not due:
             self._reports.pop(entry, None)
 
-    def _start_waiting(self, shape: Shape) -> None:
-        self._waiting[shape] = None
-        self._fairness.ask_again(shape)
-
     def _stop_waiting(self, waiter: DemandClass | Dedicated) -> None:
-        self._fairness.settled(waiter)
         if not waiter.shape.is_waiting():
-            del self._waiting[waiter.shape]
-            waiter.shape.refused_before, waiter.shape.hold_ms = 0, 0.0
+            self._policy.on_not_waiting(waiter.shape)
 
 
 def _include(classes: dict[DemandClass, None], demand: DemandClass, is_member: bool) -> None:

@@ -5,7 +5,7 @@ Role: pure. The monitor (`raylet/leasing/memory_monitor.py`) measures and kills;
 Rules:
 - An idle worker that holds much memory is killed first: nothing is lost with it.
 - Next is the newest process with retriable work: it has the least to lose, and the work before it fitted. Ties go to
-  the larger one.
+  the larger one. One that is far smaller than another such process has not caused the shortage, and is spared.
 - Next is an idle worker with much memory that owns objects that others hold.
 - Only if nothing is retriable, the newest of the rest. A process that owns objects that others hold counts as not
   retriable, since those objects cannot be recovered. Drivers and the node itself are never chosen.
@@ -22,6 +22,7 @@ from typing import NamedTuple
 MIB, GIB = 1 << 20, 1 << 30
 IDLE_BYTES_MIN = 128 << 20
 """An idle worker with less memory than this is not worth killing."""
+SPARED_FACTOR = 8
 LISTED_MAX = 5
 STORE_SHARE = 0.3
 """The fraction of memory for the object store."""
@@ -75,8 +76,10 @@ def safe_pause_ms(readings: Iterable[Usage]) -> float:
 
 def choose(candidates: Iterable[Candidate]) -> Candidate | None:
     """The process that is cheapest to kill, or None."""
-    worthwhile = (one for one in candidates if not one.idle or one.used_bytes >= IDLE_BYTES_MIN)
-    return max(worthwhile, key=_expendability, default=None)
+    worthwhile = [one for one in candidates if not one.idle or one.used_bytes >= IDLE_BYTES_MIN]
+    retriable = [one.used_bytes for one in worthwhile if one.retriable and not one.idle and not one.owns]
+    size_min = max(retriable, default=0) / SPARED_FACTOR
+    return max((one for one in worthwhile if one.idle or one.used_bytes >= size_min), key=_expendability, default=None)
 
 
 def _expendability(one: Candidate) -> tuple[int, float, int]:

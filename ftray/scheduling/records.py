@@ -1,19 +1,18 @@
 """The lease scheduler's records: clients, their demand by class, leases, and two indexes over them.
 
-Role: pure data with the operations that keep it consistent; the decisions are in `leases.py`.
+Role: pure data with the operations that keep it consistent; the decisions are in `policy.py`.
 
-- A **shape** is an interned resource request, with a priority and a measured size. All waiters for the same queue
-  there, so a dispatch checks each distinct request once.
+- A **shape** is one job's interned resource request, with a priority and a measured size. Actors and bundles have
+  shapes without a job. All waiters for the same queue there, so a dispatch checks each distinct request once.
 - A shape's queue is a heap by (client's turn, class's turn). A turn usually grows, so the stored key is a lower bound,
   and a head with a stale key is reinserted. A turn that shrinks needs a new entry (`advance`); the old one is skipped
   when it surfaces.
-- **LeaseOwners**, one per resource name, count each client's leases on it. Clients are bucketed by count, so the
-  maximum moves one step at a time. Each client's leases are in grant order.
+- **Holders** lists the task leases that hold each resource now, and sums them by job.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import Final
 
@@ -72,8 +71,8 @@ class Client(msgspec.Struct, eq=False):
     leases: dict[int, Lease] = {}
     asked_ms: float = _LONG_AGO_MS
     """When it was last asked for idle leases."""
-    recall_after_ms: float = _LONG_AGO_MS
-    """Until then no lease of another client is recalled for it."""
+    parent: Lease | None = None
+    """Its own lease, if it is a worker of this node."""
     dropped: bool = False
     blocked: dict[int, int] = {}
     """By class: how many of its leases have lent their CPU."""
@@ -95,21 +94,19 @@ class DemandClass(msgspec.Struct, eq=False):
     turn: int = 0
     since_ms: float = 0.0
     """When it began to wait, or was last served."""
-    backoff_ms: float = 0.0
-    timer: int = 0
-    """The number of its entry among the timers of `Fairness`, due at `due_ms`; 0 if it has none."""
-    due_ms: float = 0.0
-    fresh: bool = False
-    """It has begun to wait and has no timestamp yet."""
+    is_retriable: bool = True
     waiting: bool = False
     entry: int = 0
     """The number of its entry in its shape's heap while it waits, or else 0."""
     reported: bool = False
     """Its client has been told that it is infeasible."""
-    reserve_ms: float = 0.0
-    """The length of its last reservation, if that expired."""
     parked: bool = False
     """It is held back (`admission.py`), and does not count as waiting."""
+
+    @property
+    def client_turn(self) -> int:
+        """A class that was moved to the front stays there while its client's other classes are served."""
+        return min(self.turn, self.client.turn) if self.turn < 0 else self.client.turn
 
 
 class Dedicated(msgspec.Struct, eq=False):
@@ -118,14 +115,9 @@ class Dedicated(msgspec.Struct, eq=False):
     token: Hashable
     shape: Shape
     turn: int
-    since_ms: float
-    backoff_ms: float = 0.0
-    timer: int = 0
-    due_ms: float = 0.0
     waiting: bool = False
     reported: bool = False
     lease_id: int = 0
-    reserve_ms: float = 0.0
 
 
 class Lease(msgspec.Struct, eq=False):
@@ -145,24 +137,39 @@ class Lease(msgspec.Struct, eq=False):
     heap_bytes: int = 0
     """The memory that it is expected to need, if that matters."""
 
+    @property
+    def held(self) -> ResourceSet:
+        return self.shape.rest if self.blocked else self.shape.request
+
+    @property
+    def line(self) -> Shape:
+        """The shape in which its class waits now. A recall affects the next tasks, so their priority counts."""
+        return self.shape if self.demand is None else self.demand.shape
+
 
 class Shape:
     """One resource request and its waiters."""
 
     __slots__ = (
-        "request", "amounts", "cpu", "rest", "names", "names_blocked", "feasible", "dedicated", "waiting", "group_gpus",
-        "priority", "heap_bytes", "refused_before", "hold_ms", "held_until_ms", "open_ms", "_heap", "_stale",
-        "__weakref__",
+        "request", "amounts", "cpu", "rest", "names", "feasible", "dedicated", "waiting", "group_gpus", "job_id",
+        "priority", "heap_bytes", "refused_before", "since_ms", "ask_after_ms", "rests_until_ms", "blocked_needed",
+        "_heap", "_stale", "__weakref__",
     )  # fmt: skip
 
-    def __init__(self, request: ResourceSet, feasible: bool, priority: float = 0.0, heap_bytes: int = 0) -> None:
-        self.request, self.priority, self.heap_bytes = request, priority, heap_bytes
+    def __init__(
+        self, request: ResourceSet, feasible: bool, job_id: bytes | None, priority: float, heap_bytes: int
+    ) -> None:
+        self.request, self.job_id, self.priority, self.heap_bytes = request, job_id, priority, heap_bytes
         self.refused_before = 0
-        """If it waits for memory: the id of the first lease that was granted since."""
-        self.hold_ms = self.held_until_ms = 0.0
-        """If lower priorities leave it their resources: the length and the end of the present pause."""
-        self.open_ms = _LONG_AGO_MS
-        """The time of their last round of grants between two pauses."""
+        """If it waits for memory: the hungry leases that it found there have lower ids."""
+        self.since_ms = 0.0
+        """When it began to wait."""
+        self.ask_after_ms = _LONG_AGO_MS
+        """When owners are next asked for idle leases on its behalf."""
+        self.rests_until_ms = _LONG_AGO_MS
+        """Until then it is the turn of a shape that it has made wait."""
+        self.blocked_needed = 0
+        """A stall has shown that its tasks need this many blocked workers."""
         self.amounts = request.amounts()
         """Amounts by name, shared by all grants of this shape: do not modify."""
         self.cpu = ResourceSet({name: units for name, units in request.items() if _is_cpu(name)})
@@ -170,7 +177,6 @@ class Shape:
         self.rest = ResourceSet({name: units for name, units in request.items() if not _is_cpu(name)})
         """The part that a blocked worker keeps: its data still occupies memory and GPUs."""
         self.names = tuple(request.units)
-        self.names_blocked = tuple(self.rest.units)
         self.group_gpus = _gpus_of_group(request)
         """The placement group and units of its GPU request; None unless it requests a group's GPUs."""
         self.feasible = feasible
@@ -189,12 +195,12 @@ class Shape:
         client = demand.client
         self.waiting[client] = self.waiting.get(client, 0) + 1
         demand.entry = entry
-        heappush(self._heap, (client.turn, demand.turn, entry, demand))
+        heappush(self._heap, (demand.client_turn, demand.turn, entry, demand))
 
     def advance(self, demand: DemandClass, entry: int) -> None:
         """Requeues a class whose turn, or whose client's, has decreased. `entry`: a number never used before."""
         demand.entry = entry
-        heappush(self._heap, (demand.client.turn, demand.turn, entry, demand))
+        heappush(self._heap, (demand.client_turn, demand.turn, entry, demand))
         self._sweep()
 
     def dequeue(self, demand: DemandClass) -> None:
@@ -214,84 +220,74 @@ class Shape:
             heapify(self._heap)
             self._stale = 0
 
-    def head(self) -> DemandClass | None:
-        """The waiting class whose turn it is."""
+    def first(self) -> DemandClass | Dedicated:
+        """The waiter whose turn it is. The shape must have one."""
+        if self.dedicated:
+            return next(iter(self.dedicated.values()))
         heap = self._heap
-        while heap:
+        while True:
             client_turn, turn, entry, demand = heap[0]
             if entry != demand.entry:
                 heappop(heap)
                 self._stale -= 1
-            elif client_turn != demand.client.turn or turn != demand.turn:
-                heapreplace(heap, (demand.client.turn, demand.turn, entry, demand))
+            elif client_turn != demand.client_turn or turn != demand.turn:
+                heapreplace(heap, (demand.client_turn, demand.turn, entry, demand))
             else:
                 return demand
-        return None
+
+    def classes(self) -> Iterator[DemandClass]:
+        """Those that wait here."""
+        return (demand for _, _, entry, demand in self._heap if entry == demand.entry)
 
     def waits_only_for(self, client: Client) -> bool:
         """Whether `client` alone waits here."""
         return not self.dedicated and len(self.waiting) == 1 and client in self.waiting
 
 
-class LeaseOwners:
-    """The clients that hold reclaimable leases on one resource."""
+class Holders:
+    """The task leases that hold each resource. A blocked lease does not hold its CPUs."""
 
-    __slots__ = ("clients", "ask_after_ms", "_buckets", "_top")
+    __slots__ = ("_job_units", "_leases", "next_number")
 
     def __init__(self) -> None:
-        self.clients: dict[Client, dict[int, Lease]] = {}
-        """The leases of each, oldest first."""
-        self.ask_after_ms = _LONG_AGO_MS
-        self._buckets: dict[int, dict[Client, None]] = {}
-        self._top = 0
+        self._leases: dict[str, dict[Lease, int]] = {}
+        self._job_units: dict[tuple[bytes | None, str], int] = {}
+        self.next_number = 0
 
-    def add(self, client: Client, lease: Lease) -> None:
-        leases = self.clients.setdefault(client, {})
-        self._move(client, len(leases), len(leases) + 1)
-        leases[lease.lease_id] = lease
+    def add(self, lease: Lease, resources: ResourceSet) -> None:
+        for name, units in resources.items():
+            self._leases.setdefault(name, {})[lease] = self.next_number
+            key = lease.shape.job_id, name
+            self._job_units[key] = self._job_units.get(key, 0) + units
+        self.next_number += 1
 
-    def remove(self, client: Client, lease: Lease) -> None:
-        leases = self.clients[client]
-        del leases[lease.lease_id]
-        self._move(client, len(leases) + 1, len(leases))
-        if not leases:
-            del self.clients[client]
+    def remove(self, lease: Lease, resources: ResourceSet) -> None:
+        for name, units in resources.items():
+            del self._leases[name][lease]
+            if not self._leases[name]:  # Each placement group has names of its own.
+                del self._leases[name]
+            key = lease.shape.job_id, name
+            self._job_units[key] -= units
+            if not self._job_units[key]:
+                del self._job_units[key]
 
-    def count(self, client: Client) -> int:
-        return len(self.clients.get(client, ()))
+    def of(self, name: str) -> Mapping[Lease, int]:
+        """The leases, oldest first, each with the value of `next_number` when it took the resource."""
+        return self._leases.get(name, {})
 
-    def top(self) -> tuple[Client, int] | None:
-        """The client with the most leases, and how many; ties go to the one with that count the longest."""
-        if not self._top:
-            return None
-        return next(iter(self._buckets[self._top])), self._top
+    def units_of(self, job_id: bytes | None, name: str) -> int:
+        return self._job_units.get((job_id, name), 0)
 
-    def oldest(self, client: Client) -> Lease:
-        return next(iter(self.clients[client].values()))
+    def count(self, shape: Shape) -> int:
+        """How many leases of the shape hold any resource."""
+        return max((self._count_on(shape, name) for name in shape.names), default=0)
 
-    def up_to(self, priority: float) -> LeaseOwners:
-        """A copy without the leases of classes with a higher priority."""
-        copy = LeaseOwners()
-        for client, leases in self.clients.items():
-            for lease in leases.values():
-                if lease.demand is not None and lease.demand.shape.priority <= priority:
-                    copy.add(client, lease)
-        return copy
+    def compare(self, one: Shape, other: Shape, name: str) -> tuple[int, int]:
+        """The units that the jobs of two shapes hold. Within one job, those that the shapes hold."""
+        if one.job_id != other.job_id:
+            return self.units_of(one.job_id, name), self.units_of(other.job_id, name)
+        first, second = (self._count_on(shape, name) * shape.request.units.get(name, 0) for shape in (one, other))
+        return first, second
 
-    def ask_again(self) -> None:
-        """Lets each client be asked again as soon as its own period is over, for a new waiter."""
-        self.ask_after_ms = _LONG_AGO_MS
-
-    def _move(self, client: Client, before: int, after: int) -> None:
-        if before:
-            bucket = self._buckets[before]
-            del bucket[client]
-            if not bucket:
-                del self._buckets[before]
-                if self._top == before:
-                    # One step is enough: this client is in that bucket now, or `after` is 0 and no client is above.
-                    self._top = before - 1
-        if after:
-            self._buckets.setdefault(after, {})[client] = None
-            if after > self._top:
-                self._top = after
+    def _count_on(self, shape: Shape, name: str) -> int:
+        return sum(lease.line is shape for lease in self.of(name))

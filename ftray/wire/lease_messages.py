@@ -61,7 +61,7 @@ class WorkerBlocked(Message, tag=23):
 
 
 class WorkerUnblocked(Message, tag=24):
-    timed_out: bool = False
+    pass
 
 
 class WorkerOwnsState(Message, tag=39):

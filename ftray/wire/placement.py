@@ -119,3 +119,5 @@ AWAITS_RUNNING = Awaited(1)
 """The result of another process's task that is running."""
 AWAITS_CALL = Awaited(2)
 """Its own actor call, which may wait for other tasks to call too."""
+BLOCKED_MIN = 8
+"""A node never holds work back for fewer blocked workers."""

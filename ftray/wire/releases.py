@@ -12,6 +12,8 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `RecordsHeld.is_full` | | it takes any records, and stays with a full replica |
 | `SaveProgress.call`, `base` | `Part.knows_calls` | its driver keeps no progress of batched calls, and gets all keys |
 | `SaveProgress.size_bytes` | 0 | the keeper estimates the size from the first part |
+| `PauseOutput` | no `store_used` in its replies | its actors and generators are not paused |
+| `ObjectCreated.used_share` | | only drivers attach to a node of another release, and they do not read it |
 | `PoolTurn` | its refusal | progress raises in its pools |
 | `ProgressWarning` | its refusal | the worker logs the warning |
 | `needed_slices`, `ObjectsMoved.trimmed` | | it trims nothing, and its owners cannot rerun for a trimmed slice |

@@ -152,6 +152,8 @@ class ObjectCreated(Message, tag=44):
     """Nothing has been written in this part of the arena yet."""
     path: str = ""
     loan: LoanTerms | None = None
+    used_share: float = 1.0
+    """How full the store is, without the copies that it can evict."""
 
 
 class ObjectsPinned(Message, tag=45):
@@ -175,9 +177,6 @@ class StorePressure(Message, tag=55):
     """To clients with pins: the store needs space. Answered by a possibly empty `ReleaseObjects` of all unused pins."""
 
     request: int
-
-
-THROTTLED_REASON = "waits until results that fill the object store have been read"
 
 
 class TasksThrottled(Message, tag=252):

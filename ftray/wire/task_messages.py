@@ -118,6 +118,8 @@ class TaskReturns(Message, tag=5):
     """How many items a generator has yielded in all."""
     store_bytes: Count = 0
     """The capacity of the store that has its stored returns."""
+    store_used: float | None = None
+    """The share of that store that is in use. A worker that states it also understands `PauseOutput`."""
 
 
 class TaskFailed(Message, tag=6):
@@ -164,6 +166,18 @@ class TaskYield(Message, tag=8):
     attempt: Count
     index: Count
     value: Value
+    store_bytes: Count = 0
+    store_used: float | None = None
+    """For a stored item, as in `TaskReturns`."""
+
+
+class PauseOutput(Message, tag=290):
+    """Asks a generator to yield nothing for a while. Without `task_id`, asks an actor to start none of `owner`'s calls.
+    A duration of 0 ends the pause."""
+
+    owner: bytes
+    task_id: bytes
+    duration_ms: Count
 
 
 class RecallTasks(Message, tag=16):
@@ -203,5 +217,5 @@ class StreamRead(Message, tag=82):
 
 TaskMessage = (
     PushTask | PushActorTask | TaskDone | TaskReturns | TaskFailed | TasksReturned | TaskYield | RecallTasks
-    | CancelTask | CancelObject | StreamRead | CallsReturned | TaskClock | AttemptReport
+    | CancelTask | CancelObject | StreamRead | CallsReturned | TaskClock | AttemptReport | PauseOutput
 )  # fmt: skip

@@ -77,7 +77,7 @@ def add_submission(core: Core, **types: Any) -> None:
     core.streams, core.groups, core.canceller = built.streams, built.groups, built.canceller
     core.leases, core.failures, core.ownership_transfer = built.leases, built.failures, built.ownership_transfer
     core.reconstruction, core.recovery = built.reconstruction, built.recovery
-    core.escapes, core.order, core.garbage = built.escapes, built.order, built.garbage
+    core.escapes, core.policy, core.garbage = built.escapes, built.policy, built.garbage
     core.trimming = built.trimming
     core.unfinished_tasks, core.progress_keeper = built.unfinished_tasks, built.progress_keeper
     core.progress_turns = built.progress_turns

@@ -45,7 +45,7 @@ from ftray.worker.runtime.state import Runtime, current, not_initialized
 from ftray.worker.runtime.waiting import Waiter
 
 if TYPE_CHECKING:
-    from ftray.ownership.order import TaskOrder
+    from ftray.ownership.policy import OwnerPolicy
     from ftray.ownership.reconstruction import Reconstruction
     from ftray.worker.execution.crashed_callers import CrashedCallers
     from ftray.worker.execution.state import WorkerView
@@ -84,7 +84,7 @@ class Core:
     streams: StreamManager
     reconstruction: Reconstruction
     recovery: Recovery
-    order: TaskOrder
+    policy: OwnerPolicy
     groups: GroupWatcher
     canceller: TaskCanceller
     leases: LeaseRequests
@@ -176,7 +176,7 @@ class Core:
                     self._on_freed(effect.object_id, effect.entry)
                 elif isinstance(effect, Forgot):
                     self.objects.forgot(effect.object_id, effect.entry)
-                    self.order.on_freed(effect.object_id)
+                    self.policy.on_freed(effect.object_id)
                     self.escapes.on_forgot(effect.object_id)
                     if self.checkpoints is not None:
                         self.checkpoints.on_freed(effect.object_id)
@@ -217,7 +217,7 @@ class Core:
         if entry.waiters:
             self.borrowing.on_freed_while_awaited(object_id, entry)
         self.objects.freed(object_id, entry)
-        self.order.on_freed(object_id)
+        self.policy.on_freed(object_id)
         if object_id in self.escapes.recorded:
             self.escapes.on_freed(object_id)
         if self.checkpoints is not None:
@@ -271,7 +271,7 @@ class Core:
     def _on_node_dead(self, message: NodeRemoved) -> None:
         node_id, why = message.node_id, message.why
         self.objects.copies.nodes = 0
-        self.submitter.dispatcher.pressure.on_node_dead(node_id)
+        self.policy.on_node_dead(node_id)
         processes = self.peers.processes_on(node_id) | self.liveness.processes_on(node_id)
         objects = self.recovery.on_node_dead(node_id, why)
         self.failures.on_node_dead(node_id, why)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from ftray import system
 from ftray.wire import messages
+from ftray.wire.task_messages import PauseOutput
 from ftray.worker.actor_host.host import ActorHost
 from ftray.worker.actor_host.idleness import Idleness
 from ftray.worker.actor_host.startup import ActorStartup, LoadArguments
@@ -28,6 +29,7 @@ from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.generators import GeneratorRunner
 from ftray.worker.execution.libraries import LibraryWatch
 from ftray.worker.execution.migration import Migration
+from ftray.worker.execution.output_pauses import OutputPauses
 from ftray.worker.execution.owned_state import OwnedState
 from ftray.worker.execution.printing import OutputCapture
 from ftray.worker.execution.receiver import TaskReceiver
@@ -116,7 +118,9 @@ class Execution:
         self.owned = owned = OwnedState(runtime, state, receiver, raylet, gcs, objects, submitter, actors)
         self.replies = replies = ReplySender(runtime, state, receiver, owned, events)
         clock = AttemptClock()
-        generators = GeneratorRunner(runtime, state, receiver, replies, cpu, objects, liveness, clock)
+        pauses = OutputPauses(runtime, state, receiver)
+        peers.router.register(PauseOutput, lambda link, message: pauses.on_request(message))
+        generators = GeneratorRunner(runtime, state, receiver, replies, cpu, objects, liveness, clock, pauses)
         results = ResultWriter(runtime, state, replies, generators, objects, liveness)
         arguments = ArgumentLoader(runtime, objects, receiver.pending, events)
         deferred = DeferredCalls(runtime, state, receiver, objects)
@@ -146,7 +150,7 @@ class Execution:
         self._meter = UsageMeter(runtime, state, functions, raylet, events)
         self.executor = Executor(
             runtime, state, receiver, runner, results, replies, owned, setup, migration, shutdown, deferred,
-            startup.create_actor, self._idleness.may_move, self._meter,
+            startup.create_actor, self._idleness.may_move, self._meter, pauses,
         )  # fmt: skip
 
         interrupts.install()

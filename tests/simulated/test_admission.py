@@ -198,8 +198,27 @@ def test_hungry_tasks_beside_a_blocked_sibling_are_tried_ever_more_rarely_while_
     assert 1 <= kills(cluster) <= 4
 
 
-@simulated(cpus=2)
-def test_tasks_that_wait_for_a_slow_actor_take_few_processes(cluster):
+@simulated(cpus=4, settings=LIMITED)
+def test_rare_large_inputs_hold_back_no_small_ones(cluster):
+    task = ftray.remote(hold)
+    sizes = [(1_100, 3) if number % 30 == 0 else (1, 0.5) for number in range(90)]
+    assert seconds_for(lambda: [task.remote(*size) for size in sizes]) < 14  # The sleeps take 13.1 s.
+    assert kills(cluster) == 0
+
+
+@simulated(cpus=4, settings=LIMITED)
+def test_two_large_inputs_that_do_not_fit_together_kill_no_small_one(cluster):
+    @ftray.remote
+    def convert(megabytes, seconds):
+        hold(megabytes, seconds)
+        return context.current_task.get().attempt
+
+    attempts = ftray.get([convert.remote(*size) for size in [(1_100, 3)] * 2 + [(1, 0.3)] * 40])
+    assert sum(attempts[:2]) == 1 and not any(attempts[2:])
+
+
+@simulated(cpus=2, settings=LIMITED)
+def test_tasks_that_wait_for_a_slow_actor_fit_into_memory_and_let_other_functions_pass(cluster):
     @ftray.remote
     class Loader:
         def load(self):
@@ -207,12 +226,18 @@ def test_tasks_that_wait_for_a_slow_actor_take_few_processes(cluster):
 
     @ftray.remote
     def use(refs):
+        take(80)
+        time.sleep(0.1)
         ftray.get(refs[0])
+        take(-80)
         return system.getpid()
 
     loader = Loader.remote()
     table = loader.load.remote()
-    assert len(set(ftray.get([use.remote([table]) for _ in range(40)]))) <= 18
+    refs = [use.remote([table]) for _ in range(40)]
+    assert seconds_for(lambda: ftray.remote(hold).remote(0, 0)) < 3
+    assert len(set(ftray.get(refs))) <= 18
+    assert kills(cluster) == 0
 
 
 @simulated(cpus=2)

@@ -153,16 +153,20 @@ def tasks_after_a_hungry_one(cluster, effects):
     return results, overlap_max(spans) == 1
 
 
-@turned_off_by("pace_blocked_workers")
+@turned_off_by("pace_blocked_workers", memory_monitor_period_ms=250, memory_limit_bytes=2_000 * MIB)
 def tasks_that_wait_for_a_model(cluster, effects):
     @ftray.remote
     def predict(number, box):
         effects.add("predict", number)
-        return number + ftray.get(box[0])[0]
+        grow(90)
+        time.sleep(0.05)
+        weights = ftray.get(box[0])
+        grow(-90)
+        return number + weights[0]
 
-    model = load.remote(effects, 1, seconds=0.6)
+    model = load.remote(effects, 1, seconds=2.1)
     refs = [predict.remote(number, [model]) for number in range(16)]
-    time.sleep(0.5)
+    time.sleep(2)
     started = sum(line.startswith("predict") for line in effects.lines())
     return ftray.get(refs), started < 16
 

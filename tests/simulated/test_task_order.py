@@ -100,7 +100,68 @@ def stage_before_an_actor():
     return [reader.first.remote(ref) for ref in [copy.remote(ref) for ref in loads()]], list(range(COUNT))
 
 
+@ftray.remote
+def blocks():
+    for number in range(COUNT):
+        time.sleep(0.001)
+        yield bytes([number]) * BLOCK
+
+
+@ftray.remote(num_cpus=0)
+class Camera:
+    def frame(self, number):
+        time.sleep(0.002)
+        return bytes([number]) * BLOCK
+
+    def ping(self):
+        pass
+
+
+def generator_source():
+    return [first.remote(ref, sleep=0.05) for ref in blocks.remote()], list(range(COUNT))
+
+
+def generator_before_an_actor():
+    reader = Reader.remote()
+    return [reader.first.remote(ref) for ref in blocks.remote()], list(range(COUNT))
+
+
+def actor_source():
+    camera = Camera.remote()
+    get(camera.ping.remote())
+    frames = [camera.frame.remote(number) for number in range(COUNT)]
+    return [first.remote(ref, sleep=0.05) for ref in frames], list(range(COUNT))
+
+
+def slow_submission():
+    reader, refs = Reader.remote(), []
+    for number in range(COUNT):
+        refs.append(reader.first.remote(load.remote(number)))
+        time.sleep(0.01)
+    return refs, list(range(COUNT))
+
+
+def wait_loop():
+    pending, numbers = loads(), []
+    while pending:
+        done, pending = ftray.wait(pending)
+        numbers.append(get(done)[0][0])
+        time.sleep(0.05)
+    return ftray.put(sorted(numbers)), list(range(COUNT))
+
+
+def three_owners():
+    nested = ftray.remote(lambda: get(stages()[0]))
+    return [nested.remote() for _ in range(3)], [list(range(COUNT))] * 3
+
+
 PROGRAMS = {
+    "generator source": generator_source,
+    "generator before an actor": generator_before_an_actor,
+    "actor source": actor_source,
+    "slow submission": slow_submission,
+    "wait loop": wait_loop,
+    "three owners": three_owners,
     "stages": stages,
     "pairs": pairs,
     "groups": groups,
@@ -203,8 +264,7 @@ def test_throttled_tasks_say_why_are_passed_and_can_be_cancelled(cluster, tmp_pa
     reason = "waits until results that fill the object store have been read"
     assert status(cluster)["waiting_tasks"] == [{"name": "load", "reason": reason}]
     assert get(first.remote()) == 0
-    with pytest.raises(ftray.exceptions.GetTimeoutError, match=reason):
-        ftray.get(refs[-1], timeout=0.01)
+    assert ftray.get(refs[-2], timeout=0.1)[0] == COUNT - 2
     count = len(throttled())
     ftray.cancel(refs[-1])
     assert len(throttled()) == count - 1 > COUNT // 2
@@ -213,6 +273,53 @@ def test_throttled_tasks_say_why_are_passed_and_can_be_cancelled(cluster, tmp_pa
     with pytest.raises(TaskCancelledError):
         get(refs[-1])
     wait_until(lambda: not status(cluster)["waiting_tasks"], 3, "the reason is gone")
+
+
+@small_store
+def test_actors_that_are_fed_in_turn_work_together(cluster):
+    readers, started = [Reader.remote() for _ in range(6)], time.monotonic()
+    get([reader.first.remote(copy.remote(load.remote(0)), 0.25) for reader in readers for _ in range(12)])
+    assert time.monotonic() - started < 3.5
+
+
+@small_store
+def test_a_program_that_keeps_what_it_reads_does_not_wait_for_a_stall(cluster):
+    refs, started = loads(), time.monotonic()
+    for ref in refs:
+        get(ref)
+        time.sleep(0.01)
+    assert time.monotonic() - started < 0.9
+
+
+@pytest.mark.parametrize("caller", ["the owner", "another process"])
+@small_store
+def test_a_paused_actor_does_not_keep_a_caller_waiting(cluster, caller):
+    camera, reader = Camera.remote(), Reader.remote()
+    done = [reader.first.remote(camera.frame.remote(number), 0.1) for number in range(COUNT)]
+    wait_until(lambda: status(cluster)["waiting_tasks"], 3, "the actor is paused")
+    ask = ftray.remote(lambda camera: get(camera.ping.remote()))
+    ftray.get(camera.ping.remote() if caller == "the owner" else ask.remote(camera), timeout=0.5)
+    assert get(done) == list(range(COUNT))
+
+
+@small_store
+def test_a_generator_goes_on_if_its_readers_wait_for_its_end(cluster, tmp_path):
+    read = ftray.remote(lambda block: wait_for_file(tmp_path / "end"))
+    refs = [read.remote(ref) for ref in blocks.remote()]
+    (tmp_path / "end").touch()
+    get(refs)
+
+
+@small_store
+def test_chains_do_not_overtake_a_plain_task_under_pressure(cluster):
+    kept = loads(8)
+    chains = kept[:3]
+    for _ in range(60):
+        chains = [copy.remote(ref) for ref in chains]
+    get(kept)
+    get(first.remote())
+    assert not ftray.wait(chains, timeout=0)[0]
+    get(chains)
 
 
 @ftray.remote
@@ -232,11 +339,13 @@ def test_priority_overrides_the_order_and_equal_ones_keep_it(cluster):
     assert get(consumer) > max(times)
 
 
-@simulated(nodes=0, driver_cpus=1)
+@simulated(nodes=0, driver_cpus=1, store_bytes=STORE)
 def test_an_endless_chain_does_not_starve_an_older_task(cluster):
+    kept = loads(8)
+    get(kept)
     chain = [copy.remote(load.remote(1))]
     chain.append(copy.remote(chain[0]))
-    other, started = started_at.remote(), time.monotonic()
+    other, started = first.remote(load.remote(0)), time.monotonic()
     while not ftray.wait([other], timeout=0)[0]:
         assert time.monotonic() < started + 5
         chain.append(copy.remote(chain[-1]))

@@ -7,6 +7,7 @@ from typing import Any
 
 from ftray import system
 from ftray.gcs.client import GcsClient
+from ftray.holds import Hold
 from ftray.ids import host_of, without_addresses
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.base.node_info import NodeInfo
@@ -20,7 +21,6 @@ from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.workers.pool import State
 from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.bundles import BundleToken
-from ftray.wire.store_messages import THROTTLED_REASON
 
 
 class LocalStatus:
@@ -86,7 +86,10 @@ class LocalStatus:
                 }
                 for (client_id, class_id), text in self._leases.infeasible.items()
             ],
-            "waiting_tasks": [*self._demand.awaiting(), *({"name": x, "reason": THROTTLED_REASON} for x in throttled)],
+            "waiting_tasks": [
+                *self._demand.awaiting(),
+                *({"name": name, "reason": Hold.UNREAD_RESULTS.value} for name in throttled),
+            ],
             "actors": [
                 {
                     "actor_id": actor.actor_id.hex(),

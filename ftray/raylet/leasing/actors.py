@@ -182,7 +182,7 @@ class Actors:
     def _allocate(self, actor: HostedActor) -> None:
         scheduler = self._leases.scheduler
         try:
-            scheduler.allocate_dedicated(actor.token, actor.resources, self._reactor.now_ms())
+            scheduler.allocate_dedicated(actor.token, actor.resources)
         except DemandError as error:
             self._forget(actor)
             self._report_unplaced(actor, str(error))

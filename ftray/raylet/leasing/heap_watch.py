@@ -4,8 +4,8 @@ Role: shell, under the reactor's lock, at each poll of the memory monitor. A wor
 the task's, and is subtracted.
 
 Rules:
-- An ordinary lease that has grown by much is recalled, with its size. So the function's next tasks are admitted by
-  that size, and the growth is never blamed on a later task.
+- An ordinary lease that has grown by much is recalled, with its size. So the growth is never blamed on a later task.
+  Its owner gets `LeaseHeap` when it has ended.
 - A lease of a class with a size runs one task. Its owner gets `LeaseHeap` when it begins, outgrows that size, and ends.
 """
 
@@ -40,7 +40,7 @@ class HeapWatch:
             self._clients.send(lease.client_id, LeaseHeap(lease.lease_id, 0))
 
     def end(self, lease: TaskLease) -> None:
-        if lease.heap_bytes:
+        if lease.heap_bytes or lease.reported_bytes:
             self._clients.send(lease.client_id, LeaseHeap(lease.lease_id, self.hungry_bytes(lease), ended=True))
 
     def hungry_bytes(self, lease: TaskLease) -> int:
@@ -66,6 +66,8 @@ class HeapWatch:
                 self._report(lease)
             if lease.heap_bytes or lease.reported_bytes:
                 scheduler.expect_heap(lease.lease_id, lease.peak_bytes)
+        blocked = [lease.base_bytes + size for lease, size in grown if lease.lease_id in scheduler.crowd.leases]
+        scheduler.crowd.on_measured(blocked, free_bytes)
         hungry = scheduler.heap.leases
         scheduler.heap.budget_bytes = free_bytes + sum(size for lease, size in grown if lease.lease_id in hungry)
 

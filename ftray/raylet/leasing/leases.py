@@ -106,6 +106,7 @@ class Leases:
             log.warning("client %s: %s", short(client.worker_id), error)
             client.link.send(m.LeaseInfeasible(class_id, str(error)))
             return
+        self.scheduler.describe_class(client.worker_id, class_id, class_id not in client.not_retriable, client.lease_id)
         if not message.want:
             self.infeasible.pop((client.worker_id, class_id), None)
             self._abandon_setups(client, class_id)
@@ -244,7 +245,7 @@ class Leases:
         if isinstance(message, m.WorkerBlocked):
             self.scheduler.block(client.lease_id, message.awaited, message.after_task)
         elif client.lease_id not in self._suspended.lent:
-            self.scheduler.unblock(client.lease_id, message.timed_out)
+            self.scheduler.unblock(client.lease_id)
         self.pool.block(client.worker_id, isinstance(message, m.WorkerBlocked))
         self.dispatch_soon()
 

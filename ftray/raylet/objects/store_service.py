@@ -388,7 +388,7 @@ class StoreService:
             fresh = outcome.offset >= self._touched_bytes
             if fresh:
                 self._touched_bytes = outcome.offset + size
-            answer = m.ObjectCreated(request, outcome.offset, fresh=fresh)
+            answer = m.ObjectCreated(request, outcome.offset, fresh=fresh, used_share=self.used_share)
             if more and not client.gone:
                 answer.loan = self._lend(client, size, more)
         elif isinstance(outcome, CreatedFile):

@@ -8,8 +8,8 @@ Only the owner knows whether a borrowed object is ready. While its answers are i
 messages and copies, and needs its CPU. So the worker pings the owner first. The owner answers in order, so an object
 that has not arrived before the pong is not ready.
 
-The raylet also learns what kind of wait it is, since it starts further workers only slowly unless the blocked ones may
-be waiting for them (`scheduling/admission.py`).
+The raylet also learns what kind of wait it is, which decides how soon its limit on blocked workers gives way
+when memory is short (`scheduling/admission.py`).
 
 Rejected: releasing on any long wait (a task that reads a thousand objects would let another start, and each would get
 half a CPU); a reply from the owner for each pending object (nearly all are ready moments later).
@@ -92,7 +92,7 @@ class CpuRelease:
         try:
             return block(runtime.reactor, waiter, _left(deadline))
         finally:
-            self.reacquire(runtime.context().task_id, started_s, timed_out=waiter.remaining > 0)
+            self.reacquire(runtime.context().task_id, started_s)
 
     def release(self, awaited: Awaited = AWAITS_ANYTHING) -> None:
         """A thread blocks: releases the CPU and returns the queued tasks."""
@@ -110,7 +110,7 @@ class CpuRelease:
                 runtime.flush()
         self._receiver.flush_channels()
 
-    def reacquire(self, task_id: bytes, started_s: float, timed_out: bool = False) -> None:
+    def reacquire(self, task_id: bytes, started_s: float) -> None:
         """Undoes `release`, and records the task's wait."""
         runtime = self._runtime
         self._events.record_wait(task_id, started_s)
@@ -119,7 +119,7 @@ class CpuRelease:
             self.blocked_threads -= 1
             if self.blocked_threads == 0:
                 self._events.waiting_since_s = 0.0
-                self._raylet.send(WorkerUnblocked(timed_out))
+                self._raylet.send(WorkerUnblocked())
                 if self._state.actor is None:
                     runtime.reactor.unwatch(self._receiver.reactor.events_fileno())
                     self._receiver.wake()

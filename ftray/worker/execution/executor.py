@@ -13,9 +13,11 @@ from collections.abc import Callable
 from ftray import system
 from ftray.exceptions import ActorExit
 from ftray.wire.messages import DEVICES_WANTED, CreateActor, ExitWorker, Message, PushActorTask, WorkerAssigned
+from ftray.wire.task_messages import PauseOutput
 from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.environment import JobSetup
 from ftray.worker.execution.migration import Migration
+from ftray.worker.execution.output_pauses import OutputPauses
 from ftray.worker.execution.owned_state import OwnedState
 from ftray.worker.execution.receiver import TaskReceiver, Termination
 from ftray.worker.execution.replies import ReplySender
@@ -40,7 +42,7 @@ class Executor:
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, runner: TaskRunner, results: ResultWriter,
         replies: ReplySender, owned: OwnedState, setup: JobSetup, migration: Migration, shutdown: Shutdown,
         deferred: DeferredCalls, create_actor: Callable[[CreateActor, bytes], None], is_lossless: Callable[[], bool],
-        meter: UsageMeter,
+        meter: UsageMeter, pauses: OutputPauses,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._state = state
@@ -56,6 +58,7 @@ class Executor:
         self._create_actor = create_actor
         self._is_lossless = is_lossless
         self._meter = meter
+        self._pauses = pauses
         if runtime.observer is not None:
             runtime.observer.on_worker_built(state)
 
@@ -136,6 +139,8 @@ class Executor:
                 self._owned.wait_for_borrowed()
             state.migrating = message.moves
             state.exit_reason = state.exit_reason or message.reason or "asked to exit"
+        elif isinstance(message, PauseOutput):
+            self._pauses.wait_between_calls(message.owner)
         elif isinstance(message, Termination) and not self._deferred.postpone(message):
             assert state.actor is not None
             state.actor.finish()

@@ -10,6 +10,7 @@ Rules:
 - An item is serialised and sent like a return value; references in it are handed off first.
 - The generator resumes only when the window has space. While waiting it releases its CPU, as in `get`. `StreamRead`
   arrives on the owner's link and is handled by the thread that reads it.
+- It waits in the same way while its owner has paused it (`output_pauses.py`).
 - A generator with no reader left is closed with GeneratorExit.
 - An item is written at once if nothing was written in the last millisecond; otherwise with later items, or by the loop
   within 5 ms.
@@ -25,7 +26,7 @@ import inspect
 import itertools
 import logging
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any
 
 from ftray import system
@@ -36,6 +37,7 @@ from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead
 from ftray.wire.reactor import Link, wake
 from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.cpu_release import CpuRelease
+from ftray.worker.execution.output_pauses import OutputPauses
 from ftray.worker.execution.receiver import TaskReceiver
 from ftray.worker.execution.replies import MAX_CALLS, ReplySender
 from ftray.worker.execution.state import Push, WorkerState
@@ -61,9 +63,10 @@ other generators `yield` gives None."""
 
 
 class GeneratorRun:
-    __slots__ = ("handed_off", "link", "message", "wake", "window")
+    __slots__ = ("handed_off", "link", "message", "paused", "wake", "window")
 
-    def __init__(self, link: Link, message: Push, window: Window) -> None:
+    def __init__(self, link: Link, message: Push, window: Window, paused: Container[bytes]) -> None:
+        self.paused = paused
         self.link = link
         self.message = message
         self.window = window
@@ -74,7 +77,8 @@ class GeneratorRun:
     @property
     def may_resume(self) -> bool:
         """Whether the window has space, or waiting is pointless."""
-        return self.window.has_room() or self.window.closed or self.link.closed
+        has_room = self.window.has_room() and self.message.task_id not in self.paused
+        return has_room or self.window.closed or self.link.closed
 
 
 class GeneratorRunner:
@@ -82,8 +86,10 @@ class GeneratorRunner:
 
     def __init__(
         self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender, cpu: CpuRelease,
-        objects: ObjectAccess, liveness: Liveness, clock: AttemptClock,
+        objects: ObjectAccess, liveness: Liveness, clock: AttemptClock, pauses: OutputPauses,
     ) -> None:  # fmt: skip
+        self._paused = pauses.current
+        pauses.on_ended = self._wake_all
         self._runtime = runtime
         self._state = state
         self._receiver = receiver
@@ -112,7 +118,7 @@ class GeneratorRunner:
         make_result, yield_result = _yield_result_for(iterator) if yield_results else None, None
         try:
             while True:
-                if not window.has_room():
+                if not window.has_room() or self._paused:
                     (self._wait_off_clock if getattr(message, "timed", False) else self._wait)(run)
                 if window.closed or link.closed:
                     break
@@ -235,7 +241,7 @@ class GeneratorRunner:
             window = Window(message.num_returns + 1, 0, sys.maxsize)
         else:
             window = Window(message.ahead_max or limit, limit, config.generator_ahead_bytes_max)
-        run = GeneratorRun(link, message, window)
+        run = GeneratorRun(link, message, window, self._paused)
         self.active[message.task_id, message.attempt] = run
         return run
 
@@ -295,6 +301,8 @@ class GeneratorRunner:
             if rest:
                 runtime.escapes.wait(rest)
         yielded, reactor = TaskYield(message.task_id, message.attempt, index, value), self._receiver.reactor
+        if not data:
+            yielded.store_bytes, yielded.store_used = self._objects.store_report()
         window.yielded(size)
         if refs:  # after every step that can fail or be interrupted, or they would leak
             token = (message.task_id, message.attempt, index)
@@ -330,6 +338,11 @@ class GeneratorRunner:
         for run in tuple(self.active.values()):
             wake = run.wake
             if run.link is link and wake is not None:
+                wake()
+
+    def _wake_all(self) -> None:
+        for run in tuple(self.active.values()):
+            if (wake := run.wake) is not None:
                 wake()
 
     def _on_flush_timer(self) -> None:

@@ -160,8 +160,8 @@ class ResultWriter:
         packed.clear()
         serialized = None  # type: ignore[assignment]
         work_us = int((system.perf_counter() - started) * 1e6)
-        store_bytes = 0 if self._objects.arena is None else self._objects.arena.size_bytes
-        reply = TaskReturns(message.task_id, work_us, tuple(values), exits=state.last_task, store_bytes=store_bytes)
+        reply = TaskReturns(message.task_id, work_us, tuple(values), exits=state.last_task)
+        reply.store_bytes, reply.store_used = self._objects.store_report()
         self._replies.send(link, message, reply, b"".join(parts), held)
 
     def _abandon(self, task_id: bytes, values: list[Value]) -> None:

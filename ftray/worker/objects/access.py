@@ -78,8 +78,9 @@ class ObjectAccess(StoreClient):
 
     recovery: LossHandler
     reconstruction: Reconstruction
+    on_result_stored: Callable[[bytes, int, bytes], None]
     describe: Callable[[bytes], str]
-    """Says why an object is not ready. These three are set once the submission layer exists."""
+    """Says why an object is not ready. These are set once the submission layer exists."""
 
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, peers: Peers, callbacks: Callbacks,
@@ -121,8 +122,10 @@ class ObjectAccess(StoreClient):
         if value.kind == kinds.INLINE:
             states.resolve(object_id, entry, payload)
         elif value.kind == kinds.IN_STORE:
-            if value.node_id != self.runtime.node_id and entry.owner is None:
-                self.recovery.enable()
+            if entry.owner is None:
+                self.on_result_stored(object_id, value.size, value.node_id)
+                if value.node_id != self.runtime.node_id:
+                    self.recovery.enable()
             states.resolve(object_id, entry, Location(value.node_id, value.size))
         elif value.kind == kinds.ERROR:
             states.fail(object_id, entry, bytes(payload))

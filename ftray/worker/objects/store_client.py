@@ -113,6 +113,7 @@ class StoreClient:
         """Set while owned objects are lost. It gets the objects of each successful read, not under the lock."""
         self._loan: LentSpace | None = None
         self._loan_in_use = False
+        self._used_share = 0.0
         self._streak = 0
         """How many objects were stored since the last pause."""
         self._loan_ticks = 0
@@ -266,6 +267,7 @@ class StoreClient:
             self._write_lent(loan, object_id, serialized, owner, keep, owner_node)
             return
         created = self._request_space(object_id, size, owner, attempt, owner_node, more=more)
+        self._used_share = created.used_share
         if created.offset == IN_FILE:
             asked_s = system.monotonic()
             while created.offset == IN_FILE:
@@ -286,6 +288,10 @@ class StoreClient:
             self._raylet.send(m.SealObject(object_id))
             self._on_written(object_id, Pin(created.offset, size, runtime.node_id if first else b""), keep)
             runtime.reactor.flush_dirty()
+
+    def store_report(self) -> tuple[int, float]:
+        """The capacity of this node's store, and how full it was when this process last asked for space."""
+        return 0 if self.arena is None else self.arena.size_bytes, self._used_share
 
     def _write_lent(
         self, loan: LentSpace, object_id: bytes, serialized: Serialized, owner: bytes, keep: bool, owner_node: bytes

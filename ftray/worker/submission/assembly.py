@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.order import TaskOrder
+from ftray.ownership.policy import OwnerPolicy
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.retries import Retries
 from ftray.ownership.task_table import TaskTable
@@ -103,8 +103,10 @@ class Submission:
         config = runtime.config
         dispatcher = TaskDispatcher(
             TaskTable(), config.lease_want_max, config.pipeline_depth_max, config.pipeline_work_ms * 1000.0,
-            config.recall_after_ms * 1000.0,
+            config.recall_after_ms * 1000.0, runtime.entries,
         )  # fmt: skip
+        self.policy = policy = OwnerPolicy(dispatcher, runtime.entries)
+        objects.on_result_stored = policy.on_stored
         retries = Retries(dispatcher, lambda: runtime.config.node_avoid_ms > 0)
         resubmitter = Resubmitter()
         self.reconstruction = logic = Reconstruction(runtime.table, runtime.states, resubmitter)
@@ -115,10 +117,9 @@ class Submission:
         self.streams = streams = streams_type(runtime, objects, borrowing, peers, callbacks, logic)
         log = TaskLog(runtime, raylet, costs)
         self.task_manager = tasks = TaskManager(
-            runtime, objects, borrowing, dispatcher, streams, logic, recovery, history, log, dispatch
+            runtime, objects, borrowing, dispatcher, streams, logic, recovery, history, log, dispatch, policy
         )
-        self.order = TaskOrder(dispatcher, runtime.entries)
-        resolver = DependencyResolver(runtime, objects, streams, tasks, logic, recovery, self.order)
+        resolver = DependencyResolver(runtime, objects, streams, tasks, logic, recovery, policy)
         self.groups = groups = GroupWatcher(
             runtime, gcs, dispatcher, tasks, lambda cls: self.leases.on_group_created(cls), dispatch
         )
@@ -148,7 +149,7 @@ class Submission:
         RollCallAnswers(runtime, raylet, liveness, peers, channels_to, callers, escapes.received)
         self.ownership_transfer: Callable[[], OwnershipTransfer] = ownership_transfer
 
-        peers.tasks, peers.on_awaited = dispatcher.tasks.by_id, self.order.on_awaited
+        peers.tasks, peers.on_awaited = dispatcher.tasks.by_id, submitter.on_awaited
         resubmitter.connect(streams, tasks, submitter, failures, actors)
         objects.recovery, objects.reconstruction = recovery, logic
         costs.lacks_machines = lambda: bool(actors.unfitted or groups.unfitted) or leases.lacks_machines()

@@ -10,7 +10,8 @@ from functools import partial
 from typing import Any
 
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
-from ftray.ownership.order import BARRIER_ARGUMENTS, TaskOrder
+from ftray.ownership.pipelines import BARRIER_ARGUMENTS
+from ftray.ownership.policy import OwnerPolicy
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import Entry
 from ftray.ownership.task_states import WAITING
@@ -49,8 +50,8 @@ class DependencyWaiter:
         task.deps_left -= 1
         if task.state is not WAITING:
             return
-        if entry.state is IN_STORE:
-            self.resolver.order.on_stored(task, object_id)
+        if entry.state is IN_STORE and self.resolver.policy.has_pressure:
+            self.resolver.policy.on_argument_stored(task, object_id)
         if task.deps_left and entry.state is not FAILED:
             return
         entries, failed = self.resolver.entries, None
@@ -67,7 +68,7 @@ class DependencyWaiter:
 class DependencyResolver:
     def __init__(
         self, runtime: Runtime, objects: ObjectAccess, streams: StreamManager, tasks: TaskManager,
-        reconstruction: Reconstruction, recovery: Recovery, order: TaskOrder,
+        reconstruction: Reconstruction, recovery: Recovery, policy: OwnerPolicy,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._objects = objects
@@ -75,7 +76,7 @@ class DependencyResolver:
         self._tasks = tasks
         self._reconstruction = reconstruction
         self._recovery = recovery
-        self.entries, self.order = runtime.entries, order
+        self.entries, self.policy = runtime.entries, policy
 
     def wait(self, task: TaskRecord, on_resolved: OnResolved) -> bool:
         """Registers `on_resolved` for the pending dependencies, which `task.deps_left` counts. If one has failed
@@ -88,8 +89,8 @@ class DependencyResolver:
             self._tasks.table.move(task, WAITING)
             if task.deps_left > BARRIER_ARGUMENTS:
                 self._tell_first(waiter)
-            if task.deps_left < len(task.deps):
-                self.order.on_waiting(task)
+            if task.deps_left < len(task.deps) and self.policy.has_pressure:
+                self.policy.on_waiting(task)
         elif failed is not None:
             self._tasks.fail_for_argument(task, failed)
         else:
@@ -107,14 +108,11 @@ class DependencyResolver:
     def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
         entries = self.entries
         for _, object_id in task.deps:
-            entry = entries[object_id]
-            if entry.state is IN_STORE or entry.contains:
+            if entries[object_id].contains:
                 self._read_from_containers(task)
                 break
-        else:
-            if not task.pursued:
-                return
-        self.order.on_ready(task, has_waited)
+        if self.policy.has_pressure:
+            self.policy.on_ready(task, has_waited)
 
     def _read_from_containers(self, task: TaskRecord) -> None:
         """Makes a task depend on containers instead of the pointers into them. It then waits for a lost one, runs near

@@ -63,8 +63,9 @@ class OomRetries:
         self._submitter.on_reclaim(message)
 
     def on_measured(self, message: LeaseHeap) -> None:
-        if message.ended:  # A class has a size only after an estimate, so the module is there.
-            self._estimates.on_ended(message.lease_id, message.heap_bytes)
+        if message.ended:
+            with contextlib.suppress(OSError):  # The import needs a descriptor.
+                self._estimates.on_ended(message.lease_id, message.heap_bytes)
         elif (lease := self._submitter.dispatcher.leases.get(message.lease_id)) is not None:
             self._learn(lease, message.heap_bytes)
         self._submitter.dispatch()

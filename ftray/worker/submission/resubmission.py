@@ -5,6 +5,7 @@ Role: shell, under the runtime's lock. `Resubmitter` implements `ownership.recov
 
 from __future__ import annotations
 
+from ftray.ownership.order import make_senior
 from ftray.ownership.task_states import ENDED, PAUSED, SENT
 from ftray.ownership.tasks import TaskRecord
 from ftray.wire.metrics import RECONSTRUCTIONS
@@ -38,6 +39,7 @@ class Resubmitter:
 
     def resubmit(self, task: TaskRecord) -> None:
         recorder.count(RECONSTRUCTIONS)
+        make_senior(task)
         submitter = self._submitter
         if task.actor is not None:
             self._actors.resubmit(task)

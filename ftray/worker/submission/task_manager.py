@@ -16,6 +16,7 @@ from ftray.ownership.dispatch import Lease, TaskDispatcher
 from ftray.ownership.held_results import HeldResults, Holds
 from ftray.ownership.lineage import ALL_RETURNS, Yielded
 from ftray.ownership.objects import IN_STORE, PENDING, Location
+from ftray.ownership.policy import OwnerPolicy
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import Entry
 from ftray.ownership.streams import item_id
@@ -53,7 +54,7 @@ class TaskManager:
     def __init__(
         self, runtime: Runtime, objects: ObjectAccess, borrowing: Borrowing, dispatcher: TaskDispatcher,
         streams: StreamManager, reconstruction: Reconstruction, recovery: Recovery, history: OwnerHistory, log: TaskLog,
-        dispatch: Callable[[], None],
+        dispatch: Callable[[], None], policy: OwnerPolicy,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._objects = objects
@@ -65,8 +66,8 @@ class TaskManager:
         self.unread = objects.unread
         self.log, self.costs = log, log.costs
         self.checkpoints: CheckpointedTasks | None = None
-        self.table, self._recall_queued = dispatcher.tasks, dispatcher.recall_queued
-        self._pressure, self._counted, self._dispatch = dispatcher.pressure, dispatcher.pressure.counted, dispatch
+        self.table = dispatcher.tasks
+        self._policy, self._backpressure, self._dispatch = policy, dispatcher.backpressure, dispatch
         self.backups = Backups(dispatcher, self.yields)
         self._held: HeldResults[TaskRecord, Callable[[], None]] = HeldResults(self._finish_held)
         self.on_container: Callable[[bytes], None] = lambda container_id: None
@@ -89,9 +90,10 @@ class TaskManager:
         entry = runtime.entries.get(object_id)
         if entry is not None and entry.state is PENDING:
             runtime.states.resolve(object_id, entry, payload)
-        if self._counted:
-            self._pressure.on_returned(task, 0)
-            self._uncount(task)
+        if task.function.output_bytes:
+            self._policy.on_returned(task, 0)
+        if self._backpressure.is_active:
+            self._backpressure.on_ended(task)
         if task.last_attempt or runtime.outbox is not None or self.on_end:
             if task.attempt:
                 self._recovery.on_ended(task)
@@ -108,6 +110,11 @@ class TaskManager:
         self, task: TaskRecord | None, message: TaskYield, payload: Any, worker_id: bytes, endpoint: str
     ) -> None:
         """Handles a yielded stream item, or one of a fixed number of returns, which is final even if the task fails."""
+        if task is not None and message.store_bytes:
+            self._policy.before_stored(task, message.value.node_id, message.store_bytes, message.store_used)
+            self._policy.on_source_output(task, worker_id, endpoint)
+            if self._backpressure.pauses:
+                self._dispatch()
         if task is not None and task.rerun and task.num_returns < 0:
             self._replay_item(task, message, payload, worker_id, endpoint)
             return
@@ -219,10 +226,10 @@ class TaskManager:
     def finish(self, task: TaskRecord, message: TaskReturns, payload: Any, worker_id: bytes, endpoint: str) -> None:
         """Records a task's returns, takes over the references in them, and releases its arguments."""
         stored = [value for value in message.returns if value.kind == kinds.IN_STORE]
-        node_id, task.work_us = stored[0].node_id if stored else b"", max(0, message.work_us)
-        if stored and not task.function.output_bytes and task.actor is None:
-            self._recall_queued(task.cls)  # Order and backpressure do not reach them at the workers.
-        self._pressure.on_returned(task, sum([value.size for value in stored]), node_id, message.store_bytes)
+        task.work_us = max(0, message.work_us)
+        self._policy.on_returned(task, sum([value.size for value in stored]))
+        if stored:
+            self._policy.before_stored(task, stored[0].node_id, message.store_bytes, message.store_used)
         if self.checkpoints is not None and self.checkpoints.holds_back(task, message, payload):
             return
         if self._runtime.observer is not None:
@@ -275,6 +282,10 @@ class TaskManager:
         if container_id:
             self._runtime.table.remove_local(container_id)
             self._runtime.run_effects()
+        if task.actor is not None and stored and message.store_used is not None:
+            self._policy.on_source_output(task, worker_id, endpoint)
+            if self._backpressure.pauses:
+                self._dispatch()
 
     def _add_container(self, task: TaskRecord, value: Value) -> bytes:
         """Records a task's container, with a local reference."""
@@ -385,8 +396,8 @@ class TaskManager:
 
     def release(self, task: TaskRecord) -> None:
         """Releases what a finished or failed task holds."""
-        if self._counted:
-            self._uncount(task)
+        if self._backpressure.is_active:
+            self._backpressure.on_ended(task)
         if self._runtime.outbox is not None and not task.rerun:
             self._runtime.outbox.on_ended(task.task_id)
         if self.on_end or self.oom_kills or self.partial:
@@ -409,7 +420,3 @@ class TaskManager:
             on_end(failed)
         self.oom_kills.pop(task.task_id, None)
         self.partial.pop(task.task_id, None)
-
-    def _uncount(self, task: TaskRecord) -> None:
-        if self._pressure.on_ended(task):
-            self._runtime.reactor.call_later(0, self._dispatch)

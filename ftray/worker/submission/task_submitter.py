@@ -20,6 +20,7 @@ from typing import Any
 from ftray.ids import RETURN_INDEX, return_ids, short
 from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
 from ftray.ownership.objects import IN_STORE, location_of
+from ftray.ownership.order import make_senior
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import Entry
 from ftray.ownership.retries import Retries, is_retriable
@@ -42,7 +43,7 @@ from ftray.wire.messages import (
 from ftray.wire.node_messages import AvoidNode
 from ftray.wire.reactor import Link
 from ftray.wire.store_messages import TasksThrottled
-from ftray.wire.task_messages import AttemptReport, TaskClock, TimedPush, UntimedPush
+from ftray.wire.task_messages import AttemptReport, PauseOutput, TaskClock, TimedPush, UntimedPush
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.rpc.liveness import Liveness
@@ -102,7 +103,10 @@ class TaskSubmitter:
         self._on_finished = tasks.log.on_finished
         self._reconstruction = reconstruction
         self._recovery = recovery
-        self._resolver, self._order = resolver, resolver.order
+        self._resolver, self._policy, self._order = resolver, resolver.policy, resolver.policy.order
+        self._backpressure = dispatcher.backpressure
+        self._backpressure.on_due = self._dispatch_soon
+        self._is_dispatch_due = False
         self._throttled_names: tuple[str, ...] = ()
         """As last reported to the raylet."""
         self._leases = leases
@@ -125,7 +129,8 @@ class TaskSubmitter:
         dispatcher.want_max, dispatcher.depth_max = config.lease_want_max, config.pipeline_depth_max
         dispatcher.pipeline_work_us = config.pipeline_work_ms * 1000.0
         dispatcher.tick_us = config.recall_after_ms * 1000.0
-        dispatcher.pressure.enabled = bool(config.throttle_producers)
+        self._policy.throttles = bool(config.throttle_producers)
+        self._backpressure.stall_after_ms = config.stall_after_ms
         self._order.enabled = bool(config.reorder_tasks)
 
     # --- submission --------------------------------------------------------------------------------------------------
@@ -261,6 +266,7 @@ class TaskSubmitter:
             self._recovery.on_arguments_needed(task)
         tasks = self.dispatcher.take_out(lambda task: bool(task.deps) and self._resolver.has_lost_argument(task))
         for task in tasks:
+            make_senior(task)
             if not task.cancelled and not self.waits(task):
                 self.dispatcher.enqueue(task)
 
@@ -328,6 +334,7 @@ class TaskSubmitter:
     def _take_back(self, lease: Lease, task: TaskRecord) -> None:
         """Takes a task back until its arguments are reconstructed."""
         dispatcher = self.dispatcher
+        make_senior(task)
         if dispatcher.take_back(lease, task) and not self.waits(task):
             dispatcher.enqueue(task)
 
@@ -367,13 +374,37 @@ class TaskSubmitter:
         self.dispatcher.reclaim(message.lease_id)
         self.dispatch()
 
+    def on_awaited(self, task: TaskRecord) -> None:
+        """Another process's worker blocks until this task has ended."""
+        self._order.on_awaited(task)
+        self.dispatch()
+
+    def _dispatch_soon(self) -> None:
+        if not self._is_dispatch_due:
+            self._is_dispatch_due = True
+            self._runtime.reactor.call_later(0, self._on_dispatch_due)
+
+    def _on_dispatch_due(self) -> None:
+        self._is_dispatch_due = False
+        if not self._runtime.closed:
+            self.dispatch()
+
+    def _send_pauses(self) -> None:
+        pauses, self._backpressure.pauses = self._backpressure.pauses, []
+        for source, duration_ms in pauses:
+            if (link := self._peers.link_to(source.worker_id, source.endpoint)) is not None:
+                task_id = source.task.task_id if source.is_generator else b""
+                link.send(PauseOutput(self._runtime.worker_id, task_id, duration_ms))
+
     def dispatch(self) -> None:
         """Carries out everything that the dispatcher has decided."""
         dispatcher = self.dispatcher
         if self._order.lacking:
             self._order.pursue()
-        if dispatcher.pressure.throttled:
+        if self._backpressure.held:
             dispatcher.release_throttled()
+        if self._backpressure.pauses:
+            self._send_pauses()
         if dispatcher.ended:
             ended, dispatcher.ended = dispatcher.ended, []
             for task in ended:
@@ -400,16 +431,16 @@ class TaskSubmitter:
             self.backups.on_straggler(*self.dispatcher.stragglers.pop())
         if self._watched:
             busy |= self._tick_node_failures()
-        self._order.tick()
+        self._policy.tick()
         self.dispatch()
-        if self._throttled_names or self.dispatcher.pressure.throttled:
+        if self._throttled_names or self._backpressure.held:
             self._report_throttled()
         if self.dispatcher.lagging:
             self._leases.send()
         return busy or self.table.waiting > 0
 
     def _report_throttled(self) -> None:
-        names, link = self.dispatcher.pressure.throttled_names(), self._raylet.link
+        names, link = self._backpressure.throttled_names(), self._raylet.link
         if names != self._throttled_names and link is not None:
             link.send(TasksThrottled(names))
         self._throttled_names = names
@@ -535,7 +566,8 @@ class TaskSubmitter:
             if not task.cancelled:
                 self._on_finished(task, lease if task.cls is lease.cls else lease_site(lease, task), message.work_us)
             self._tasks.finish(task, message, payload, lease.worker_id, lease.endpoint)
-        self._order.pursue()
+        if self._order.lacking:
+            self._order.pursue()
         self.dispatcher.refill(lease)  # only now, since its results decide which task is next
         self.dispatch()
 

@@ -113,7 +113,7 @@ def test_tasks_and_actors_in_it_are_ended_before_a_bundle_is_returned() -> None:
     node.leases.by_id[task] = SimpleNamespace(lease_id=task, client_id=b"owner", worker_id=b"worker")
     asked: list[Any] = []
     node.clients.by_id[b"owner"] = SimpleNamespace(link=SimpleNamespace(send=asked.append))
-    node.scheduler.allocate_dedicated(("actor", 0), {name: 0.5}, 0.0)
+    node.scheduler.allocate_dedicated(("actor", 0), {name: 0.5})
     (actor,) = node.settle()
     sent = len(node.sent)
     node.groups.on_request(ReturnBundles(GROUP, 0, "enough"))

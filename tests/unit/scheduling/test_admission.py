@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from ftray.scheduling.admission import BLOCKED_MIN, STALL_MS
+from ftray.holds import STALL_AFTER_MS
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.demands import Demands
 from ftray.scheduling.leases import Grant, LeaseScheduler
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire import messages
-from ftray.wire.placement import AWAITS_ANYTHING, AWAITS_CALL, AWAITS_RUNNING, Awaited
+from ftray.wire.placement import AWAITS_ANYTHING, AWAITS_CALL, AWAITS_RUNNING, BLOCKED_MIN, Awaited
 
 CPU = {"CPU": 1.0}
 
@@ -41,15 +41,18 @@ def test_a_priority_that_is_not_finite_is_bad_input(priority: float) -> None:
         messages.decode(messages.encode(messages.LeaseDemand(1, 1, priority=priority)))
 
 
-def test_lower_leases_are_recalled_at_once_and_only_as_many_as_needed() -> None:
+def test_lower_leases_are_recalled_at_once_and_the_spare_ones_granted_again() -> None:
     scheduler = LeaseScheduler({"CPU": 4})
     scheduler.set_demand(b"usual", 1, 2, CPU)
     scheduler.set_demand(b"low", 1, 9, CPU, priority=-1)
     assert served(scheduler) == [b"usual", b"usual", b"low", b"low"]
     scheduler.set_demand(b"high", 1, 3, CPU, priority=1)
-    assert recalled(scheduler) == [3, 4, 1]
+    assert recalled(scheduler) == [1, 2, 3, 4]
     assert recalled(scheduler) == []
     assert "higher priority" in reason(scheduler, b"low")
+    for lease_id in (1, 2, 3, 4):
+        scheduler.end_lease(lease_id)
+    assert served(scheduler) == [b"high", b"high", b"high", b"usual"]
 
 
 def test_a_higher_lease_is_not_recalled_until_its_priority_falls() -> None:
@@ -57,7 +60,7 @@ def test_a_higher_lease_is_not_recalled_until_its_priority_falls() -> None:
     scheduler.set_demand(b"high", 1, 9, CPU, priority=1)
     grants(scheduler)
     scheduler.set_demand(b"usual", 1, 1, CPU)
-    scheduler.allocate_dedicated("actor", CPU, 0)
+    scheduler.allocate_dedicated("actor", CPU)
     assert not any(recalled(scheduler, now_ms) for now_ms in range(0, 5_000, 50))
     scheduler.set_demand(b"high", 1, 9, priority=0)
     assert any(recalled(scheduler, now_ms) for now_ms in range(5_000, 10_000, 50))
@@ -70,7 +73,10 @@ def test_small_lower_requests_leave_room_for_a_large_one_but_not_for_ever() -> N
     scheduler.set_demand(b"high", 1, 1, {"CPU": 2}, priority=1)
     assert recalled(scheduler) == [1, 2]
     scheduler.end_lease(1)
-    assert served(scheduler) == served(scheduler, 9_000) == []
+    for now_ms in range(0, 10_001, 50):
+        assert served(scheduler, now_ms) == recalled(scheduler, now_ms) == []
+    served(scheduler, 10_100)
+    recalled(scheduler, 10_100)
     assert served(scheduler, 11_000) == [b"usual"], "the running task may be polling for this one"
     scheduler.end_lease(2)
     assert served(scheduler, 25_000) == []
@@ -124,8 +130,8 @@ def test_a_blocked_hungry_task_lets_its_child_in_at_once_and_its_sibling_later()
     assert child.client == b"parent"
     scheduler.set_demand(b"parent", 1, 0)
     scheduler.end_lease(child.lease_id)
-    assert served(scheduler, 100) == served(scheduler, 2_000) == []
-    assert served(scheduler, 2_200) == [b"driver"]
+    assert served(scheduler, 100) == served(scheduler, 1_000) == []
+    assert served(scheduler, 1_200) == [b"driver"]
 
 
 def test_smaller_tasks_do_not_starve_a_large_one() -> None:
@@ -144,8 +150,9 @@ def test_smaller_tasks_do_not_starve_a_large_one() -> None:
 # --- blocked workers --------------------------------------------------------------------------------------------------
 
 
-def blocked_after(duration_ms: float, awaited: Awaited, a_task_runs: bool) -> int:
+def blocked_after(duration_ms: float, awaited: Awaited, a_task_runs: bool, free_bytes: int = 0) -> int:
     scheduler = LeaseScheduler({"CPU": 2})
+    scheduler.crowd.on_measured([100 << 20], free_bytes)
     scheduler.set_demand(b"other", 1, int(a_task_runs), CPU)
     scheduler.set_demand(b"driver", 1, 100, CPU)
     for now_ms in range(0, int(duration_ms), 10):
@@ -159,16 +166,21 @@ def blocked_after(duration_ms: float, awaited: Awaited, a_task_runs: bool) -> in
     ("awaited", "runs"), [(AWAITS_RUNNING, False), (AWAITS_RUNNING, True), (AWAITS_ANYTHING, True)]
 )
 def test_workers_start_slowly_while_the_awaited_work_goes_on(awaited: Awaited, runs: bool) -> None:
-    assert BLOCKED_MIN + 5 < blocked_after(25_000, awaited, runs) <= 20
+    assert BLOCKED_MIN < blocked_after(25_000, awaited, runs) <= 12
 
 
 @pytest.mark.parametrize(("awaited", "runs"), [(AWAITS_ANYTHING, False), (AWAITS_CALL, False), (AWAITS_CALL, True)])
 def test_tasks_that_may_wait_for_each_other_all_start_soon(awaited: Awaited, runs: bool) -> None:
-    assert blocked_after(STALL_MS + 2_500, awaited, runs) == 100
+    assert blocked_after(15 * STALL_AFTER_MS, awaited, runs) == 100
+
+
+def test_blocked_workers_may_take_half_of_the_memory() -> None:
+    assert blocked_after(900, AWAITS_RUNNING, True, free_bytes=5_900 << 20) == 30
 
 
 def test_a_crowd_holds_no_class_without_blocked_leases() -> None:
     scheduler = LeaseScheduler({"CPU": 1})
+    scheduler.crowd.on_measured([], free_bytes=0)
     scheduler.set_demand(b"driver", 1, 100, CPU)
     while found := grants(scheduler):
         scheduler.block(found[0].lease_id)

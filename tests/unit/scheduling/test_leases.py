@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from ftray.scheduling.fairness import ASK_PERIOD_MS, FAIR_AFTER_MS, Reclaim
 from ftray.scheduling.leases import (
     DedicatedGrant,
     DedicatedInfeasible,
@@ -16,6 +15,8 @@ from ftray.scheduling.leases import (
     Infeasible,
     LeaseScheduler,
 )
+from ftray.scheduling.reclaims import ASK_PERIOD_MS, Reclaim
+from ftray.scheduling.reservations import TURN_MS
 from ftray.scheduling.resources import UNITS_PER_ONE
 
 CPU = {"CPU": 1.0}
@@ -232,13 +233,13 @@ def test_infeasible_demand_withdrawn_in_time_is_not_reported() -> None:
 def test_dedicated_allocations_are_granted_in_order() -> None:
     scheduler = LeaseScheduler({"CPU": 2})
     for token in ("x", "y", "z"):
-        scheduler.allocate_dedicated(token, CPU, 0)
-    scheduler.allocate_dedicated("x", CPU, 0)
+        scheduler.allocate_dedicated(token, CPU)
+    scheduler.allocate_dedicated("x", CPU)
     assert scheduler.dispatch(0, 9) == [DedicatedGrant("x", 1, CPU), DedicatedGrant("y", 2, CPU)]
     assert [row.token for row in scheduler.demands()] == ["z"]
     scheduler.end_lease(1)
     assert scheduler.dispatch(0, 9) == [DedicatedGrant("z", 3, CPU)]
-    scheduler.allocate_dedicated("x", {}, 0)
+    scheduler.allocate_dedicated("x", {})
     assert scheduler.dispatch(0, 9) == [DedicatedGrant("x", 4, {})]
     assert [(row.lease_id, row.token) for row in scheduler.leases()] == [(2, "y"), (3, "z"), (4, "x")]
 
@@ -246,11 +247,11 @@ def test_dedicated_allocations_are_granted_in_order() -> None:
 def test_cancelling_a_dedicated_allocation() -> None:
     scheduler = LeaseScheduler({"CPU": 1})
     assert scheduler.cancel_dedicated("x") is None
-    scheduler.allocate_dedicated("x", CPU, 0)
+    scheduler.allocate_dedicated("x", CPU)
     assert scheduler.cancel_dedicated("x") is None
     assert not scheduler.waiting
     assert scheduler.dispatch(0, 9) == []
-    scheduler.allocate_dedicated("x", CPU, 0)
+    scheduler.allocate_dedicated("x", CPU)
     [granted] = scheduler.dispatch(0, 9)
     assert scheduler.cancel_dedicated("x") == granted.lease_id
     scheduler.end_lease(granted.lease_id)
@@ -260,19 +261,19 @@ def test_cancelling_a_dedicated_allocation() -> None:
 
 def test_infeasible_dedicated_allocations_are_reported_and_come_true() -> None:
     scheduler = LeaseScheduler({"CPU": 1})
-    scheduler.allocate_dedicated("x", {"TPU": 1}, 0)
+    scheduler.allocate_dedicated("x", {"TPU": 1})
     assert scheduler.infeasible() == [DedicatedInfeasible("x", "1 TPU requested, the node has none")]
     assert scheduler.infeasible() == []
     scheduler.change_total({"TPU": UNITS_PER_ONE}, 1)
     assert [type(grant) for grant in scheduler.dispatch(0, 9)] == [DedicatedGrant]
     with pytest.raises(DemandError):
-        scheduler.allocate_dedicated("y", {"CPU": -1}, 0)
+        scheduler.allocate_dedicated("y", {"CPU": -1})
 
 
 def test_actors_and_clients_take_turns() -> None:
     scheduler = LeaseScheduler({"CPU": 4})
     for token in range(9):
-        scheduler.allocate_dedicated(token, CPU, 0)
+        scheduler.allocate_dedicated(token, CPU)
     scheduler.set_demand(b"a", 1, 9, CPU)
     kinds = [type(grant).__name__ for grant in scheduler.dispatch(0, 9)]
     assert sorted(kinds) == ["DedicatedGrant", "DedicatedGrant", "Grant", "Grant"]
@@ -321,11 +322,11 @@ def test_after_a_while_the_oldest_lease_of_the_greatest_holder_is_recalled() -> 
     oldest = min(lease for lease, client in held.items() if client == b"b")
     scheduler.set_demand(b"c", 1, 1, CPU)
     scheduler.dispatch(10, 9)
-    assert all(reclaim.lease_id is None for reclaim in scheduler.reclaims(10 + FAIR_AFTER_MS))
-    named = [reclaim for reclaim in scheduler.reclaims(11 + FAIR_AFTER_MS) if reclaim.lease_id is not None]
+    assert all(reclaim.lease_id is None for reclaim in scheduler.reclaims(TURN_MS // 2))
+    named = [reclaim for reclaim in scheduler.reclaims(11 + TURN_MS) if reclaim.lease_id is not None]
     assert named == [Reclaim(b"b", 1, oldest)]
     # The same lease is never named again, and the next one only after a pause.
-    later = [reclaim for reclaim in scheduler.reclaims(12 + FAIR_AFTER_MS) if reclaim.lease_id is not None]
+    later = [reclaim for reclaim in scheduler.reclaims(12 + TURN_MS) if reclaim.lease_id is not None]
     assert later == []
     scheduler.end_lease(oldest)
     assert [grant.client for grant in grants(scheduler, 300)] == [b"c"]
@@ -339,7 +340,7 @@ def test_even_one_lease_on_one_cpu_changes_hands() -> None:
     for _ in range(6):
         [grant] = grants(scheduler, now)
         served.append(grant.client)
-        now += FAIR_AFTER_MS + 1
+        now += TURN_MS + 1
         recalled = [reclaim for reclaim in scheduler.reclaims(now) if reclaim.lease_id is not None]
         assert [reclaim.lease_id for reclaim in recalled] == [grant.lease_id]
         scheduler.end_lease(grant.lease_id)
@@ -367,21 +368,21 @@ def test_a_class_yields_to_another_class_of_its_client() -> None:
     [first, _] = grants(scheduler)
     scheduler.set_demand(b"a", 2, 100, {"CPU": 1, "disk": 0})
     scheduler.dispatch(0, 9)
-    assert Reclaim(b"a", 1, first.lease_id) in scheduler.reclaims(FAIR_AFTER_MS + 1)
+    assert Reclaim(b"a", 1, first.lease_id) in scheduler.reclaims(TURN_MS + 1)
 
 
 def test_an_actor_has_busy_leases_recalled_but_no_actor_is() -> None:
     scheduler = LeaseScheduler({"CPU": 2})
-    scheduler.allocate_dedicated("x", CPU, 0)
+    scheduler.allocate_dedicated("x", CPU)
     scheduler.set_demand(b"a", 1, 5, CPU)
     scheduler.dispatch(0, 9)
-    scheduler.allocate_dedicated("y", CPU, 0)
+    scheduler.allocate_dedicated("y", CPU)
     [lease_id] = [row.lease_id for row in scheduler.leases() if row.client == b"a"]
-    assert scheduler.reclaims(FAIR_AFTER_MS + 1) == [Reclaim(b"a", 1, None), Reclaim(b"a", 1, lease_id)]
+    assert scheduler.reclaims(TURN_MS + 1) == [Reclaim(b"a", 1, None), Reclaim(b"a", 1, lease_id)]
     scheduler.set_demand(b"a", 1, 0)
     scheduler.end_lease(lease_id)
     scheduler.dispatch(0, 9)
-    scheduler.allocate_dedicated("z", CPU, 0)
+    scheduler.allocate_dedicated("z", CPU)
     assert scheduler.reclaims(5_000) == []
 
 
@@ -412,42 +413,9 @@ def test_a_large_request_is_not_starved_by_small_ones() -> None:
     pytest.fail("the large request was never granted")
 
 
-def test_a_reservation_that_can_not_succeed_ends_and_pauses() -> None:
-    scheduler = LeaseScheduler({"CPU": 4})
-    scheduler.set_demand(b"small", 1, 100, CPU)
-    stuck, *others = [grant.lease_id for grant in grants(scheduler)]
-    scheduler.set_demand(b"large", 1, 1, {"CPU": 4})
-    served = 0
-    for now in range(0, 60_000, 10):
-        for lease in others:
-            scheduler.end_lease(lease)
-        scheduler.reclaims(now)
-        others = [grant.lease_id for grant in grants(scheduler, now)]
-        served += bool(others)
-    assert served >= 6_000 * 0.7
-    assert stuck in {row.lease_id for row in scheduler.leases()}
-
-
-def test_a_reservation_outlasts_long_tasks() -> None:
-    scheduler = LeaseScheduler({"CPU": 4})
-    scheduler.set_demand(b"small", 1, 100, CPU)
-    ends_ms = {grant.lease_id: 700 * grant.lease_id for grant in grants(scheduler)}
-    scheduler.set_demand(b"large", 1, 1, {"CPU": 4})
-    for now in range(0, 60_000, 10):
-        for lease_id in [lease_id for lease_id, due_ms in ends_ms.items() if due_ms <= now]:
-            del ends_ms[lease_id]
-            scheduler.end_lease(lease_id)
-        scheduler.reclaims(now)
-        found = grants(scheduler, now)
-        if any(grant.client == b"large" for grant in found):
-            return
-        ends_ms |= {grant.lease_id: now + 2_800 for grant in found}
-    pytest.fail("the large request was never granted")
-
-
 def test_no_reservation_against_actors() -> None:
     scheduler = LeaseScheduler({"CPU": 4})
-    scheduler.allocate_dedicated("x", CPU, 0)
+    scheduler.allocate_dedicated("x", CPU)
     scheduler.dispatch(0, 1)
     scheduler.set_demand(b"small", 1, 100, CPU)
     scheduler.set_demand(b"large", 1, 1, {"CPU": 4})
@@ -472,6 +440,7 @@ def test_work_per_event_does_not_grow_with_the_number_of_waiters() -> None:
             counter += 1
 
         [grant] = grants(scheduler)
+        scheduler.reclaims(0)  # Only the periodic review visits all waiters.
         sys.setprofile(count)
         try:
             for _ in range(20):
@@ -494,5 +463,5 @@ def test_many_clients_come_and_go_while_nothing_fits() -> None:
         client = number.to_bytes(4, "big")
         scheduler.set_demand(client, 1, 1, CPU)
         scheduler.drop_client(client)
-    [shape] = scheduler._waiting
+    [shape] = scheduler._policy.waiting
     assert len(shape._heap) < 50

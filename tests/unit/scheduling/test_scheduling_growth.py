@@ -46,7 +46,7 @@ def test_a_node_keeps_nothing_of_groups_that_are_gone(forgets: bool) -> None:
         units = ResourceSet.of({f"bundle{number}": 2}).units
         scheduler.change_total(units, 1)
         scheduler.set_demand(b"a", number, 1, {f"bundle{number}": 1})
-        scheduler.allocate_dedicated(number, {f"bundle{number}": 1}, number)
+        scheduler.allocate_dedicated(number, {f"bundle{number}": 1})
         first, second = scheduler.dispatch(number, 10)
         scheduler.set_demand(b"a", number, 0)
         if forgets:
