@@ -9,7 +9,8 @@ Rules:
 - A stored result whose consumers lack other arguments *pursues* the one that lacks the fewest: the unstarted tasks that
   this consumer depends on join the wave. Each waiting task is expanded once, so the cost is linear in the graph.
 - A task whose stored arguments were ready when it was submitted is in wave 1. So are the inputs of the next calls of an
-  actor that reads stored results, since it runs them in order.
+  actor that reads stored results, since it runs them in order. So is a task that takes only its own function's result:
+  the steps of a loop free nothing, and several loops end sooner side by side.
 - Each wave takes along the next task of wave 0, unless that would store results for further tasks.
 - While a program keeps submitting, a task that later waves overtake goes first after a stall (`holds.py`).
 
@@ -85,17 +86,22 @@ class TaskOrder:
         if task.actor is not None:
             self.lacking[task.actor.actor_id] = task
         elif self.enabled and task.wave not in SENIOR_WAVES:
-            task.wave = self._wave if has_waited else FIRST_WAVE
+            task.wave = self._wave if has_waited and not self._is_iteration(task) else FIRST_WAVE
             if task.cls.queue:
                 self._take_along(task)
                 self._watch_last_in_line(task.cls)
 
+    def _is_iteration(self, task: TaskRecord) -> bool:
+        result = self._dispatcher.backpressure.stored.by_id.get(task.deps[0][1]) if len(task.deps) == 1 else None
+        return result is not None and result.origin == task.function.function_id
+
     def _take_along(self, task: TaskRecord) -> None:
-        plain = task.cls.first_of((task.priority, 0))
-        if plain is None or plain is task:
+        plain = next((each for each in task.cls.front_of((task.priority, 0)) if not each.wave), None)
+        if plain is None:
             return
         if not plain.function.output_bytes or not self._dispatcher.backpressure.consumers.feeds_tasks(plain):
-            self._dispatcher.promote(plain, task.wave)
+            plain.wave = task.wave
+            self._dispatcher.promote(plain, plain.wave)
 
     def _watch_last_in_line(self, cls: ClassQueue) -> None:
         dispatcher = self._dispatcher

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from heapq import heappop, heappush
+from itertools import islice
 from typing import Final, TypeAlias
 
 from ftray.ownership.tasks import TaskRecord
@@ -127,15 +128,15 @@ class TaskQueue:
                 self.add(task, rank)
         return taken
 
-    def first_of(self, rank: Rank) -> TaskRecord | None:
-        """The next task of this rank."""
+    def front_of(self, rank: Rank) -> Iterator[TaskRecord]:
+        """The next few tasks of this rank, which include promoted ones."""
         level = self.queue if rank == self.rank else self._lower.get(rank)
         while level and len(level) > 1 and not self.has(level[0]):
             level.popleft()
             self._stale -= 1
-        return level[0] if level and self.has(level[0]) else None
+        return filter(self.has, islice(level or (), STALE_KEPT))
 
     def last_in_line(self) -> TaskRecord | None:
         """The first task of the oldest wave of the highest priority."""
         ranks = sorted(rank for rank in (self.rank, *self._lower) if rank[0] == self.rank[0])
-        return next(filter(None, map(self.first_of, ranks)), None)
+        return next((task for rank in ranks for task in self.front_of(rank)), None)

@@ -82,7 +82,7 @@ class Reservations:
             )
 
     def yielding_to(self, shape: Shape, now_ms: float) -> list[Lease]:
-        """The leases that hold what the shape lacks, and must yield to it."""
+        """The leases that hold what the shape lacks, and must yield to it. Empty unless each resource has some."""
         found: dict[Lease, None] = {}
         for name in self._node.short(shape.request):
             verdicts = {shape: False}
