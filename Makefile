@@ -133,6 +133,7 @@ sim: $(DEV) ## longer searches in the simulator (SIM_ARGS='--heads 5' for heads,
 	$(VENV)/bin/ftray sim run $(SIM_ARGS)
 	$(VENV)/bin/ftray sim programs $(SIM_PROGRAMS_ARGS)
 	$(VENV)/bin/ftray sim autoscaling
+	$(VENV)/bin/ftray sim scheduling --seeds 0..229
 
 sim-coverage: $(DEV) ## branch coverage of recovery, ownership and pulls in the simulator (COVERAGE_ARGS='--seeds 150')
 	$(VENV)/bin/python tests/sim_coverage.py $(COVERAGE_ARGS)

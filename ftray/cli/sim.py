@@ -17,6 +17,7 @@ from ftray.cli.sim_autoscaling import autoscaling
 from ftray.cli.sim_options import batch_options, chosen_seeds, fault_kinds, seed_options
 from ftray.cli.sim_programs import programs
 from ftray.cli.sim_scale import scale
+from ftray.cli.sim_scheduling import scheduling
 from ftray.cli.sim_week import week
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ def command() -> None:
 
     `run` simulates your own program; without one, it tests Raft and the GCS with many clients. `programs` runs random
     programs on whole clusters. `scale` counts the traffic of large clusters. `autoscaling` grows and shrinks a cluster.
+    `scheduling` checks that no CPU idles and nobody starves.
 
     \b
     Examples:
@@ -71,6 +73,7 @@ def command() -> None:
 command.add_command(autoscaling)
 command.add_command(programs)
 command.add_command(scale)
+command.add_command(scheduling)
 command.add_command(week)
 
 

@@ -39,7 +39,7 @@ from ftray.sim.kernel.processes import MEMORY_BYTES, Machine, Process
 from ftray.sim.kernel.scheduler import KernelThread, running
 from ftray.sim.kernel.threads import Flag
 from ftray.sim.search import CRASH, LIVENESS, SAFETY
-from ftray.worker.core import get_core
+from ftray.worker.core import Core, get_core
 from ftray.worker.execution.printing import MARKER
 from ftray.worker.runtime.context import current_task
 
@@ -128,6 +128,10 @@ class World:
     def note_progress(self) -> None:
         self._progress_ms, self._check_ms = self.sim.now_ms, CHECK_MS[0]
 
+    def postpone_hang(self) -> None:
+        """Like `note_progress`, but invariants are not checked more often for it."""
+        self._progress_ms = self.sim.now_ms
+
     # --- the phases of a run ------------------------------------------------------------------------------------------
 
     def run(self, driver: Callable[[], object], after_driver: Callable[[], None] = lambda: None) -> Report:
@@ -172,11 +176,16 @@ class World:
         report.cpu_s = time.process_time() - self._began_s
         return report
 
-    def _drive(self, driver: Callable[[], object], finished: Flag, may_leave: Flag) -> None:
+    def join_as_driver(self) -> Core:
+        """Connects the calling process, which runs on the machine of `cluster.home`, as a new job."""
         node = self.cluster.home.node
         assert node is not None
         ready = {**node.ready(), "token": TOKEN}
         core, _ = joining.join(ready, "simulated", True, START_MS / 1000.0, checkpoint_dir=self._checkpoint_dir)
+        return core
+
+    def _drive(self, driver: Callable[[], object], finished: Flag, may_leave: Flag) -> None:
+        core = self.join_as_driver()
         self.injector.driver = running.thread.process
         self.injector.on_event("start")
         self.report.value = driver()
