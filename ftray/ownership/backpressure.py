@@ -37,7 +37,7 @@ from ftray.ownership.tasks import TaskRecord
 
 SHARE: Final = 0.6
 """Spilling begins at 0.8 by default. The rest is for results that are not counted, and those that are being freed."""
-SOURCE_SHARE: Final = 0.4
+SOURCE_SHARE: Final = 0.45
 """A source goes on until the request to pause has reached it."""
 MINOR_SHARE: Final = 0.2
 """This much of the stores is divided among the pipelines. Each may use its part whatever the others hold."""
@@ -135,16 +135,14 @@ class Backpressure:
     def on_unread(self, object_id: bytes) -> None:
         """No task takes this stored result, so the program will read it."""
         result = self.stored.by_id[object_id]
-        pipeline = self._pipeline_of(Consumer(program_reads=result.origin))
-        pipeline.unread_bytes += result.size_bytes - pipeline.unread.get(object_id, 0)
-        pipeline.unread[object_id] = result.size_bytes
+        self._pipeline_of(Consumer(program_reads=result.origin)).add_unread(object_id, result)
 
     def on_read(self, object_id: bytes, is_dropped: bool) -> None:
         """The program has dropped a result, or has passed it to a task."""
         result = self.stored.by_id.get(object_id)
         pipeline = None if result is None else self._pipelines.get(Consumer(program_reads=result.origin))
         if pipeline is not None and object_id in pipeline.unread:
-            pipeline.unread_bytes -= pipeline.unread.pop(object_id)
+            pipeline.remove_unread(object_id)
             pipeline.program_drops_results = is_dropped
             self._on_progress(pipeline)
             self._on_changed(pipeline)
@@ -174,8 +172,8 @@ class Backpressure:
         self.consumers.latest.clear()
 
     def _forget_unread(self, pipeline: Pipeline) -> None:
-        pipeline.unread.clear()
-        pipeline.unread_bytes = 0
+        for object_id in list(pipeline.unread):
+            pipeline.remove_unread(object_id)
         pipeline.program_drops_results = False
         self._on_changed(pipeline)
 
@@ -220,7 +218,8 @@ class Backpressure:
             return False
         for _ in range(min(len(room), SEARCHED_MAX)):
             node_id = room[0].node_id
-            if not 0 < share * self.stored.capacities.get(node_id, 0) < self._bytes_on[node_id] + more_bytes:
+            counted_bytes = self._bytes_on[node_id] + pipeline.unread_bytes_on[node_id]
+            if not 0 < share * self.stored.capacities.get(node_id, 0) < counted_bytes + more_bytes:
                 return False
             room.rotate(-1)
         return True
@@ -231,7 +230,8 @@ class Backpressure:
         if is_quick and pipeline.producers:
             return True
         if pipeline.consumer.program_reads:
-            return len(pipeline.unread) > 2 and (is_quick or pipeline.program_drops_results)
+            is_long = producer is not None and producer.function.mean_us > 1000 * self.stall_after_ms
+            return len(pipeline.unread) > 2 and (pipeline.program_drops_results or not is_long)
         readers = [reader for reader in islice(reversed(pipeline.readers), SEARCHED_MAX) if reader is not producer]
         if (calls := pipeline.consumer.actor) is not None:
             return len(readers) > 1 and bool(calls.advances)

@@ -10,6 +10,7 @@ function has stored results before. A *source* is an actor or a generator, which
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -19,6 +20,7 @@ from msgspec import Struct
 from ftray.holds import Stall
 from ftray.ids import return_id
 from ftray.ownership.references import Entry
+from ftray.ownership.stored_results import StoredResult
 from ftray.ownership.task_queue import TaskQueue
 from ftray.ownership.task_states import WAITING
 from ftray.ownership.tasks import TaskRecord
@@ -76,9 +78,10 @@ class Pipeline(TaskQueue):
         """The last throttled task that was let through although the store was full."""
         self.size_bytes = 0
         """The arguments of its readers, and the expected results of its producers."""
-        self.unread: dict[bytes, int] = {}
-        """If the program is the consumer: the sizes of the results that it has not dropped yet."""
+        self.unread: dict[bytes, StoredResult] = {}
+        """If the program is the consumer: the results that it has not dropped yet."""
         self.unread_bytes = 0
+        self.unread_bytes_on: Counter[bytes] = Counter()
         self.program_drops_results = False
         self.needed_bytes = 0
         """A stall has raised its budget to this. It stays so if that ended the stall."""
@@ -89,6 +92,17 @@ class Pipeline(TaskQueue):
 
     def has(self, task: TaskRecord) -> bool:
         return task in self.throttled
+
+    def add_unread(self, object_id: bytes, result: StoredResult) -> None:
+        self.remove_unread(object_id)
+        self.unread[object_id] = result
+        self.unread_bytes += result.size_bytes
+        self.unread_bytes_on[result.node_id] += result.size_bytes
+
+    def remove_unread(self, object_id: bytes) -> None:
+        if (result := self.unread.pop(object_id, None)) is not None:
+            self.unread_bytes -= result.size_bytes
+            self.unread_bytes_on[result.node_id] -= result.size_bytes
 
     @property
     def is_held(self) -> bool:

@@ -78,8 +78,13 @@ class OwnerPolicy:
         self._stored.add(object_id, StoredResult(size_bytes, node_id, self._origin))
         if self._backpressure.is_active:
             self._count_if_unread(object_id)
-        elif not self.has_pressure and self._stored.has_pressure:
-            self._begin_pressure()
+        elif not self.has_pressure and self._stored.has_pressure(size_bytes * (len(self._dispatcher.leases) + 1)):
+            if self._stored.has_pressure(size_bytes + self._running_output_bytes()):
+                self._begin_pressure()
+
+    def _running_output_bytes(self) -> int:
+        busy = (lease for lease in self._dispatcher.leases.values() if lease.inflight)
+        return sum(next(iter(lease.inflight.values())).function.output_bytes for lease in busy)
 
     def on_source_output(self, task: TaskRecord, worker_id: bytes, endpoint: str) -> None:
         """A stream or an actor call has stored a result, in a worker that can pause."""

@@ -10,10 +10,10 @@ from typing import Final
 
 from msgspec import Struct
 
-OWN_SHARE: Final = 0.35
-"""There is pressure when the owner's results take this much of the stores."""
-USED_SHARE, PART_SHARE = 0.5, 1 / 32
-"""There is also pressure when a store is this full, and the owner's results take that much of one."""
+PRESSURE_SHARE: Final = 0.5
+"""There is pressure when the owner's results are about to take this much of the stores."""
+PART_SHARE: Final = 1 / 32
+"""If a store is that full already, it is enough that they take this much of one."""
 PIPELINE_SHARES: Final = 64
 """The expected results of the tasks that queue at one worker take at most one in so many bytes of a store."""
 
@@ -36,9 +36,8 @@ class StoredResults:
         self.capacity_bytes = 0
         self._pressure_bytes = 0.0
 
-    @property
-    def has_pressure(self) -> bool:
-        return 0 < self._pressure_bytes <= self.size_bytes
+    def has_pressure(self, coming_bytes: int) -> bool:
+        return 0 < self._pressure_bytes <= self.size_bytes + coming_bytes
 
     @property
     def is_relieved(self) -> bool:
@@ -48,10 +47,10 @@ class StoredResults:
         if node_id not in self.capacities:
             self.capacities[node_id] = capacity_bytes
             self.capacity_bytes += capacity_bytes
-        if used_share is not None and used_share >= USED_SHARE:
+        if used_share is not None and used_share >= PRESSURE_SHARE:
             self._pressure_bytes = PART_SHARE * capacity_bytes
         else:
-            self._pressure_bytes = OWN_SHARE * self.capacity_bytes
+            self._pressure_bytes = PRESSURE_SHARE * self.capacity_bytes
 
     def add(self, object_id: bytes, result: StoredResult) -> None:
         if object_id in self.by_id:  # It has been reconstructed.
