@@ -1,7 +1,8 @@
 """Holds back the producers of a consumer that has enough to read, while unread results fill the store.
 
 Role: pure, a part of the owner's policy (`policy.py`); `pipelines.py` has the terms. A reader counts for its share of
-its arguments until it ends, and a producer for its expected results. Work is held only if all of this is true:
+its arguments until it ends, and a producer for its expected results. So do results whose reader lacks a few others.
+Work is held only if all of this is true:
 - The counted bytes exceed `SHARE` of the stores, or of those on whose nodes the task could start.
 - Its own pipeline has a real part in that. So other pipelines pass.
 - Its consumer is *fed*: it has its next input already, or will end sooner than a spill would take.
@@ -29,7 +30,7 @@ from msgspec import Struct
 from ftray.holds import STALL_AFTER_MS, Hold, Patience, Stall
 from ftray.ownership.pipelines import Consumer, Consumers, Pipeline, Source, origin_of
 from ftray.ownership.references import Entry
-from ftray.ownership.stored_results import StoredResults
+from ftray.ownership.stored_results import StoredResult, StoredResults
 from ftray.ownership.task_queue import Rank
 from ftray.ownership.task_states import QUEUED, SENT, THROTTLED
 from ftray.ownership.task_table import TaskTable
@@ -78,6 +79,7 @@ class Backpressure:
         self._changed: dict[Pipeline, None] = {}
         self._rerouted: dict[TaskRecord, None] = {}
         """Throttled tasks whose results have got new waiters."""
+        self._incomplete: dict[bytes, StoredResult] = {}
         self._bytes = 0
         self._bytes_on: Counter[bytes] = Counter()
         self._now_ms = 0.0
@@ -137,8 +139,18 @@ class Backpressure:
         result = self.stored.by_id[object_id]
         self._pipeline_of(Consumer(program_reads=result.origin)).add_unread(object_id, result)
 
+    def on_incomplete(self, object_id: bytes) -> None:
+        """A task that takes this result lacks other arguments."""
+        if self.is_active and object_id not in self._incomplete and object_id in self.stored.by_id:
+            result = self._incomplete[object_id] = self.stored.by_id[object_id]
+            self._bytes += result.size_bytes
+            self._bytes_on[result.node_id] += result.size_bytes
+
     def on_read(self, object_id: bytes, is_dropped: bool) -> None:
         """The program has dropped a result, or has passed it to a task."""
+        if (result := self._incomplete.pop(object_id, None)) is not None:
+            self._bytes -= result.size_bytes
+            self._bytes_on[result.node_id] -= result.size_bytes
         result = self.stored.by_id.get(object_id)
         pipeline = None if result is None else self._pipelines.get(Consumer(program_reads=result.origin))
         if pipeline is not None and object_id in pipeline.unread:
@@ -168,6 +180,8 @@ class Backpressure:
             self._uncount(task)
         for pipeline in list(self._pipelines.values()):
             self._forget_unread(pipeline)
+        self._incomplete.clear()
+        self._bytes = 0
         self._bytes_on.clear()
         self.consumers.latest.clear()
 

@@ -113,8 +113,8 @@ class OwnerPolicy:
     # --- tasks, under pressure ---------------------------------------------------------------------------------------
 
     def on_argument_stored(self, consumer: TaskRecord, object_id: bytes) -> None:
-        if len(consumer.deps) > BARRIER_ARGUMENTS and consumer.deps_left:
-            self._at_barrier.add(object_id)
+        if consumer.deps_left:
+            self._on_kept_for(consumer, object_id)
         self.order.on_stored(consumer, object_id)
 
     def on_waiting(self, task: TaskRecord) -> None:
@@ -122,9 +122,14 @@ class OwnerPolicy:
         for _, object_id in task.deps:
             if object_id in self._stored.by_id:
                 self._backpressure.on_read(object_id, is_dropped=False)
-                if len(task.deps) > BARRIER_ARGUMENTS:
-                    self._at_barrier.add(object_id)
+                self._on_kept_for(task, object_id)
         self.order.on_waiting(task)
+
+    def _on_kept_for(self, waiting: TaskRecord, object_id: bytes) -> None:
+        if len(waiting.deps) > BARRIER_ARGUMENTS:
+            self._at_barrier.add(object_id)
+        else:
+            self._backpressure.on_incomplete(object_id)
 
     def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
         """A task or actor call has all its arguments."""
