@@ -53,7 +53,7 @@ REMEMBERED_MAX: Final = 64
 class _Count(Struct, eq=False):
     pipeline: Pipeline
     size_bytes: int
-    node_id: bytes
+    bytes_on: Mapping[bytes, int]
 
 
 class Backpressure:
@@ -96,7 +96,8 @@ class Backpressure:
     def _add(self, count: _Count, sign: int) -> None:
         count.pipeline.size_bytes += sign * count.size_bytes
         self._bytes += sign * count.size_bytes
-        self._bytes_on[count.node_id] += sign * count.size_bytes
+        for node_id, size_bytes in count.bytes_on.items():
+            self._bytes_on[node_id] += sign * size_bytes
 
     def _on_changed(self, pipeline: Pipeline) -> None:
         if pipeline.is_held:
@@ -110,14 +111,14 @@ class Backpressure:
         if not pipeline.size_bytes and not pipeline.unread:
             self._pipelines.pop(pipeline.consumer, None)
 
-    def on_readable(self, task: TaskRecord, input_bytes: int, node_id: bytes) -> None:
-        """`node_id` has the task's largest argument."""
+    def on_readable(self, task: TaskRecord, bytes_on: Mapping[bytes, int]) -> None:
+        """`bytes_on` is the task's share of its arguments, by node."""
         if task.original is not None or task.rerun or task in self.inputs:
             return
         pipeline = self._pipeline_of(self.consumers.of_reader(task))
         pipeline.readers[task] = None
         pipeline.supplied_ms = self._now_ms
-        self.inputs[task] = _Count(pipeline, input_bytes, node_id)
+        self.inputs[task] = _Count(pipeline, sum(bytes_on.values()), bytes_on)
         self._add(self.inputs[task], 1)
         for _, object_id in islice(task.deps, SEARCHED_MAX):
             if (result := self.stored.by_id.get(object_id)) is not None:
@@ -129,9 +130,9 @@ class Backpressure:
             self._count_output(task, self._pipeline_of(consumer))
 
     def _count_output(self, task: TaskRecord, pipeline: Pipeline) -> None:
-        room = task.cls.room
+        room, size_bytes = task.cls.room, max(1, task.function.output_bytes)
         pipeline.producers += 1
-        self.outputs[task] = _Count(pipeline, max(1, task.function.output_bytes), room[0].node_id if room else b"")
+        self.outputs[task] = _Count(pipeline, size_bytes, {room[0].node_id: size_bytes} if room else {})
         self._add(self.outputs[task], 1)
 
     def on_unread(self, object_id: bytes) -> None:
@@ -228,12 +229,15 @@ class Backpressure:
             return False
         if self._bytes + pipeline.unread_bytes + more_bytes > share * capacity_bytes:
             return True
-        if not room:
-            return False
-        for _ in range(min(len(room), SEARCHED_MAX)):
-            node_id = room[0].node_id
+
+        def is_node_full(node_id: bytes) -> bool:
             counted_bytes = self._bytes_on[node_id] + pipeline.unread_bytes_on[node_id]
-            if not 0 < share * self.stored.capacities.get(node_id, 0) < counted_bytes + more_bytes:
+            return 0 < share * self.stored.capacities.get(node_id, 0) < counted_bytes + more_bytes
+
+        if not room:  # The result may land on any node.
+            return any(map(is_node_full, islice(self.stored.capacities, SEARCHED_MAX)))
+        for _ in range(min(len(room), SEARCHED_MAX)):
+            if not is_node_full(room[0].node_id):
                 return False
             room.rotate(-1)
         return True

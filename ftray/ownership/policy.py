@@ -133,7 +133,8 @@ class OwnerPolicy:
 
     def on_ready(self, task: TaskRecord, has_waited: bool) -> None:
         """A task or actor call has all its arguments."""
-        share_bytes, reads, largest = 0, False, (0, b"")
+        bytes_on: dict[bytes, int] = {}
+        reads = False
         for position, object_id in task.deps:
             entry = self._entries.get(object_id)
             if entry is None or entry.state is not IN_STORE or object_id.endswith(PUT_INDEX):
@@ -142,10 +143,9 @@ class OwnerPolicy:
             self._backpressure.on_read(object_id, is_dropped=False)
             if object_id not in self._at_barrier:
                 size = position[2] if isinstance(position, tuple) else entry.value.size // max(entry.submitted, 1)
-                share_bytes += size
-                largest = max(largest, (size, entry.value.node_id))
-        if share_bytes and self.throttles:
-            self._backpressure.on_readable(task, share_bytes, largest[1])
+                bytes_on[entry.value.node_id] = bytes_on.get(entry.value.node_id, 0) + max(1, size)
+        if bytes_on and self.throttles:
+            self._backpressure.on_readable(task, bytes_on)
         if reads or task.pursued:
             self.order.on_ready(task, has_waited)
 
