@@ -30,6 +30,7 @@ _SWITCHES = (
     "admit_by_memory",
     "collect_garbage",
     "follow_edited_modules",
+    "hint_at_kept_results",
     "owner_fate_sharing",
     "pace_blocked_workers",
     "pack_returns",
@@ -43,6 +44,7 @@ _SWITCHES = (
     "stop_idle_workers",
     "throttle_producers",
     "verify_read_only",
+    "warn_of_deadlocks",
 )
 _WITHOUT_END = ("task_max_retries", "task_node_retries", "task_oom_retries")
 """Settings for which -1 means unlimited."""
@@ -144,6 +146,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """A driver that connects while the GCS has no leader waits this long for one, at most 60 s."""
     wait_warning_ms: int = 60_000
     """A `get` that has waited this long warns and names the pending objects."""
+    warn_of_deadlocks: int = 1
+    """0: workers that wait do not look for deadlocks, and the driver is not warned of them."""
+    hint_at_kept_results: int = 1
+    """0: the driver is not told whose results are spilled because the program keeps their references."""
     value_bytes_max: int = 64 << 20
     """The largest value in the GCS key-value table (exported functions included)."""
     package_bytes_max: int = 100 << 20

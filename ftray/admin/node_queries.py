@@ -29,8 +29,11 @@ QUERIES_AT_ONCE = 128
 SCAN_S = 0.02
 """How often the timeouts of the running queries are checked."""
 KEPT_FOR = frozenset(
-    ("logs", "memory", "metrics", "process_usage", "start_times", "status", "task_stream", "tasks", "utilization")
-)
+    (
+        "logs", "memory", "metrics", "process_usage", "start_times", "status", "task_stream", "tasks", "utilization",
+        "wait_facts",
+    )
+)  # fmt: skip
 """These may be repeated, and leave nothing that ends with their link."""
 KEPT_QUERIES_MIN = 32
 KEPT_IDLE_S = 120.0

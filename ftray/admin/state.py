@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from ftray import system
-from ftray.admin import memory_report, rows, task_rows
+from ftray.admin import memory_report, rows, task_rows, waits
 from ftray.admin.autoscaling import read_status
 from ftray.admin.connection import TIMEOUT_S, ClusterConnection
 from ftray.admin.history import failed_tasks, job_outcomes, read_history, with_costs
@@ -245,8 +245,9 @@ class ClusterState:
     # --- reports ------------------------------------------------------------------------------------------------------
 
     def status(self) -> Row:
-        """The status of one node, this machine's if it has one, with that of all `nodes` and their sums: `cluster`."""
-        view = self._nodes.view()
+        """The status of one node, this machine's if it has one, with that of all `nodes` and their sums: `cluster`.
+        `waits` and `deadlocks` say why work waits."""
+        view = self._nodes.view(optional=waits.TABLES)
         readers = view.nodes[:2]  # the second stands in if the first does not answer
         answers = [each for _, each in self._nodes.ask_some(view, "status", lambda node: {"gcs": node in readers})]
         gcs = [each.pop("gcs") for each in answers]
@@ -256,7 +257,17 @@ class ClusterState:
         }
         first = next(filter(None, gcs), None)
         whole = {"gcs": first, "cluster": cluster, "nodes": answers, "unanswered": view.unanswered}
+        in_use = [bytes.fromhex(each["node"]["node_id"]) for each in answers if each["drivers"] or each["leases"]]
+        whole |= waits.WaitReport(self._connection, view).of_cluster(in_use)
         return {**answers[0], **whole, "autoscaler": read_status(self._connection) if view.tables else None}
+
+    def add_explanations(self, kind: str, answer: Row) -> None:
+        """Adds an `explanation` to the first rows of `list` or `get` whose work waits for other work."""
+        if waiting := waits.unsettled(kind, answer["rows"]):
+            view = self._nodes.view(optional=waits.TABLES)
+            silent = {row["node_id"] for row in answer["unanswered"]}
+            view.nodes[:] = [node for node in view.nodes if node.node_id.hex() not in silent]
+            waits.WaitReport(self._connection, view).add_explanations(kind, waiting)
 
     def pending(self, limit: int = LIMIT) -> Row:
         """Each process's first `limit` unfinished tasks, and its blocked calls of `get` and `wait`."""

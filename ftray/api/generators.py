@@ -96,11 +96,14 @@ class ObjectRefGenerator(Generic[R]):
         warning_s = core.runtime.config.wait_warning_ms / 1000.0
         done = False
         try:
+            with core.runtime.lock:
+                core.objects.watch.begin(waiter, "next", (head_id,), False, warning_s)
             done = core.objects.block(waiter, warning_s)
             if not done:
                 log.warning("still waiting: %s", core.objects.describe_pending([head_id], warning_s))
                 done = core.objects.block(waiter, None)
         finally:
+            core.objects.waits.pop(waiter, None)
             if not done:
                 core.objects.remove_waiter([head_id], waiter)
 

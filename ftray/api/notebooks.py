@@ -98,7 +98,7 @@ def _watch(core: Core, interrupted: set[bytes], cell_ended: Any) -> None:
         with core.runtime.lock:
             table = core.submitter.table.by_id
             earlier = [table[each] for each in interrupted if each in table]
-            awaited = {x[:TASK_ID_BYTES] for _, object_ids in list(core.objects.waits.values()) for x in object_ids}
+            awaited = {x[:TASK_ID_BYTES] for wait in list(core.objects.waits.values()) for x in wait.object_ids}
             actors = {task.actor.actor_id for task in earlier if task.actor is not None}
             has_tasks = any(task.actor is None for task in earlier)
             # What is awaited may be waiting for arguments, whose tasks are the queued ones.

@@ -39,6 +39,7 @@ from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.wire.messages import STREAMING
 from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN
 from ftray.worker.core import Core, core_or_none
+from ftray.worker.objects.call_sites import call_site
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import current_task
 from ftray.worker.submission.task_submitter import INDEX0
@@ -153,6 +154,7 @@ class RemoteFunction(Runs[F]):
             core.functions.export(info, data, droppable=True)
             if core.runtime.outbox is not None:
                 core.runtime.outbox.on_exported(info.function_id, self._function, checkpointing is not None)
+            info.first_site = call_site()
             exported[variant] = info
         name = self._options.get("name")
         placing = self._placing
@@ -165,6 +167,7 @@ class RemoteFunction(Runs[F]):
         if self._max_calls or name or placing.group or speculative or timeout_s or self._copies > 1 or labels:
             # Not shared with the function's other option sets: the name in errors, and the call limit.
             info = FunctionInfo(info.function_id, info.name, name or "")
+            info.first_site = exported[variant].first_site
             info.export, info.holds = exported[variant].export, exported[variant].holds
             info.max_calls, info.place, info.speculative = self._max_calls, placing.group, bool(speculative)
             info.copies, info.timeout_s, info.labels = self._copies, timeout_s, labels

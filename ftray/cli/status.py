@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 WORKERS_SHOWN = 40
 GROUPS_SHOWN = 10
+WAITS_SHOWN = 10
 INTERVAL_S = 2.0
 _UNUSED = ("IDLE", "STARTING", "LEAVING")
 
@@ -96,6 +97,8 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
     yield Text.assemble((f"{kind} {node['node_id'][:12]}", "bold"), f", process {node['pid']}{where}")
     if not node.get("gcs_connected", True):
         yield Text("the GCS is not connected: tasks continue, new actors and jobs wait", "red")
+    for deadlock in status.get("deadlocks", ())[:WAITS_SHOWN]:
+        yield Text(_indented(deadlock["reason"]), "red")
     gcs = status.get("gcs")
     if gcs and gcs.get("note"):
         yield Text(f"cluster {gcs['note']}", "yellow")
@@ -137,8 +140,17 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
         yield f"and {len(unfinished) - GROUPS_SHOWN} more placement groups (ftray list placement-groups)"
     for row in _all(answers, "infeasible"):
         yield Text.assemble(("infeasible:", "red"), f" {visible(row['name']) or 'a task'}: {visible(row['missing'])}")
+    waits = status.get("waits", ())
+    for wait in waits[:WAITS_SHOWN]:
+        yield Text(f"why: {_indented(wait['reason'])}")
+    if len(waits) > WAITS_SHOWN:
+        yield f"and {len(waits) - WAITS_SHOWN} more reasons (ftray status --json)"
     if status.get("autoscaler"):
         yield from status_autoscaler.parts(status["autoscaler"])
+
+
+def _indented(reason: str) -> str:
+    return reason.replace("\n", "\n    ")
 
 
 def _all(answers: list[dict[str, Any]], key: str) -> list[dict[str, Any]]:

@@ -25,7 +25,7 @@ class FunctionInfo:
     """The state that all submissions of a remote function or method share."""
 
     __slots__ = (
-        "copies", "function_id", "given", "labels", "max_calls", "mean_us", "name", "own_name", "place",
+        "copies", "function_id", "given", "labels", "max_calls", "mean_us", "name", "own_name", "place", "first_site",
         "speculative", "timeout_s", "heap_bytes", "output_bytes", "export", "holds",
     )  # fmt: skip
 
@@ -33,6 +33,8 @@ class FunctionInfo:
         self.function_id = function_id
         self.name = given or name
         self.own_name = name
+        self.first_site = ""
+        """The line of the program that has called it first, if that is known."""
         self.given = given
         """The name from its options, which is sent to workers."""
         self.max_calls = 0

@@ -16,21 +16,26 @@ from typing import TYPE_CHECKING, Any
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import NodeRecord
 from ftray.ids import lease_base
+from ftray.raylet.admin.driver_notices import DriverNotices
 from ftray.raylet.admin.exposure import exposed_copies
 from ftray.raylet.admin.job_logs import JobLogQueries
 from ftray.raylet.admin.last_output import LastOutput
 from ftray.raylet.admin.local_status import LocalStatus
 from ftray.raylet.admin.log_queries import LogQueries
 from ftray.raylet.admin.metrics import NodeMetrics
+from ftray.raylet.admin.node_calls import NodeCalls
 from ftray.raylet.admin.object_copies import on_object_copies
 from ftray.raylet.admin.process_queries import ProcessQueries
 from ftray.raylet.admin.queries import StateQueries, on_stop
 from ftray.raylet.admin.query_relay import QueryRelay
 from ftray.raylet.admin.reclaim import Reclaimer
+from ftray.raylet.admin.spill_hints import SpillHints
 from ftray.raylet.admin.store_sizes import StoreSizes
 from ftray.raylet.admin.task_queries import TaskQueries
 from ftray.raylet.admin.timeline import Timeline
 from ftray.raylet.admin.utilization import Utilization
+from ftray.raylet.admin.wait_facts import LocalFacts
+from ftray.raylet.admin.wait_surveys import WaitSurveys
 from ftray.raylet.admin.worker_queries import WorkerQueries
 from ftray.raylet.autoscaling.resting_actors import RestingActors
 from ftray.raylet.autoscaling.usage_reports import UsageReports
@@ -89,6 +94,7 @@ from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.store.arena import Arena
 from ftray.succession.node import REPLIES, REQUESTS
+from ftray.waits.facts import FACTS_QUERY, FactsWanted
 from ftray.wire import messages as m
 from ftray.wire import node_messages as n
 from ftray.wire import owner_messages as o
@@ -110,6 +116,7 @@ from ftray.wire.store_messages import (
     ResultsAbandoned,
     TasksThrottled,
 )
+from ftray.wire.wait_messages import CheckForDeadlock, ExplainWaits
 
 if TYPE_CHECKING:
     from ftray.raylet.admin.archive import Archive
@@ -215,6 +222,7 @@ class Raylet:
         resting = RestingActors(info, clients, leases, actors, groups, self.memory, queries.ask)
         self.usage = UsageReports(reactor, clients, leases, actors, groups, demand, resting)
         self.query_server = self._query_server(control)
+        self._explain_waits()
 
         self._route_clients()
         self._route_peers()
@@ -419,6 +427,19 @@ class Raylet:
                 **self.job_logs.handlers(),
             }
         )
+
+    def _explain_waits(self) -> None:
+        node_id, clients, queries = self.info.node_id, self.clients, self.worker_queries
+        calls = NodeCalls(self.reactor, node_id, self.peers, self.query_server)
+        facts = LocalFacts(self.info, clients, self.leases, self.actors, self.usage, queries)
+        calls.serve(FACTS_QUERY, FactsWanted, facts.gather)
+        notices = DriverNotices(self.gcs, clients, queries, calls)
+        surveys = WaitSurveys(node_id, self.gcs, calls, notices)
+        self.client_server.router.register(ExplainWaits, surveys.on_explain)
+        self.client_server.router.register(CheckForDeadlock, surveys.on_check)
+        hints = SpillHints(node_id, clients, self.store, queries, calls, notices)
+        if self.reactor.config.hint_at_kept_results:
+            self.store.on_spilled = hints.on_spilled
 
     def _start_archive(self) -> tuple[ArchiveFeed, Archive]:
         """Idempotent: a head may ask before this node knows that it has joined. A session of one node needs none."""

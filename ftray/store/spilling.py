@@ -307,11 +307,11 @@ class SpillingStore:
 
     # --- disk events -------------------------------------------------------------------------------------------------
 
-    def written(self, number: int, checksum: int) -> None:
-        """A file is complete."""
+    def written(self, number: int, checksum: int) -> bytes:
+        """A file is complete. Returns the id of its object."""
         self._writes -= 1
         self._failures = 0
-        self.table.spilled(number, checksum)
+        return self.table.spilled(number, checksum)
 
     def write_failed(self, number: int, disk_full: bool, text: str, now_ms: float) -> None:
         """A write failed and left no file."""

@@ -345,8 +345,8 @@ class ObjectTable:
         self.spilling_bytes += entry.allocated_bytes
         return self._begin(entry, SPILLING)
 
-    def spilled(self, number: int, checksum: int) -> None:
-        """Records a completed spill. Raises StoreError for an unknown job."""
+    def spilled(self, number: int, checksum: int) -> bytes:
+        """Records a completed spill, and returns the object's id. Raises StoreError for an unknown job."""
         entry = self._end(number, SPILLING)
         self.spilling_bytes -= entry.allocated_bytes
         entry.file, entry.checksum = number, checksum
@@ -354,6 +354,7 @@ class ObjectTable:
         self._file_bytes += entry.size
         self._spilled_total += entry.size
         self._drop_pins(entry, DISK)
+        return entry.object_id
 
     def spill_failed(self, number: int) -> None:
         """Records a failed spill; other objects are tried first. Raises StoreError."""

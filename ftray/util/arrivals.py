@@ -32,13 +32,13 @@ class Arrivals:
     def __init__(self, core: Core) -> None:
         self.core = core
         self.arrived: deque[bytes] = deque()
-        self.pending: set[bytes] = set()
+        self.pending: dict[bytes, None] = {}
         self.waiters: list[Waiter] = []
 
     def ready(self, object_id: bytes, entry: Any) -> None:
         """Records that an object is ready. Call with the lock held."""
         if object_id in self.pending:
-            self.pending.discard(object_id)
+            del self.pending[object_id]
             self.arrived.append(object_id)
             if self.waiters:
                 self.wake()
@@ -58,7 +58,7 @@ class Arrivals:
                 _remove_waiters(core)
             entries, hang = core.runtime.entries, core.objects.add_waiter
             for object_id in object_ids:
-                self.pending.add(object_id)
+                self.pending[object_id] = None
                 entry = entries.get(object_id)
                 if entry is None or entry.state is not PENDING:
                     self.ready(object_id, entry)
@@ -66,10 +66,11 @@ class Arrivals:
                     hang(object_id, entry, self)
             core.runtime.flush()
 
-    def wait(self, timeout_s: float | None, unless: Callable[[], bool] | None = None) -> bool:
+    def wait(self, timeout_s: float | None, unless: Callable[[], bool] | None = None, explains: bool = False) -> bool:
         """Waits for an arrival (returns True), a `wake`, or the timeout.
 
         Does not wait if `unless()` is true. It is called under the lock, so a `wake` after a change is not missed.
+        `explains` says that the caller describes the pending objects after a timeout.
         """
         if self.arrived:
             return True
@@ -80,12 +81,16 @@ class Arrivals:
             if self.arrived or (unless is not None and unless()):
                 return bool(self.arrived)
             self.waiters.append(waiter)
+            may_end = timeout_s is not None or unless is not None
+            report_after_s = timeout_s if explains and timeout_s else 0.0
+            core.objects.watch.begin(waiter, "wait", self.pending, may_end, report_after_s)
             core.runtime.flush()
         try:
             core.objects.block(waiter, timeout_s, self.pending)
         finally:
             with core.runtime.lock:
                 self.waiters.remove(waiter)
+                del core.objects.waits[waiter]
         return bool(self.arrived)
 
     def close(self) -> None:
@@ -108,7 +113,7 @@ def _remove_waiters(core: Core) -> None:
             arrivals = _closed.popleft()
         except IndexError:
             break
-        pending, arrivals.pending = arrivals.pending, set()
+        pending, arrivals.pending = arrivals.pending, {}
         for object_id in pending:
             entry = arrivals.core.runtime.entries.get(object_id)
             waiters: Any = entry.waiters if entry is not None else None

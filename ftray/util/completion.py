@@ -191,7 +191,7 @@ class Completions(Iterator[R]):
         arrivals = self._arrivals
         if not arrivals.arrived:
             left = None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
-            if not arrivals.wait(left):
+            if not arrivals.wait(left, explains=True):
                 pending = self._core.objects.describe_pending(list(self._held), self._timeout_s)
                 raise GetTimeoutError(pending)
         for _ in range(min(self._chunk_size, len(arrivals.arrived))):

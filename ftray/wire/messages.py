@@ -102,6 +102,7 @@ from ftray.wire.values import Dependency as Dependency
 from ftray.wire.values import Message as Message
 from ftray.wire.values import Ref as Ref
 from ftray.wire.values import Value as Value
+from ftray.wire.wait_messages import WaitMessage
 
 # --- driver or worker -> raylet -------------------------------------------------------------------------------------
 
@@ -124,6 +125,8 @@ class RegisterClient(Message, tag=20):
     answers_roll_calls: bool = False
     collects_garbage: bool = False
     """Both always true, see `releases.py`."""
+    explains_waits: bool = False
+    """It knows `wait_messages.py` and the queries of `ftray/waits`."""
 
 
 class CollectGarbage(Message, tag=164):
@@ -252,6 +255,8 @@ class Registered(Message, tag=40):
     takes_reports: bool = False
     collects_garbage: bool = False
     """Both always true, see `releases.py`."""
+    explains_waits: bool = False
+    """It knows `wait_messages.py` and the queries of `ftray/waits`."""
 
 
 class DeathCauseReply(Message, tag=46):
@@ -420,6 +425,7 @@ ANY_MESSAGE = (
     | GcsCommand | GcsRead | GcsWatch | GcsResult | GcsChanges | GcsHeartbeat | StartActor | StopActor | JobEnded
     | NodeFenced | GcsHeads | GcsFollower | GcsPing | GcsLoads | RaftPacket | ToolQuery | ToolReply | GroupMessage
     | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage
+    | WaitMessage
     | ReportUsage | HasUnreadErrors | ReportUnreadErrors
     | RecordHistory | ReportMetrics | ReportTasks | ReportTimeline | FlushMetrics | StateReplicaMessage | OwnerMessage
     | LivenessMessage | NodeMessage | TraceEvents | CollectGarbage

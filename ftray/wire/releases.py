@@ -16,6 +16,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `ProgressWarning` | its refusal | the worker logs the warning |
 | `needed_slices`, `ObjectsMoved.trimmed` | | it trims nothing, and its owners cannot rerun for a trimmed slice |
 | `CollectGarbage.only_if_idle` | | it asks for collections while other work advances |
+| `wait_messages.py`, queries about waits | no `explains_waits`; its refusal | explanations and warnings leave it out |
 | `EarlyCall.sources` | its absence | an early call that it has recorded matches a call with any result |
 | `PushActorTask.durable_caller` | empty | its successor's calls wait a minute, even while it is still restarting |
 | the outcomes `..._hit_again` | | its history shows such a loss as pending until the job ends |

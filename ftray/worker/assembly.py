@@ -15,8 +15,12 @@ import msgspec
 
 from ftray.gcs.client import GcsClient
 from ftray.serialization.codec import set_default_ref_loader
+from ftray.waits.facts import FACTS_QUERY
+from ftray.waits.notices import NOTICE_QUERY, SPILLED_QUERY
 from ftray.wire.messages import ClientQuery, ClientReply
 from ftray.worker.core import Core
+from ftray.worker.diagnostics import hints
+from ftray.worker.diagnostics.wait_facts import FactReporter
 from ftray.worker.rpc import import_paths
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.raylet_client import LogSink, TraceSink
@@ -50,12 +54,25 @@ def begin(core: Core, worker_id: bytes, endpoint: str, gcs_client_id: bytes = b"
 
 def _on_query(core: Core, message: ClientQuery) -> None:
     try:
-        payload = msgspec.json.encode(introspector(core).answer(message.what, message.arguments))
+        payload = msgspec.json.encode(_answer(core, message.what, message.arguments))
     except Exception as error:
         log.warning("cannot answer the query %r", message.what, exc_info=True)
         core.raylet.send(ClientReply(message.request, str(error) or type(error).__name__))
     else:
         core.raylet.send(ClientReply(message.request), payload)
+
+
+def _answer(core: Core, what: str, arguments: dict[str, Any]) -> object:
+    if what == NOTICE_QUERY:
+        return hints.on_notice(core.objects, arguments)
+    if what == SPILLED_QUERY:
+        return hints.on_spilled(core.objects, arguments)
+    if what != FACTS_QUERY:
+        return introspector(core).answer(what, arguments)
+    reporter = FactReporter(core.runtime, core.objects.watch, core.submitter, core.actors, core.groups)
+    if (execution := core.execution) is not None:
+        reporter.add_execution(execution.state, execution.events, execution.running_name())
+    return reporter.report(arguments["task_ids"], arguments["samples"])
 
 
 def introspector(core: Core) -> Introspector:

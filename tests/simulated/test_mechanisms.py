@@ -232,6 +232,26 @@ def call_whose_error_is_not_read(cluster, effects):
     return result, any("Unhandled error" in line for line in cluster.world.sim.log)
 
 
+@turned_off_by("warn_of_deadlocks")
+def deadlock_that_a_new_node_ends(cluster, effects):
+    @ftray.remote(resources={"place": 1})
+    def outer():
+        return ftray.get(square.options(resources={"place": 1}).remote(effects, 3))
+
+    cluster.add_node(1, {"place": 1})
+    ref = outer.remote()
+    time.sleep(5)
+    cluster.add_node(1, {"place": 1})
+    return ftray.get(ref), any("deadlock: " in line for line in cluster.world.sim.log)
+
+
+@turned_off_by("hint_at_kept_results")
+def stage_that_is_kept_in_a_list(cluster, effects):
+    blocks = [load.remote(effects, number) for number in range(60)]
+    results = ftray.get([total.remote(effects, block) for block in blocks])
+    return results, any("keeps their references" in line for line in cluster.world.sim.log)
+
+
 @turned_off_by("spill_threshold_percent", 100.0)
 def nearly_full_store(cluster, effects):
     refs = [load.remote(effects, number) for number in range(14)]

@@ -25,6 +25,7 @@ from ftray.gcs.state.tables import Table
 from ftray.wire.filters import LIMIT_MAX
 
 NODE_TIMEOUT_S = 3.0
+BRIEF_KEYS = ("cluster", "unanswered", "waits", "deadlocks")
 
 
 def routes(connection: ClusterConnection) -> list[BaseRoute]:
@@ -33,6 +34,7 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
     @user_errors()
     def list_rows(request: Request) -> Response:
         answer = state.list(_kind(request), _filters(request), int_param(request, "limit", LIMIT, 0, LIMIT_MAX))
+        state.add_explanations(_kind(request), answer)
         rows, total = answer.pop("rows"), answer["total"]
         warning = "; ".join(map(describe_unanswered, answer["unanswered"]))
         counts = {"num_after_truncation": total, "num_filtered": total}
@@ -45,7 +47,9 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     @user_errors()
     def get_row(request: Request) -> Response:
-        return json_reply(state.get(_kind(request), request.path_params["id"]))
+        answer = state.get(_kind(request), request.path_params["id"])
+        state.add_explanations(_kind(request), answer)
+        return json_reply(answer)
 
     @user_errors()
     def cancel(request: Request) -> Response:
@@ -57,7 +61,7 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     def status(request: Request) -> Response:
         brief, answer = flag_param(request, "brief"), state.status()
-        return json_reply({name: answer[name] for name in ("cluster", "unanswered")} if brief else answer)
+        return json_reply({name: answer[name] for name in BRIEF_KEYS} if brief else answer)
 
     def heads(request: Request) -> Response:
         return json_reply(read_heads(connection))

@@ -34,10 +34,13 @@ class UsageReports:
         self._sent: NodeUsage | None = None
         self._worked = False
         self._send_soon = Debounced(reactor, self._send).schedule
+        self.launchable: tuple[Launchable, ...] = ()
+        """The node types of the cluster's autoscaler."""
 
     def on_query(self, query: Query) -> None:
         types = msgspec.convert(query.arguments.get("node_types"), tuple[Launchable, ...])
         self._demand.set_launchable(types)
+        self.launchable = types
         self._queries[query.link], self._sent = query, None
         self._send()
 

@@ -58,7 +58,7 @@ class Client:
     __slots__ = (
         "class_names", "driver", "endpoint", "entrypoint", "exit_code", "exit_reason", "gone", "job_id", "kill_cause",
         "lease_id", "link", "log_to_driver", "node_id", "not_retriable", "pid", "running", "sealed", "since_ms",
-        "spread", "started_s", "worker_id", "generation", "throttled",
+        "spread", "started_s", "worker_id", "generation", "throttled", "explains_waits",
     )  # fmt: skip
 
     def __init__(self, link: ClientLink, hello: RegisterClient, node_id: bytes = b"") -> None:
@@ -67,6 +67,7 @@ class Client:
         """The node of a remote client; empty for a local one."""
         self.worker_id, self.pid, self.endpoint = hello.worker_id, hello.pid, hello.endpoint
         self.driver, self.entrypoint, self.log_to_driver = hello.driver, hello.entrypoint, hello.log_to_driver
+        self.explains_waits = hello.explains_waits
         self.generation = 0
         """Of a successor, see `succession/generations.py`."""
         self.started_s = system.wall_time()

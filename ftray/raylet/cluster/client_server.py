@@ -92,7 +92,7 @@ class ClientServer:
         registered = Registered(
             info.node_id, client.job_id, info.cluster_id, info.arena_bytes, info.gcs_endpoints, info.session_dir,
             info.resources, namespace, error, gcs_unavailable, client.endpoint,
-            takes_reports=True, collects_garbage=True,
+            takes_reports=True, collects_garbage=True, explains_waits=True,
         )  # fmt: skip
         client.link.send(registered, msgspec.msgpack.encode(self._reactor.config))
         self._relay.send_suspects(client)

@@ -95,6 +95,7 @@ class StoreService:
         self._loans_total = 0
         self.on_stuck: Callable[[float], None] = lambda since_ms: None
         """Called repeatedly while a new object fits neither in memory nor on the disk."""
+        self.on_spilled: Callable[[bytes, int], None] = lambda object_id, size_bytes: None
         self._adopted: deque[tuple[Client, bytes, bytes]] = deque()
         """Creator, id and owner of objects from ledgers, until the callbacks have run."""
 
@@ -320,7 +321,8 @@ class StoreService:
                     log.warning("cannot spill %d bytes to %s: %s", job.size, self._spill_directory, done.error)
                     store.write_failed(job.number, done.disk_full, done.error, self._reactor.now_ms())
                 else:
-                    store.written(job.number, done.checksum)
+                    object_id = store.written(job.number, done.checksum)
+                    self.on_spilled(object_id, job.size)
             elif done.error:
                 log.error("cannot restore an object of %d bytes: %s", job.size, done.error)
                 text = f"its spilled copy was damaged: {done.error}" if done.damaged else ""

@@ -266,6 +266,12 @@ class LoopMode(BaseMode):
 
     # --- both --------------------------------------------------------------------------------------------------------
 
+    def threads_of(self, group: str) -> list[int]:
+        if not group:
+            return super().threads_of(group)
+        thread = self.lanes[group].thread
+        return [] if thread is None or thread.ident is None else [thread.ident]
+
     def on_exit(self) -> None:
         """A call has ended the actor: cancels the other calls in all loops."""
         raise NotImplementedError

@@ -147,6 +147,14 @@ class BaseMode(ActorMethods):
     def finish(self) -> None:
         pass
 
+    def threads_of(self, group: str) -> list[int]:
+        """The threads that run the calls of a concurrency group. From any thread."""
+        return [self.host.state.main_thread]
+
+    def running_names(self) -> list[str]:
+        """The names of the running calls, if the mode keeps them. From any thread."""
+        return []
+
     def drop_queued(self) -> None:
         self.queued.clear()
 
@@ -186,6 +194,10 @@ class SerialMode(BaseMode):
     def running(self) -> Iterable[bytes]:
         context = self._context
         return () if context is None else (context.task_id,)
+
+    def running_names(self) -> list[str]:
+        context = self._context
+        return [] if context is None else [context.function_name]
 
     def cancel(self, task_id: bytes) -> bool:
         context = self._context
@@ -277,6 +289,12 @@ class ThreadMode(BaseMode):
 
     def running(self) -> Iterable[bytes]:
         return tuple(self._running)
+
+    def threads_of(self, group: str) -> list[int]:
+        return [thread.ident for thread in self._pools[group].threads if thread.ident is not None]
+
+    def running_names(self) -> list[str]:
+        return [context.function_name for context in list(self._running.values())]
 
     def finish(self) -> None:
         pools = list(self._pools.values())

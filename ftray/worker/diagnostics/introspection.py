@@ -201,11 +201,11 @@ class Introspector:
             rows.append({**row, "state": state})
         total = len(self._submitter.table.by_id)
         blocked = []
-        for waits, awaited in list(self._objects.waits.values()):
-            missing = [x for x in awaited if self._is_pending(x)]
+        for wait in list(self._objects.waits.values()):
+            missing = [x for x in wait.object_ids if self._is_pending(x)]
             blocked.append(
                 {
-                    "call": waits,
+                    "call": wait.call,
                     "objects": len(missing),
                     "waits": [f"{short_object(x)}: {self._objects.describe(x)}" for x in missing[:5]],
                 }

@@ -73,6 +73,10 @@ class TaskEvents:
         """The `time.perf_counter` of the newest event; 0 before the first, and None if none are kept."""
         return self._ring[-1][3] if self._ring else 0.0 if self.capacity else None
 
+    def ended_ids(self, limit: int) -> list[bytes]:
+        """The tasks that have ended among the newest `limit` events."""
+        return [event[0].task_id for event in list(self._ring)[-limit:] if not isinstance(event[0], bytes | tuple)]
+
     def rows(self, limit: int) -> list[dict[str, Any]]:
         """The newest `limit`, oldest first, with times in microseconds since the epoch."""
         newest = list(self._ring)[-limit:] if limit else []

@@ -26,6 +26,7 @@ from ftray.exceptions import (
     TaskError,
 )
 from ftray.ids import PUT_INDEX, TASK_ID_BYTES, return_id, short_object
+from ftray.ownership.kept_results import KeptResults
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import REGISTERED, Entry
@@ -46,6 +47,7 @@ from ftray.worker.objects.store_client import (
     UnreadableError,
     raise_if_full,
 )
+from ftray.worker.objects.wait_watch import OBJECTS_SHOWN, WaitWatch
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
@@ -97,8 +99,9 @@ class ObjectAccess(StoreClient):
         """Where objects were created, for `ftray memory`; None unless `record_call_sites` is set."""
         self._block_in_task = block_in_task
         """How a worker blocks; None in a driver."""
-        self.waits: dict[Waiter, tuple[str, list[bytes]]] = {}
-        """Threads that wait in a call (`get`, `wait`) for objects, for `ftray list pending`."""
+        self.watch = WaitWatch(runtime, raylet, lambda object_id: self.describe(object_id))
+        self.waits = self.watch.waits
+        self.kept = KeptResults(runtime.entries)
         self.irreplaceable: set[bytes] = set()
         """The stored results of durable actors' calls. Like puts, they have no lineage."""
         self._rest = (0, 0, 0)
@@ -148,6 +151,8 @@ class ObjectAccess(StoreClient):
             self.unread.on_freed(entry)
         if object_id in self.pins:  # in any state: it may have been lost since it was read
             self.unhold(object_id)
+        if self.kept.stored:
+            self.kept.on_freed(object_id)
         if self.irreplaceable:
             self.irreplaceable.discard(object_id)
         if self.sites:
@@ -329,16 +334,20 @@ class ObjectAccess(StoreClient):
                 self.request_all(borrowed)
             runtime.flush()
             waits = self.waits
-            waits[waiter] = ("get", pending)
+            warning_s = runtime.config.wait_warning_ms / 1000.0
+            report_s = warning_s if timeout_s is None or timeout_s > warning_s else timeout_s
+            self.watch.begin(waiter, "get", pending, timeout_s is not None, report_s)
         done = False
         try:
-            warning_s = runtime.config.wait_warning_ms / 1000.0
             if timeout_s is not None and timeout_s <= warning_s:
                 done = self.block(waiter, timeout_s, pending)
             else:
                 done = self.block(waiter, warning_s, pending)
                 if not done:
                     log.warning("still waiting: %s", self.describe_pending(pending, warning_s))
+                    if timeout_s is not None:
+                        with runtime.lock:
+                            self.watch.begin(waiter, "get", pending, True, timeout_s - warning_s)
                     done = self.block(waiter, None if timeout_s is None else timeout_s - warning_s, pending)
         finally:
             waits.pop(waiter, None)
@@ -372,9 +381,10 @@ class ObjectAccess(StoreClient):
         runtime = self.runtime
         with runtime.lock:
             left = [x for x in object_ids if (e := runtime.entries.get(x)) is not None and e.state is PENDING]
-            lines = [f"  {short_object(x)}: {self.describe(x)}" for x in left[:5]]
+            reasons = self.watch.reasons(left[:OBJECTS_SHOWN], timeout_s)
+            lines = [f"  {short_object(x)}: {reason}" for x, reason in zip(left, reasons)]
             trouble = self._gcs.trouble()
-        more = f"\n  and {len(left) - 5} more" if len(left) > 5 else ""
+        more = f"\n  and {len(left) - OBJECTS_SHOWN} more" if len(left) > OBJECTS_SHOWN else ""
         more += f"\n{trouble}" if trouble else ""
         head = f"{len(left)} of the objects were not ready within {timeout_s} s; waiting for:\n"
         return head + "\n".join(lines) + more
@@ -577,6 +587,8 @@ class ObjectAccess(StoreClient):
         views = self._with_recovery(lambda left_s: self.views_of(object_ids, left_s, arguments), timeout_s, patient)
         if views is None:
             return [self.load_ready(object_id, timeout_s, patient) for object_id in object_ids]
+        if self.kept.stored:
+            self.kept.on_read(object_ids)
         views.reverse()
         load: Callable[..., Any] = loads
         if system.get_ident() in self.callbacks.threads:  # an event loop may be waiting for this one
@@ -670,9 +682,9 @@ class ObjectAccess(StoreClient):
                     entry = entries[object_id]
                     if entry.state is PENDING:
                         self.add_waiter(object_id, entry, waiter)
+                self.watch.begin(waiter, "wait", pending, timeout_s is not None)
             runtime.flush()
         if len(ready) < num_returns:
-            self.waits[waiter] = ("wait", pending)
             try:
                 self.block(waiter, timeout_s, pending)
             finally:

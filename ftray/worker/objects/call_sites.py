@@ -13,9 +13,13 @@ _PACKAGE = os.path.abspath(__file__).rsplit(os.sep, 3)[0] + os.sep
 
 
 def note_site(sites: dict[bytes, str], object_id: bytes) -> None:
-    """Records the innermost frame outside this package."""
+    if site := call_site():
+        sites[object_id] = site
+
+
+def call_site() -> str:
+    """The innermost frame outside this package, or ''."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code.co_filename.startswith(_PACKAGE):
         frame = frame.f_back
-    if frame is not None:
-        sites[object_id] = f"{frame.f_code.co_filename}:{frame.f_lineno} {frame.f_code.co_name}"
+    return "" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno} {frame.f_code.co_name}"

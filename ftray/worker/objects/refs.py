@@ -206,7 +206,7 @@ class ObjectRef(Generic[R_co]):
         while entry is not None and entry.state is PENDING:  # repeats if it is lost before this coroutine resumes
             wake, wait = waker()
             listeners = objects.when_ready(self._id, wake)
-            objects.runtime.awaiting[wake] = None
+            objects.runtime.awaiting[wake] = (self._id, objects.runtime.context())
             try:
                 await wait()
             finally:

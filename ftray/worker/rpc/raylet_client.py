@@ -23,6 +23,7 @@ from ftray.wire.pending import MakeRequest, PendingRequests
 from ftray.wire.reactor import Link
 from ftray.wire.router import Router
 from ftray.wire.store_messages import IN_FILE, NodesCounted, ObjectsPrefetched, ResultMoved, SlicesRead
+from ftray.wire.wait_messages import WaitsExplained
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer, block
 
@@ -57,7 +58,7 @@ class RayletClient:
         self.router = router = Router[()]("its raylet")
         for reply in (
             m.ObjectCreated, m.ObjectsPinned, m.DeathCauseReply, m.CopiesFound, ObjectsPrefetched, NodesCounted,
-            ResultMoved, SlicesRead, PreloadVerdict,
+            ResultMoved, SlicesRead, PreloadVerdict, WaitsExplained,
         ):  # fmt: skip
             router.register_with_payload(reply, self._on_reply)
         router.register_with_payload(m.Registered, self._on_registered)
@@ -70,7 +71,7 @@ class RayletClient:
         """Connects and registers; `registered` gets the reply. Raises OSError if nothing is listening."""
         with self._runtime.lock:
             self.link = self._runtime.reactor.connect(endpoint, ROLE_CLIENT, self)
-            hello.answers_roll_calls = hello.collects_garbage = True
+            hello.answers_roll_calls = hello.collects_garbage = hello.explains_waits = True
             self.link.send(hello)
 
     def send(self, message: Message, payload: bytes = b"") -> None:

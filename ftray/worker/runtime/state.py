@@ -80,7 +80,7 @@ class Runtime:
         self.states = ObjectTable(self.entries)
         self.released: deque[bytes] = deque()
         self.unviewed: deque[bytes] = deque()
-        self.awaiting: dict[Callable[[], None], None] = {}
+        self.awaiting: dict[Callable[[], None], tuple[bytes, TaskContext]] = {}
         """The functions that wake the coroutines which await references, so that one can take an errand."""
         self.node_id = b""
         self.job_id = b""

@@ -91,8 +91,8 @@ class ActorCreator:
         """Actors created here -> the object ids in their constructor arguments."""
         self.recipes: dict[bytes, Recipe] = {}
         """For the owned actors without a name, while they may restart."""
-        self.waiting: set[bytes] = set()
-        """Actors waiting for arguments, not yet known to the GCS."""
+        self.waiting: dict[bytes, list[bytes]] = {}
+        """Actors waiting for arguments, not yet known to the GCS -> the ids of their reference arguments."""
         self.starting: set[bytes] = set()
         """Detached actors created here whose constructors have not ended."""
         self._exports: dict[bytes, object] = {}
@@ -157,14 +157,14 @@ class ActorCreator:
     ) -> None:
         """Registers the actor when all its arguments are ready at once: one may be lost while others are awaited."""
         actor_id, name = creation.task_id, creation.class_name
-        self.waiting.discard(actor_id)
+        self.waiting.pop(actor_id, None)
         calls = self._actors.calls.get(actor_id)
         if calls is None or calls.state == DEAD:
             return  # killed, or its last handle was released, while waiting for arguments: nothing would end it
         waiter = CreationWaiter(0, lambda: self._register(creation, register, deps, wait, answer))
         waiter.left, failed = self._objects.add_waiter_to_all([object_id for _, object_id in deps], waiter)
         if waiter.left:
-            self.waiting.add(actor_id)
+            self.waiting[actor_id] = [object_id for _, object_id in deps]
             return
         if failed is not None:
             if wait:  # The caller raises it.
@@ -269,7 +269,7 @@ class ActorCreator:
     def release_arguments(self, actor_id: bytes) -> None:
         """Releases the arguments: the constructor will not run again."""
         self._captured.pop(actor_id, None)
-        self.waiting.discard(actor_id)
+        self.waiting.pop(actor_id, None)
         self.starting.discard(actor_id)
         self.recipes.pop(actor_id, None)
         holds = self.holds.pop(actor_id, None)

@@ -136,7 +136,8 @@ class Submission:
             runtime, raylet, dispatcher, retries, tasks, logic, recovery, groups, attempts, submitter, oom
         )
         self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver)
-        self.unfinished_tasks = UnfinishedTasks(runtime, submitter, actors, log)
+        reasons = WaitReasons(runtime, submitter, actors, groups)
+        self.unfinished_tasks = UnfinishedTasks(runtime, submitter, reasons, log)
         self.garbage = GarbageCollector(runtime, raylet, objects, dispatcher, actors, groups, streams)
         self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors, recovery, gcs)
         self.progress_keeper = ProgressKeeper(runtime, peers, objects, callbacks)
@@ -152,7 +153,7 @@ class Submission:
         resubmitter.connect(streams, tasks, submitter, failures, actors)
         objects.recovery, objects.reconstruction = recovery, logic
         costs.lacks_machines = lambda: bool(actors.unfitted or groups.unfitted) or leases.lacks_machines()
-        objects.describe = WaitReasons(runtime, submitter, actors).of_object
+        objects.describe = reasons.of_object
         register = raylet.router.register
         register(messages.LeaseGranted, submitter.on_lease_granted)
         register(messages.LeaseReclaim, oom.on_reclaim)

@@ -86,6 +86,10 @@ class GroupWatcher:
         """The groups used here that lack bundles."""
         return [group_id for group_id, watched in self._watched.items() if not watched.created]
 
+    def group_of(self, object_id: bytes) -> bytes:
+        """The group whose `ready()` has returned this pending object, or b''."""
+        return next((group_id for group_id, watched in self._watched.items() if object_id in watched.waiters), b"")
+
     def use(self, cls: ClassQueue) -> None:
         self._watch(cls.group).classes.append(cls)
 

@@ -63,6 +63,7 @@ class TaskManager:
         self._recovery = recovery
         self.history = history
         self.unread = objects.unread
+        self._kept = objects.kept
         self.log, self.costs = log, log.costs
         self.checkpoints: CheckpointedTasks | None = None
         self.table, self._recall_queued = dispatcher.tasks, dispatcher.recall_queued
@@ -98,6 +99,8 @@ class TaskManager:
             self.release(task)
         elif holds := task.holds:
             task.holds = ()
+            if self._kept.stored:
+                self._kept.on_read(holds)
             if runtime.escapes is not None and runtime.escapes.recorded:
                 runtime.escapes.before_release(task.task_id, holds)
             runtime.table.remove_submitted(holds)
@@ -115,6 +118,8 @@ class TaskManager:
             self._reconstruction.on_reproduced(task, message.index)
         if task is None or task.num_returns < 0:
             self._streams.item(message, payload, worker_id, endpoint)
+            if task is not None and message.value.kind == kinds.IN_STORE:
+                self._kept.on_stored(item_id(task.task_id, task.num_returns, message.index), task.function)
             return
         object_id = item_id(task.task_id, task.num_returns, message.index)
         current = not task.cancelled and message.attempt == task.attempt
@@ -263,6 +268,7 @@ class TaskManager:
                 self._runtime.table.receive_contained(object_id, inner, token, extend=True)
                 self._borrowing.keep_carried(value.refs)
             if value.kind == kinds.IN_STORE:
+                self._kept.on_stored(object_id, task.function)
                 self._objects.take_value(object_id, value, b"")
             else:
                 self._objects.take_value(object_id, value, payload[offset : offset + value.size])
@@ -397,6 +403,7 @@ class TaskManager:
                 self._objects.free_leftovers(task.task_id, task.result_count)
         if task.holds:
             holds, task.holds = task.holds, ()
+            self._kept.on_read(holds)
             if self._runtime.escapes is not None and self._runtime.escapes.recorded:
                 self._runtime.escapes.before_release(task.task_id, holds)
             self._runtime.table.remove_submitted(holds)

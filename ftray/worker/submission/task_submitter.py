@@ -25,6 +25,7 @@ from ftray.ownership.references import Entry
 from ftray.ownership.retries import Retries, is_retriable
 from ftray.ownership.task_states import DEFERRED, TAKEN, WAITING
 from ftray.ownership.tasks import TaskRecord
+from ftray.waits.wording import amounts
 from ftray.wire.frames import PREFIX
 from ftray.wire.handshake import ROLE_TASK
 from ftray.wire.messages import (
@@ -431,7 +432,7 @@ class TaskSubmitter:
 
     def describe_queue(self, cls: ClassQueue) -> str:
         why = self.infeasible_classes.get(cls.class_id)
-        needs = ", ".join(f"{amount:g} {name}" for name, amount in cls.resources.items()) or "nothing"
+        needs = amounts(cls.resources.items())
         if cls.heap_bytes:
             needs += f" with {cls.heap_bytes >> 20:,} MiB of free memory, as measured"
         if not why and (held := [name for name in cls.resources if self.entrypoint_resources.get(name)]):

@@ -35,7 +35,6 @@ from ftray.wire.task_reports import (
     task_row,
 )
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.task_log import TaskLog, lease_site, waiting_site
 from ftray.worker.submission.task_submitter import TaskSubmitter
 from ftray.worker.submission.wait_reasons import WaitReasons
@@ -75,10 +74,10 @@ class Group(NamedTuple):
 
 
 class UnfinishedTasks:
-    def __init__(self, runtime: Runtime, submitter: TaskSubmitter, actors: ActorSubmitter, log: TaskLog) -> None:
+    def __init__(self, runtime: Runtime, submitter: TaskSubmitter, reasons: WaitReasons, log: TaskLog) -> None:
         self._runtime = runtime
         self._submitter = submitter
-        self._reasons = WaitReasons(runtime, submitter, actors)
+        self._reasons = reasons
         self._log = log
 
     def groups(self) -> Iterator[Group]:

@@ -1,37 +1,51 @@
 """Says why a task has not ended: for its row in the state API, `GetTimeoutError`, the slow `get` warning, and the CLI.
 
-Role: shell, under the runtime's lock.
+Role: shell, under the runtime's lock. This is only what the owner knows. `ftray/waits` follows the causes from here.
 """
 
 from __future__ import annotations
 
-from ftray.ids import short_object
+from ftray.ids import GROUP_READY_SUFFIX, TASK_ID_BYTES, short, short_object
 from ftray.ownership.dispatch import Lease
 from ftray.ownership.objects import PENDING
 from ftray.ownership.task_states import QUEUED, RACING, SENT, WAITING
 from ftray.ownership.tasks import TaskRecord
+from ftray.waits.wording import with_reason
 from ftray.wire.task_reports import SENT_TO_ACTOR
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
 ARGUMENTS_SHOWN = 3
+GROUP_READY = "PlacementGroup.ready"
+
+
+def awaits_group(group_id: bytes) -> str:
+    return f"waits for placement group {short(group_id)}"
 
 
 class WaitReasons:
-    def __init__(self, runtime: Runtime, submitter: TaskSubmitter, actors: ActorSubmitter) -> None:
+    def __init__(
+        self, runtime: Runtime, submitter: TaskSubmitter, actors: ActorSubmitter, groups: GroupWatcher
+    ) -> None:
         self._runtime, self._submitter, self._actors = runtime, submitter, actors
+        self._groups = groups
 
     def of_object(self, object_id: bytes) -> str:
         """Why the object is not ready, as far as this process knows."""
         if (task := self._submitter.table.by_id.get(object_id[:16])) is not None:
-            is_call = task.actor is not None and task.state in (SENT, QUEUED)
-            name, reason = f"{task.actor.name}.{task.method}" if is_call else task.function.name, self.of_task(task)
-            return f"{name}, {reason}" if reason.startswith(("running", "queued")) else f"{name}, which {reason}"
+            return with_reason(self.name_of(task), self.of_task(task))
+        if object_id.endswith(GROUP_READY_SUFFIX) and (group_id := self._groups.group_of(object_id)):
+            return with_reason(GROUP_READY, awaits_group(group_id))
         entry = self._runtime.entries.get(object_id)
         if entry is not None and entry.owner is not None:
             return f"an object of process {entry.owner.hex()[:12]}"
         return "unknown"
+
+    def name_of(self, task: TaskRecord) -> str:
+        is_call = task.actor is not None and task.state in (SENT, QUEUED)
+        return f"{task.actor.name}.{task.method}" if is_call else task.function.name
 
     def of_task(self, task: TaskRecord) -> str:
         state, calls = task.state, task.actor
@@ -50,9 +64,13 @@ class WaitReasons:
     def on_lease(self, lease: Lease, is_first: bool) -> str:
         return f"{'running on' if is_first else 'queued at'} {self._submitter.describe_worker(lease)}"
 
+    def _argument(self, object_id: bytes) -> str:
+        producer = self._submitter.table.by_id.get(object_id[:TASK_ID_BYTES])
+        return short_object(object_id) + ("" if producer is None else f" from {self.name_of(producer)}")
+
     def _missing_arguments(self, task: TaskRecord) -> str:
         entries = self._runtime.entries
         missing = [x for _, x in task.deps if (entry := entries.get(x)) is not None and entry.state is PENDING]
-        names = ", ".join(map(short_object, missing[:ARGUMENTS_SHOWN]))
+        names = ", ".join(map(self._argument, missing[:ARGUMENTS_SHOWN]))
         more = f" and {len(missing) - ARGUMENTS_SHOWN} more" if len(missing) > ARGUMENTS_SHOWN else ""
         return f"waits for {len(missing)} argument{'' if len(missing) == 1 else 's'}: {names}{more}"

@@ -35,6 +35,8 @@ LOGIC = (
     "ftray.store",
     "ftray.gcs.state",
     "ftray.history",
+    "ftray.waits",
+    "ftray.wire.wait_messages",
     "ftray.holding",
     "ftray.requirements",
     "ftray.runtime_env",
@@ -77,7 +79,7 @@ SYSTEM, ATOMIC_FILES = "ftray.system", "ftray.atomic_files"
 CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
     "ftray.store", "ftray.gcs", "ftray.history", "ftray.holding", ATOMIC_FILES, "ftray.user_input",
-    "ftray.succession", "ftray.preload",
+    "ftray.succession", "ftray.preload", "ftray.waits",
 )  # fmt: skip
 BELOW_API = (
     *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
@@ -138,6 +140,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.gcs": (*LEAVES, SYSTEM, "ftray.gcs.state", "ftray.wire"),
     "ftray.succession": (*LEAVES, "ftray.ownership", "ftray.gcs.state.commands", "ftray.wire"),
     "ftray.history": (*LEAVES, "ftray.gcs.state", "ftray.wire.domains", "ftray.wire.placement"),
+    "ftray.waits": (*LEAVES, "ftray.gcs.state", "ftray.wire"),
     "ftray.holding": (*LEAVES, "ftray.gcs", "ftray.wire"),
     "ftray.serialization": (*LEAVES, SYSTEM, "ftray.wire"),
     "ftray.session": CORE,

@@ -10,7 +10,7 @@ import { taskTable } from "./tasks.js";
 import { cpuShare, usageCard, usageOf } from "./usage.js";
 
 const STATES = ["ALIVE", "PENDING_CREATION", "RESTARTING", "PARKED", "DEAD"];
-const reason = (actor) => actor.reason && (actor.state === "ALIVE" ? `Last restart: ${actor.reason}` : actor.reason);
+const reason = (actor) => actor.explanation || (actor.reason && (actor.state === "ALIVE" ? `Last restart: ${actor.reason}` : actor.reason));
 
 export default {
   title: "Actors",

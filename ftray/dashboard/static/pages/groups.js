@@ -25,7 +25,7 @@ export default {
         column("Strategy", (row) => words(row.strategy), undefined, "minor"),
         column("Placed", placed, (value, row) => `${value} of ${row.bundles.length}`, "number"),
         idColumn("Job", "jobs", "creator_job_id"),
-        column("Reason", "reason", clamped, "text minor"),
+        column("Reason", (row) => row.explanation || row.reason, clamped, "text minor"),
       ],
     }),
   ],
@@ -38,7 +38,7 @@ export default {
 function details(group) {
   return [
     heading(group.name || "Placement group", group.name && "Placement group", badge(group.state)),
-    group.reason && notice("warn", group.reason),
+    group.reason && notice("warn", group.explanation || group.reason),
     card("Details", facts({
       Id: h("code", group.placement_group_id),
       Strategy: words(group.strategy),

@@ -1,7 +1,7 @@
 import { list, source, summary } from "../api.js";
 import { h } from "../dom.js";
 import { clock, count, number } from "../format.js";
-import { absent, badge, card, empty, heading, progress, resourceMeters, tally, tile } from "../parts.js";
+import { absent, badge, card, empty, heading, notice, progress, resourceMeters, tally, tile } from "../parts.js";
 import { utilization, utilizationSource } from "../plot.js";
 import { href, store } from "../store.js";
 import { headline, outcomeBadge } from "./faults.js";
@@ -24,11 +24,13 @@ export default {
   }),
   view: (data) => [
     heading("Overview", "The cluster at a glance.", health(data)),
+    deadlocks(data.cluster),
     tiles(data),
     utilization(data.samples, data.faults?.incidents),
     h("div.columns",
       card("Tasks", absent(data.tasks) ?? functions(data.tasks), h("a", { href: href("tasks") }, "All tasks")),
       card("Recent faults", absent(data.faults) ?? faults(data.faults.incidents), h("a", { href: href("faults") }, "Timeline"))),
+    waits(data.cluster),
     card("Resources reserved", absent(data.cluster) ?? resourceMeters(data.cluster.cluster.resources)),
   ],
 };
@@ -37,9 +39,20 @@ function health({ heads, cluster }) {
   if (store.errors.heads || store.errors.cluster) return badge("", "Unknown", "idle");
   if (heads?.problem) return badge("", "No leader", "bad");
   if (!heads || !cluster) return null;
+  if (cluster.deadlocks.length) return badge("", count(cluster.deadlocks.length, "deadlock"), "bad");
   const away = heads.heads.filter((head) => head.role === "away").length;
   if (away) return badge("", `${count(away, "head")} down`, "warn");
   return cluster.unanswered.length ? badge("", `${count(cluster.unanswered.length, "node")} silent`, "warn") : badge("", "Healthy", "good");
+}
+
+function deadlocks(cluster) {
+  return cluster?.deadlocks.slice(0, ROWS).map((each) => notice("bad", each.reason));
+}
+
+function waits(cluster) {
+  if (!cluster?.waits.length) return null;
+  const rows = cluster.waits.slice(0, ROWS).map((each) => h("li", { key: each.reason }, h("span.reason", each.reason)));
+  return card("Waiting", h("ul.rows", rows), h("a", { href: href("tasks") }, "All tasks"));
 }
 
 function tiles({ heads, nodes, dead, jobs, tasks, actors }) {

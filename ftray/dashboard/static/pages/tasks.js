@@ -101,7 +101,7 @@ export function taskTable(data, controls) {
       idColumn("Node", "nodes", "node_id"),
       column("Started", "start_time_ms", clock, "minor"),
       column("Duration", runTime, duration, "number"),
-      column("Reason or error", (row) => row.reason || error(row), clamped, "text minor"),
+      column("Reason or error", (row) => row.explanation || row.reason || error(row), clamped, "text minor"),
     ],
   });
 }
@@ -111,7 +111,7 @@ function details(task) {
     ({ force }) => post(`api/v0/tasks/${task.task_id}/cancel`, { force }), task.actor_id ? {} : { force: "Kill its worker instead of interrupting it" });
   return [
     heading(task.name, words(task.type), badge(task.state), !hasEnded(task) && task.type !== "ACTOR_CREATION_TASK" && cancel),
-    task.reason && notice("warn", task.reason),
+    (task.explanation || task.reason) && notice("warn", task.explanation || task.reason),
     task.state === "FAILED" && card("Error", block(task.error_message || error(task), "Error"), h("code.quiet", task.exception_type || task.error_type)),
     card("Details", facts({
       Id: h("code", task.task_id),

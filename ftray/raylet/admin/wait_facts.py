@@ -1,0 +1,93 @@
+"""Answers the query `wait_facts`: who holds this node's resources, and what its processes wait for.
+
+Role: shell, under the reactor's lock. A process that does not answer in time is left out.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from ftray.ids import plain_resource
+from ftray.raylet.admin.node_calls import Done
+from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
+from ftray.raylet.autoscaling.usage_reports import UsageReports
+from ftray.raylet.base.clients import Clients
+from ftray.raylet.base.node_info import NodeInfo
+from ftray.raylet.leasing.actors import Actors, HostedActor
+from ftray.raylet.leasing.leases import Leases
+from ftray.scheduling.bundles import BundleToken
+from ftray.scheduling.leases import LeaseRow
+from ftray.waits.facts import FACTS_QUERY, FactsWanted, Holder, NodeFacts, Process, ProcessFacts, ResourceFacts
+
+REPLY_MS = 250.0
+
+
+class LocalFacts:
+    def __init__(
+        self, info: NodeInfo, clients: Clients, leases: Leases, actors: Actors, usage: UsageReports,
+        queries: WorkerQueries,
+    ) -> None:  # fmt: skip
+        self._info = info
+        self._clients = clients
+        self._leases = leases
+        self._actors = actors
+        self._usage = usage
+        self._queries = queries
+
+    def gather(self, wanted: FactsWanted, done: Done) -> None:
+        facts = NodeFacts(resources=self._resources() if wanted.resources else None)
+        clients = [
+            client
+            for client in self._clients.by_id.values()
+            if client.explains_waits and (wanted.everyone or client.worker_id.hex() in wanted.processes)
+        ]
+        replies: list[Reply] = []
+
+        def on_replies(more: list[Reply]) -> None:
+            replies.extend(more)
+            if len(replies) == len(clients):
+                for reply in sorted(replies, key=lambda each: each.pid):
+                    with suppress(msgspec.DecodeError):
+                        facts.processes.append(msgspec.json.decode(reply.payload or b"", type=ProcessFacts))
+                done(msgspec.json.encode(facts))
+
+        if not clients:
+            on_replies([])
+        for client in clients:
+            task_ids = wanted.processes.get(client.worker_id.hex(), wanted.task_ids)
+            arguments = {"task_ids": task_ids, "samples": wanted.everyone and not task_ids}
+            self._queries.ask([client], FACTS_QUERY, arguments, REPLY_MS, on_replies)
+
+    def _resources(self) -> ResourceFacts:
+        scheduler = self._leases.scheduler
+        actors = {actor.lease_id: actor for actor in self._actors.hosted.values()}
+        holders = [self._holder(row, actors.get(row.lease_id)) for row in scheduler.leases()]
+        reasons = [
+            (row.token[0] if isinstance(row.token, tuple) else row.client, row.class_id, row.missing)
+            for row in scheduler.demands()
+            if row.missing
+        ]
+        return ResourceFacts(dict(scheduler.total), self._info.labels, holders, reasons, self._usage.launchable)
+
+    def _holder(self, row: LeaseRow, actor: HostedActor | None) -> Holder:
+        held = {
+            name: 0.0 if row.blocked and plain_resource(name) == "CPU" else amount
+            for name, amount in row.resources.items()
+        }
+        holder = Holder(row.lease_id, held, row.job_id, row.blocked)
+        if isinstance(row.token, BundleToken):
+            holder.group_id = row.token.group_id
+        elif actor is not None:
+            holder.actor_id = actor.actor_id
+            holder.actor_class = actor.class_name
+            holder.job_id = actor.job_id
+            holder.worker_id = actor.worker_id
+        elif (lease := self._leases.by_id.get(row.lease_id)) is not None:
+            holder.worker_id = lease.worker_id
+            if (owner := self._clients.owner(row.client)) is not None:
+                holder.owner = Process(owner.node_id or self._info.node_id, owner.worker_id)
+        if (worker := self._clients.by_id.get(holder.worker_id)) is not None:
+            holder.pid = worker.pid
+        return holder

@@ -1,0 +1,36 @@
+"""Answers the raylet's queries that lead to a warning: it has spilled objects, or it has a notice for the driver.
+
+Role: shell, under the runtime's lock.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import msgspec
+
+from ftray import system
+from ftray.waits.notices import Notice, Spilled
+from ftray.wire.text import visible
+from ftray.worker.objects.access import ObjectAccess
+from ftray.worker.runtime.waiting import GetWaiter
+
+log = logging.getLogger("ftray.worker")
+
+
+def on_notice(objects: ObjectAccess, arguments: dict[str, Any]) -> dict[str, Any]:
+    notice = msgspec.convert(arguments, Notice)
+    if objects.watch.notices.is_new(notice, system.monotonic()):
+        log.warning("%s", notice.text)
+    return {}
+
+
+def on_spilled(objects: ObjectAccess, arguments: dict[str, Any]) -> dict[str, Any]:
+    spilled = msgspec.convert(arguments, Spilled)
+    objects.runtime.process_releases()
+    # The generator is consumed only if a hint is due, since a `get` may wait for very many objects.
+    awaited = (ref.binary() for each in list(objects.waits) if isinstance(each, GetWaiter) for ref in each.refs)
+    sites = objects.sites or {}
+    hint = objects.kept.on_spilled(spilled.object_ids, spilled.node_id, spilled.capacity_bytes, awaited, sites)
+    return {"hint": visible(hint)}
