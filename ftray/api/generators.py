@@ -97,7 +97,7 @@ class ObjectRefGenerator(Generic[R]):
         done = False
         try:
             with core.runtime.lock:
-                core.objects.watch.begin(waiter, "next", (head_id,), False, warning_s)
+                core.objects.watch.begin(waiter, "next", (head_id,), has_timeout=False, report_after_s=None)
             done = core.objects.block(waiter, warning_s)
             if not done:
                 log.warning("still waiting: %s", core.objects.describe_pending([head_id], warning_s))

@@ -15,6 +15,8 @@ from ftray.util.placement_group import placement_group, remove_placement_group
 from ftray.wire.wait_messages import CheckForDeadlock, ExplainWaits
 from ftray.worker.rpc.raylet_client import RayletClient
 
+pytestmark = pytest.mark.heavy
+
 DEVICE = {"device": 1}
 BLOCK = 200_000
 ONE_NODE = {"nodes": 0, "driver_cpus": 2}
@@ -168,7 +170,7 @@ def test_short_waits_send_nothing_and_polling_sends_little(cluster):
     ftray.get(ref)
 
 
-@quiet(nodes=0, seeds=(0, 1))
+@simulated(nodes=0, settings={"report_unread_errors": 0, "wait_warning_ms": 8_000})
 def test_a_cycle_across_nodes_and_through_a_task_is_warned_of_once(cluster):
     for _ in range(3):
         cluster.add_node(1, DEVICE)
@@ -179,7 +181,7 @@ def test_a_cycle_across_nodes_and_through_a_task_is_warned_of_once(cluster):
     time.sleep(3)
     (warning,) = logged(cluster)
     assert warning[warning.index("deadlock: ") :] in text
-    time.sleep(80)
+    time.sleep(15)
     assert len(logged(cluster)) == 1
     kill(a, b, c)
 

@@ -334,20 +334,16 @@ class ObjectAccess(StoreClient):
                 self.request_all(borrowed)
             runtime.flush()
             waits = self.waits
-            warning_s = runtime.config.wait_warning_ms / 1000.0
-            report_s = warning_s if timeout_s is None or timeout_s > warning_s else timeout_s
-            self.watch.begin(waiter, "get", pending, timeout_s is not None, report_s)
+            self.watch.begin(waiter, "get", pending, timeout_s is not None, timeout_s)
         done = False
         try:
+            warning_s = runtime.config.wait_warning_ms / 1000.0
             if timeout_s is not None and timeout_s <= warning_s:
                 done = self.block(waiter, timeout_s, pending)
             else:
                 done = self.block(waiter, warning_s, pending)
                 if not done:
                     log.warning("still waiting: %s", self.describe_pending(pending, warning_s))
-                    if timeout_s is not None:
-                        with runtime.lock:
-                            self.watch.begin(waiter, "get", pending, True, timeout_s - warning_s)
                     done = self.block(waiter, None if timeout_s is None else timeout_s - warning_s, pending)
         finally:
             waits.pop(waiter, None)

@@ -93,9 +93,17 @@ class WaitWatch:
         self._poll_due_s = inf
 
     def begin(
-        self, waiter: Waiter, call: str, object_ids: Collection[bytes], has_timeout: bool, report_after_s: float = 0.0
-    ) -> None:
-        """The calling thread is about to block. After `report_after_s`, if given, it will ask for the `reasons`."""
+        self, waiter: Waiter, call: str, object_ids: Collection[bytes], has_timeout: bool,
+        report_after_s: float | None = 0.0,
+    ) -> None:  # fmt: skip
+        """The calling thread is about to block. After `report_after_s`, if given, it will ask for the `reasons`.
+
+        None stands for the warning of a slow `get`. Only a driver's is explained: each worker would repeat the text.
+        """
+        config = self._runtime.config
+        if report_after_s is None:
+            is_explained = self._runtime.is_driver and config.warn_of_deadlocks
+            report_after_s = config.wait_warning_ms / 1000.0 if is_explained else 0.0
         now_s = system.monotonic()
         self._count += 1
         wait = Wait(call, object_ids, has_timeout, self._count, system.get_ident(), current_task.get(), now_s)
@@ -104,7 +112,7 @@ class WaitWatch:
             lead_s = report_after_s * LEAD_SHARE
             wait.report_after_s = report_after_s
             wait.explain_s = now_s + report_after_s - (lead_s if lead_s < LEAD_MAX_S else LEAD_MAX_S)
-        if wait.context is not None and not has_timeout and self._runtime.config.warn_of_deadlocks:
+        if wait.context is not None and not has_timeout and config.warn_of_deadlocks:
             wait.check_s = now_s + CHECK_AFTER_S
         if wait.explain_s < self._timer_s or wait.check_s < self._timer_s:
             self._schedule(min(wait.explain_s, wait.check_s), now_s)
