@@ -1,4 +1,5 @@
 """The search for deadlocks, against naive definitions."""
+
 from __future__ import annotations
 
 from hypothesis import given

@@ -263,9 +263,10 @@ class ClusterState:
 
     def add_explanations(self, kind: str, answer: Row) -> None:
         """Adds an `explanation` to the first rows of `list` or `get` whose work waits for other work."""
-        if waiting := waits.unsettled(kind, answer["rows"]):
+        silent = {row["node_id"] for row in answer["unanswered"]}
+        has_leader = "note" not in answer and "" not in silent  # Without one, each read of the GCS takes seconds.
+        if has_leader and (waiting := waits.unsettled(kind, answer["rows"])):
             view = self._nodes.view(optional=waits.TABLES)
-            silent = {row["node_id"] for row in answer["unanswered"]}
             view.nodes[:] = [node for node in view.nodes if node.node_id.hex() not in silent]
             waits.WaitReport(self._connection, view).add_explanations(kind, waiting)
 

@@ -74,6 +74,7 @@ def test_get_waits_until_values_are_there(tmp_path: Path) -> None:
 
 
 def test_a_timeout_says_what_is_awaited(tmp_path: Path) -> None:
+    ftray.get(ftray.remote(abs).remote(1))  # The timeouts below are too short for the first worker's start.
     release = tmp_path / "release"
     ref = blocked(release).remote(1)
     later = blocked(release).remote(ref)

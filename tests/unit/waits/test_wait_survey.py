@@ -1,4 +1,5 @@
 """Surveys of given facts: which cycles are deadlocks, whom a survey asks, and what it says."""
+
 from __future__ import annotations
 
 import pytest
