@@ -54,6 +54,7 @@ class _Count(Struct, eq=False):
     pipeline: Pipeline
     size_bytes: int
     bytes_on: Mapping[bytes, int]
+    since_ms: float = 0.0
 
 
 class Backpressure:
@@ -118,7 +119,7 @@ class Backpressure:
         pipeline = self._pipeline_of(self.consumers.of_reader(task))
         pipeline.readers[task] = None
         pipeline.supplied_ms = self._now_ms
-        self.inputs[task] = _Count(pipeline, sum(bytes_on.values()), bytes_on)
+        self.inputs[task] = _Count(pipeline, sum(bytes_on.values()), bytes_on, self._now_ms)
         self._add(self.inputs[task], 1)
         for _, object_id in islice(task.deps, SEARCHED_MAX):
             if (result := self.stored.by_id.get(object_id)) is not None:
@@ -141,7 +142,7 @@ class Backpressure:
         self._pipeline_of(Consumer(program_reads=result.origin)).add_unread(object_id, result)
 
     def on_incomplete(self, object_id: bytes) -> None:
-        """A task that takes this result lacks other arguments."""
+        """A task that takes this result lacks other arguments, or is throttled."""
         if self.is_active and object_id not in self._incomplete and object_id in self.stored.by_id:
             result = self._incomplete[object_id] = self.stored.by_id[object_id]
             self._bytes += result.size_bytes
@@ -225,7 +226,8 @@ class Backpressure:
         capacity_bytes, own_bytes = self.stored.capacity_bytes, pipeline.size_bytes + pipeline.unread_bytes
         if own_bytes < pipeline.needed_bytes or not capacity_bytes:
             return False
-        if (own_bytes + more_bytes) * len(self._pipelines) <= MINOR_SHARE * capacity_bytes < self._bytes:
+        is_minor = (own_bytes + more_bytes) * len(self._pipelines) <= MINOR_SHARE * capacity_bytes < self._bytes
+        if is_minor and len(self._pipelines) > 1:
             return False
         if self._bytes + pipeline.unread_bytes + more_bytes > share * capacity_bytes:
             return True
@@ -257,9 +259,17 @@ class Backpressure:
             if reader.state is QUEUED:
                 if is_quick or (producer is not None and reader.cls is not producer.cls):
                     return True
-            elif is_quick and (_is_quick(reader, self.inputs[reader].size_bytes) or not reader.cls.resources):
+            elif is_quick and (self._ends_soon(reader, pipeline) or not reader.cls.resources):
                 return True
         return False
+
+    def _ends_soon(self, reader: TaskRecord, pipeline: Pipeline) -> bool:
+        """A function that has not been measured counts as quick until its oldest task has shown otherwise."""
+        size_bytes = self.inputs[reader].size_bytes
+        if reader.function.mean_us >= 0:
+            return _is_quick(reader, size_bytes)
+        oldest = self.inputs[next(iter(pipeline.readers))]
+        return (self._now_ms - oldest.since_ms) * 1000 * SPILL_BYTES_PER_US < size_bytes
 
     # --- tasks -------------------------------------------------------------------------------------------------------
 
@@ -277,6 +287,8 @@ class Backpressure:
             self._tasks.park(task, THROTTLED, Hold.UNREAD_RESULTS.value)
             self._enter(task, pipeline, rank)
             self._uncount(task)
+            for _, object_id in islice(task.deps, SEARCHED_MAX):
+                self.on_incomplete(object_id)
             self.consumers.watch(task, self._on_new_waiter)
             return True
         self._count_output(task, pipeline)

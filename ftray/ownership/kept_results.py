@@ -12,41 +12,26 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from msgspec import Struct
-
 from ftray.ownership.objects import IN_STORE
 from ftray.ownership.references import Entry
-from ftray.ownership.tasks import FunctionInfo
+from ftray.ownership.stored_results import StoredResult
 
 FUNCTIONS_SHOWN = 3
 
 
-class _Result(Struct, gc=False):
-    name: str
-    site: str
-    was_read: bool = False
-
-
 class KeptResults:
-    def __init__(self, entries: Mapping[bytes, Entry]) -> None:
+    def __init__(self, entries: Mapping[bytes, Entry], stored: Mapping[bytes, StoredResult]) -> None:
         self._entries = entries
-        self.stored: dict[bytes, _Result] = {}
+        self.stored = stored
         """The results of this owner's tasks that are in a store."""
         self._spilled: dict[bytes, list[bytes]] = {}
         """By node: the results that count."""
         self._has_hinted = False
 
-    def on_stored(self, object_id: bytes, function: FunctionInfo) -> None:
-        if object_id in self._entries:
-            self.stored[object_id] = _Result(function.name, function.first_site)
-
     def on_read(self, object_ids: Iterable[bytes]) -> None:
         for object_id in object_ids:
             if (result := self.stored.get(object_id)) is not None:
                 result.was_read = True
-
-    def on_freed(self, object_id: bytes) -> None:
-        self.stored.pop(object_id, None)
 
     def on_spilled(
         self, object_ids: Iterable[bytes], node_id: bytes, capacity_bytes: int, awaited: Iterable[bytes],

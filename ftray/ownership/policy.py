@@ -51,8 +51,8 @@ class OwnerPolicy:
         self.throttles = True
         self.has_pressure = False
         self._pressure_until_ms = 0.0
-        self._origin: bytes | str = b""
-        """That of the results that are arriving."""
+        self._producer: tuple[bytes | str, str, str] = (b"", "", "")
+        """The origin, name and site of the results that are arriving."""
         self._at_barrier: set[bytes] = set()
         self._blocked: dict[ClassQueue, tuple[Stall, int]] = {}
         """The classes with blocked and queued tasks, and how many tasks their leases had begun at the last tick."""
@@ -69,21 +69,23 @@ class OwnerPolicy:
 
     def before_stored(self, task: TaskRecord, node_id: bytes, capacity_bytes: int, used_share: float | None) -> None:
         """A reply with stored results has arrived. `on_stored` follows for those that are wanted."""
-        self._origin = origin_of(task)
+        self._producer = origin_of(task), task.function.name, task.function.first_site
         if capacity_bytes:
             self._stored.on_report(node_id, capacity_bytes, used_share)
 
     def on_stored(self, object_id: bytes, size_bytes: int, node_id: bytes) -> None:
         """A result is about to be resolved."""
-        self._stored.add(object_id, StoredResult(size_bytes, node_id, self._origin))
+        self._stored.add(object_id, StoredResult(size_bytes, node_id, *self._producer))
         if self._backpressure.is_active:
             self._count_if_unread(object_id)
-        elif not self.has_pressure and self._stored.has_pressure(size_bytes * (len(self._dispatcher.leases) + 1)):
-            if self._stored.has_pressure(size_bytes + self._running_output_bytes()):
+        elif not self.has_pressure:
+            room_bytes = self._stored.room_bytes(node_id) - size_bytes
+            is_near = room_bytes <= size_bytes * len(self._dispatcher.leases)
+            if is_near and room_bytes <= self._running_output_bytes(node_id):
                 self._begin_pressure()
 
-    def _running_output_bytes(self) -> int:
-        busy = (lease for lease in self._dispatcher.leases.values() if lease.inflight)
+    def _running_output_bytes(self, node_id: bytes) -> int:
+        busy = (lease for lease in self._dispatcher.leases.values() if lease.inflight and lease.node_id == node_id)
         return sum(next(iter(lease.inflight.values())).function.output_bytes for lease in busy)
 
     def on_source_output(self, task: TaskRecord, worker_id: bytes, endpoint: str) -> None:
@@ -156,6 +158,7 @@ class OwnerPolicy:
         tasks = list(self._dispatcher.tasks.by_id.values())
         self.has_pressure = True
         self._backpressure.is_active = self.throttles
+        self._backpressure.tick(self._dispatcher.now_ms)
         self._pressure_until_ms = self._dispatcher.now_ms + PRESSURE_MS_PER_TASK * len(tasks)
         for task in tasks:
             if task.state is WAITING and task.deps_left < len(task.deps):

@@ -97,4 +97,6 @@ class Retries:
             task.cls = self._dispatcher.after_failure(task.cls, lease.node_id, task.full_nodes)
             if task.cls is not lease.cls:
                 self._dispatcher.trim(lease.cls)
+            elif task.cls.failed_on and lease.lease_id in self._dispatcher.leases:
+                self._dispatcher.close(lease)  # Another node may be free by now.
         self._dispatcher.requeue([task])

@@ -5,7 +5,7 @@ Role: pure. The monitor (`raylet/leasing/memory_monitor.py`) measures and kills;
 Rules:
 - An idle worker that holds much memory is killed first: nothing is lost with it.
 - Next is the newest process with retriable work: it has the least to lose, and the work before it fitted. Ties go to
-  the larger one. One that is far smaller than another such process has not caused the shortage, and is spared.
+  the larger one. A small one beside a far larger one has not caused the shortage, and is spared.
 - Next is an idle worker with much memory that owns objects that others hold.
 - Only if nothing is retriable, the newest of the rest. A process that owns objects that others hold counts as not
   retriable, since those objects cannot be recovered. Drivers and the node itself are never chosen.
@@ -78,7 +78,7 @@ def choose(candidates: Iterable[Candidate]) -> Candidate | None:
     """The process that is cheapest to kill, or None."""
     worthwhile = [one for one in candidates if not one.idle or one.used_bytes >= IDLE_BYTES_MIN]
     retriable = [one.used_bytes for one in worthwhile if one.retriable and not one.idle and not one.owns]
-    size_min = max(retriable, default=0) / SPARED_FACTOR
+    size_min = min(IDLE_BYTES_MIN, max(retriable, default=0) / SPARED_FACTOR)
     return max((one for one in worthwhile if one.idle or one.used_bytes >= size_min), key=_expendability, default=None)
 
 

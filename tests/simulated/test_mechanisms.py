@@ -158,10 +158,10 @@ def tasks_that_wait_for_a_model(cluster, effects):
     @ftray.remote
     def predict(number, box):
         effects.add("predict", number)
-        grow(90)
+        grow(65)
         time.sleep(0.05)
         weights = ftray.get(box[0])
-        grow(-90)
+        grow(-65)
         return number + weights[0]
 
     model = load.remote(effects, 1, seconds=2.1)

@@ -350,3 +350,12 @@ def test_an_endless_chain_does_not_starve_an_older_task(cluster):
         assert time.monotonic() < started + 5
         chain.append(copy.remote(chain[-1]))
         ftray.wait([chain.pop(0)], fetch_local=False)
+
+
+@simulated(nodes=0, driver_cpus=1)
+def test_a_failure_reaches_the_end_of_a_long_chain(cluster):
+    ref = load.remote(-1)
+    for _ in range(1_000):
+        ref = copy.remote(ref)
+    with pytest.raises(ValueError, match="load"):
+        get(ref)

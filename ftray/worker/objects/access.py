@@ -80,6 +80,7 @@ class ObjectAccess(StoreClient):
 
     recovery: LossHandler
     reconstruction: Reconstruction
+    kept: KeptResults
     on_result_stored: Callable[[bytes, int, bytes], None]
     describe: Callable[[bytes], str]
     """Says why an object is not ready. These are set once the submission layer exists."""
@@ -102,7 +103,6 @@ class ObjectAccess(StoreClient):
         """How a worker blocks; None in a driver."""
         self.watch = WaitWatch(runtime, raylet, lambda object_id: self.describe(object_id))
         self.waits = self.watch.waits
-        self.kept = KeptResults(runtime.entries)
         self.irreplaceable: set[bytes] = set()
         """The stored results of durable actors' calls. Like puts, they have no lineage."""
         self._rest = (0, 0, 0)
@@ -154,8 +154,6 @@ class ObjectAccess(StoreClient):
             self.unread.on_freed(entry)
         if object_id in self.pins:  # in any state: it may have been lost since it was read
             self.unhold(object_id)
-        if self.kept.stored:
-            self.kept.on_freed(object_id)
         if self.irreplaceable:
             self.irreplaceable.discard(object_id)
         if self.sites:

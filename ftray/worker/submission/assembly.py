@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ftray.ownership.dispatch import Lease, TaskDispatcher
+from ftray.ownership.kept_results import KeptResults
 from ftray.ownership.policy import OwnerPolicy
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.retries import Retries
@@ -107,6 +108,7 @@ class Submission:
         )  # fmt: skip
         self.policy = policy = OwnerPolicy(dispatcher, runtime.entries)
         objects.on_result_stored = policy.on_stored
+        objects.kept = KeptResults(runtime.entries, dispatcher.backpressure.stored.by_id)
         retries = Retries(dispatcher, lambda: runtime.config.node_avoid_ms > 0)
         resubmitter = Resubmitter()
         self.reconstruction = logic = Reconstruction(runtime.table, runtime.states, resubmitter)

@@ -6,6 +6,7 @@ into the reference table, and the task's lineage is kept (`recovery.py`).
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
@@ -72,6 +73,8 @@ class TaskManager:
         self.backups = Backups(dispatcher, self.yields)
         self._held: HeldResults[TaskRecord, Callable[[], None]] = HeldResults(self._finish_held)
         self.on_container: Callable[[bytes], None] = lambda container_id: None
+        self._failing: deque[tuple[TaskRecord, Entry]] = deque()
+        """Tasks with a failed argument. The first one is being failed."""
         self.oom_kills: dict[bytes, int] = {}
         """How often each unfinished task was killed for lack of memory."""
         self.on_end: dict[bytes, Callable[[bool], object]] = {}
@@ -125,8 +128,6 @@ class TaskManager:
             self._reconstruction.on_reproduced(task, message.index)
         if task is None or task.num_returns < 0:
             self._streams.item(message, payload, worker_id, endpoint)
-            if task is not None and message.value.kind == kinds.IN_STORE:
-                self._kept.on_stored(item_id(task.task_id, task.num_returns, message.index), task.function)
             return
         object_id = item_id(task.task_id, task.num_returns, message.index)
         current = not task.cancelled and message.attempt == task.attempt
@@ -275,7 +276,6 @@ class TaskManager:
                 self._runtime.table.receive_contained(object_id, inner, token, extend=True)
                 self._borrowing.keep_carried(value.refs)
             if value.kind == kinds.IN_STORE:
-                self._kept.on_stored(object_id, task.function)
                 self._objects.take_value(object_id, value, b"")
             else:
                 self._objects.take_value(object_id, value, payload[offset : offset + value.size])
@@ -316,7 +316,19 @@ class TaskManager:
         self._after_end(task, ALL_RETURNS, None)
 
     def fail_for_argument(self, task: TaskRecord, failed: Entry) -> None:
-        """Fails a task whose argument has failed. Recovery words the error of a task that runs again."""
+        """Fails a task whose argument has failed. Its dependents follow in a loop, since a chain may be long."""
+        self._failing.append((task, failed))
+        if len(self._failing) > 1:
+            return
+        try:
+            while self._failing:
+                self._pass_on_failure(*self._failing[0])
+                self._failing.popleft()
+        finally:
+            self._failing.clear()
+
+    def _pass_on_failure(self, task: TaskRecord, failed: Entry) -> None:
+        """Recovery words the error of a task that runs again."""
         if failed.owner is not None and is_intended(failed.value):
             task.is_error_handled = True
         self.fail(task, failed.value if task.rerun else argument_error(failed.value, task.function.name), failed)

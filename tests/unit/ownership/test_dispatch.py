@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ftray.ownership.dispatch import UNNEEDED_MAX, ClassQueue, Lease, TaskDispatcher
+from ftray.ownership.policy import OwnerPolicy
 from ftray.ownership.task_states import QUEUED
 from ftray.ownership.task_table import TaskTable
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
@@ -119,7 +120,8 @@ def workers_after(seconds: float, waits: bool, workers_max: int = 10_000, one_en
     """How many leases a class with the limit 4 and a long queue has by then."""
     setup = Setup()
     setup.cls.want_max, setup.cls.workers_max, setup.dispatcher.tick_us = 4, workers_max, 1e5
-    for _ in range(2_000):
+    policy = OwnerPolicy(setup.dispatcher, {})
+    for _ in range(300):
         setup.submit()
     for tick in range(1, int(seconds * 10)):
         while len(setup.cls.leases) < setup.cls.want:
@@ -128,13 +130,14 @@ def workers_after(seconds: float, waits: bool, workers_max: int = 10_000, one_en
             setup.dispatcher.on_tasks_returned(lease, (), blocked=True)
         setup.pushed()
         setup.dispatcher.tick(1)
+        policy.tick()
         if not tick % int(one_ends_each_s * 10):
             setup.dispatcher.done(setup.leases[0], next(iter(setup.leases[0].inflight)), 10**6)
     return len(setup.cls.leases)
 
 
 def test_the_limit_yields_ever_more_slowly_while_all_tasks_wait() -> None:
-    assert [workers_after(seconds, waits=True) for seconds in (1, 2, 10, 100, 1_000)] == [4, 5, 11, 45, 165]
+    assert [workers_after(seconds, waits=True) for seconds in (1, 2, 10, 100, 1_000)] == [4, 5, 12, 51, 173]
 
 
 def test_the_limit_holds_while_tasks_run_or_end_and_an_executors_limit_always() -> None:
