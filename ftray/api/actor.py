@@ -43,6 +43,7 @@ from ftray.worker.core import Core, core_or_none
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.rpc.gcs_access import HANDLES
 from ftray.worker.runtime.context import current_task
+from ftray.worker.runtime.outbox import ActorOptions
 from ftray.worker.submission.actor_creation import NONE_PICKLED
 from ftray.worker.submission.task_submitter import INDEX0
 
@@ -225,7 +226,8 @@ class ActorClass(Makes[T, P]):
                 actor_id, FunctionInfo(b"", f"{facts.class_name} {register.name}"), 1, 0, holds=holds, deps=deps,
                 parent_id=context.task_id, method="__init__",
             )  # fmt: skip
-            core.runtime.outbox.on_created(constructor, packed)
+            observable = ActorOptions(register.resources, getattr(register, "where", None), creation.environment)
+            core.runtime.outbox.on_created(constructor, packed, observable)
         if kept:
             kept.clear()
         handle: ActorHandle = ActorHandle(handle_ref, facts)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import time
+from functools import partial
 
 import pytest
 from integration.harness import wait_for_file
@@ -236,6 +238,79 @@ def test_a_single_call_is_repeated_although_timing_changes_what_it_carries(clust
     methods = first_of_equal_tasks, last_poll, in_order_of_completion, waits_only_once, opens_the_gate_afterwards
     found = posted(tmp_path, {method.__name__: method for method in methods})
     assert found == {name: ["a"] for name in found}
+
+
+def end_actors_of_crashed_runs(cluster):
+    for host in list(cluster.nodes):
+        cluster.kill_node(host)
+
+
+def option_in_effect(kind):
+    """The one of `NAMES` that `options_for` has put into this kind of option."""
+    context = ftray.get_runtime_context()
+    if kind == "name":
+        return context.get_task_name(), stamp()
+    if kind == "runtime_env":
+        return context.runtime_env["env_vars"]["NAME"], stamp()
+    if kind == "label_selector":
+        return context.get_node_labels()["name"], stamp()
+    return NAMES[round(context.get_assigned_resources()["CPU"] * 100) - 1], stamp()
+
+
+def options_for(kind, name):
+    values = {
+        "name": name,
+        "runtime_env": {"env_vars": {"NAME": name}},
+        "label_selector": {"name": name},
+        "num_cpus": (NAMES.index(name) + 1) / 100,
+    }
+    return {kind: values[kind]}
+
+
+@ftray.remote
+class OptionReader:
+    def read(self, kind):
+        return option_in_effect(kind)
+
+
+@simulated(nodes=0)
+def test_calls_that_differ_only_in_their_options_are_told_apart(cluster, tmp_path):
+    for name in NAMES:
+        cluster.add_node(1, labels={"name": name})
+
+    def task(kind, name):
+        return ftray.remote(option_in_effect).options(**options_for(kind, name)).remote(kind)
+
+    def actor(kind, name):
+        return OptionReader.options(**options_for(kind, name)).remote().read.remote(kind)
+
+    def method(make, kind, book, again):
+        refs = {name: make(kind, name) for name in (NAMES[::-1] if again else NAMES)}
+        one_by_one(refs.get)(book, again)
+
+    cases = [(task, "name"), *itertools.product((task, actor), ("num_cpus", "label_selector", "runtime_env"))]
+    methods = {f"{make.__name__} {kind}": partial(method, make, kind) for make, kind in cases}
+    assert posted(tmp_path, methods) == dict.fromkeys(methods, NAMES)
+    assert not warnings_in(cluster, "durable actor")
+    end_actors_of_crashed_runs(cluster)
+
+
+@simulated()
+def test_options_that_differ_in_each_run_post_nothing_twice(cluster, tmp_path):
+    def resized_tasks(book, again):
+        one_by_one(stamped.options(num_cpus=0.1 + again / 10, name=f"run {again}").remote)(book, again)
+
+    def resized_actor(book, again):
+        source = Source.options(num_cpus=0.1 + again / 10).remote([])
+        one_by_one(source.echo.remote)(book, again)
+
+    def resized_handles(book, again):
+        one_by_one(Source.options(num_cpus=0.1 + again / 10).remote)(book, again)
+
+    methods = {method.__name__: method for method in (resized_tasks, resized_actor, resized_handles)}
+    assert posted(tmp_path, methods) == dict.fromkeys(methods, NAMES)
+    assert not warnings_in(cluster, "durable actor")
+    end_actors_of_crashed_runs(cluster)
 
 
 @simulated()

@@ -6,11 +6,21 @@ Role: leaf. `worker/actor_host/durable/outbox.py` implements it. Methods run und
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from ftray.wire.placement import Where
 
 if TYPE_CHECKING:
     from ftray.ownership.tasks import TaskRecord
     from ftray.wire.messages import PeerHello
+
+
+class ActorOptions(NamedTuple):
+    """The options that a new actor can observe, besides its name."""
+
+    resources: dict[str, float]
+    where: Where | None
+    environment: str
 
 
 class CallRecorder(Protocol):
@@ -35,7 +45,7 @@ class CallRecorder(Protocol):
         """A remote function is about to be called. `has_ticket`: its last positional argument is not the user's, but
         names the call in a job with checkpoints. Not under the lock."""
 
-    def on_created(self, constructor: TaskRecord, payload: bytes) -> None:
+    def on_created(self, constructor: TaskRecord, payload: bytes, options: ActorOptions) -> None:
         """A method has created an actor, whose constructor is described like a call. Not under the lock."""
 
     def on_waiting(self, blocks: bool) -> None:

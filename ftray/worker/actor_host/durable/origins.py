@@ -6,31 +6,38 @@ or the queue has grown large. So most methods hash nothing.
 
 Equal tasks are interchangeable, and have one origin. Equal calls of an actor are not, and neither are equal actors, so
 their origins include their ordinal number in the method.
+
+A task can observe its resources, its node and its name, so these options are part of its origin. They are no part of
+its family, because they may follow the state of the cluster, and then differ in the next run.
 """
 
 from __future__ import annotations
 
 import pickle
 from collections import Counter, OrderedDict, deque
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from functools import lru_cache
 from io import BytesIO
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from ftray import system
 from ftray.exceptions import FtrayError
-from ftray.ids import PUT_INDEX, children_prefix, return_ids
+from ftray.ids import PUT_INDEX, TASK_ID_BYTES, children_prefix, creator_of_group, group_among, return_ids
 from ftray.ownership.durable_log import Source, SourceKind
 from ftray.ownership.objects import location_of
 from ftray.ownership.outgoing_calls import CALL_BYTES
 from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.by_value import set_class_state
 from ftray.serialization.codec import deserialize
+from ftray.wire.placement import Where
 from ftray.worker.actor_host.durable.replay import DIGEST_BYTES, digest_of
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.objects.store_client import UnreadableError
+from ftray.worker.runtime.outbox import ActorOptions
 from ftray.worker.runtime.state import Runtime
+
+T = TypeVar("T")
 
 DIGESTS_KEPT = 4096
 FUNCTIONS_KEPT = 100_000
@@ -45,6 +52,7 @@ class _Submission(NamedTuple):
     payload: bytes
     holds: tuple[bytes, ...]
     puts: list[ObjectRef[Any]]
+    actor_options: ActorOptions | None
 
 
 class _Returned(NamedTuple):
@@ -99,7 +107,7 @@ class Origins:
 
     # --- under the runtime's lock ------------------------------------------------------------------------------------
 
-    def on_submitted(self, task: TaskRecord, payload: bytes) -> None:
+    def on_submitted(self, task: TaskRecord, payload: bytes, actor_options: ActorOptions | None = None) -> None:
         """Notes a task, an actor call or the creation of an actor."""
         run = self._run
         puts: list[ObjectRef[Any]] = []
@@ -113,7 +121,7 @@ class Origins:
                     run.queued_bytes += location.size
                 elif isinstance(entry.value, bytes):
                     run.queued_bytes += len(entry.value)
-        run.queue.append(_Submission(task, payload, task.holds, puts))
+        run.queue.append(_Submission(task, payload, task.holds, puts, actor_options))
         self.in_use = True
         if run.queued_bytes > QUEUED_BYTES_MAX:
             run.queued_bytes = 0
@@ -150,15 +158,7 @@ class Origins:
 
     def sources_of(self, object_ids: Iterable[bytes]) -> list[Source]:
         """The sources of these objects, and then of the references inside the puts among them."""
-        sources = []
-        ids = list(object_ids)
-        seen = set(ids)
-        for object_id in ids:
-            source, inner_ids = self._source_of(object_id)
-            sources.append(source)
-            ids += [x for x in inner_ids if x not in seen]
-            seen.update(inner_ids)
-        return sources
+        return _walk(object_ids, self._source_of)
 
     def _source_of(self, object_id: bytes) -> tuple[Source, list[bytes]]:
         entry = self._runtime.entries.get(object_id)
@@ -173,8 +173,8 @@ class Origins:
                     return Source(object_id, SourceKind.BOX if inner_ids else SourceKind.PUT, digest), inner_ids
         else:
             self._hash_queued()
-            if object_id[:16] in self._run.names:
-                kind = SourceKind.HANDLE if object_id[:16] in self._actors else SourceKind.RESULT
+            if object_id[:TASK_ID_BYTES] in self._run.names:
+                kind = SourceKind.HANDLE if object_id[:TASK_ID_BYTES] in self._actors else SourceKind.RESULT
                 return Source(object_id, kind, *self._names_of(object_id)), []
         return Source(object_id, SourceKind.UNKNOWN if is_new else SourceKind.FIXED), []
 
@@ -191,7 +191,8 @@ class Origins:
                     continue
                 outer = self._names_of(item.result_id)
                 for position, inner_id in enumerate(item.inner_ids):
-                    _name(run, inner_id[:16], digest_of((outer.origin, position)), digest_of((outer.family, position)))
+                    origin, family = (digest_of((name, position)) for name in outer)
+                    _name(run, inner_id[:TASK_ID_BYTES], origin, family)
             if len(run.names) > run.known_max:
                 self._forget_freed(run)
 
@@ -204,7 +205,7 @@ class Origins:
         environment = task.cls.environment if task.cls is not None else ""
         own_environment = "" if environment == self._runtime.environment else environment
         call = task.function.own_name, variant, own_environment, outline, *(position for position, _ in task.deps)
-        origin = digest_of((*call, *(x.origin for x in inputs)))
+        origin = digest_of((*call, self._options_of(item), *(x.origin for x in inputs)))
         family = digest_of((*call, *sorted(x.family for x in inputs)))
         if task.method:
             run.ordinals[task.parent_id, origin] += 1
@@ -214,10 +215,19 @@ class Origins:
                 family = digest_of((family, ordinal))
         _name(run, task.task_id, origin, family)
 
+    def _options_of(self, item: _Submission) -> object:
+        task = item.task
+        if (actor := item.actor_options) is not None:
+            own_environment = "" if actor.environment == self._runtime.environment else actor.environment
+            return own_environment, _placement(actor.resources, actor.where)
+        if task.cls is None:  # Calls of an actor have their ordinal numbers.
+            return None
+        return task.function.given, _placement(task.cls.family.resources, task.cls.family.where)
+
     def _names_of(self, object_id: bytes) -> _Names:
         """The names of a result, of a new put by its contents, and of any other object by its id."""
-        if (names := self._run.names.get(object_id[:16])) is not None:
-            return _Names(names.origin + object_id[16:], names.family + object_id[16:])
+        if (names := self._run.names.get(object_id[:TASK_ID_BYTES])) is not None:
+            return _Names(names.origin + object_id[TASK_ID_BYTES:], names.family + object_id[TASK_ID_BYTES:])
         if self._is_new_put(object_id):
             return self._names_of_put(object_id)
         if self._former is None:
@@ -226,17 +236,13 @@ class Origins:
         return _Names(name, name)
 
     def _names_of_put(self, object_id: bytes) -> _Names:
-        parts = []
-        ids = [object_id]
-        seen = {object_id}
-        for each in ids:  # Puts may contain each other in chains that are too long for recursion.
-            if self._is_new_put(each):
-                digest, inner_ids = self._read_put(each)
-                parts.append(_Names(digest, digest))
-                ids += [x for x in inner_ids if x not in seen]
-                seen.update(inner_ids)
-            else:
-                parts.append(self._names_of(each))
+        def visit(each: bytes) -> tuple[_Names, list[bytes]]:
+            if not self._is_new_put(each):
+                return self._names_of(each), []
+            digest, inner_ids = self._read_put(each)
+            return _Names(digest, digest), inner_ids
+
+        parts = _walk([object_id], visit)
         return _Names(digest_of([x.origin for x in parts]), digest_of(sorted(x.family for x in parts)))
 
     def _is_new_put(self, object_id: bytes) -> bool:
@@ -256,12 +262,33 @@ class Origins:
 
     def _forget_freed(self, run: _Run) -> None:
         with self._runtime.lock:
-            needed = {object_id[:16] for object_id in self._runtime.entries}
+            needed = {object_id[:TASK_ID_BYTES] for object_id in self._runtime.entries}
             for item in run.queue:
-                needed.update(x[:16] for x in (item.holds if isinstance(item, _Submission) else (item.result_id,)))
+                object_ids = item.holds if isinstance(item, _Submission) else (item.result_id,)
+                needed.update(x[:TASK_ID_BYTES] for x in object_ids)
             run.names = {task_id: names for task_id, names in run.names.items() if task_id in needed}
             run.task_ids = {names.origin: task_id for task_id, names in run.names.items()}
         run.known_max = KNOWN_MIN + 2 * len(run.names)
+
+
+def _placement(resources: Mapping[str, float], where: Where | None) -> object:
+    """A placement group that an actor has created counts by its creator, whose next incarnation may create it again."""
+    group_id = group_among(resources) or b""
+    amounts = {name.removesuffix(group_id.hex()): float(amount) for name, amount in resources.items()}
+    return amounts, creator_of_group(group_id)[0], where
+
+
+def _walk(object_ids: Iterable[bytes], visit: Callable[[bytes], tuple[T, list[bytes]]]) -> list[T]:
+    """Visits the objects, and then once each object that a visit has found inside another."""
+    found = []
+    ids = list(object_ids)
+    seen = set(ids)
+    for object_id in ids:  # Puts may contain each other in chains that are too long for recursion.
+        value, inner_ids = visit(object_id)
+        found.append(value)
+        ids += [x for x in inner_ids if x not in seen]
+        seen.update(inner_ids)
+    return found
 
 
 def _name(run: _Run, task_id: bytes, origin: bytes, family: bytes) -> None:

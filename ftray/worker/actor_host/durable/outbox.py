@@ -31,6 +31,7 @@ from ftray.worker.actor_host.durable.references import LogReferences
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.rpc.function_table import FunctionTable
+from ftray.worker.runtime.outbox import ActorOptions
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer, Waiter, block
 from ftray.worker.submission.actor_submitter import ActorSubmitter
@@ -171,9 +172,9 @@ class Outbox:
     def on_exported(self, function_id: bytes, code: object, has_ticket: bool) -> None:
         self._origins.on_exported(function_id, code, has_ticket)
 
-    def on_created(self, constructor: TaskRecord, payload: bytes) -> None:
+    def on_created(self, constructor: TaskRecord, payload: bytes, options: ActorOptions) -> None:
         with self._runtime.lock:
-            self._origins.on_submitted(constructor, payload)
+            self._origins.on_submitted(constructor, payload, options)
 
     def kill_uncommitted_children(self) -> None:
         """Frees their names for the next run of the methods that created them. Not under the lock."""
