@@ -45,3 +45,28 @@ def test_unread_errors_are_printed(case: str) -> None:
     with run_driver(PROGRAM.format(options=options)) as driver:
         assert sorted(re.findall(r"Unhandled error in (\w+)", driver.err)) == names, driver.dump()
         assert driver.err.count("ZeroDivisionError") == len(names)
+
+
+GATHER = """
+import asyncio, ftray
+from ftray.util.queue import Queue
+ftray.init(num_cpus=2)
+gate = Queue()
+first = ftray.remote(lambda: 1 / 0).remote()
+second = ftray.remote(lambda: 1 / gate.get()).remote()
+
+async def main():
+    try:
+        await asyncio.gather(first, second)
+    except ZeroDivisionError:
+        print("handled")
+
+asyncio.run(main())
+gate.put(0)
+ftray.wait([second])
+"""
+
+
+def test_an_awaited_result_counts_as_read_although_another_has_failed_first() -> None:
+    with run_driver(GATHER) as driver:
+        assert "handled" in driver.out and "Unhandled error" not in driver.err, driver.dump()

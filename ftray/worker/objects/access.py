@@ -622,12 +622,15 @@ class ObjectAccess(StoreClient):
         """Keeps the present and future errors of these results from being reported as unread. Not under the lock."""
         with self.runtime.lock:
             for ref in refs:
-                entry = self.runtime.entries.get(ref._id)
-                if entry is None:
-                    continue
-                self.unread.on_read(entry)
-                if entry.state is PENDING and (task := self._peers.tasks.get(ref._id[:TASK_ID_BYTES])) is not None:
-                    task.is_error_handled = True
+                if (entry := self.runtime.entries.get(ref._id)) is not None:
+                    self.dismiss_error(ref._id, entry)
+
+    def dismiss_error(self, object_id: bytes, entry: Entry) -> None:
+        """The same for one result. Without the lock, the caller must read an error that arrives at this moment."""
+        if entry.state is PENDING and (task := self._peers.tasks.get(object_id[:TASK_ID_BYTES])) is not None:
+            task.is_error_handled = True
+        if self.unread.held:
+            self.unread.on_read(entry)
 
     def error_of(self, entry: Entry) -> BaseException:
         """A failed object's exception; a new one each time, since raising adds a traceback."""

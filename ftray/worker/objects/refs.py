@@ -55,6 +55,8 @@ class RefSession(Protocol):
 
     def dismiss_errors(self, refs: Sequence[Any]) -> None: ...
 
+    def dismiss_error(self, object_id: bytes, entry: Entry) -> None: ...
+
     def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> Listeners | None: ...
 
 
@@ -203,6 +205,8 @@ class ObjectRef(Generic[R_co]):
         objects.runtime.cluster_used = True
         entry = objects.runtime.entries.get(self._id)
         waited = False
+        if entry is not None and entry.state is not INLINE:
+            objects.dismiss_error(self._id, entry)  # The failure of another awaitable may cancel this wait.
         while entry is not None and entry.state is PENDING:  # repeats if it is lost before this coroutine resumes
             wake, wait = waker()
             listeners = objects.when_ready(self._id, wake)
