@@ -23,6 +23,19 @@ def crash():
     system.kill(system.getpid(), 9)
 
 
+def wait_until(condition):
+    for _ in range(200):  # After another fault it may never hold.
+        if condition():
+            return
+        time.sleep(0.05)
+
+
+def all_calls_are_sent():
+    core = get_core()
+    with core.runtime.lock:
+        return all(task.state.name == "SENT" for task in core.submitter.table.by_id.values())
+
+
 def wrapped(ref, wrap):
     return ref if wrap == "none" else [ref] if wrap == "list" else ftray.put([ref])
 
@@ -72,7 +85,7 @@ class Clerk:
             sink.work.remote(busy)
         for number in range(count):
             sink.keep.remote(wrapped(ftray.put((number, bytes(size))), wrap))
-        time.sleep(0.5)
+        wait_until(all_calls_are_sent)
 
     def crash(self):
         crash()
@@ -113,7 +126,7 @@ def backlog(step, sink, **how):
     sender = ftray.remote(Clerk).remote()
     ftray.get(sender.send.remote(step, sink, **how))
     ftray.wait([sender.crash.remote()])
-    ftray.get([sink.work.remote(0.5) for _ in range(2)])
+    wait_until(lambda: len(ftray.get(sink.read.remote())) >= how["count"])
     return tuple(sorted(ftray.get(ref)[0] for [ref] in ftray.get(sink.read.remote())))
 """
 

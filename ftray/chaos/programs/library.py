@@ -27,6 +27,7 @@ from ftray.util import prefetch  #? prefetch
 from ftray.util import placement_group, remove_placement_group  #? group
 from ftray.util.queue import Queue  #? queue
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  #? affinity
+from ftray.worker.core import get_core  #? drills
 
 report = Reporter()  # records each run, and returns its attempt number
 """
