@@ -36,7 +36,8 @@ from ftray.wire.signals import RETRY_SIGNAL
 from ftray.wire.user_signals import Handler, deferred, run_deferred, run_handler
 from ftray.worker.runtime.waiting import SignalPending, block, wait_events, wait_lock
 
-USER_FACING_MODULES = ("ftray.serialization.codec", "ftray.worker.diagnostics.debugging")
+_CODEC_MODULE = "ftray.serialization.codec"
+USER_FACING_MODULES = (_CODEC_MODULE, "ftray.worker.diagnostics.debugging")
 """Runtime modules that run user code or wait for user input."""
 CALLER_MODULES = (
     __name__,
@@ -51,6 +52,8 @@ WAIT_SITES = {wait_events.__code__, wait_lock.__code__}
 _RETRY_S = 0.001
 _OWN_MODULES = (__name__, user_signals.__name__)
 _WEAK_CONTAINER_CALLBACKS = {("weakref", "remove"), ("_weakrefset", "_remove")}
+_PICKLING_MODULES = ("copyreg", "cloudpickle")
+_DIAGNOSTICS_MODULE = "ftray.serialization.diagnostics"
 RUNTIME_MODULES = (
     "ftray.worker.", "ftray.wire.", "ftray.ownership.", "ftray.gcs.", "ftray.serialization.", "ftray.util.arrivals",
     "ftray.util.multiprocessing.engine", "ftray.api.remote_function", "ftray.api.actor_handles", "ftray.api.generators",
@@ -97,6 +100,21 @@ def _in_finaliser(frame: FrameType | None, module_prefix: str) -> bool:
     return False
 
 
+def _would_be_caught(frame: FrameType | None) -> bool:
+    """Whether ftray's pickling might discard an exception here. The helpers of the picklers catch all exceptions in
+    places, and so does the search for the part of a value that cannot be pickled."""
+    callers = []
+    while frame is not None and frame.f_code not in WAIT_SITES:
+        if (module := frame.f_globals.get("__name__", "")) not in _OWN_MODULES:
+            callers.append((module, frame.f_code.co_name))
+        frame = frame.f_back
+    modules = [module for module, _ in callers]
+    if _CODEC_MODULE not in modules:
+        return False
+    module, function = callers[0]
+    return _DIAGNOSTICS_MODULE in modules or (module.startswith(_PICKLING_MODULES) and function != "dump")
+
+
 class DeferredHandler:
     """Defers a user signal handler until the main thread is at a safe point."""
 
@@ -107,7 +125,7 @@ class DeferredHandler:
 
     def __call__(self, signum: int, frame: FrameType | None) -> Any:
         # The program's own finalisers stay interruptible, as they are without ftray.
-        if _inside_runtime(frame) or _is_reader(frame) or _in_finaliser(frame, "ftray."):
+        if _inside_runtime(frame) or _is_reader(frame) or _in_finaliser(frame, "ftray.") or _would_be_caught(frame):
             is_first = not deferred
             deferred[signum] = self.handler
             if not is_first or _schedule_retry():
@@ -119,7 +137,7 @@ class DeferredHandler:
 def deliver_signals(frame: FrameType | None = None) -> None:
     """Runs the deferred handlers if `frame`, or else the caller, is a safe point. Propagates their exceptions."""
     frame = frame or sys._getframe(1)
-    if deferred and not _inside_runtime(frame) and not _in_finaliser(frame, ""):
+    if deferred and not _inside_runtime(frame) and not _in_finaliser(frame, "") and not _would_be_caught(frame):
         if _is_reader(frame):
             raise SignalPending
         run_deferred(frame)
