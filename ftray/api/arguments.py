@@ -22,8 +22,10 @@ from msgspec.structs import replace
 from ftray.ownership.tasks import FunctionInfo
 from ftray.serialization.codec import EMPTY_ARGS, ArgsPayload, serialize, serialize_args, serialize_function
 from ftray.serialization.pickler import noting_pinned
+from ftray.wire.user_signals import deferred
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef, check_current
+from ftray.worker.runtime.interrupts import deliver_after_pickling
 
 Packed = tuple[bytes, tuple[tuple[int | str, bytes], ...], tuple[bytes, ...], list[Any]]
 NOTHING: Packed = (b"", (), (), [])
@@ -61,6 +63,8 @@ def pack(core: Core, args: tuple[Any, ...], kwargs: dict[str, Any], lasting_clas
         packed = serialize_args(args, kwargs, ObjectRef, core.runtime.config.inline_bytes_max)
     if packed is EMPTY_ARGS:
         return NOTHING
+    if deferred:
+        deliver_after_pickling()
     payload = packed.payload
     kept: list[Any] = []
     deps = []

@@ -19,7 +19,7 @@ from ftray.wire.user_signals import deferred
 from ftray.worker.core import process
 from ftray.worker.objects.refs import ObjectRef as ObjectRef
 from ftray.worker.objects.refs import check_current
-from ftray.worker.runtime.interrupts import deliver_signals
+from ftray.worker.runtime.interrupts import deliver_after_pickling, deliver_signals
 
 if TYPE_CHECKING:
     from ftray.api.typed import Exactly, Untyped
@@ -47,7 +47,10 @@ def put(value: R, *, copies: int | None = None, _owner: None = None, _tensor_tra
         )
     core = get_core()
     if copies is None:
-        return ObjectRef(core.objects.put(serialize(value)), core.objects)
+        serialized = serialize(value)
+        if deferred:
+            deliver_after_pickling()
+        return ObjectRef(core.objects.put(serialized), core.objects)
     check_integer("copies", copies, "ftray.put", 1)
     if copies == 1:
         return put(value)

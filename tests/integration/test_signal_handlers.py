@@ -69,9 +69,8 @@ def swallowing_lines(operation):
             try:
                 operation()
             except SerializationError:
-                pass
+                deliver_signals()
             sys.settrace(None)
-            deliver_signals()
         except TimeoutError:
             continue
         if not hit:

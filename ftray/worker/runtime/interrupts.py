@@ -5,8 +5,9 @@ Python's SIGINT handler does, could leave a table half updated. During a session
 in a `DeferredHandler`. If the main thread is in user code, or only waits for a lock, the wrapper calls the handler at
 once. Inside the runtime, it defers the call. A thread that waits as the reactor's reader first gives up that place.
 
-The main thread runs deferred handlers itself before each sleep in a blocking call, before `get` and `wait` end, and
-when the program sets a handler. For the other ways out of the runtime, a thread keeps sending it `RETRY_SIGNAL`.
+The main thread runs deferred handlers itself before each sleep in a blocking call, before `get` and `wait` end, after
+`put` and `remote` have pickled, and when the program sets a handler. For the other ways out of the runtime, a thread
+keeps sending it `RETRY_SIGNAL`.
 
 The program does not see the wrappers: `signal.signal` and `signal.getsignal` still return its own handlers. asyncio and
 trio need this, because they handle Ctrl-C only if they find `signal.default_int_handler`.
@@ -140,6 +141,13 @@ def deliver_signals(frame: FrameType | None = None) -> None:
     if deferred and not _inside_runtime(frame) and not _in_finaliser(frame, "") and not _would_be_caught(frame):
         if _is_reader(frame):
             raise SignalPending
+        run_deferred(frame)
+
+
+def deliver_after_pickling() -> None:
+    """Like `deliver_signals`, for a caller that is prepared for any exception because it has just pickled a value."""
+    frame = sys._getframe(1)
+    if not _holds_lock() and not _in_finaliser(frame, ""):
         run_deferred(frame)
 
 
