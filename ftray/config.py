@@ -43,6 +43,7 @@ _SWITCHES = (
     "stop_idle_workers",
     "throttle_producers",
     "verify_read_only",
+    "wait_for_devices",
 )
 _WITHOUT_END = ("task_max_retries", "task_node_retries", "task_oom_retries")
 """Settings for which -1 means unlimited."""
@@ -196,6 +197,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """0: a task never runs on a worker that was leased with larger amounts of resources."""
     share_arguments: int = 1
     """0: a large argument is stored again for each call, even if it is unchanged."""
+    wait_for_devices: int = 1
+    """0: work starts on a GPU or other accelerator although the process that had it before has not ended."""
     stop_idle_workers: int = 1
     """0: idle workers stay until their job ends, or memory is short."""
     preempt_damaged_groups: int = 1

@@ -94,15 +94,19 @@ class PackedLineage(msgspec.Struct, array_like=True):
     copies: Copies = {}
     evicted: tuple[bytes, ...] = ()
     """Tasks that are missing for lack of space, which the errors of their results say."""
+    pinned: tuple[bytes, ...] = ()
+    """The objects that stay pinned. They are listed here because the fields of the snapshot are fixed."""
 
 
 def pack(
-    lineage: Lineage, functions: Mapping[bytes, bytes], lost_nodes: Mapping[bytes, str], copies: Copies | None = None
-) -> bytes:
+    lineage: Lineage, functions: Mapping[bytes, bytes], lost_nodes: Mapping[bytes, str], copies: Copies | None = None,
+    pinned: tuple[bytes, ...] = (),
+) -> bytes:  # fmt: skip
     """No task of the lineage may be running."""
     packed = pack_tasks(lineage.tasks.values())
     packed.functions = {x: functions[x] for x in (each.function.function_id for each in packed.tasks if not each.actor)}
     packed.lost_nodes, packed.copies, packed.evicted = dict(lost_nodes), copies or {}, lineage.evicted()
+    packed.pinned = pinned
     return msgspec.msgpack.encode(packed)
 
 

@@ -6,8 +6,8 @@ part of a device from its first lease until then, although the scheduler may gra
 Rules:
 - A new lease waits while it does not fit beside the holders. It never waits for its own worker, or for a holder whose
   lease has not ended: the scheduler has decided that these share the device.
-- A holder moves along `TIMEOUTS` after each `STAGE_MS`, so that none keeps a device for ever. One that others need as
-  an owner is not killed. It shares the device instead.
+- A holder that does not exit moves along `TIMEOUTS` after each `STAGE_MS`. No time limit applies while it stays for its
+  unfinished tasks. It shares the device only with the leases that these depend on (`needs.py`).
 
 Rejected: ending a lease only with its process (an idle worker has no lease, and its CPUs would be unused meanwhile).
 """
@@ -47,6 +47,8 @@ class Holder(msgspec.Struct, eq=False):
     parts: Parts
     stage: Stage = Stage.SERVING
     since_ms: float = 0.0
+    is_searching: bool = False
+    """It has yet to say what its unfinished tasks need."""
 
 
 class DeviceHolders:
@@ -75,7 +77,10 @@ class DeviceHolders:
 
     def expire(self, now_ms: float, is_needed: Callable[[Holder], bool]) -> list[Holder]:
         """Moves the holders whose time is up to their next stage, and returns them."""
+        for holder in self.by_pid.values():
+            if holder.stage is Stage.EXITING and is_needed(holder):
+                holder.since_ms = now_ms
         due = [each for each in self.by_pid.values() if each.stage in TIMEOUTS and now_ms >= each.since_ms + STAGE_MS]
         for holder in due:
-            self.move(holder, Stage.RELEASED if is_needed(holder) else TIMEOUTS[holder.stage], now_ms)
+            self.move(holder, TIMEOUTS[holder.stage], now_ms)
         return due

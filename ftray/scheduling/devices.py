@@ -12,7 +12,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, TypeAlias
 
 ONE: Final = 10_000
@@ -67,6 +67,11 @@ class Devices:
         for number, amount in share:
             self._free[number] -= amount
         return share
+
+    def take_avoiding(self, units: int, avoided: Collection[int]) -> Share:
+        """Like `take`. A request for whole devices gets the avoided ones only if the others are too few."""
+        is_whole = units % ONE == 0
+        return self.take(units, [number for number in self._free if number not in avoided] if is_whole else ())
 
     def give_back(self, share: Share) -> None:
         for number, amount in share:

@@ -25,7 +25,7 @@ CPUs idles the node for as long as the longest task runs); revoking leases by ki
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -114,6 +114,7 @@ class LeaseScheduler:
     __slots__ = (
         "_bundle_gpus", "_clients", "_dedicated", "_fairness", "_group_gpus", "_leases", "_next_lease_id", "_node",
         "_reports", "_shapes", "_turns", "_waiting", "accelerators", "cpus", "heap", "_crowd", "_parked", "_running",
+        "occupied_gpus",
         "_sized", "_sized_waited",
     )  # fmt: skip
 
@@ -122,6 +123,8 @@ class LeaseScheduler:
         self._node = NodeResources(ResourceSet.of(total))
         self.accelerators = Accelerators(ResourceSet.of(total).units)
         """Its devices other than GPUs."""
+        self.occupied_gpus: Callable[[], Collection[int]] = tuple
+        """The GPUs on which a process stays although its lease has ended."""
         self._group_gpus: dict[bytes, Devices] = {}
         """The GPUs that the bundles of each placement group hold here."""
         self._bundle_gpus: dict[str, tuple[int, ...]] = {}
@@ -631,7 +634,7 @@ class LeaseScheduler:
         lease = self._leases[self._next_lease_id] = Lease(self._next_lease_id, shape, demand, dedicated)
         self._next_lease_id += 1
         if GPU in shape.request.units:
-            lease.share = self._node.gpus.take(shape.request.units[GPU])
+            lease.share = self._node.gpus.take_avoiding(shape.request.units[GPU], self.occupied_gpus())
         elif shape.group_gpus is not None:
             own = [number for name in shape.names for number in self._bundle_gpus.get(name, ())]
             lease.share = self._devices_of(lease).take(shape.group_gpus[1], own)

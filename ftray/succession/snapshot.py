@@ -65,15 +65,18 @@ class OwnerSnapshot(NamedTuple):
     """Class, whether it is owned, and what its constructor holds."""
 
 
-def release_own_references(table: ReferenceTable, constructors: Mapping[bytes, int] = NOTHING) -> None:
+def release_own_references(
+    table: ReferenceTable, constructors: Mapping[bytes, int] = NOTHING, keeps_pins: bool = False
+) -> None:
     """Releases the finished program's own references, except arguments of restartable constructors. Out-of-band pins
-    are dropped too: any process that has read such a reference has registered.
+    are dropped too, unless `keeps_pins`: any process that has read such a reference has registered.
 
     Calls that still run in other threads end with the process, so their callers stop covering their arguments.
     """
     for object_id, entry in list(table.entries.items()):
         if entry.local or entry.submitted or entry.pinned:
-            entry.local, entry.submitted, entry.pinned = 0, constructors.get(object_id, 0), False
+            entry.local, entry.submitted = 0, constructors.get(object_id, 0)
+            entry.pinned = entry.pinned and keeps_pins and entry.owner is None
             if table.entries.get(object_id) is entry:
                 table.release(object_id, entry)
     for token in table.running_tasks():

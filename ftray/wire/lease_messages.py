@@ -76,8 +76,23 @@ class WorkerOwnerOnly(Message, tag=51):
     """
 
     spare: bool = False
-    must_stay: bool = False
-    """It has objects whose holders are unknown, so it would not exit for the sake of its accelerators."""
+
+
+class FindNeeds(Message, tag=260):
+    """To a worker that stays as an owner while other work waits for its accelerators. Reply: `NeedsFound`."""
+
+
+class NeedsFound(Message, tag=261):
+    """The work that has not started, among the sender's unfinished tasks and all that these wait for."""
+
+    name: str
+    """One of those tasks, for warnings."""
+    queued: list[dict[str, float]]
+    """The resources of tasks, bundles and actors without a node."""
+    starting: list[tuple[bytes, dict[str, float]]]
+    """The node and resources of each other actor. What its constructor waits for is unknown."""
+    is_incomplete: bool
+    """A live process has refused to say what it waits for."""
 
 
 class LeaseOwnerDied(Message, tag=57):
@@ -245,6 +260,6 @@ class PreloadVerdict(Message, tag=167):
 LeaseMessage = (
     LeaseDemand | ReturnLeases | WorkerBlocked | WorkerUnblocked | KillWorker | LeaseGranted | LeaseInfeasible
     | LeaseReclaim | LeaseEnvironmentFailed | WorkerKillNotice | WorkerKillAck | WorkerOwnsState | WorkerOwnerOnly
-    | LeaseOwnerDied | WorkerIdle | PrepareExit | TransferOwnership | BecomeSuccessor
+    | LeaseOwnerDied | WorkerIdle | PrepareExit | TransferOwnership | BecomeSuccessor | FindNeeds | NeedsFound
     | SuccessorReady | LeaseHeap | LibrariesImported | PreloadMismatch | PreloadVerdict
 )  # fmt: skip

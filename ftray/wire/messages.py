@@ -24,6 +24,7 @@ from ftray.wire.head_messages import GcsResult as GcsResult
 from ftray.wire.head_messages import GcsUnwatch as GcsUnwatch
 from ftray.wire.head_messages import GcsWatch as GcsWatch
 from ftray.wire.lease_messages import BecomeSuccessor as BecomeSuccessor
+from ftray.wire.lease_messages import FindNeeds as FindNeeds
 from ftray.wire.lease_messages import KillWorker as KillWorker
 from ftray.wire.lease_messages import LeaseDemand as LeaseDemand
 from ftray.wire.lease_messages import LeaseEnvironmentFailed as LeaseEnvironmentFailed
@@ -33,6 +34,7 @@ from ftray.wire.lease_messages import LeaseInfeasible as LeaseInfeasible
 from ftray.wire.lease_messages import LeaseMessage
 from ftray.wire.lease_messages import LeaseOwnerDied as LeaseOwnerDied
 from ftray.wire.lease_messages import LeaseReclaim as LeaseReclaim
+from ftray.wire.lease_messages import NeedsFound as NeedsFound
 from ftray.wire.lease_messages import PrepareExit as PrepareExit
 from ftray.wire.lease_messages import ReturnLeases as ReturnLeases
 from ftray.wire.lease_messages import SuccessorReady as SuccessorReady

@@ -12,6 +12,9 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `RecordsHeld.is_full` | | it takes any records, and stays with a full replica |
 | `SaveProgress.call`, `base` | `Part.knows_calls` | its driver keeps no progress of batched calls, and gets all keys |
 | `SaveProgress.size_bytes` | 0 | the keeper estimates the size from the first part |
+| `WhatIsAwaited` | its refusal | a worker whose tasks wait for it shares its accelerators |
+| `ConstructorFailed` | its refusal | the error of an actor whose handle was dropped may go unreported |
+| `PackedLineage.pinned` | | as a successor it keeps only the objects that have borrowers |
 | `PoolTurn` | its refusal | progress raises in its pools |
 | `ProgressWarning` | its refusal | the worker logs the warning |
 | `needed_slices`, `ObjectsMoved.trimmed` | | it trims nothing, and its owners cannot rerun for a trimmed slice |

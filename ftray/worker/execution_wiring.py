@@ -28,6 +28,7 @@ from ftray.worker.execution.functions import FunctionCache
 from ftray.worker.execution.generators import GeneratorRunner
 from ftray.worker.execution.libraries import LibraryWatch
 from ftray.worker.execution.migration import Migration
+from ftray.worker.execution.needs_search import NeedsSearch
 from ftray.worker.execution.owned_state import OwnedState
 from ftray.worker.execution.printing import OutputCapture
 from ftray.worker.execution.receiver import TaskReceiver
@@ -49,6 +50,7 @@ from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.callbacks import Callbacks
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.awaited_work import AwaitedWork
 from ftray.worker.submission.cancellation import TaskCanceller
 from ftray.worker.submission.costs import OwnerCosts
 from ftray.worker.submission.placement_groups import GroupWatcher
@@ -124,7 +126,7 @@ class Execution:
         migration = Migration(runtime, state, receiver)
         self.shutdown = shutdown = Shutdown(
             runtime, state, receiver, replies, owned, migration, functions, events, output, raylet, submitter.leave,
-            lambda: ownership_transfer().hand_over(receiver.callers), report,
+            lambda: ownership_transfer().hand_over(receiver.callers, owned.leaves_pins()), report,
         )  # fmt: skip
         self.runner = runner = TaskRunner(
             runtime, state, functions, arguments, results, replies, output, shutdown.install, clock, libraries
@@ -140,8 +142,10 @@ class Execution:
             shutdown.force_exit, output,
         )  # fmt: skip
         startup = ActorStartup(
-            runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable
+            runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable, peers
         )
+        awaited = AwaitedWork(runtime, gcs, submitter.dispatcher, actors, groups)
+        needs = NeedsSearch(runtime, raylet, peers, awaited, owned.unfinished)
         self._idleness = Idleness(state, events, submitter.table.by_id, runtime.reactor)
         self._meter = UsageMeter(runtime, state, functions, raylet, events)
         self.executor = Executor(
@@ -155,6 +159,7 @@ class Execution:
         router.register(messages.WorkerAssigned, setup.on_assigned)
         router.register(messages.ExitWorker, self.executor.on_exit_request)
         router.register(messages.LeaseOwnerDied, lambda message: cancels.on_owner_dead(message.owner))
+        router.register(messages.FindNeeds, needs.on_request)
         router.register(messages.PrepareExit, on_prepare_exit)
         router.register_with_payload(messages.BecomeSuccessor, on_inherit)
         router.register_with_payload(messages.CreateActor, receiver.on_create_actor)

@@ -107,3 +107,27 @@ def test_what_the_node_was_started_with() -> None:
     assert driver.wait_for("none:") == "('2,GPU-77', [])"  # a node without GPUs does not meddle
     assert "CUDA_VISIBLE_DEVICES='2,GPU-77' leaves this node only 2" in driver.wait_for("three:")
     driver.close()
+
+
+OWNERS = """
+import fcntl, os, pickle, tempfile, ftray
+ftray.init(num_cpus=1, num_gpus=1)
+device = tempfile.NamedTemporaryFile()
+path = device.name
+
+@ftray.remote(num_gpus=1)
+def train():
+    fcntl.flock(os.open(path, os.O_RDWR), fcntl.LOCK_EX | fcntl.LOCK_NB)
+    return pickle.dumps(ftray.remote(lambda: 7).remote())
+
+assert [ftray.get(pickle.loads(each)) for each in ftray.get([train.remote() for _ in range(3)])] == [7] * 3
+
+on_gpu = ftray.remote(num_gpus=1)(lambda function: function())
+child = ftray.remote(lambda: ftray.get(on_gpu.remote(int)))
+assert ftray.get(ftray.get(on_gpu.remote(lambda: child.remote()))) == 0
+"""
+
+
+def test_an_owner_shares_its_gpu_only_with_work_that_it_depends_on() -> None:
+    with run_driver(OWNERS) as driver:
+        assert driver.err.count("now shares its accelerators") == 1, driver.dump()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import pickle
 import random
 import time
 
@@ -124,15 +125,121 @@ def test_an_idle_worker_is_reused_and_is_killed_if_it_does_not_give_way(cluster,
     assert totals(tmp_path) == [1, 1, 1]
 
 
-@simulated(nodes=0)
-def test_an_owner_of_unfinished_tasks_is_not_killed_for_its_device(cluster, tmp_path):
-    cluster.add_node(2, num_gpus=1)
-    task = ftray.remote(use).options(num_gpus=1, max_retries=0)
-    started_s = system.monotonic()
-    get(get(task.remote(tmp_path, 1, lambda: task.remote(tmp_path, 1))))
-    assert system.monotonic() - started_s < STAGE_MS / 1000, "a task does not wait for its own owner"
+LONG_S = 1.5 * STAGE_MS / 1000
 
-    follower = ftray.remote(max_retries=0)(lambda: wait_until((tmp_path / "go").exists, 100) and "done")
-    unfinished = get(task.remote(tmp_path, 1, lambda: follower.remote()))
-    get(task.remote(tmp_path, 1, (tmp_path / "go").touch))
-    assert get(unfinished) == "done"
+
+@ftray.remote(max_retries=0)
+def call(function, *args):
+    return function(*args)
+
+
+@ftray.remote
+class Helper:
+    def __init__(self, function=int, *args):
+        function(*args)
+
+    def call(self, function, *args):
+        return function(*args)
+
+
+def nap():
+    time.sleep(2)
+
+
+def warnings_in(cluster, text):
+    return [line for line in cluster.world.sim.log if text in line]
+
+
+@simulated(nodes=0)
+def test_the_next_task_waits_for_an_owner_whose_tasks_need_no_device(cluster, tmp_path):
+    cluster.add_node(1, resources={"here": 9}, num_gpus=1)
+    task = ftray.remote(use).options(num_gpus=1, max_retries=0)
+    beside = call.options(resources={"here": 1})
+    uploads = {
+        "task": lambda: call.options(num_cpus=0).remote(time.sleep, LONG_S),
+        "task that needs the waiter's CPU": lambda: beside.remote(lambda _: None, Helper.remote().call.remote(nap)),
+        "grandchild": lambda: beside.remote(lambda: get(beside.remote(nap))),
+        "constructor": lambda: Helper.remote(nap).call.remote(nap),
+    }
+    for name, upload in uploads.items():
+        unfinished = get(task.remote(tmp_path, 1, upload))
+        get(task.remote(tmp_path, 1))
+        assert get(unfinished) is None
+        assert max(totals(tmp_path)) == 1, name
+    assert warnings_in(cluster, "has waited") and not warnings_in(cluster, "now shares")
+
+
+@simulated(nodes=0)
+def test_the_next_task_takes_a_gpu_on_which_no_owner_stays(cluster):
+    cluster.add_node(2, num_gpus=2)
+    on_gpu = call.options(num_gpus=1)
+    unfinished = get(on_gpu.remote(lambda: call.remote(nap)))
+    get(on_gpu.remote(int))
+    assert not ftray.wait([unfinished], timeout=0.1)[0] and not warnings_in(cluster, "now shares")
+
+
+@simulated(nodes=0)
+def test_an_owner_leaves_pickled_references_to_its_successor(cluster, tmp_path):
+    host = cluster.add_node(2, num_gpus=1)
+    task = ftray.remote(use).options(num_gpus=1)
+
+    def pickled():
+        return pickle.dumps((ftray.put(7), ftray.put(bytes(200_000)), call.remote(nap), Helper.remote()))
+
+    results = get([task.remote(tmp_path, 1, pickled) for _ in range(3)])
+    assert totals(tmp_path) == [1, 1, 1]
+    for _ in range(2):
+        time.sleep(5)
+        for data in results:
+            *refs, helper = pickle.loads(data)
+            assert get([*refs, helper.call.remote(int)]) == [7, bytes(200_000), None, 0]
+    cluster.kill_node(host)  # Nothing else releases such objects.
+
+
+@pytest.mark.parametrize("place", ["here", "there"])
+@simulated(nodes=0)
+def test_a_device_is_shared_if_its_holder_cannot_end_otherwise(cluster, place):
+    cluster.add_node(2, resources={"here": 9, "licence": 1}, num_gpus=1)
+    cluster.add_node(2, resources={"there": 9})
+    on_gpu = call.options(num_gpus=1)
+    task = call.options(resources={place: 1})
+    helper = Helper.options(resources={place: 1})
+    shared = helper.remote()
+
+    def need_gpu():
+        return get(on_gpu.remote(int))
+
+    def need_group():
+        group = placement_group([{"GPU": 1}])
+        get(group.ready())
+        remove_placement_group(group)
+        return 0
+
+    def behind_another_call(box):
+        shared.call.remote(int, box[0])
+        return get(shared.call.remote(int))
+
+    submissions = {
+        "child": lambda box: on_gpu.remote(int),
+        "grandchild": lambda box: task.remote(need_gpu),
+        "actor": lambda box: Helper.options(num_gpus=1).remote().call.remote(int),
+        "method": lambda box: shared.call.remote(need_gpu),
+        "constructor": lambda box: helper.remote(need_gpu).call.remote(int),
+        "group": lambda box: task.remote(need_group),
+        "argument": lambda box: task.remote(int, box[0]),
+        "nested argument": lambda box: task.remote(lambda box: get(box[0]), box),
+        "constructor's argument": lambda box: helper.remote(get, box).call.remote(int),
+        "earlier call": lambda box: task.remote(behind_another_call, box),
+        "other resource": lambda box: call.options(resources={"licence": 1}).remote(bool, task.remote(nap)),
+    }
+
+    def hold(submit, box):
+        time.sleep(1)  # Meanwhile the other task queues for the GPU.
+        return submit(box)
+
+    for name, submit in submissions.items():
+        other = on_gpu.options(resources={"licence": 1}).remote(bool, task.remote(time.sleep, 0.5))
+        unfinished = get(on_gpu.remote(hold, submit, [other]))
+        assert len(ftray.wait([unfinished, other], num_returns=2, timeout=10)[0]) == 2, name
+        assert not get(unfinished)
+    assert warnings_in(cluster, "now shares")

@@ -175,6 +175,19 @@ def burst_and_pause(cluster, effects):
     return [*results, ftray.get(square.remote(effects, 3))], have_stopped
 
 
+@turned_off_by("wait_for_devices")
+def gpu_task_that_leaves_an_upload(cluster, effects):
+    @ftray.remote(num_gpus=1)
+    def train(number):
+        effects.add("train", number)
+        return [total.remote(effects, [number], seconds=3)]
+
+    cluster.add_node(2, num_gpus=1)
+    uploads = [*ftray.get(train.remote(1)), *ftray.get(train.remote(2))]
+    has_waited = bool(ftray.wait(uploads, timeout=1)[0])
+    return ftray.get(uploads), has_waited
+
+
 @turned_off_by("share_arguments")
 def argument_that_changes_between_calls(cluster, effects):
     @ftray.remote

@@ -144,3 +144,23 @@ def test_rays_variable_turns_the_reports_off(cluster):
     os.environ["RAY_IGNORE_UNHANDLED_ERRORS"] = "1"
     fail.remote()
     assert reported.take() == []
+
+
+@simulated()
+def test_a_constructors_error_is_reported_whenever_the_handle_is_dropped(cluster, tmp_path):
+    def construct(self, name):
+        (tmp_path / f"{name} began").touch()
+        time.sleep(0.005)
+        (tmp_path / f"{name}.__init__").touch()
+        raise OSError("no database")
+
+    reported = Reported()
+    for step in range(16):
+        name = f"Actor{step}"
+        actor = ftray.remote(type(name, (), {"__init__": construct})).remote(name)
+        while not (tmp_path / f"{name} began").exists():
+            time.sleep(0.0005)
+        time.sleep(step * 0.0005)
+        del actor
+        ftray.put(0)  # Any call releases the dropped handle.
+    assert reported.take() == sorted(path.name for path in tmp_path.glob("*.__init__")) != []

@@ -53,6 +53,8 @@ CAUSE_WAIT_MS = 100
 GONE_WAIT_MS = 2_000
 """The same for an actor that is not restarted (its callers get the cause) or was being stopped (the GCS needs
 certainty, not speed)."""
+CONSTRUCTOR_WAIT_MS = 200
+"""How long the constructor of an actor that is no longer needed may go on, so that its error is not cut off."""
 RESTART_WAIT_MS = 30_000
 """How long an actor that is restarted by request may take to finish its running call."""
 
@@ -205,6 +207,10 @@ class Actors:
                 if message.restarts:
                     self._reactor.call_later(RESTART_WAIT_MS, partial(self._kill_if_hosted, actor))
             return
+        if actor.stage is Stage.CREATING and message.graceful and not (message.restarts or actor.durable):
+            actor.stopping = message.reason or "it is no longer needed"
+            self._reactor.call_later(CONSTRUCTOR_WAIT_MS, partial(self._kill_if_hosted, actor))
+            return
         self._kill(actor, message.reason or "it was stopped", KillCause.USER if message.killed else KillCause.ROUTINE)
 
     def on_fenced(self, reason: str) -> None:
@@ -333,6 +339,9 @@ class Actors:
             log.warning("worker %s reports readiness for an actor that it does not host", short(client.worker_id))
             return
         if actor.stage is not Stage.CREATING:
+            return
+        if actor.stopping and (message.ok or message.waits):
+            self._kill(actor, actor.stopping)
             return
         if message.waits:
             self._leases.devices.release(client.pid)  # The constructor has not run, and its arguments may need them.

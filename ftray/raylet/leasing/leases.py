@@ -68,7 +68,7 @@ class Leases:
         self.infeasible: dict[tuple[bytes, int], str] = {}
         """For status: the demand last reported as infeasible."""
         self._suspended = SuspendedOwners(scheduler, self._is_waiting)
-        self.devices = DeviceHandover(reactor, clients, processes, pool, scheduler, self.dispatch_soon)
+        self.devices = DeviceHandover(reactor, info.node_id, clients, processes, pool, scheduler, self.dispatch_soon)
 
     # --- from clients ------------------------------------------------------------------------------------------------
 
@@ -257,8 +257,6 @@ class Leases:
         if client.lease_id in self.by_id:
             self._detach(self.by_id[client.lease_id], client)
         client.running = KEEPING
-        if message.must_stay:  # Waiting for its devices would gain nothing.
-            self.devices.release(client.pid)
         surplus = self.pool.keep(client.worker_id, self._reactor.now_ms(), message.spare)
         if surplus is not None:
             self._clients.send(
@@ -415,7 +413,7 @@ class Leases:
         assert owner is not None  # its requests end with it
         if self.has_devices(lease_id, lease.gpus):
             retry = partial(self._request_worker_for, lease)
-            if not self.devices.admit(lease_id, client, self._ancestors(lease.client_id), retry):
+            if not self.devices.admit(lease_id, client, (lease.client_id,), retry):
                 return
         lease.worker_id = worker.worker_id
         environment = lease.environment

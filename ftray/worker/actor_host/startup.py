@@ -26,10 +26,15 @@ from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.state import ActorMode, WorkerState
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.store_client import ArgumentsPendingError
+from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.context import current_task, task_context
 from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.waiting import Answer, block
+from ftray.worker.submission.constructor_errors import ConstructorFailed
 
+CREATOR_WAIT_S = 1.0
+"""How long a worker whose constructor has raised delays its exit for a creator that does not answer."""
 LoadArguments = Callable[[], tuple[list[Any], dict[str, Any]]]
 _decode_creation = msgspec.msgpack.Decoder(ActorCreation).decode
 
@@ -38,8 +43,9 @@ class ActorStartup:
     def __init__(
         self, runtime: Runtime, host: ActorHost, functions: FunctionCache, arguments: ArgumentLoader,
         replies: ReplySender, output: OutputCapture, objects: ObjectAccess, raylet: RayletClient,
-        libraries: LibraryWatch, start_durable: Callable[[ActorCreation, LoadArguments], ActorMode],
+        libraries: LibraryWatch, start_durable: Callable[[ActorCreation, LoadArguments], ActorMode], peers: Peers,
     ) -> None:  # fmt: skip
+        self._peers = peers
         self._start_durable = start_durable
         self._runtime = runtime
         self._host = host
@@ -134,8 +140,20 @@ class ActorStartup:
             runtime.flush()
         if mode is None:
             state.exit_reason = "the actor could not start" if spec.durable else "the actor's constructor raised"
+            if not runtime.detached and runtime.config.report_unread_errors:
+                self._tell_creator(spec, text.decode())
         elif runtime.observer is not None:
             runtime.observer.on_actor_started(spec, lambda: state.actor and state.actor.instance)
+
+    def _tell_creator(self, spec: ActorCreation, traceback: str) -> None:
+        answer = Answer()
+        with self._runtime.lock:
+            channel = self._peers.link_to(spec.owner, spec.owner_endpoint)
+            if channel is None:
+                return
+            self._peers.ask(channel, ConstructorFailed(spec.task_id, spec.class_name, traceback), answer.give)
+            self._runtime.flush()
+        block(self._runtime.reactor, answer.waiter, CREATOR_WAIT_S)
 
 
 def _shut_down(state: WorkerState) -> None:

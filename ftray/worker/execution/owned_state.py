@@ -11,8 +11,8 @@ Rules:
 - An object pickled out of band may or may not be held. Workers linger for these too, but the node asks the oldest to
   exit when there are many.
 - A retiring worker leaves its objects and actors to a successor, which has none of its leaks. That costs a process, so
-  it first waits `TRANSFER_AFTER_MS` for their release. It stays for what a successor would not take over: unfinished
-  tasks, and objects pickled out of band. What its own code has captured is no reason to keep an accelerator.
+  it first waits `TRANSFER_AFTER_MS` for their release. It stays for unfinished tasks, which a successor would not take
+  over. It stays for objects pickled out of band too, unless other work waits for its accelerators.
 
 Rejected: a message per change (as costly as the task).
 """
@@ -154,9 +154,17 @@ class OwnedState:
                 pending.append(object_id)
         return pending
 
+    def unfinished(self) -> list[bytes]:
+        """The ids of the submitted tasks, and of the actors that wait here for their arguments."""
+        return [*self._submitter.table.by_id, *sorted(self._actors.creation.waiting)]
+
+    def leaves_pins(self) -> bool:
+        """Whether a successor must keep the objects that were pickled out of band."""
+        return self.are_devices_wanted and self._runtime.table.has_unknown_holders
+
     def needs_successor(self) -> bool:
         escapes = self._runtime.escapes
-        if escapes is not None and escapes.rebuilding:
+        if self.leaves_pins() or (escapes is not None and escapes.rebuilding):
             return True
         return bool(self._runtime.table.borrowers()) or self._actors.creation.may_restart_detached()
 
@@ -189,10 +197,9 @@ class OwnedState:
                 transfer_ms = started_ms + (0.0 if self.are_devices_wanted else TRANSFER_AFTER_MS)
                 transfers = not busy and runtime.successor is None and runtime.reactor.now_ms() >= transfer_ms
                 pins = (entry.pinned and entry.owner is None for entry in runtime.entries.values())
-                must_stay = runtime.table.has_unknown_holders
-                if (transfers or not needed) and not must_stay and (self.are_devices_wanted or not any(pins)):
+                if (transfers or not needed) and (self.are_devices_wanted or not any(pins)):
                     return
-                keeps = WorkerOwnerOnly(spare=not needed, must_stay=must_stay)
+                keeps = WorkerOwnerOnly(spare=not needed)
                 if keeps != reported:
                     self._raylet.send(keeps)
                 runtime.flush()

@@ -57,6 +57,7 @@ from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import KILLED, cause_of, death_error, unregistered_error
 from ftray.worker.submission.actor_receipts import Receipts
 from ftray.worker.submission.calls_to_parked import CallsToParked
+from ftray.worker.submission.constructor_errors import ConstructorErrors, ConstructorFailed
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.retirement import Retirement
 from ftray.worker.submission.streams import StreamManager
@@ -100,6 +101,8 @@ class ActorSubmitter:
         """The records of actors that have exited, while their last replies may be on their way."""
         self._out_bytes_max = OUT_BYTES_MAX
         self.creation = ActorCreator(runtime, gcs, objects, self)
+        self._constructor_errors = ConstructorErrors(objects.error_reports, self.calls)
+        peers.serve(ConstructorFailed, self._constructor_errors.on_failed)
         self.retirement = Retirement(runtime, self, self.creation, self.unanswered)
         self._placement_waits = ActorWaits(runtime.reactor, gcs.nodes, tasks.costs.review_wait)
         self.unfitted = self._placement_waits.unfitted
@@ -161,6 +164,7 @@ class ActorSubmitter:
         self._tasks.history.forget_actor(actor_id)
         self._placement_waits.on_actor(actor_id, None)
         if calls is not None:
+            self._constructor_errors.on_forgotten(calls)
             self._gcs.unwatch_actor(actor_id)
             if calls.link is not None:
                 self._receipts.send(calls)

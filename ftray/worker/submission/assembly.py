@@ -29,6 +29,7 @@ from ftray.worker.runtime.callbacks import Callbacks
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
+from ftray.worker.submission.awaited_work import AwaitedWork, WhatIsAwaited
 from ftray.worker.submission.cancellation import TaskCanceller
 from ftray.worker.submission.copied_results import CopiedResults
 from ftray.worker.submission.costs import OwnerCosts
@@ -139,6 +140,7 @@ class Submission:
         self.unfinished_tasks = UnfinishedTasks(runtime, submitter, actors, log)
         self.garbage = GarbageCollector(runtime, raylet, objects, dispatcher, actors, groups, streams)
         self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors, recovery, gcs)
+        peers.serve(WhatIsAwaited, AwaitedWork(runtime, gcs, dispatcher, actors, groups).on_query)
         self.progress_keeper = ProgressKeeper(runtime, peers, objects, callbacks)
         self.progress_turns = ProgressTurns(runtime, peers, tasks, self.progress_keeper)
         escapes = Escapes(runtime, raylet, functions, objects, logic, resubmitter, actors, keepers)

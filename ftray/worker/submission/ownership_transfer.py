@@ -75,7 +75,7 @@ class OwnershipTransfer:
         self._recovery, self._groups, self._actors, self._copies = recovery, groups, actors, copies
         self._escapes, self._keepers, self._send_frees = escapes, keepers, send_frees
 
-    def hand_over(self, callers: Callable[[], list[PeerHello]]) -> None:
+    def hand_over(self, callers: Callable[[], list[PeerHello]], keeps_pins: bool = False) -> None:
         """Transfers ownership to a successor if others need that. This process then talks only to its node, and must
         exit after `flush_before_exit`. `callers` may hold replies without having any other link. Not under the lock."""
         self._escapes.wait_for_releases()
@@ -84,10 +84,10 @@ class OwnershipTransfer:
             if link is None or self._escapes.rebuilding:  # its records serve the next successor
                 return
             self._runtime.process_releases()
-            self._send_state(link, callers())
+            self._send_state(link, callers(), keeps_pins)
             self._runtime.flush()
 
-    def _send_state(self, link: Link, callers: list[PeerHello]) -> None:
+    def _send_state(self, link: Link, callers: list[PeerHello], keeps_pins: bool) -> None:
         creation = self._actors.creation
         ends = creation.owned if self._runtime.is_driver else set()  # a driver's own actors end with it
         actors = {
@@ -106,14 +106,14 @@ class OwnershipTransfer:
         for task_id in unfinished:  # the successor runs them again
             if (task := self._escapes.unfinished(task_id)) is not None:
                 held.update(task.holds)
-        release_own_references(
-            self._runtime.table, held + Counter(x for found in lineage.tasks.values() for x in found.task.holds)
-        )
+        held.update(x for found in lineage.tasks.values() for x in found.task.holds)
+        release_own_references(self._runtime.table, held, keeps_pins)
         self._runtime.run_effects()
         self._send_frees()  # the successor will not know these objects
         may_restart = self._actors.creation.may_restart_detached()
         borrowers = sorted(self._runtime.table.borrowers())
-        if not borrowers and not may_restart:
+        pinned = tuple(x for x, entry in self._runtime.entries.items() if entry.pinned)
+        if not (borrowers or may_restart or pinned):
             self._escapes.discard()
             return
         self._runtime.reactor.flush_dirty()
@@ -138,7 +138,7 @@ class OwnershipTransfer:
         self._escapes.stop()
         link.send(
             TransferOwnership(tuple(borrowers), may_restart, bool(unfinished)),
-            pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes, self._copies.states()),
+            pickle.dumps(state, 5) + pack(lineage, functions, lost_nodes, self._copies.states(), pinned),
         )
 
     def _unfinished_tasks(self) -> list[bytes]:
@@ -195,6 +195,8 @@ class OwnershipTransfer:
         self._peers.absent, self._peers.is_successor = False, True
         snapshot, lineage = _read(runtime.worker_id, message, payload)
         restore_objects(runtime.table, runtime.states, snapshot)
+        for object_id in lineage.pinned:
+            runtime.table.pin_forever(object_id)
         runtime.successor = Successor(
             runtime, self._raylet, self._peers, self._reconstruction, self._recovery, self._escapes, message
         )

@@ -17,7 +17,7 @@ TAGS = """
 40:Registered 41:LeaseGranted 42:LeaseInfeasible 43:LeaseReclaim 44:ObjectCreated 45:ObjectsPinned 46:DeathCauseReply
 47:LogLines 48:WorkerAssigned 49:CreateActor 50:ExitWorker 51:WorkerOwnerOnly 52:WorkerKillNotice
 53:LeaseEnvironmentFailed 54:ClientQuery 55:StorePressure 56:GcsEndpoints 57:LeaseOwnerDied 58:WorkerIdle 60:GcsHello
-59:LeaseHeap
+59:LeaseHeap 260:FindNeeds 261:NeedsFound
 61:GcsCommand 62:GcsRead 63:GcsWatch 64:GcsResult 65:GcsChanges 66:GcsHeartbeat 67:GcsHeads 68:GcsFollower 69:GcsPing
 70:StartActor 71:StopActor 72:JobEnded 73:NodeFenced 74:PrepareBundles 75:CommitBundles 76:ReturnBundles 77:BundlesHeld
 80:ToolQuery 81:ToolReply 82:StreamRead 83:PeerPing 84:PeerPong 86:CheckLiveness 87:LivenessReply 89:GcsUnwatch
