@@ -38,6 +38,8 @@ class Patience(enum.IntEnum):
     KILL_EXPECTED = 30
     NOTHING_IDLES = 60
     """The hold keeps no work from free resources."""
+    DEVICE_IN_USE = 120
+    """Giving way puts a second process on an accelerator."""
 
 
 class Stall:

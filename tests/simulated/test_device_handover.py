@@ -243,3 +243,12 @@ def test_a_device_is_shared_if_its_holder_cannot_end_otherwise(cluster, place):
         assert len(ftray.wait([unfinished, other], num_returns=2, timeout=10)[0]) == 2, name
         assert not get(unfinished)
     assert warnings_in(cluster, "now shares")
+
+
+@simulated(nodes=0, settings={"stall_after_ms": 100})
+def test_a_child_that_waits_for_the_next_task_through_a_file_does_not_hang_the_program(cluster, tmp_path):
+    cluster.add_node(2, num_gpus=1)
+    follower = ftray.remote(max_retries=0)(lambda: wait_until((tmp_path / "go").exists, 100) and "done")
+    unfinished = get(task.remote(tmp_path, 1, lambda: follower.remote()))
+    get(task.remote(tmp_path, 1, (tmp_path / "go").touch))
+    assert get(unfinished) == "done"

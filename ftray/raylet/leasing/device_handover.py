@@ -6,6 +6,7 @@ reaped and its process group is empty.
 
 A worker cannot end before the tasks that it has submitted. While leases wait for it, it is asked again and again what
 these tasks need. The leases lend their CPUs, and share the device if that is not enough (`scheduling/needs.py`).
+The tasks may also wait for the leases through a file or a queue, so the device is shared after a stall too.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections.abc import Callable, Container
 import msgspec
 
 from ftray import system
+from ftray.holds import Patience, Stall
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.workers.pool import State, WorkerPool
@@ -52,6 +54,7 @@ class _Waiter(msgspec.Struct):
     """A lease that waits for its devices."""
 
     since_ms: float
+    stall: Stall
     retry: Callable[[], None] | None = None
     """Requests its worker again. None while that request is under way."""
     holders: list[Holder] = []
@@ -87,7 +90,7 @@ class DeviceHandover:
             return True
         new = Holder(worker.pid, worker.worker_id, lease_id, parts)
         now_ms = self._reactor.now_ms()
-        waiter = self._waiting.setdefault(lease_id, _Waiter(now_ms))
+        waiter = self._waiting.setdefault(lease_id, _Waiter(now_ms, Stall(self._reactor.config.stall_after_ms)))
 
         def may_stay(holder: Holder) -> bool:
             return holder in waiter.shares_with or self._scheduler.runs([holder.lease_id])
@@ -195,7 +198,10 @@ class DeviceHandover:
             self._scheduler.block(lease_id)
         self._dispatch_soon()
         waited_ms = self._reactor.now_ms() - min(x.since_ms for x in waiters)
-        if why := self._dependency(holder, needs):
+        why = self._dependency(holder, needs)
+        if not why and any(x.stall.is_due(self._reactor.now_ms(), Patience.DEVICE_IN_USE) for x in waiters):
+            why = f"have not ended in {waited_ms / 1000:.0f} s, so they may be waiting for that process"
+        if why:
             self._warn(holder, SHARED, why=why)
             for waiter in waiters:
                 waiter.shares_with.append(holder)
