@@ -118,6 +118,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     task_max_retries: int = 3
     task_node_retries: int = 100
     """Retries after the loss of a node, for tasks that do not set `max_retries`; -1 is unlimited."""
+    fatal_node_losses: int = 5
+    """A constructor, or a task without `max_retries`, fails when it appears to have killed so many nodes; 0: never."""
     task_oom_retries: int = 10
     """Retries of a task whose worker the memory monitor killed; -1 is unlimited. They do not count against
     `max_retries`, but a task with retries disabled gets none.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import os
+from zlib import crc32
 
 import msgspec
 
@@ -145,7 +146,8 @@ class KeeperClient:
         base = self._base
         self._base = ()  # If this save is not completed, the next one sends all keys.
         keeper = self._keeper()
-        if (turn := self._turn(keeper, saves=True)) is None:
+        digest = crc32(values.by_key[key], crc32(self._call.encode() + key)) if self._attempt else 0
+        if (turn := self._turn(keeper, saves=True, digest=digest)) is None:
             return True
         if self._call and keeper not in self._keepers_with_calls:
             if self._part(keeper, turn, 0) is None:
@@ -185,13 +187,13 @@ class KeeperClient:
     def _id(self, turn: Turn | None) -> bytes:
         return turn.batch_id if turn is not None and turn.batch_id else self._task_id
 
-    def _turn(self, keeper: Address, saves: bool) -> Turn | None:
+    def _turn(self, keeper: Address, saves: bool, digest: int = 0) -> Turn | None:
         if self._is_in_pool:
             answer = self._ask(self._owner, PoolTurn(self._task_id, keeper))
             if answer is None and self._owner[0] not in self._core.peers.dead:
                 raise ProgressError("a pool of ftray 0.2.0 keeps no progress: upgrade the program that has created it")
         else:
-            answer = self._ask(self._owner, ProgressTurn(self._task_id, self._attempt, keeper, saves))
+            answer = self._ask(self._owner, ProgressTurn(self._task_id, self._attempt, keeper, saves, digest))
         return msgspec.msgpack.decode(answer, type=Turn) if answer else None
 
     def _keeper(self) -> Address:

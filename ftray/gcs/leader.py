@@ -67,7 +67,7 @@ class Leader:
         self._wake = wake
         self._on_suspect = on_suspect
         self.durable_actors = DurableActors(replica.state)
-        self.actors = ActorManager(replica.state, is_connected, config.infeasible_timeout_ms)
+        self.actors = ActorManager(replica.state, is_connected, config.infeasible_timeout_ms, config.fatal_node_losses)
         self.groups = GroupManager(
             replica.state,
             self.actors.placement,

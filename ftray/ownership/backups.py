@@ -57,7 +57,7 @@ class Race(Struct, eq=False):
 class Backups:
     """All races of one owner. `yields(task)` says whether a task delivers its results one by one."""
 
-    __slots__ = ("_dispatcher", "_suspects", "_tasks", "_yields", "cancels", "races")
+    __slots__ = ("_dispatcher", "_suspects", "_tasks", "_yields", "cancels", "may_be_fatal", "races")
 
     def __init__(self, dispatcher: TaskDispatcher, yields: Callable[[TaskRecord], bool]) -> None:
         self._dispatcher = dispatcher
@@ -66,6 +66,8 @@ class Backups:
         self._suspects: Collection[bytes] = ()
         self.races: dict[bytes, Race] = {}
         self.cancels: list[CancelAttempt] = []
+        self.may_be_fatal: Callable[[TaskRecord, int], bool] = lambda task, silent: False
+        """Whether a task may be what has silenced so many nodes. It then gets no backup, which would be the next."""
 
     # --- starting ----------------------------------------------------------------------------------------------------
 
@@ -114,7 +116,8 @@ class Backups:
         reachable = self._reachable(race)
         if reachable is None:
             if race.queued is None and race.failures < FAILURES_MAX and race.task.has_node_retry:
-                self._queue(race, race.task.cls)
+                if not self.may_be_fatal(race.task, len(race.running)):
+                    self._queue(race, race.task.cls)
         elif self._yields(race.task) or (len(race.running) == 1 and not race.speculative):
             self.win(race.running[reachable])  # a stream follows one attempt, so it does not wait for the result
         elif race.queued is not None and not race.queued.cls.speculative:

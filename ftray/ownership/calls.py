@@ -11,12 +11,17 @@ When the incarnation dies, calls in flight spend a retry (`max_task_retries`) or
 incarnation. Retried calls precede them, in their original order. Once the actor is known not to be alive, nothing is
 pushed, even if its channel is still open: replies from the old process would be useless.
 
+Retries with a limit are sent one at a time, each in a *turn* that the actor gives (`call_turns.py`), so that a call
+which crashes it again is the only one in flight. The calls of a concurrent actor take turns only once they are cut off
+a second time, or for a last attempt, because turns cost it its concurrency.
+
 Rejected: sequence numbers on the wire (the connection is FIFO, and only the caller decides on resends); failing queued
 calls when the actor restarts (they have had no effect yet).
 """
 
 from __future__ import annotations
 
+import enum
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
@@ -31,6 +36,15 @@ REFUSING = frozenset((DEAD, PARKED))
 """States in which calls fail at once. A parked actor may be restarted."""
 _IN_QUEUE = (QUEUED, WAITING)
 """A call in another state has been taken out, and is skipped when it reaches the front."""
+
+
+class TurnState(enum.Enum):
+    """Of the turn for the next retry. Each state leads to the next, GRANTED to NONE, and a new link starts at NONE."""
+
+    NONE = enum.auto()
+    WANTED = enum.auto()
+    ASKED = enum.auto()
+    GRANTED = enum.auto()
 
 
 class Lane:
@@ -50,7 +64,7 @@ class ActorCalls:
         "actor_id", "cause", "durable", "endpoint", "grouped", "handle_id", "incarnation", "inflight",
         "inflight_max", "labels", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
         "pending_max", "queue", "ran", "site", "stand_in", "state", "taken_out", "tasks", "unowned", "unread",
-        "waiting", "worker_id", "busy_since_s",
+        "waiting", "worker_id", "busy_since_s", "cut_off", "turn", "_turn_number", "_turn_call",
     )  # fmt: skip
 
     def __init__(
@@ -105,6 +119,12 @@ class ActorCalls:
         """For a durable actor: the calls whose replies have arrived, which it has not been told yet."""
         self.unowned = False
         """No handle is left here; the record is still watched for the references in the constructor's arguments."""
+        self.cut_off: dict[bytes, bool] = {}
+        """The calls that were in flight when a link closed, and whether each needs a turn."""
+        self.turn = TurnState.NONE
+        self._turn_number = 0
+        self._turn_call = b""
+        """The latest turn, until its end is reported, and the call that has used it."""
 
     @property
     def advances(self) -> bool:
@@ -186,6 +206,8 @@ class ActorCalls:
             state = queue[0].state
             if state is WAITING or (state is QUEUED and queue[0].held):
                 return None
+            if self.cut_off and state is QUEUED and not self._use_turn(queue[0]):
+                return None
             task = queue.popleft()
             if state is QUEUED:
                 self.tasks.move(task, SENT)
@@ -221,12 +243,63 @@ class ActorCalls:
             self.taken_out += 1  # Removing it from the queue would take linear time.
         return True
 
+    # --- turns -------------------------------------------------------------------------------------------------------
+
+    def _use_turn(self, task: TaskRecord) -> bool:
+        """Returns whether the call may be sent now."""
+        if not self.cut_off.get(task.task_id):
+            return True
+        if self.turn is TurnState.GRANTED:
+            self.turn = TurnState.NONE
+            self._turn_call = task.task_id
+            return True
+        if self.turn is TurnState.NONE:
+            self.turn = TurnState.WANTED
+        return False
+
+    def on_turn_asked(self) -> None:
+        self.turn = TurnState.ASKED
+
+    def on_turn_answered(self, number: int | None) -> None:
+        """None: this incarnation gives no turns."""
+        if number is None:
+            self.turn = TurnState.NONE
+            self.cut_off.clear()
+        else:
+            self.turn = TurnState.GRANTED
+            self._turn_number = number
+            self._turn_call = b""
+
+    def take_ended_turn(self) -> int:
+        """Returns the number of a turn that is over or unused, or 0. Call it when `take` has no more calls."""
+        if self._turn_call in self.inflight:
+            return 0
+        number, self._turn_number = self._turn_number, 0
+        if self.turn is TurnState.GRANTED:
+            self.turn = TurnState.NONE
+        while self.cut_off and self.turn is TurnState.NONE:
+            task_id, needs_turn = self.cut_off.popitem()
+            if task_id in self.tasks.by_id:
+                self.cut_off[task_id] = needs_turn
+                break
+        return number
+
+    def _note_cut_off(self, retried: list[TaskRecord]) -> None:
+        """Either all take turns or none, since a request for a turn could overtake the others."""
+        limited = [task for task in retried if task.retries_left >= 0]
+        if limited:
+            is_urgent = any(task.retries_left == 0 or task.task_id in self.cut_off for task in limited)
+            needs_turns = is_urgent or not self.out_of_order or any(self.cut_off.values())
+            self.cut_off.update((task.task_id, needs_turns) for task in retried)
+
     # --- connections and restarts ------------------------------------------------------------------------------------
 
     def connected(self, link: Any, reconnected: bool = False) -> None:
         """Sets the link to the current incarnation; `reconnected` after a broken one, so it may be dead."""
         self.link = link
         self.live = True
+        self.turn = TurnState.NONE
+        self._turn_call = b""
         if not reconnected:
             self.ran = ""
 
@@ -246,6 +319,7 @@ class ActorCalls:
             self.unread += self.awaited_results()
         for task in self._take_inflight(SETTLING):
             (retried if task.spend_retry() else failed).append(task)
+        self._note_cut_off(retried)
         for task in reversed(retried):
             self.requeue(task)
         return failed

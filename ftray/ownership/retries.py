@@ -8,7 +8,7 @@ from the task's node budget (`TaskRecord.spend_node_retry`).
 | an exception that `retry_exceptions` allows | `max_retries` | prefers another node |
 | its worker crashed | `max_retries`, of the oldest task in flight | prefers another node |
 | it ran for longer than `timeout_s` | `max_retries` | prefers another node |
-| its node was lost | the node budget, of each task in flight | runs anywhere |
+| its node was lost | the node budget, of each task in flight | runs anywhere, unless the task kills its nodes |
 | its node's store and disk are full | the node budget, once for each node | waits for another node |
 """
 
@@ -23,6 +23,8 @@ from ftray.wire.messages import TaskFailed
 
 _ENDS = frozenset(("builtins.SystemExit", "ftray.exceptions.ActorExit"))
 """Exceptions that end the worker, which are never retried."""
+_KILLS_NODES = frozenset(("ftray.exceptions.WorkerCrashedError", "ftray.exceptions.NodeDiedError"))
+"""Only the error of a task that kills its nodes has both types. A retry of its parent would kill as many again."""
 _NODE_FULL = frozenset(("ftray.exceptions.OutOfDiskError", "ftray.exceptions.ObjectStoreFullError"))
 FULL_NODES_MAX = 5
 """An object that did not fit on so many nodes is too large, and must not get the whole cluster avoided."""
@@ -33,6 +35,8 @@ _PASSED_ON = "ftray.exceptions.TaskError"
 def is_retriable(task: TaskRecord, failure: TaskFailed) -> bool:
     """Whether `retry_exceptions` covers the exception."""
     allowed = task.retry_exceptions
+    if _KILLS_NODES.issubset(failure.mro):
+        return False
     if allowed is not True and allowed:
         allowed = any(name in allowed for name in failure.mro)
     return bool(allowed) and not (failure.exits and _ENDS.intersection(failure.mro))

@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from ftray.fatal_work import Losses
 from ftray.ownership.task_states import NEW, TaskState
 
 Position: TypeAlias = int | str | tuple[int | str, int, int]
@@ -137,6 +138,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """With `key`: see `PushActorTask.durable_caller`."""
     is_error_handled: bool = False
     """If it fails, that is not reported as unread (`unread_errors.py`)."""
+    losses: Losses | None = None
+    """Its attempts that ended with their nodes."""
 
     @property
     def result_count(self) -> int:
@@ -147,7 +150,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
         """A copy with the arguments, budgets and attempt numbers, but without the state of this run."""
         copy = msgspec.structs.replace(
             self, holds=holds, deps_left=0, original=None, pushed=False, cancelled=False, last_run=None, state=NEW,
-            reason="", pursued=False, wave=0,
+            reason="", pursued=False, wave=0, losses=None,
         )  # fmt: skip
         if self.saved_retries is not None:
             (copy.retries_left, copy.node_retries_left), copy.saved_retries = self.saved_retries, None

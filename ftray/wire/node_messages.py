@@ -215,6 +215,9 @@ class NodeRemoved(Message, tag=109):
     """It was drained or had no CPUs, so the driver warns only if it lost something."""
     undecided: bool = False
     """Unused. More of its processes may always get successors, and `OwnersDecided` follows."""
+    is_spot: bool = False
+    is_requested: bool = False
+    """An operator has killed it."""
 
 
 class PeerStates(Message, tag=150):

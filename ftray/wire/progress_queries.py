@@ -28,6 +28,8 @@ class ProgressTurn(PeerQuery):
     keeper: tuple[bytes, str]
     """Its id and endpoint."""
     saves: bool
+    digest: int = 0
+    """Of the value that a retry saves, which shows whether it has advanced. 0 if unknown."""
 
 
 class PoolTurn(PeerQuery):

@@ -18,6 +18,9 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `CollectGarbage.only_if_idle` | | it asks for collections while other work advances |
 | `EarlyCall.sources` | its absence | an early call that it has recorded matches a call with any result |
 | `PushActorTask.durable_caller` | empty | its successor's calls wait a minute, even while it is still restarting |
+| `AskCallTurn` | its refusal | retries reach its actors together, and each pays for the next crash |
+| `NodeRemoved.is_spot`, `is_requested` | false | its drivers take a lost spot node for one without a label |
+| `ProgressTurn.digest` | 0 | each save of its workers counts as an advance |
 | the outcomes `..._hit_again` | | its history shows such a loss as pending until the job ends |
 
 Such a peer also expects these flags to be true: `GcsHello.runs_durable` and `reports_loads`, `NodeHello.keeps_records`,

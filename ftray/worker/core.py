@@ -274,6 +274,7 @@ class Core:
         self.submitter.dispatcher.pressure.on_node_dead(node_id)
         processes = self.peers.processes_on(node_id) | self.liveness.processes_on(node_id)
         objects = self.recovery.on_node_dead(node_id, why)
+        self.failures.fatal.on_node_dead(message)
         self.failures.on_node_dead(node_id, why)
         lost = self.failures.interrupted.pop(node_id, 0), objects, self.actors.on_node_dead(node_id, why)
         self.task_manager.costs.saw_loss |= any(lost) or not message.routine

@@ -15,6 +15,7 @@ from ftray.wire import messages
 from ftray.worker.actor_host.host import ActorHost
 from ftray.worker.actor_host.idleness import Idleness
 from ftray.worker.actor_host.startup import ActorStartup, LoadArguments
+from ftray.worker.actor_host.turns import TurnKeeper
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.attempt_reports import AttemptReports
@@ -142,6 +143,7 @@ class Execution:
         startup = ActorStartup(
             runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable
         )
+        TurnKeeper(runtime, state, receiver, replies, peers)
         self._idleness = Idleness(state, events, submitter.table.by_id, runtime.reactor)
         self._meter = UsageMeter(runtime, state, functions, raylet, events)
         self.executor = Executor(

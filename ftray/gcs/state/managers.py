@@ -19,9 +19,10 @@ from math import inf
 import msgspec
 
 from ftray.backoff import Backoff
-from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorDied, ActorPlacing, AnyCommand
+from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorDied, ActorPlacing, AnyCommand, KillActor
 from ftray.gcs.state.durable_actors import durable_where, is_durable
 from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode
+from ftray.gcs.state.fatal_constructors import REVIEW_MS, FatalConstructors
 from ftray.gcs.state.lifecycle import ON_NODE, WAITING, restarts_left, waits_for_node
 from ftray.gcs.state.lost_resources import LostResources, bare_heads, never_fitted, off_heads
 from ftray.gcs.state.placement import Placement, to_units
@@ -85,12 +86,14 @@ class ActorManager:
 
     __slots__ = (
         "_dirty", "_infeasible_after_ms", "_lost", "placement", "_queued", "_capacity_freed", "_seen", "_waiting",
-        "_tracked", "_wake_at_ms", "is_connected", "_bare_heads",
+        "_tracked", "_wake_at_ms", "is_connected", "_bare_heads", "_fatal",
     )  # fmt: skip
 
     def __init__(
-        self, state: GcsState, is_connected: Callable[[bytes], bool], infeasible_after_ms: float = INFEASIBLE_AFTER_MS
-    ) -> None:
+        self, state: GcsState, is_connected: Callable[[bytes], bool], infeasible_after_ms: float = INFEASIBLE_AFTER_MS,
+        fatal_node_losses: int = 0,
+    ) -> None:  # fmt: skip
+        self._fatal = FatalConstructors(fatal_node_losses)
         self.is_connected = is_connected
         """Whether a node has a link to the leader."""
         self._infeasible_after_ms = infeasible_after_ms
@@ -184,6 +187,8 @@ class ActorManager:
         self._dirty[actor_id] = None
 
     def _on_node(self, node_id: bytes, node: NodeRecord | None) -> None:
+        if node is not None:
+            self._fatal.on_node(node)
         if node is not None and node.state is NodeState.ALIVE:
             self.placement.set_node(node_id, node.resources, node.labels)
             self.placement.leave(node_id, bool(node.draining))
@@ -194,6 +199,7 @@ class ActorManager:
         self._capacity_freed = True  # A node that left may also have made actors infeasible.
 
     def _on_actor(self, actor_id: bytes, actor: ActorRecord | None) -> None:
+        self._fatal.on_actor(actor_id, actor)
         if actor is not None and actor.state in ON_NODE:
             self.placement.hold(actor_id, actor.node_id, to_units(actor.resources))
         elif actor is None or not self._is_proposed(actor):
@@ -224,6 +230,7 @@ class ActorManager:
     def plan(self, state: GcsState, now_ms: float) -> list[Effect]:
         """Returns the effects that are due. Call it after events, and by `next_wake_ms`."""
         effects, self._queued = self._queued, []
+        self._fatal.tick(now_ms)
         no_room: dict[Shape, str] = {}  # with `Placement.missing`
         to_reconcile: dict[bytes, None] = {}
         room = self._capacity_freed or self.placement.changes != self._seen
@@ -309,6 +316,18 @@ class ActorManager:
             tracked.waits, tracked.durable = actor.incarnation, is_durable(actor)
             tracked.sent.clear()  # earlier incarnations: a failing constructor causes many
             tracked.due_ms = self._due_ms(actor, tracked, now_ms)
+        if verdict := self._fatal.verdict(actor, now_ms):
+            self._waiting.pop(actor.actor_id, None)
+            if tracked.durable:  # It is parked if it has a state.
+                yield ReportInfeasible(actor.actor_id, actor.incarnation, verdict)
+            else:
+                yield Submit(KillActor(actor.actor_id, True, verdict))
+            return
+        if self._fatal.awaits_trial(actor.actor_id, now_ms):
+            tracked.reason = "has lost several nodes while it started, and waits to start apart from other such actors"
+            tracked.due_ms = now_ms + REVIEW_MS
+            self._waiting[actor.actor_id] = None
+            return
         if tracked.due_ms > now_ms:
             count = actor.failed_loads or tracked.quick_failures
             tracked.reason = f"failed {count} times right after its start: the next start is delayed"
@@ -338,6 +357,7 @@ class ActorManager:
             tracked.infeasible_ms, tracked.reported, tracked.reason = None, False, "is being placed"
             self.placement.hold(actor.actor_id, node_id, asked)
             self._waiting.pop(actor.actor_id, None)
+            self._fatal.on_placed(actor.actor_id, node_id, now_ms)
             yield Submit(ActorPlacing(actor.actor_id, actor.incarnation, node_id))
             return
         if shape not in no_room:

@@ -75,6 +75,7 @@ class Peer(msgspec.Struct, eq=False):
     failed_dials: int = 0
     routine_exit: bool = False
     """Set at its death: it was drained, or had no CPUs."""
+    is_spot: bool = False
     received_ms: float = 0.0
     recent: ResendBuffer = _NOTHING_SENT
 
@@ -324,6 +325,7 @@ class PeerNodes:
         node_id = record.node_id
         self._note_domain(record)
         peer = self.alive[node_id] = Peer(node_id, record.endpoint, record.incarnation, is_driver_node(record.labels))
+        peer.is_spot = domain_of(record.endpoint, record.labels, record.resources).is_spot
         self.dead.pop(node_id, None)
         self.on_joined.emit(record)
         if not peer.of_driver:

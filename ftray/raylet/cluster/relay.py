@@ -16,6 +16,7 @@ from msgspec.structs import asdict
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.ownership.failure_detector import ProcessStatus
+from ftray.gcs.state.failures import KILLED_BY_REQUEST
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo
@@ -185,9 +186,10 @@ class ClientRelay:
         self.on_unreachable(peer)  # before `NodeRemoved`, whose summary counts these tasks
         self._liveness_queries.pop(peer.node_id, None)
         why = self._peers.dead[peer.node_id]
+        is_requested = KILLED_BY_REQUEST in why
         clients = list(self._clients.by_id.values())
         for client in clients:
-            client.link.send(NodeRemoved(peer.node_id, why, {}, peer.routine_exit))
+            client.link.send(NodeRemoved(peer.node_id, why, {}, peer.routine_exit, False, peer.is_spot, is_requested))
 
         def on_decided() -> None:
             endpoints = self._owners.endpoints()

@@ -103,6 +103,10 @@ class BaseMode(ActorMethods):
         """The latest attempt of each waiting call. A crashed caller's successor may repeat one that still waits. The
         latest then runs in the place of the first, because only its reply has a reader."""
 
+    @property
+    def has_queued(self) -> bool:
+        return bool(self.queued)
+
     def call(self, link: Link, message: PushActorTask, payload: Any, context: TaskContext) -> None:
         """One synchronous call."""
         host = self.host

@@ -49,6 +49,9 @@ class TaskReceiver:
         self.flush_output = output.flush
         self.reactor = Reactor(runtime.config, runtime.token, runtime.cluster_id, None, "tasks", policy=end_worker)
         self.pending: deque[Item] = deque()
+        self.enqueue: Callable[[Item], None] = self.pending.append
+        self.held: deque[Item] = deque()
+        """Calls that another `enqueue` keeps from `pending` while a retry runs alone (`actor_host/turns.py`)."""
         self.unanswered: dict[int, tuple[Link, PushActorTask, Any, list[Any]]] = {}
         """The actor calls that have arguments or a key, by the `id` of their message, wherever they wait or run. The
         list has the references that were borrowed for the call (`crashed_callers.py`). Whoever answers or drops a call
@@ -93,12 +96,12 @@ class TaskReceiver:
     def on_message(self, link: Link, message: Any, payload: bytes | bytearray) -> None:
         if type(message) is self._push_type:
             if type(message) is PushActorTask and message.method == TERMINATE:
-                self.pending.append((None, Termination(link, message), b""))
+                self.enqueue((None, Termination(link, message), b""))
                 self._terminating.add(link)
             elif link not in self._terminating or message.attempt:
                 if type(message) is PushActorTask and (payload or message.deps or message.key) and message.task_id:
                     self.unanswered[id(message)] = link, message, payload, []
-                self.pending.append((link, message, payload))
+                self.enqueue((link, message, payload))
             if system.get_ident() != self.reader_thread:
                 self.wake()  # read by the loop: the reader thread may be blocked on the now empty socket
         else:
@@ -190,6 +193,12 @@ class TaskReceiver:
                 else:
                     kept.append(item)
             self.pending.extend(kept)
+            for _ in range(len(self.held)):
+                link, message, payload = item = self.held.popleft()
+                if link is not None and matches(link, message):
+                    removed.append((link, message, payload))
+                else:
+                    self.held.append(item)
         return removed
 
     # --- flushing replies --------------------------------------------------------------------------------------------

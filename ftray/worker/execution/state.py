@@ -27,6 +27,10 @@ class ActorMode(Protocol):
     @property
     def instance(self) -> Any: ...
 
+    @property
+    def has_queued(self) -> bool:
+        """Whether a dispatched call waits to start."""
+
     def dispatch(self, link: Link, message: Any, payload: Any) -> None:
         """Runs or schedules a call."""
 

@@ -62,6 +62,7 @@ from ftray.worker.submission.retirement import Retirement
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import FLUSH_BYTES
+from ftray.worker.submission.turn_requests import TurnRequests
 
 INDEX0 = RETURN_INDEX[0]
 _STATES = {ActorState.ALIVE: ALIVE, ActorState.RESTARTING: RESTARTING, ActorState.DEAD: DEAD}
@@ -105,6 +106,7 @@ class ActorSubmitter:
         self.unfitted = self._placement_waits.unfitted
         self.unplaced = self._placement_waits.unplaced
         self._receipts = Receipts(runtime, self.pump)
+        self._turns = TurnRequests(runtime, peers, self.pump)
         self._parked = CallsToParked(runtime, tasks)
 
     # --- handles -----------------------------------------------------------------------------------------------------
@@ -321,6 +323,8 @@ class ActorSubmitter:
                     continue
             out += task.frame if task.attempt == 0 and task.frame else resolver.frame(task)
             more = True
+        if calls.cut_off:
+            self._turns.review(calls)
         if not more:
             return
         if first:
@@ -356,7 +360,7 @@ class ActorSubmitter:
         task = calls.done(task_id)
         if calls.durable is not None and task is not None and not task.key:
             self._receipts.on_reply(calls, task, message, len(payload))
-        if calls.queue or calls.lanes:
+        if calls.queue or calls.lanes or calls.cut_off:
             self.pump(calls)
         if task is None:
             if isinstance(message, CallsReturned):

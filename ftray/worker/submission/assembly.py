@@ -34,6 +34,7 @@ from ftray.worker.submission.copied_results import CopiedResults
 from ftray.worker.submission.costs import OwnerCosts
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.escapes import Escapes
+from ftray.worker.submission.fatal_tasks import FatalTasks
 from ftray.worker.submission.garbage import GarbageCollector
 from ftray.worker.submission.history import OwnerHistory
 from ftray.worker.submission.lease_requests import LeaseRequests
@@ -132,8 +133,9 @@ class Submission:
         )  # fmt: skip
         submitter = self.submitter
         oom = OomRetries(runtime, raylet, tasks, retries, submitter)
+        fatal = FatalTasks(runtime, gcs, dispatcher, retries, tasks, dispatch)
         self.failures = failures = WorkerFailures(
-            runtime, raylet, dispatcher, retries, tasks, logic, recovery, groups, attempts, submitter, oom
+            runtime, raylet, dispatcher, retries, tasks, logic, recovery, groups, attempts, submitter, oom, fatal
         )
         self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver)
         self.unfinished_tasks = UnfinishedTasks(runtime, submitter, actors, log)

@@ -149,6 +149,12 @@ class OwnerCosts:
             self.note(place, attempt, WORKER_LOST, reason, end_ms - start_ms, now_ms - end_ms)
         return self.ledger.lost(attempt, start_ms, end_ms)
 
+    def ran_ms(self, lease: Lease) -> float:
+        """How long the lease's oldest task has run, or had when its node fell silent."""
+        if lease.seen_count != lease.done_count:
+            return 0.0
+        return max(0.0, self._suspect_since_ms.get(lease.node_id, self._runtime.reactor.now_ms()) - lease.started_ms)
+
     def add(self, work: Work | None, useful: bool) -> None:
         if work is not None:
             self.ledger.add(work, useful)

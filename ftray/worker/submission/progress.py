@@ -78,6 +78,8 @@ class ProgressTurns:
         tasks.on_end[task.task_id] = partial(self.forget, task.task_id, query.keeper, checkpoint, rank)
         if query.saves:
             tasks.costs.on_progress_saved(task.task_id, self._runtime.reactor.now_ms())
+            if task.losses is not None:
+                task.losses.saved_digest = query.digest
         reply(encode(Turn(rank, checkpoint)))
 
     def _running(self, task: TaskRecord) -> list[int]:

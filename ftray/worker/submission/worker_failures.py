@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from ftray.exceptions import DeathCause, WorkerCrashedError
+from ftray.fatal_work import Loss
 from ftray.history.events import worker_fault
 from ftray.ownership.dispatch import Lease, TaskDispatcher
 from ftray.ownership.reconstruction import Reconstruction
@@ -20,6 +21,7 @@ from ftray.wire.messages import GetDeathCause, KillWorker
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
+from ftray.worker.submission.fatal_tasks import FatalTasks
 from ftray.worker.submission.oom_retries import OomRetries
 from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.recovery import Recovery
@@ -34,7 +36,7 @@ class WorkerFailures:
     def __init__(
         self, runtime: Runtime, raylet: RayletClient, dispatcher: TaskDispatcher, retries: Retries, tasks: TaskManager,
         reconstruction: Reconstruction, recovery: Recovery, groups: GroupWatcher, attempts: AttemptCanceller,
-        submitter: TaskSubmitter, oom: OomRetries,
+        submitter: TaskSubmitter, oom: OomRetries, fatal: FatalTasks,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._raylet = raylet
@@ -47,6 +49,7 @@ class WorkerFailures:
         self._attempts = attempts
         self._submitter = submitter
         self._oom = oom
+        self.fatal = fatal
         self.interrupted: Counter[bytes] = Counter()
         """By node, the tasks that its loss has interrupted."""
 
@@ -95,6 +98,7 @@ class WorkerFailures:
         if lease.lease_id not in self._dispatcher.leases:
             return
         self._tasks.costs.on_lease_lost(lease)
+        loss = self.fatal.loss_of(lease)
         attempts = self._dispatcher.lost(lease)
         # If only the channel broke, the worker must not keep running tasks that are about to be retried.
         self._raylet.send(KillWorker(lease.worker_id, f"the channel to its owner broke: {reason}", not lease.node_lost))
@@ -105,6 +109,8 @@ class WorkerFailures:
             task = self._tasks.on_attempt_ended(lease, attempt)
             if task is None:
                 self.interrupted[lease.node_id] += lease.node_lost
+                if lease.node_lost and attempt.original is not None and not attempt.cancelled:
+                    self.fatal.on_loss(attempt.original, loss)
             elif task.cancelled:
                 self._tasks.fail(task, None)
             else:
@@ -112,7 +118,7 @@ class WorkerFailures:
                 tasks.append(task)
                 running = task if index == 0 and (lease.kill_pending or not lease.ending) else running
         if lease.node_id == self._runtime.node_id:
-            self._retry(lease, tasks, running, reason)
+            self._retry(lease, tasks, running, reason, loss)
             return
 
         # A dying node closes worker connections before it is known to be dead: ask whether worker or node died.
@@ -121,12 +127,12 @@ class WorkerFailures:
             left = [task for task in tasks if self._tasks.resume(task)]
             if message is not None:
                 lease.node_lost = message.node_lost
-                self._retry(lease, left, running if running in left else None, reason)
+                self._retry(lease, left, running if running in left else None, reason, loss)
 
         ask = partial(GetDeathCause, worker_id=lease.worker_id, lease_id=lease.lease_id)
         if running is None or lease.node_lost or lease.kill_pending:
             self._raylet.request(ask, lambda message, payload: None)  # so that the raylet replaces the lease
-            self._retry(lease, tasks, running, reason)
+            self._retry(lease, tasks, running, reason, loss)
             return
         self._tasks.pause(tasks, AWAITS_CAUSE)
         self._oom.unexplained[lease.lease_id] = lease
@@ -134,7 +140,9 @@ class WorkerFailures:
         self._submitter.dispatch()
         self._runtime.flush()
 
-    def _retry(self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None, reason: str) -> None:
+    def _retry(
+        self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None, reason: str, loss: Loss
+    ) -> None:
         """Retries or fails the tasks of a dead worker. Only this decides what `running` is charged for: an announced
         kill, the loss of its node, or a crash."""
         if running is not None and lease.kill_pending:
@@ -147,7 +155,9 @@ class WorkerFailures:
             self.interrupted[lease.node_id] += len(tasks)
             history.on_interrupted(tasks, history.fault_of(lease.node_id), lease.node_id)
             self._dispatcher.close_on(lease.cls.family, lease.node_id)
-            failing = self._retries.on_node_lost(tasks)
+            for task in tasks:  # Replies are batched, so any of them may have been running.
+                self.fatal.on_loss(task, loss)
+            failing = self._retries.on_node_lost([task for task in tasks if not self.fatal.holds_back(task)])
             # Otherwise the autoscaler would replace the node for a lease that no task needs.
             self._dispatcher.lower_demand(lease.cls, self._dispatcher.demands)
         else:

@@ -72,7 +72,7 @@ SHELLS_IN_LOGIC_PACKAGES = (
     "ftray.store.spill_io",
 )
 
-LEAVES = ("ftray.ids", "ftray.config", "ftray.exceptions", "ftray.backoff", "ftray.inert_pickles")
+LEAVES = ("ftray.ids", "ftray.config", "ftray.exceptions", "ftray.backoff", "ftray.inert_pickles", "ftray.fatal_work")
 SYSTEM, ATOMIC_FILES = "ftray.system", "ftray.atomic_files"
 CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
@@ -108,6 +108,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.ids": (),
     "ftray.config": (),
     "ftray.backoff": (),
+    "ftray.fatal_work": ("ftray.ids",),
     "ftray.inert_pickles": (),
     "ftray.exceptions": (),
     "ftray.requirements": (),

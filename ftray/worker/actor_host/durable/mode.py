@@ -66,6 +66,7 @@ NONE = serialize(None).to_bytes()
 class DurableMode:
     serial = False
     takes_over = True
+    has_queued = False
 
     def __init__(
         self, runtime: Runtime, host: ActorHost, spec: ActorCreation, receiver: TaskReceiver, content: DurableLog,

@@ -1,0 +1,107 @@
+"""Gives callers turns for their retries, and holds other calls back meanwhile.
+
+Role: shell around `ownership/call_turns.py`, in the actor's worker. Its state changes under the channels' lock. It
+samples what the actor is doing while turns are wanted, so calls pay nothing for it at other times.
+"""
+
+from __future__ import annotations
+
+from ftray.ownership.call_turns import CallTurns, Load, Phase, Turn
+from ftray.wire.call_queries import AskCallTurn, EndCallTurn
+from ftray.wire.messages import PeerHello
+from ftray.worker.execution.receiver import Item, TaskReceiver, Termination
+from ftray.worker.execution.replies import ReplySender
+from ftray.worker.execution.state import WorkerState
+from ftray.worker.rpc.peers import Peers, Reply
+from ftray.worker.runtime.state import Runtime
+
+SAMPLE_MS = 5.0
+
+
+class TurnKeeper:
+    def __init__(
+        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender, peers: Peers
+    ) -> None:
+        self._runtime = runtime
+        self._state = state
+        self._receiver = receiver
+        self._replies = replies
+        self._turns = CallTurns()
+        self._answers: dict[Turn, Reply] = {}
+        self._seen_call = b""
+        """The last call that is known to have reached the actor's mode."""
+        self._is_sampling = False
+        peers.serve(AskCallTurn, self._on_asked)
+        peers.serve(EndCallTurn, self._on_ended)
+
+    def _on_asked(self, peer: PeerHello, query: AskCallTurn, reply: Reply) -> None:
+        if self._state.actor is None:
+            reply(None)
+            return
+        turn = Turn(peer.worker_id, query.number)
+        with self._receiver.reactor.lock:
+            if turn not in self._answers:
+                self._turns.ask(turn)
+            self._answers[turn] = reply
+        self._advance(0.0)
+
+    def _on_ended(self, peer: PeerHello, query: EndCallTurn, reply: Reply) -> None:
+        reply(b"")
+        with self._receiver.reactor.lock:
+            self._turns.end(Turn(peer.worker_id, query.number))
+            self._release_if_open()
+        self._advance(0.0)
+
+    def _sample(self) -> None:
+        self._is_sampling = False
+        self._advance(SAMPLE_MS)
+        self._runtime.flush()
+
+    def _advance(self, elapsed_ms: float) -> None:
+        if not self._turns.wanted or self._state.exit_reason:
+            return
+        with self._receiver.reactor.lock:
+            granted = self._turns.advance(self._load(), elapsed_ms)
+            if elapsed_ms:
+                self._seen_call = self._receiver.last_taken
+            self._receiver.enqueue = self._admit
+            self._release_if_open()
+        if granted is not None:
+            self._answers.pop(granted)(b"")
+        if not self._is_sampling:
+            self._is_sampling = True
+            self._runtime.reactor.call_later(SAMPLE_MS, self._sample)
+
+    def _load(self) -> Load:
+        actor, spec, receiver = self._state.actor, self._state.creation, self._receiver
+        assert actor is not None and spec is not None
+        # A call that has just left the receiver's queue may not be listed by the mode yet.
+        has_calls = bool(receiver.pending) or actor.has_queued or receiver.last_taken != self._seen_call
+        running = set(actor.running())
+        has_replies = bool(self._replies.deferred) or any(link.out for link in receiver.reactor.links.values())
+        slots = spec.max_concurrency + sum(spec.concurrency_groups.values())
+        return Load(running, has_calls or has_replies, len(running) >= slots)
+
+    def _admit(self, item: Item) -> None:
+        """Queues or holds what has arrived, in any thread."""
+        receiver = self._receiver
+        link, call = item[1] if isinstance(item[1], Termination) else item[:2]
+        assert link is not None
+        if call.attempt and self._turns.on_retry_arrived(link.peer.worker_id):
+            self._seen_call = call.task_id
+        elif not call.rerun:  # The running calls may need the result of a rerun.
+            receiver.held.append(item)
+            return
+        for _ in range(len(receiver.held)):  # The calls of one channel keep their order.
+            earlier = receiver.held.popleft()
+            (receiver.pending if earlier[0] is link else receiver.held).append(earlier)
+        receiver.pending.append(item)
+
+    def _release_if_open(self) -> None:
+        receiver = self._receiver
+        if self._turns.phase is Phase.OPEN and not self._state.exit_reason:
+            receiver.enqueue = receiver.pending.append
+            if receiver.held:
+                receiver.pending.extend(receiver.held)
+                receiver.held.clear()
+                receiver.wake()
