@@ -8,8 +8,9 @@ count, and only since the work last saved new progress. Each of these is a *doub
 - Other nodes died meanwhile, and no work that keeps losing nodes was on them.
 
 Work is *fatal* after `limit` losses without a doubt, or `DOUBT_FACTOR` times as many with one. Its last attempt must be
-a *trial*, whose node dies alone. A trial starts after a pause, so that losses at a fixed period no longer fit, and it
-runs apart from the trials of the work that was beside it, which has the same history.
+a *trial*, whose node dies alone and is the first to die unexplained since the attempt before. A trial starts after a
+pause, so that losses at a fixed period no longer fit. It runs apart from the trials of the work that was beside it,
+which has the same history.
 
 Rejected: a small budget for lost nodes (it fails long tasks on spot machines, and the neighbours of a fatal task).
 """
@@ -34,6 +35,8 @@ NEWS_LATE_MS = 70_000.0
 """How long before and after the loss of an attempt its node may be declared dead."""
 OTHER_DEATHS_SHARE = 0.25
 """So many other deaths for each loss are no doubt yet."""
+SERIES_MIN = 3
+"""So many losses in a row at similar times explain the deaths of their nodes."""
 PAUSE_MAX_MS = 60_000.0
 PAUSE_SPREAD_MS = 2_000.0
 DEATHS_KEPT = 1_000
@@ -77,16 +80,16 @@ class NodeDeaths:
     def __init__(self) -> None:
         self._deaths: deque[_Death] = deque(maxlen=DEATHS_KEPT)
         self._explained: dict[bytes, None] = {}
-        """The nodes on which some work was lost at a similar time as in its attempt before or after."""
+        """The nodes on which some work had a series of losses."""
 
     def on_death(self, node_id: bytes, now_ms: float, is_spot: bool, is_announced: bool) -> None:
         self._deaths.append(_Death(node_id, now_ms, is_spot, is_announced))
 
     def on_loss(self, losses: Losses, loss: Loss) -> None:
         losses.add(loss)
-        pair = losses.attempts[-2:]
-        if len(pair) == 2 and _are_similar(pair):
-            self._explained.update(dict.fromkeys(each.node_id for each in pair))
+        series = losses.attempts[-SERIES_MIN:]
+        if len(series) == SERIES_MIN and _are_similar(series):
+            self._explained.update(dict.fromkeys(each.node_id for each in series))
             while len(self._explained) > DEATHS_KEPT:
                 del self._explained[next(iter(self._explained))]
 
@@ -113,8 +116,14 @@ class NodeDeaths:
         last = self._death_of(losses.attempts[-1])
         if last is None or last.is_announced:
             return None
-        together = self._unannounced(last.at_ms - TOGETHER_MS, last.at_ms + TOGETHER_MS)
-        return self.evidence(losses, limit, 0) if together == [last] else None
+        evidence = self.evidence(losses, limit, 0)
+        if not evidence or self._unannounced(last.at_ms - TOGETHER_MS, last.at_ms + TOGETHER_MS) != [last]:
+            return None
+        own = {loss.node_id for loss in evidence}
+        since_previous = self._unannounced(evidence[-2:][0].at_ms, last.at_ms)
+        if any(death.node_id not in own and death.node_id not in self._explained for death in since_previous):
+            return None
+        return evidence
 
     def _doubts(self, counted: Sequence[tuple[Loss, _Death]]) -> int:
         own = [death for _, death in counted]

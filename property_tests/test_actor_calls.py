@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from ftray.ownership.calls import ALIVE, DEAD, RESTARTING, ActorCalls
+from ftray.ownership.calls import ALIVE, DEAD, RESTARTING, ActorCalls, TurnState
 from ftray.ownership.task_states import QUEUED, SENT, WAITING
 from ftray.ownership.task_table import TaskTable
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
@@ -134,8 +134,11 @@ class ActorCallsMachine(RuleBasedStateMachine):
     @rule()
     def pump(self) -> None:
         went = []
-        while (task := self.calls.take()) is not None:
-            went.append(task.task_id)
+        while (task := self.calls.take()) is not None or self.calls.turn is TurnState.WANTED:
+            if task is None:
+                self.calls.on_turn_answered(1)
+            else:
+                went.append(task.task_id)
         before = len(self.twin.flight)
         expected = self.twin.push()
         of = {call.task.task_id: call for call in self.twin.flight}

@@ -277,12 +277,16 @@ class ActorCalls:
         number, self._turn_number = self._turn_number, 0
         if self.turn is TurnState.GRANTED:
             self.turn = TurnState.NONE
-        while self.cut_off and self.turn is TurnState.NONE:
+        if self.turn is TurnState.NONE:
+            self._forget_finished()
+        return number
+
+    def _forget_finished(self) -> None:
+        while self.cut_off:
             task_id, needs_turn = self.cut_off.popitem()
             if task_id in self.tasks.by_id:
                 self.cut_off[task_id] = needs_turn
                 break
-        return number
 
     def _note_cut_off(self, retried: list[TaskRecord]) -> None:
         """Either all take turns or none, since a request for a turn could overtake the others."""

@@ -15,8 +15,8 @@ from msgspec.structs import asdict
 
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.commands import DeathCauseRecord
-from ftray.ownership.failure_detector import ProcessStatus
 from ftray.gcs.state.failures import KILLED_BY_REQUEST
+from ftray.ownership.failure_detector import ProcessStatus
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.base.node_info import NodeInfo

@@ -151,7 +151,9 @@ class FatalTasks:
         if candidate.phase is Phase.TRIAL_LOST and (verdict := self._deaths.verdict(losses, limit)):
             self._dismiss(candidate)
             text = fatal_work.describe(f"The task {task.function.name}, or work that it starts,", verdict)
-            self._tasks.fail(task, also(WorkerCrashedError, NodeDiedError)(text))
+            error = also(WorkerCrashedError, NodeDiedError)(text)
+            error.args = (f"{text}.",)  # The type's own advice is to retry more often.
+            self._tasks.fail(task, error)
         elif (evidence := self._deaths.evidence(losses, limit, 1)) is None:
             self._dismiss(candidate)
             self._retry(task)

@@ -26,10 +26,13 @@ class TurnRequests:
 
     def review(self, calls: ActorCalls) -> None:
         """Ends the turn whose call is no longer in flight, and asks for one if a call waits for it."""
-        channel = self._peers.link_to(calls.worker_id, calls.endpoint) if calls.live else None
+        number = calls.take_ended_turn()
+        if not calls.live or not (number or calls.turn is TurnState.WANTED):
+            return
+        channel = self._peers.link_to(calls.worker_id, calls.endpoint)
         if channel is None:
             return
-        if number := calls.take_ended_turn():
+        if number:
             self._peers.ask(channel, EndCallTurn(number), lambda answer: None)
         if calls.turn is TurnState.WANTED:
             calls.on_turn_asked()

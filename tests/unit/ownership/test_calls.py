@@ -138,7 +138,25 @@ def test_at_most_once_unless_retries_are_allowed() -> None:
     calls.update(RESTARTING, 1, b"", b"", "", None)
     alive(calls, 1)
     assert calls.ran == ""
+    assert pushed(calls) == [], "the retry waits for its turn"
+    calls.on_turn_answered(1)
     assert pushed(calls) == [b"1", b"3", b"4"]
+
+
+def test_retries_take_turns_unless_the_actor_gives_none() -> None:
+    calls = ActorCalls(TaskTable(), b"a", "A", b"h")
+    alive(calls)
+    submit(calls, *(call(number, retries=1) for number in range(3)))
+    pushed(calls)
+    calls.lost()
+    alive(calls, 1)
+    calls.on_turn_answered(7)
+    assert pushed(calls) == [b"0"]
+    assert calls.take_ended_turn() == 0
+    calls.done(b"0")
+    assert calls.take_ended_turn() == 7
+    calls.on_turn_answered(None)
+    assert pushed(calls) == [b"1", b"2"]
 
 
 def test_lanes_are_reset_for_each_incarnation() -> None:
