@@ -29,6 +29,7 @@ _POSITIVE = frozenset(
 _SWITCHES = (
     "admit_by_memory",
     "collect_garbage",
+    "fence_leases",
     "follow_edited_modules",
     "owner_fate_sharing",
     "pace_blocked_workers",
@@ -63,6 +64,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The target amount of work in flight to one worker, by measured task duration."""
     recall_after_ms: int = 20
     """Tasks queued behind one that has run this long are recalled and given to another worker."""
+    fence_leases: int = 1
+    """0: only a worker gives back its queued tasks and sends its replies, and only an owner returns its leases."""
     block_notice_ms: int = 2
     """A worker that has waited this long in `get` lends its CPU to others."""
     handshake_timeout_ms: int = 10_000

@@ -144,6 +144,7 @@ class Backups:
             if each is not attempt:
                 self._cancel(lease, each, force, recursive or race.speculative)
             elif task.state is SENT:
+                task.push_number = attempt.push_number
                 lease.inflight[task.task_id] = task
         return task
 

@@ -11,9 +11,10 @@ Rules:
   takes nothing until the head is done. This needs only ticks, no clock.
 - A class's limit on leases yields, one lease at a time, while the tasks of all its leases wait: they may wait for one
   that is queued behind them. The pauses grow, because they may as well wait for something slow.
-- After a worker's death its oldest unfinished task spends a retry. The tasks behind it may or may not have run. They
-  run again *solo* (alone on their lease), to identify a task that kills its worker. A task without retries is solo from
-  the start: it runs at most once, and no neighbour's crash can fail it.
+- After a worker's death its running task spends a retry. If its node cannot say which that was, the oldest unfinished
+  task does, and the tasks behind it may or may not have run. They run again *solo* (alone on their lease), to identify
+  a task that kills its worker. A task without retries is solo from the start: it runs at most once, and no neighbour's
+  crash can fail it.
 - A worker that owns objects that others hold (`Lease.only`) keeps running the function that created them, whose next
   calls would do the same to any other worker. For another function it is exchanged for a worker that owns nothing, so
   that such a task cannot endanger those objects.
@@ -87,6 +88,7 @@ class Lease:
         "blocked", "closing", "cls", "done_count", "kill_pending", "ending", "endpoint", "idle_ticks", "has_free_slot",
         "inflight", "lease_id", "link", "load_us", "node_id", "node_lost", "only", "pid", "seen_count", "slow_ticks",
         "solo", "started_ms", "worker_id", "amounts", "ends_ms", "is_last_resort", "has_waited",
+        "is_fenceable", "push_count", "started",
     )  # fmt: skip
 
     def __init__(
@@ -129,6 +131,10 @@ class Lease:
         """When its node will be taken away, if that is known."""
         self.is_last_resort = False
         """It was granted although its node ends too early for its class."""
+        self.is_fenceable = False
+        self.push_count = 0
+        self.started: int | None = None
+        """Once it is fenced (`worker/submission/fences.py`): the latest push that may have started."""
 
 
 class ClassQueue(TaskQueue):
@@ -856,10 +862,10 @@ class TaskDispatcher:
 
     def lost(self, lease: Lease) -> list[TaskRecord]:
         """The worker died. Returns its unfinished tasks, oldest first, marked solo unless it was killed on purpose. The
-        demand is unchanged.
+        demand is unchanged. If the running task is known, it comes first.
         """
         self._remove(lease)
-        tasks = list(lease.inflight.values())
+        tasks = sorted(lease.inflight.values(), key=lambda task: task.push_number != lease.started)
         lease.inflight.clear()
         for task in tasks:
             self.tasks.move(task, SETTLING)

@@ -105,6 +105,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """Nodes that had no space for its arguments or results."""
     expect_us: float = 0.0
     frame: bytes = b""
+    push_number: int = 0
+    """Its place among the pushes of its lease, from 1."""
     cancelled: bool = False
     actor: Any = None
     """The `calls.ActorCalls` of an actor call."""

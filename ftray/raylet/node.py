@@ -48,6 +48,7 @@ from ftray.session.spec import (
     token_of,
 )
 from ftray.store.arena import Arena
+from ftray.store.scoreboard import SCOREBOARD_BYTES, SCOREBOARDS_MAX
 from ftray.wire.endpoints import tcp_endpoint
 from ftray.wire.handshake import ANY_CLUSTER, PYTHON_MINOR
 from ftray.wire.internal_errors import log_error
@@ -110,7 +111,7 @@ class Node:
 
     def _assemble(self, token: bytes, config: Config, resources: dict[str, float], gpus: Gpus, size: int) -> None:
         spec, session_dir, cleanups = self.spec, self.session_dir, self._cleanups
-        arena = Arena.create(size)
+        arena = Arena.create(size, SCOREBOARDS_MAX * SCOREBOARD_BYTES)
         cleanups.append(arena.close)
         self.log_path = os.path.join(session_dir, "logs", "raylet.log")
         fork_server_spec = ForkServerSpec(arena.fd, self.log_path, spec.worker_entry, spec.worker_start)

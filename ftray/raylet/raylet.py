@@ -61,6 +61,7 @@ from ftray.raylet.holding.upkeep import Upkeep, replica_candidates
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.dispatcher import Dispatcher
+from ftray.raylet.leasing.fences import LeaseFences
 from ftray.raylet.leasing.idle_owners import replace_idle_owners
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.memory_monitor import MemoryMonitor
@@ -92,6 +93,7 @@ from ftray.succession.node import REPLIES, REQUESTS
 from ftray.wire import messages as m
 from ftray.wire import node_messages as n
 from ftray.wire import owner_messages as o
+from ftray.wire.fence_messages import FenceLease, LeaseSettled
 from ftray.wire.group_messages import GroupMessage
 from ftray.wire.handover import Handover
 from ftray.wire.handshake import ROLE_CLIENT, ROLE_RAYLET, ROLE_STATE_REPLICA, ROLE_TOOL, ROLE_TRANSFER
@@ -167,6 +169,7 @@ class Raylet:
         preloading = self.preloading = Preloading(reactor, info, gcs, clients, processes, pool)
         leases = Leases(reactor, info, status, clients, traces, processes, pool, scheduler, pulls, setups, preloading)
         actors = Actors(reactor, status, gcs, clients, processes, exits, environments, setups, leases)
+        self.fences = LeaseFences(reactor, clients, processes, leases)
         self.mismatches = PreloadMismatches(processes, leases, actors)
         groups = PlacementGroups(reactor, status, gcs, clients, leases, actors)
         demand = ClusterDemand(reactor, info, status, clients, traces, peers, store, leases, gcs, self.far)
@@ -290,6 +293,7 @@ class Raylet:
         local.register(m.WorkerOwnsState, leases.on_worker_owns)
         local.register(m.WorkerOwnerOnly, leases.on_worker_keeps)
         local.register(m.WorkerIdle, leases.on_worker_free)
+        local.register(LeaseSettled, self.fences.on_settled)
         local.register(m.EnvironmentReady, self.setups.on_ready)
         local.register(LibrariesImported, self.preloading.on_imported)
         local.register(PreloadMismatch, self.mismatches.on_mismatch)
@@ -328,6 +332,7 @@ class Raylet:
         remote.register(m.Unregister, lambda client, message: self.last_output.send(client))
         about_workers: dict[type[m.Message], Callable[[Client, Any], None]] = {
             m.KillWorker: leases.on_kill_worker,
+            FenceLease: self.fences.on_request,
             m.GetDeathCause: self.liveness.on_ask_death_cause,
             m.WorkerKillAck: self.memory.on_kill_acknowledged,
         }
@@ -520,6 +525,11 @@ class Raylet:
         leases.on_returned.subscribe(self.memory.heap.end)
         leases.on_lease_lost.subscribe(self.memory.heap.end)
         leases.on_lease_lost.subscribe(demand.on_lease_lost)
+        leases.on_granting.subscribe(self.fences.on_granting)
+        leases.on_returned.subscribe(self.fences.on_returned)
+        leases.on_lease_lost.subscribe(self.fences.on_lease_lost)
+        leases.on_ended.subscribe(self.fences.on_lease_ended)
+        self.dispatcher.on_dispatched.subscribe(self.fences.on_dispatched)
         self.dispatcher.on_dispatched.subscribe(demand.on_dispatched, self.loads.on_load_changed)
         self.memory.on_measured.subscribe(self.process_queries.on_measured)
         self.query_server.on_disconnected.subscribe(self.process_queries.on_disconnected)

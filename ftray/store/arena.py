@@ -209,9 +209,10 @@ class Arena:
         self._shared: _SharedMap | None = None
 
     @classmethod
-    def create(cls, size_bytes: int) -> Arena:
+    def create(cls, size_bytes: int, extra_bytes: int = 0) -> Arena:
         """A new arena, rounded up to whole pages; memory is used when it is first written to.
 
+        The file has `extra_bytes` more, for other uses.
         Raises ValueError for a size that is not positive, OSError when the system has no such memory or descriptor.
         """
         if size_bytes <= 0:
@@ -219,7 +220,7 @@ class Arena:
         size_bytes = -(-size_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
         fd = memory_file(f"ftray-arena-{os.urandom(16).hex()}", size_bytes)
         try:
-            os.ftruncate(fd, size_bytes)
+            os.ftruncate(fd, size_bytes + extra_bytes)
             try:
                 fcntl.fcntl(fd, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL)
             except OSError:

@@ -36,16 +36,16 @@ totals = _Totals()
 
 
 @cache
-def _libc() -> Any:
+def libc() -> Any:
     import ctypes
     from ctypes import c_int, c_long, c_size_t, c_ssize_t
 
-    libc: Any = ctypes.CDLL(None, use_errno=True)
-    libc.mmap.argtypes, libc.mmap.restype = (c_size_t, c_size_t, c_int, c_int, c_int, c_long), c_ssize_t
-    libc.munmap.argtypes = (c_size_t, c_size_t)
-    libc.madvise.argtypes = (c_size_t, c_size_t, c_int)
+    library: Any = ctypes.CDLL(None, use_errno=True)
+    library.mmap.argtypes, library.mmap.restype = (c_size_t, c_size_t, c_int, c_int, c_int, c_long), c_ssize_t
+    library.munmap.argtypes = (c_size_t, c_size_t)
+    library.madvise.argtypes = (c_size_t, c_size_t, c_int)
     os.register_at_fork(before=detach_all)
-    return libc
+    return library
 
 
 class PrivateMap:
@@ -63,7 +63,7 @@ class PrivateMap:
 
         if self._pin is None:
             return
-        if _libc().madvise(self._base, self._size, MADV_POPULATE_WRITE):
+        if libc().madvise(self._base, self._size, MADV_POPULATE_WRITE):
             if (code := ctypes.get_errno()) != errno.EINVAL:
                 log.warning(
                     "a tensor or column of %d bytes cannot be copied out of the object store (%s), and may change when "
@@ -78,7 +78,7 @@ class PrivateMap:
         if not is_finalizing():
             del _maps[self._base]
             totals.unmapped_bytes += self._size
-            _libc().munmap(self._base, self._size)
+            libc().munmap(self._base, self._size)
 
 
 def map_privately(fd: int, offset: int, size: int, pin: object) -> PrivateMap | None:
@@ -86,7 +86,7 @@ def map_privately(fd: int, offset: int, size: int, pin: object) -> PrivateMap | 
     if len(_maps) >= PRIVATE_MAPS_MAX:
         return None
     before = offset % mmap.PAGESIZE
-    base = _libc().mmap(0, before + size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE, fd, offset - before)
+    base = libc().mmap(0, before + size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE, fd, offset - before)
     return None if base == -1 else PrivateMap(base, before, size, pin)
 
 

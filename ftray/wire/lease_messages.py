@@ -44,6 +44,8 @@ class LeaseDemand(Message, tag=21):
     """The memory that each task is expected to need, as measured. It is fixed for a class."""
     run_ms: Count = 0
     """The time that each task is expected to need, if a node was found to end earlier. It is fixed too."""
+    takes_fences: bool = False
+    """The owner and its node know the messages of `fence_messages.py`."""
 
 
 class ReturnLeases(Message, tag=22):
@@ -153,6 +155,8 @@ class LeaseGranted(Message, tag=41):
     """Unused. The field keeps the positions of the later ones."""
     left_ms: float | None = None
     """How long its node will last, if that is known."""
+    fenceable: bool = False
+    """The owner must send `LeaseBegins` before the first push."""
 
 
 class LeaseInfeasible(Message, tag=42):

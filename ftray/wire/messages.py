@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from ftray.wire.fence_messages import FenceMessage
 from ftray.wire.group_messages import GroupMessage
 from ftray.wire.head_messages import GcsChanges as GcsChanges
 from ftray.wire.head_messages import GcsCommand as GcsCommand
@@ -419,7 +420,7 @@ ANY_MESSAGE = (
     | Registered | DeathCauseReply | LogLines | WorkerAssigned | CreateActor | ExitWorker | ClientQuery | GcsHello
     | GcsCommand | GcsRead | GcsWatch | GcsResult | GcsChanges | GcsHeartbeat | StartActor | StopActor | JobEnded
     | NodeFenced | GcsHeads | GcsFollower | GcsPing | GcsLoads | RaftPacket | ToolQuery | ToolReply | GroupMessage
-    | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage
+    | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage | FenceMessage
     | ReportUsage | HasUnreadErrors | ReportUnreadErrors
     | RecordHistory | ReportMetrics | ReportTasks | ReportTimeline | FlushMetrics | StateReplicaMessage | OwnerMessage
     | LivenessMessage | NodeMessage | TraceEvents | CollectGarbage

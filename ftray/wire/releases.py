@@ -12,6 +12,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `RecordsHeld.is_full` | | it takes any records, and stays with a full replica |
 | `SaveProgress.call`, `base` | `Part.knows_calls` | its driver keeps no progress of batched calls, and gets all keys |
 | `SaveProgress.size_bytes` | 0 | the keeper estimates the size from the first part |
+| `fence_messages.py` | no `LeaseDemand.takes_fences` or `LeaseGranted.fenceable` | its leases are never fenced |
 | `PoolTurn` | its refusal | progress raises in its pools |
 | `ProgressWarning` | its refusal | the worker logs the warning |
 | `needed_slices`, `ObjectsMoved.trimmed` | | it trims nothing, and its owners cannot rerun for a trimmed slice |

@@ -11,7 +11,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from ftray import system
+from ftray.store.scoreboard import Scoreboard
 from ftray.wire import messages
+from ftray.wire.fence_messages import LeaseSettled, SettleLease
 from ftray.worker.actor_host.host import ActorHost
 from ftray.worker.actor_host.idleness import Idleness
 from ftray.worker.actor_host.startup import ActorStartup, LoadArguments
@@ -68,7 +70,7 @@ class Execution:
         function_table: FunctionTable, objects: ObjectAccess, callbacks: Callbacks, submitter: TaskSubmitter,
         actors: ActorSubmitter, canceller: TaskCanceller, ownership_transfer: Callable[[], OwnershipTransfer],
         output: OutputCapture, report_tasks: Callable[[], None], keepers: Keepers, groups: GroupWatcher,
-        costs: OwnerCosts,
+        costs: OwnerCosts, scoreboard: Scoreboard | None,
     ) -> None:  # fmt: skip
         def start_tracing() -> None:
             from ftray.worker.diagnostics.tracing import trace_worker  # few jobs are traced
@@ -96,6 +98,9 @@ class Execution:
         def on_prepare_exit(message: messages.PrepareExit) -> None:
             shutdown.graceful = True
 
+        def on_settle(message: SettleLease) -> None:
+            replies.when_settled(lambda: raylet.send(LeaseSettled(message.lease_id)))
+
         def on_inherit(message: messages.BecomeSuccessor, payload: bytes) -> None:
             try:
                 ownership_transfer().restore(message, payload)
@@ -105,7 +110,7 @@ class Execution:
             state.lingers = True
             receiver.post(messages.ExitWorker("no process holds its predecessor's objects any more"))
 
-        self.receiver = receiver = TaskReceiver(runtime, liveness, output)
+        self.receiver = receiver = TaskReceiver(runtime, liveness, output, scoreboard)
         self.state = state = WorkerState(receiver.wake)
         libraries = LibraryWatch(runtime, state, raylet, return_task)
         self.functions = functions = FunctionCache(runtime, function_table, callbacks)
@@ -155,6 +160,7 @@ class Execution:
         router.register(messages.WorkerAssigned, setup.on_assigned)
         router.register(messages.ExitWorker, self.executor.on_exit_request)
         router.register(messages.LeaseOwnerDied, lambda message: cancels.on_owner_dead(message.owner))
+        router.register(SettleLease, on_settle)
         router.register(messages.PrepareExit, on_prepare_exit)
         router.register_with_payload(messages.BecomeSuccessor, on_inherit)
         router.register_with_payload(messages.CreateActor, receiver.on_create_actor)

@@ -15,6 +15,8 @@ import msgspec
 from ftray import system
 from ftray.ids import content_hash
 from ftray.store.arena import Arena
+from ftray.store.private_maps import libc
+from ftray.store.scoreboard import map_scoreboard
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, ROLE_TASK
 from ftray.wire.internal_errors import EXIT_STATUS, end_worker
@@ -70,6 +72,7 @@ def _assemble(start: WorkerStart) -> Core:
 def prepare(start: WorkerStart) -> None:
     """In the fork server: builds the core for all workers that get the same arguments as this one."""
     _prepared[_arguments(start)] = _assemble(start)
+    libc()  # for the scoreboard
 
 
 def prepare_libraries(assignment: bytes) -> None:
@@ -100,10 +103,11 @@ def worker_main(start: WorkerStart) -> None:
     begin(core, start.worker_id, endpoint, own_id)
     runtime.node_id = start.node_id
     runtime.raylet_endpoint = start.raylet_endpoint
+    scoreboard = map_scoreboard(start.arena_fd, start.scoreboard_offset) if start.scoreboard_offset else None
     core.execution = execution = Execution(
         runtime, core.raylet, core.gcs, core.liveness, core.peers, core.functions, core.objects, core.callbacks,
         core.submitter, core.actors, core.canceller, core.ownership_transfer, output, core.unfinished_tasks.report_exit,
-        core.keepers, core.groups, core.task_manager.costs,
+        core.keepers, core.groups, core.task_manager.costs, scoreboard,
     )  # fmt: skip
     NAMES.share(start.session_dir)
     core.objects.attach(Arena(start.arena_fd, start.arena_bytes))

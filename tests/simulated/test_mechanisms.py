@@ -23,7 +23,7 @@ from ftray.chaos.programs import Shape
 from ftray.exceptions import WorkerCrashedError
 from ftray.sim.cluster.runner import simulate
 from ftray.sim.cluster.scenario import Layout
-from ftray.sim.kernel.scheduler import running
+from ftray.sim.kernel.scheduler import hold_gil, running
 from ftray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 from ftray.wire.domains import MARKET_LABEL
 from ftray.worker.core import get_core
@@ -173,6 +173,21 @@ def burst_and_pause(cluster, effects):
     time.sleep(15)
     have_stopped = worker_count(cluster) < 6
     return [*results, ftray.get(square.remote(effects, 3))], have_stopped
+
+
+@turned_off_by("fence_leases")
+def short_tasks_around_one_that_holds_the_gil(cluster, effects):
+    @ftray.remote
+    def parse(number):
+        effects.add("parse", number)
+        if number == 10:
+            hold_gil(3)
+        return number
+
+    ftray.get(parse.remote(-1))
+    refs = [parse.remote(number) for number in range(20)]
+    ready, _ = ftray.wait(refs, num_returns=20, timeout=2)
+    return ftray.get(refs), len(ready) == 19
 
 
 @turned_off_by("share_arguments")

@@ -58,7 +58,7 @@ class Client:
     __slots__ = (
         "class_names", "driver", "endpoint", "entrypoint", "exit_code", "exit_reason", "gone", "job_id", "kill_cause",
         "lease_id", "link", "log_to_driver", "node_id", "not_retriable", "pid", "running", "sealed", "since_ms",
-        "spread", "started_s", "worker_id", "generation", "throttled",
+        "spread", "started_s", "worker_id", "generation", "throttled", "takes_fences", "unused_revocations",
     )  # fmt: skip
 
     def __init__(self, link: ClientLink, hello: RegisterClient, node_id: bytes = b"") -> None:
@@ -90,6 +90,10 @@ class Client:
         """Names of its scheduling classes, for status and for errors."""
         self.spread: set[int] = set()
         """Scheduling classes whose tasks are spread over nodes, with one lease per task."""
+        self.takes_fences = False
+        """As in `LeaseDemand`."""
+        self.unused_revocations = 0
+        """How often in a row it has lost leases before it had used them."""
         self.not_retriable: set[int] = set()
         """Scheduling classes whose tasks cannot be retried."""
         self.throttled: tuple[str, ...] = ()

@@ -25,6 +25,7 @@ from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.workers.liveness import Liveness
 from ftray.succession.owners import Owners
 from ftray.wire import messages as m
+from ftray.wire.fence_messages import FenceLease, LeaseFenced
 from ftray.wire.node_messages import ClientDied, FromRemoteClient, NodeRemoved, PeerStates, ToRemoteClient
 from ftray.wire.owner_messages import OwnersDecided
 from ftray.wire.process_endpoints import parse_process_endpoint
@@ -38,7 +39,7 @@ LAST_OUTPUT_MS = 2_000.0
 """The timeout for an exiting driver's last output; later lines are lost."""
 RELAYED = (
     m.LeaseGranted, m.LeaseInfeasible, m.LeaseReclaim, m.LeaseEnvironmentFailed, m.WorkerKillNotice, m.LogLines,
-    m.TraceEvents, m.DeathCauseReply, m.LivenessReply, m.ObjectsMoved, ObjectsPrefetched, m.LeaseHeap,
+    m.TraceEvents, m.DeathCauseReply, m.LivenessReply, m.ObjectsMoved, ObjectsPrefetched, m.LeaseHeap, LeaseFenced,
 )  # fmt: skip
 """What a node may send to a process of another."""
 
@@ -67,7 +68,7 @@ class ClientRelay:
         """Remote worker that a local client has or had leased -> its node."""
         self._liveness_queries: dict[bytes, dict[tuple[bytes, bytes], str]] = defaultdict(dict)
         """By node: (local client, remote process) -> its endpoint."""
-        self._cause_queries: dict[bytes, dict[tuple[bytes, int], m.GetDeathCause]] = defaultdict(dict)
+        self._cause_queries: dict[bytes, dict[tuple[bytes, int], m.GetDeathCause | FenceLease]] = defaultdict(dict)
         """By node, then by local client and request."""
 
     # --- from local clients ------------------------------------------------------------------------------------------
@@ -77,7 +78,7 @@ class ClientRelay:
         node_id = self._workers.get(message.worker_id)
         if node_id is None:
             local(client, message)
-        elif not isinstance(message, m.GetDeathCause):
+        elif not isinstance(message, m.GetDeathCause | FenceLease):
             self._peers.send(node_id, FromRemoteClient(client.worker_id, client.job_id, m.encode(message)))
         elif (peer := self._peers.reachable(node_id) and self._peers.use(node_id)) and (peer.link or peer.opening):
             self._cause_queries[node_id][client.worker_id, message.request] = message
@@ -157,7 +158,7 @@ class ClientRelay:
             host = peer.address.rpartition(":")[0]
             if host != self._info.address.rpartition(":")[0]:
                 message.host = host.removeprefix("tcp:")
-        elif isinstance(message, m.DeathCauseReply):
+        elif isinstance(message, m.DeathCauseReply) or (isinstance(message, LeaseFenced) and message.request):
             if self._cause_queries[node_id].pop((reply.worker_id, message.request), None) is None:
                 return
         elif isinstance(message, m.LivenessReply) and message.state != ProcessStatus.HERE:
@@ -206,7 +207,10 @@ class ClientRelay:
                 PeerStates(tuple(self._peers.suspicion.suspects), self._peers.rejoined, *self._outlook.current)
             )
 
-    def _reply_node_lost(self, node_id: bytes, client: Client, message: m.GetDeathCause) -> None:
+    def _reply_node_lost(self, node_id: bytes, client: Client, message: m.GetDeathCause | FenceLease) -> None:
+        if isinstance(message, FenceLease):
+            client.link.send(LeaseFenced(message.request, message.lease_id))
+            return
         self._leases.write_off(client.worker_id, message.lease_id)
         why = self._peers.dead.get(node_id, "its node can't be reached")
         cause = DeathCauseRecord(node_id.hex(), worker_id=message.worker_id.hex(), reason=why)

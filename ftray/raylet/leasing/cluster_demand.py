@@ -430,5 +430,5 @@ class ClusterDemand:
         return LeaseDemand(
             first.class_id, level.leases, first.resources, first.name, first.environment, first.retriable,
             spread=first.spread and bool(self._peers.alive), arguments=dict(arguments),
-            priority=self._demands.priority_of(level.key), heap_bytes=first.heap_bytes,
+            priority=self._demands.priority_of(level.key), heap_bytes=first.heap_bytes, takes_fences=first.takes_fences,
         )  # fmt: skip

@@ -21,7 +21,7 @@ from ftray.raylet.cluster.peers import Peer
 from ftray.raylet.leasing.device_handover import DeviceHandover
 from ftray.raylet.leasing.preloading import Preloading, Use
 from ftray.raylet.leasing.suspended_owners import SuspendedOwners
-from ftray.raylet.leasing.task_lease import TaskLease, cpus_of, pool_key
+from ftray.raylet.leasing.task_lease import Stage, TaskLease, cpus_of, pool_key
 from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.workers.pool import State, Worker, WorkerPool
@@ -58,16 +58,20 @@ class Leases:
         self.dispatch_soon = Debounced(reactor, self.on_dispatch_due.emit).schedule
         self.on_lease_lost: Event[[TaskLease]] = Event()
         """A lease has ended without being returned."""
+        self.on_granting: Event[[TaskLease, Client]] = Event()
+        """A lease is about to be sent to this owner."""
         self.on_sent: Event[[TaskLease, Client]] = Event()
         """A lease of this worker has been sent to its owner."""
         self.on_returned: Event[[TaskLease]] = Event()
+        self.on_ended: Event[[TaskLease]] = Event()
+        """A lease has ended, and its worker is free."""
         self.by_id: dict[int, TaskLease] = {}
         """Task leases; actor leases are in `actors.py`."""
         self._gone_owners: dict[bytes, set[bytes]] = {}
         """Worker -> the owners whose tasks it drops since `LeaseOwnerDied`. A successor has its predecessor's id."""
         self.infeasible: dict[tuple[bytes, int], str] = {}
         """For status: the demand last reported as infeasible."""
-        self._suspended = SuspendedOwners(scheduler, self._is_waiting)
+        self.suspended = SuspendedOwners(scheduler, self._is_waiting)
         self.devices = DeviceHandover(reactor, clients, processes, pool, scheduler, self.dispatch_soon)
 
     # --- from clients ------------------------------------------------------------------------------------------------
@@ -77,8 +81,9 @@ class Leases:
         class_id = message.class_id
         if not client.job_id:
             raise ProtocolError(f"client {short(client.worker_id)} asks for leases before it belongs to a job")
+        client.takes_fences |= message.takes_fences
         if client.node_id:
-            self._suspended.resume(client.worker_id, with_demand=not self._status.draining)
+            self.suspended.resume(client.worker_id, with_demand=not self._status.draining)
         if (message.arguments or self._pulls.deferred_demands) and self._pulls.fetch_arguments(client, message):
             return  # called again when the arguments are here
         if message.last:
@@ -106,6 +111,7 @@ class Leases:
             log.warning("client %s: %s", short(client.worker_id), error)
             client.link.send(m.LeaseInfeasible(class_id, str(error)))
             return
+        self.suspended.admit(client.worker_id, class_id, want)
         if not message.want:
             self.infeasible.pop((client.worker_id, class_id), None)
             self._abandon_setups(client, class_id)
@@ -117,6 +123,7 @@ class Leases:
             self.withdraw(client.worker_id, class_id)
         self._abandon_setups(client, class_id)
         self._setups.drop_class(client, class_id)
+        self.suspended.admit(client.worker_id, class_id, 0)
         self.scheduler.forget_class(client.worker_id, class_id)
         self.infeasible.pop((client.worker_id, class_id), None)
         client.class_names.pop(class_id, None)
@@ -136,7 +143,7 @@ class Leases:
             if lease.worker_id:
                 self._clients.send(lease.client_id, m.LeaseReclaim(lease.lease_id))
             else:
-                self._end(lease)
+                self.end(lease)
 
     def needed_nodes(self) -> list[bytes]:
         """The nodes whose clients want or hold leases or environments here."""
@@ -148,12 +155,17 @@ class Leases:
         return [remote[worker_id].node_id for worker_id in ids if worker_id in remote]
 
     def on_suspect(self, peer: Peer) -> None:
-        self._suspended.suspend(set(self._clients.on_node(peer.node_id)))
+        self.suspended.suspend(set(self._clients.on_node(peer.node_id)))
         self.dispatch_soon()
 
     def on_recovered(self, peer: Peer) -> None:
         for owner in self._clients.on_node(peer.node_id):
-            self._suspended.resume(owner, with_demand=not self._status.draining)
+            self.suspended.resume(owner, with_demand=not self._status.draining)
+        self.dispatch_soon()
+
+    def set_silent(self, owner: bytes, is_silent: bool) -> None:
+        """Sets an owner's demand aside, or restores it."""
+        self.suspended.set_silent(owner, is_silent, with_demand=not self._status.draining or owner in self.pool.workers)
         self.dispatch_soon()
 
     def on_hello(self, link: Link, held: dict[bytes, tuple[int, ...]]) -> None:
@@ -163,7 +175,7 @@ class Leases:
             granted = worker is not None and not self._setups.is_under_way(worker)  # else its owner cannot know it yet
             if granted and lease.client_id in held and lease.client_id in self._clients.remote:
                 if lease.lease_id not in held[lease.client_id]:
-                    self._end(lease)
+                    self.end(lease)
         if ended := tuple(x for ids in held.values() for x in ids if x not in self.by_id):
             link.send(LeasesEnded(ended))
 
@@ -175,13 +187,14 @@ class Leases:
     def end_returned(self, client: Client, lease_ids: tuple[int, ...]) -> None:
         for lease_id in lease_ids:
             lease = self.by_id.get(lease_id)
-            if lease is None:
+            if lease is None or lease.stage is Stage.RETURNED:
                 continue  # its worker died, which the owner did not know yet
             if lease.client_id != client.worker_id:
                 log.warning("client %s returns lease %d, which it does not hold", short(client.worker_id), lease_id)
                 continue
             self.on_returned.emit(lease)
-            self._end(lease)
+            if lease.stage is Stage.OPEN:
+                self.end(lease)
 
     def shrink(self, client: Client, shrunk: Mapping[int, Mapping[str, float]]) -> None:
         for lease_id, resources in shrunk.items():
@@ -202,8 +215,10 @@ class Leases:
         hold."""
         job = self._clients.jobs.get(client.job_id)
         job_is_running = job is not None and not job.ended
-        self._suspended.resume(client.worker_id, with_demand=False)
-        for lease_id in self.scheduler.drop_client(client.worker_id):
+        self.suspended.silent.discard(client.worker_id)
+        self.suspended.resume(client.worker_id, with_demand=False)
+        fenced = [x for x in self.by_id.values() if x.stage is not Stage.OPEN and x.client_id == client.worker_id]
+        for lease_id in sorted({*self.scheduler.drop_client(client.worker_id), *(x.lease_id for x in fenced)}):
             lease = self.by_id.get(lease_id)
             if lease is None:
                 continue
@@ -223,7 +238,7 @@ class Leases:
         """A worker has stopped running a dead owner's tasks."""
         lease = self.by_id.get(client.lease_id)
         if lease is not None and self._clients.owner(lease.client_id) is None:
-            self._end(lease)
+            self.end(lease)
 
     def _on_free_timeout(self, lease: TaskLease) -> None:
         if self.by_id.get(lease.lease_id) is lease and not self._status.stopping:
@@ -235,7 +250,7 @@ class Leases:
             self.pool.retire(lease.worker_id)
             self._processes.kill(lease.worker_id, reason)
         else:
-            self._end(lease)
+            self.end(lease)
 
     def set_blocked(self, client: Client, message: m.WorkerBlocked | m.WorkerUnblocked) -> None:
         """A worker blocks in `get`, or resumes."""
@@ -243,7 +258,7 @@ class Leases:
             return
         if isinstance(message, m.WorkerBlocked):
             self.scheduler.block(client.lease_id, message.awaited, message.after_task)
-        elif client.lease_id not in self._suspended.lent:
+        elif client.lease_id not in self.suspended.lent:
             self.scheduler.unblock(client.lease_id, message.timed_out)
         self.pool.block(client.worker_id, isinstance(message, m.WorkerBlocked))
         self.dispatch_soon()
@@ -431,10 +446,12 @@ class Leases:
             self._traces.note(lease.job_id, "lease_granted", lease=lease.lease_id, to=to, worker=client.pid)
         node_id, once = self._info.node_id, lease.class_id in owner.spread or bool(lease.heap_bytes)
         ends_s = end_of(self._info.labels)
+        self.on_granting.emit(lease, owner)
         owner.link.send(
             m.LeaseGranted(
                 lease.class_id, lease.lease_id, client.worker_id, client.endpoint, node_id, client.pid, once,
                 left_ms=(ends_s - system.wall_time()) * 1000.0 if ends_s else None,
+                fenceable=lease.scoreboard is not None,
             )
         )  # fmt: skip
         lease.is_granted = True
@@ -475,12 +492,13 @@ class Leases:
     def withdraw(self, client_id: bytes, class_id: int) -> None:
         """Stops granting this class until new demand arrives."""
         self.scheduler.set_demand(client_id, class_id, 0)
+        self.suspended.admit(client_id, class_id, 0)
         for lease in list(self.by_id.values()):
             if not lease.worker_id and (lease.client_id, lease.class_id) == (client_id, class_id):
-                self._end(lease)
+                self.end(lease)
         self.dispatch_soon()
 
-    def _end(self, lease: TaskLease) -> None:
+    def end(self, lease: TaskLease) -> None:
         del self.by_id[lease.lease_id]
         self.scheduler.end_lease(lease.lease_id)
         if lease.worker_id:
@@ -491,6 +509,7 @@ class Leases:
             self.release_worker(lease.worker_id)
         else:
             self.pool.cancel(lease.lease_id)
+        self.on_ended.emit(lease)
         self.dispatch_soon()
 
     # --- housekeeping ------------------------------------------------------------------------------------------------

@@ -2,11 +2,36 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 
 import msgspec
 
 from ftray.raylet.runtime_envs.environments import Environment
+from ftray.store.scoreboard import Scoreboard
+
+
+class Stage(enum.Enum):
+    """How far the fencing of a lease has come (`fences.py`). In each stage, the lease ends with its worker or owner."""
+
+    OPEN = enum.auto()
+    FENCED = enum.auto()
+    """No further task of it starts."""
+    REVOKED = enum.auto()
+    """Its resources are free, and its owner's demand is set aside."""
+    ACKNOWLEDGED = enum.auto()
+    """Its owner knows of the revocation, and still expects replies."""
+    RETURNED = enum.auto()
+    """Its resources are free, and it ends when its worker responds."""
+
+
+NEXT_STAGES = {
+    Stage.OPEN: (Stage.FENCED,),
+    Stage.FENCED: (Stage.REVOKED, Stage.RETURNED),
+    Stage.REVOKED: (Stage.ACKNOWLEDGED, Stage.RETURNED),
+    Stage.ACKNOWLEDGED: (Stage.RETURNED,),
+    Stage.RETURNED: (),
+}
 
 
 def cpus_of(resources: Mapping[str, float]) -> float:
@@ -47,3 +72,14 @@ class TaskLease(msgspec.Struct, eq=False):
     peak_bytes: int = 0
     """The largest growth beyond that."""
     reported_bytes: int = 0
+    scoreboard: Scoreboard | None = None
+    """That of its worker, if the lease can be fenced."""
+    stage: Stage = Stage.OPEN
+    seen_started: int = 0
+    """The latest push that had started at the last check."""
+    idle_checks: int = 0
+    """How many checks in a row have found it idle after that push."""
+
+    def move(self, stage: Stage) -> None:
+        assert stage in NEXT_STAGES[self.stage], (self.stage, stage)
+        self.stage = stage

@@ -27,6 +27,7 @@ from ftray.raylet.base.services import Services
 from ftray.raylet.workers.fork_client import ForkClient, ForkServerProcess, ForkServerSpec
 from ftray.raylet.workers.fork_messages import End, Fork, Forked, ForkFailed, Kill, Loaded, Report, ServerGone
 from ftray.raylet.workers.worker_program import mark_of, signal_marked
+from ftray.store.scoreboard import Scoreboard, Scoreboards
 from ftray.wire.messages import PrepareExit
 from ftray.wire.reactor import Reactor
 
@@ -51,6 +52,7 @@ class Process(msgspec.Struct, eq=False):
     """Why this node killed it, if it did."""
     server_id: int = 0
     """The library server that was asked to fork it."""
+    scoreboard_offset: int = 0
 
     def stderr_tail(self) -> list[str]:
         """The last lines that it wrote to stderr."""
@@ -74,6 +76,7 @@ class Processes:
         self._reactor, self._info = reactor, info
         self._clients, self._logs, self.actor_owner = clients, logs, actor_owner
         self.by_id: dict[bytes, Process] = {}
+        self._scoreboards = Scoreboards(info.arena_fd, info.arena_bytes)
         self._left: dict[bytes, set[int]] = {}
         """By running job: the marks of its exited workers that have left processes."""
         self.on_exit: Event[[Process]] = Event()
@@ -106,14 +109,20 @@ class Processes:
             self.on_fork_failed.emit(worker_id, error)
             return False
         out_r, out_w, err_r, err_w = fds
-        self.by_id[worker_id] = Process(worker_id, out_r, err_r, server_id=server_id)
+        offset = self._scoreboards.allocate()
+        self.by_id[worker_id] = Process(worker_id, out_r, err_r, server_id=server_id, scoreboard_offset=offset)
         shared = ("raylet_endpoint", "token", "cluster_id", "node_id", "arena_fd", "arena_bytes", "session_dir")
         start = {name: getattr(self._info, name) for name in shared}
         start.update(
             worker_id=worker_id, config=self._reactor.config, is_successor=successor, tls_dir=self._reactor.tls_dir
         )
+        start["scoreboard_offset"] = offset
         self.forker.send(Fork(worker_id, msgspec.msgpack.encode(start), python, server_id), (out_w, err_w))
         return True
+
+    def scoreboard_of(self, worker_id: bytes) -> Scoreboard | None:
+        process = self.by_id.get(worker_id)
+        return None if process is None else self._scoreboards.open(process.scoreboard_offset)
 
     def kill(self, worker_id: bytes, reason: str, cause: KillCause = KillCause.ROUTINE, grace_ms: float = 0) -> bool:
         """Ends the worker and its descendants, with `grace_ms` after a SIGTERM. False if it is already gone."""
@@ -202,9 +211,11 @@ class Processes:
             self._logs.finish(process.logs)
         del self.by_id[process.worker_id]
         self.on_exit.emit(process)
+        self._scoreboards.release(process.scoreboard_offset)
 
     def _forget_unforked(self, process: Process) -> None:
         del self.by_id[process.worker_id]
+        self._scoreboards.release(process.scoreboard_offset)
         system.close(process.out_r)
         system.close(process.err_r)
 

@@ -196,6 +196,14 @@ def sleep(seconds: float) -> None:
     wait(bool, (), max(seconds, 1e-9))
 
 
+def hold_gil(seconds: float) -> None:
+    """As native code that keeps the GIL: no other thread of the process runs meanwhile."""
+    process = running.thread.process
+    process.freeze()
+    process.scheduler.sim.later(seconds * 1000.0, process.thaw)
+    sleep(seconds)
+
+
 def maybe_preempt() -> None:
     """A point at which another thread may get the CPU, and at which a fault may hit the process."""
     thread = running.thread

@@ -179,6 +179,7 @@ class OwnedState:
         """After the last reply, waits until this process is not needed, can be replaced, or is asked to exit. In the
         main thread, not under the lock."""
         runtime = self._runtime
+        self._receiver.stop_claiming()
         reported: WorkerOwnerOnly | None = None
         started_ms = runtime.reactor.now_ms()
         while True:

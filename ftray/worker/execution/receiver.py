@@ -15,10 +15,13 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from ftray import system
+from ftray.store.scoreboard import IDLE, Scoreboard
+from ftray.wire.fence_messages import LeaseBegins, LeaseFenced
 from ftray.wire.internal_errors import end_worker
 from ftray.wire.messages import CreateActor, Message, PeerHello, PushActorTask, PushTask
 from ftray.wire.reactor import Link, Reactor
 from ftray.wire.wakeup import Wakeup
+from ftray.worker.execution.claims import Claims
 from ftray.worker.execution.printing import OutputCapture
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.runtime.flushing import CALLER_STALL_MS, flush_links
@@ -43,7 +46,9 @@ class Termination(NamedTuple):
 class TaskReceiver:
     """Queues pushes and control messages, and flushes replies."""
 
-    def __init__(self, runtime: Runtime, liveness: Liveness, output: OutputCapture) -> None:
+    def __init__(
+        self, runtime: Runtime, liveness: Liveness, output: OutputCapture, scoreboard: Scoreboard | None
+    ) -> None:
         self._runtime = runtime
         self._liveness = liveness
         self.flush_output = output.flush
@@ -67,6 +72,11 @@ class TaskReceiver:
         """A task has run since the last background flush."""
         self._terminating: set[Link] = set()
         """Channels with a `Termination`. Their later calls are dropped, except reruns, which earlier ones may need."""
+        self._scoreboard = scoreboard
+        self.claims: Claims | None = None
+        """Those of the latest lease that can be fenced, until this worker finds it fenced."""
+        self._fenced: dict[Link, LeaseFenced | None] = {}
+        """Channels whose lease may start no more tasks. Each has the notice that its next push causes."""
         self._push_type: type[PushTask | PushActorTask] = PushTask
         self._wakeup = Wakeup()
         self.reactor.watch(self._wakeup.fileno(), self._on_wakeup)
@@ -95,16 +105,49 @@ class TaskReceiver:
             if type(message) is PushActorTask and message.method == TERMINATE:
                 self.pending.append((None, Termination(link, message), b""))
                 self._terminating.add(link)
+            elif self._fenced and link in self._fenced:
+                self._on_push_dropped(link)
             elif link not in self._terminating or message.attempt:
                 if type(message) is PushActorTask and (payload or message.deps or message.key) and message.task_id:
                     self.unanswered[id(message)] = link, message, payload, []
                 self.pending.append((link, message, payload))
             if system.get_ident() != self.reader_thread:
                 self.wake()  # read by the loop: the reader thread may be blocked on the now empty socket
+        elif type(message) is LeaseBegins and self._scoreboard is not None and self._push_type is PushTask:
+            self._begin_lease(link, message.lease_id, self._scoreboard)
         else:
             self.reactor.drop(link, f"unexpected {type(message).__name__} on a task channel")
 
+    def _begin_lease(self, link: Link, lease_id: int, scoreboard: Scoreboard) -> None:
+        if not lease_id or not scoreboard.begin(lease_id):
+            self._refuse(link, lease_id, 0)
+            return
+        if (former := self.claims) is not None and former.link is not link:
+            self._refuse(former.link, former.lease_id, former.number)
+        self._fenced.pop(link, None)
+        self.claims = Claims(link, lease_id, scoreboard, self.wake)
+
+    def _refuse(self, link: Link, lease_id: int, started: int) -> None:
+        """Drops the queued and later pushes of a lease."""
+        if self.claims is not None and self.claims.link is link:
+            self.claims = None
+        if not link.closed:
+            self._fenced[link] = LeaseFenced(0, lease_id, started)
+        for _ in range(len(self.pending)):
+            if self.pending[0][0] is link:
+                self.pending.popleft()
+                self._on_push_dropped(link)
+            else:
+                self.pending.rotate(-1)
+
+    def _on_push_dropped(self, link: Link) -> None:
+        """Tells the owner once, since the raylet's notice may have been lost."""
+        if (notice := self._fenced.get(link)) is not None:
+            self._fenced[link] = None
+            link.send(notice)
+
     def on_closed(self, link: Link, reason: str) -> None:
+        self._fenced.pop(link, None)
         if link.peer is not None:
             self.disconnected.append(link.peer)
             for callback in self.close_callbacks:
@@ -158,16 +201,43 @@ class TaskReceiver:
         """From now on the channels carry calls instead of tasks."""
         with self.reactor.lock:
             self._push_type = PushActorTask
+            self.claims = None
             self.post(message, payload)
 
     def next(self) -> Item | None:
+        """The next item, or None if the caller must poll first. A task is claimed, and so counts as started."""
         with self.reactor.lock:
+            claims = self.claims
             if not self.pending:
+                if claims is not None:
+                    claims.scoreboard.words[IDLE] = claims.number
                 return None
             item = self.pending.popleft()
-            if item[0] is not None:
-                self.last_taken = item[1].task_id
+            link = item[0]
+            if link is None:
+                return item
+            if claims is not None and link is claims.link:
+                if len(link.out) != claims.replies_bytes:
+                    if link.out:
+                        link.flush()
+                    if link.out:  # The socket is full. `Link.on_drained` ends the wait.
+                        self.pending.appendleft(item)
+                        claims.scoreboard.words[IDLE] = claims.number
+                        return None
+                    claims.replies_bytes = 0
+                number = claims.skip_removed(claims.number + 1) if claims.removed else claims.number + 1
+                if not claims.scoreboard.claim(claims.lease_id, number, claims.replies_bytes):
+                    self._refuse(link, claims.lease_id, claims.number)
+                    self._on_push_dropped(link)
+                    return self.next()
+                claims.number = number
+            self.last_taken = item[1].task_id
             return item
+
+    def stop_claiming(self) -> None:
+        """This worker runs no more tasks, so those that `next` returns from now on have not started."""
+        with self.reactor.lock:
+            self.claims = None
 
     def put_back(self, item: Item) -> None:
         """Puts an item at the head of the queue. Locks, because another thread may be in `remove`."""
@@ -183,9 +253,14 @@ class TaskReceiver:
         removed, kept = [], []
         with self.reactor.lock:
             self.handle_events()
+            claims = self.claims
+            numbers = iter(()) if claims is None else claims.queued_numbers()
             while self.pending:
                 link, message, payload = item = self.pending.popleft()
+                number = next(numbers) if claims is not None and link is claims.link else 0
                 if link is not None and matches(link, message):
+                    if claims is not None and number:
+                        claims.removed.add(number)
                     removed.append((link, message, payload))
                 else:
                     kept.append(item)

@@ -30,6 +30,7 @@ DEFERRED_WAIT_MS = 10_000.0
 """How long an exiting worker waits for the registrations that hold back a reply, which is lost otherwise."""
 HANDOFF_WAIT_MS = 1_000.0
 """The same for the acknowledgement of returned references. Without it a successor takes them over."""
+SETTLE_POLL_MS = 100.0
 MAX_CALLS = "its function has run max_calls times"
 
 
@@ -41,6 +42,7 @@ class ReplySender:
     ) -> None:
         self._runtime = runtime
         self._state = state
+        self._receiver = receiver
         self._channels = receiver.reactor
         self._unanswered = receiver.unanswered
         self._owned = owned
@@ -101,8 +103,27 @@ class ReplySender:
             with self._runtime.lock:
                 owned.report()
         with self._channels.lock:
-            if not state.muted:
-                link.send(reply, payload)
+            if not state.muted:  # `_queue`, inlined
+                claims = self._receiver.claims
+                if claims is not None and link is claims.link and self._receiver.pending:
+                    claims.send(reply, payload)
+                else:
+                    link.send(reply, payload)
+
+    def _queue(self, link: Link, reply: Message, payload: bytes) -> None:
+        """Under the channels' lock. With no further task queued, the reply is written at once and needs no copy."""
+        claims = self._receiver.claims
+        if claims is not None and link is claims.link and self._receiver.pending:
+            claims.send(reply, payload)
+        else:
+            link.send(reply, payload)
+
+    def when_settled(self, then: Callable[[], None]) -> None:
+        """Calls back when no task runs and all replies are written. Under the runtime's lock."""
+        if self._state.running is not None or self.deferred or self._receiver.flush_nowait():
+            self._runtime.reactor.call_later(SETTLE_POLL_MS, partial(self.when_settled, then))
+        else:
+            then()
 
     def mute(self) -> None:
         """Writes the replies so far, and gives up all others. Under the runtime's lock."""
@@ -133,7 +154,7 @@ class ReplySender:
         link, reply, payload = self.deferred.pop(token)
         with self._channels.lock:
             if not self._state.muted:
-                link.send(reply, payload)
+                self._queue(link, reply, payload)
             unread = not self.is_read(link)
         if unread and token in self._unsent:
             self._take_back(token)

@@ -59,7 +59,7 @@ class RayletClient:
             m.ObjectCreated, m.ObjectsPinned, m.DeathCauseReply, m.CopiesFound, ObjectsPrefetched, NodesCounted,
             ResultMoved, SlicesRead, PreloadVerdict,
         ):  # fmt: skip
-            router.register_with_payload(reply, self._on_reply)
+            router.register_with_payload(reply, self.on_reply)
         router.register_with_payload(m.Registered, self._on_registered)
         router.register(m.LogLines, self._on_log_lines)
         router.register(m.TraceEvents, self._on_trace_events)
@@ -134,7 +134,7 @@ class RayletClient:
         else:
             log.warning("the raylet sent an unexpected %s", type(message).__name__)
 
-    def _on_reply(self, message: Any, payload: bytes) -> None:
+    def on_reply(self, message: Any, payload: bytes) -> None:
         self._pending.answer(None, message.request, message, payload)
 
     def _on_registered(self, message: m.Registered, payload: bytes) -> None:

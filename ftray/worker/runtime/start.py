@@ -25,3 +25,5 @@ class WorkerStart(msgspec.Struct, frozen=True):
     is_successor: bool = False
     """The worker succeeds an exited process, and ignores peers until it has that process's state."""
     tls_dir: str = ""
+    scoreboard_offset: int = 0
+    """Where its scoreboard is in the arena's file; 0 if it has none."""

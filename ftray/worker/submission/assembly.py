@@ -14,6 +14,7 @@ from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.retries import Retries
 from ftray.ownership.task_table import TaskTable
 from ftray.wire import messages
+from ftray.wire.fence_messages import LeaseFenced
 from ftray.wire.node_messages import LeaseUnreachable, PeerStates
 from ftray.wire.reactor import Link
 from ftray.worker.objects.access import ObjectAccess
@@ -96,7 +97,7 @@ class Submission:
             )  # fmt: skip
 
         def channels_to(worker_id: bytes) -> list[Link]:
-            links = [submitter.channels.get(worker_id)]
+            links = [submitter.channels.get(worker_id), *submitter.fences.channels_to(worker_id)]
             links += [calls.link for calls in actors.calls.values() if calls.worker_id == worker_id]
             return [link for link in links if link is not None]
 
@@ -155,6 +156,7 @@ class Submission:
         objects.describe = WaitReasons(runtime, submitter, actors).of_object
         register = raylet.router.register
         register(messages.LeaseGranted, submitter.on_lease_granted)
+        raylet.router.register_with_payload(LeaseFenced, submitter.fences.on_raylet_message)
         register(messages.LeaseReclaim, oom.on_reclaim)
         register(messages.LeaseHeap, oom.on_measured)
         register(messages.LeaseInfeasible, leases.on_infeasible)

@@ -76,7 +76,7 @@ class LeaseRequests:
                         "" if cls.declared else cls.environment, cls.retriable, cls.prefer, cls.spread,
                         self._next_arguments(cls) if cls.queue and self._reconstruction.enabled else {},
                         None if cls.declared else cls.where, False, cls.failed_on, cls.excluded, cls.priority,
-                        cls.heap_bytes, cls.run_ms,
+                        cls.heap_bytes, cls.run_ms, takes_fences=True,
                     )
                 )  # fmt: skip
                 cls.declared = True

@@ -25,6 +25,7 @@ from ftray.ownership.references import Entry
 from ftray.ownership.retries import Retries, is_retriable
 from ftray.ownership.task_states import DEFERRED, TAKEN, WAITING
 from ftray.ownership.tasks import TaskRecord
+from ftray.wire.fence_messages import LeaseBegins, LeaseFenced
 from ftray.wire.frames import PREFIX
 from ftray.wire.handshake import ROLE_TASK
 from ftray.wire.messages import (
@@ -52,6 +53,7 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
 from ftray.worker.submission.copied_results import CopiedResults
 from ftray.worker.submission.dependencies import DependencyResolver
+from ftray.worker.submission.fences import Fences
 from ftray.worker.submission.lease_requests import NEAR_BYTES, LeaseRequests
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.streams import StreamManager
@@ -110,6 +112,7 @@ class TaskSubmitter:
         self._held, self._on_lease_lost = copied.leases, on_lease_lost
         self.channels: dict[bytes, Link] = {}
         """Worker -> open task channel, reused across leases."""
+        self.fences = Fences(runtime, raylet, self)
         self.table, self.backups = tasks.table, tasks.backups
         self.infeasible_classes = leases.infeasible_classes
         self.entrypoint_resources: dict[str, float] = {}
@@ -171,6 +174,7 @@ class TaskSubmitter:
             if task.frame and runtime.observer is None and (lease := dispatcher.try_push(task)) is not None:
                 link = lease.link
                 link.out += task.frame
+                task.push_number = lease.push_count = lease.push_count + 1
                 if len(lease.inflight) == 1 or len(link.out) > FLUSH_BYTES:
                     link.flush()
                 elif not link.dirty:
@@ -293,6 +297,7 @@ class TaskSubmitter:
                 if task.original is not None and not self._starts_backup(lease, task):
                     self.dispatcher.take_back(lease, task)
                     continue
+                task.push_number = lease.push_count = lease.push_count + 1
                 link = lease.link
                 if link is None:
                     link = self._open_channel(lease)
@@ -337,6 +342,8 @@ class TaskSubmitter:
             link = self._liveness.dial(lease.worker_id, lease.endpoint, ROLE_TASK, self)
             link.send(self._peers.hello())
             self.channels[lease.worker_id] = link
+        if lease.is_fenceable:
+            link.send(LeaseBegins(lease.lease_id))
         lease.link = link
         link.tag = lease
         return link
@@ -354,6 +361,7 @@ class TaskSubmitter:
             return
         self.infeasible_classes.pop(message.class_id, None)
         lease = Lease(message.lease_id, cls, message.worker_id, message.endpoint, message.node_id, message.pid)
+        lease.is_fenceable = message.fenceable
         if cls.siblings is not None:
             lease.amounts = cls.resources
         if message.left_ms is not None:
@@ -396,6 +404,7 @@ class TaskSubmitter:
     def tick(self) -> bool:
         """Housekeeping; True while there is more to do."""
         busy = self.dispatcher.tick(self._linger_ticks)
+        self.fences.tick()
         while self.dispatcher.stragglers:
             self.backups.on_straggler(*self.dispatcher.stragglers.pop())
         if self._watched:
@@ -507,6 +516,8 @@ class TaskSubmitter:
             self._on_failed(lease, message, payload)
         elif isinstance(message, TasksReturned):
             self._on_unstarted(lease, message)
+        elif isinstance(message, LeaseFenced):
+            self.fences.on_report(message, b"")
         elif isinstance(message, TaskClock):
             self.timeouts.on_clock(lease, message)
         elif isinstance(message, AttemptReport):
@@ -595,9 +606,10 @@ class TaskSubmitter:
         if isinstance(lease, Lease):
             if link.handshake is not None:
                 lease.ending = True  # it died before receiving anything: no task is blamed or spends a retry
+            settle = partial(self.fences.on_channel_closed, lease, partial(self._on_lease_lost, lease, reason))
             if lease in self._held:
-                self.copied.on_closed(lease, partial(self._on_lease_lost, lease, reason))
+                self.copied.on_closed(lease, settle)
             else:
-                self._on_lease_lost(lease, reason)
+                settle()
         if link.error is not None:
             log.error("a worker refused the task channel: %s", link.error)

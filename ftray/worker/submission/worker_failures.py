@@ -91,7 +91,8 @@ class WorkerFailures:
 
     def on_lease_lost(self, lease: Lease, reason: str) -> None:
         """The worker died: its tasks are retried elsewhere, or fail with the cause of death."""
-        self._submitter.channels.pop(lease.worker_id, None)
+        if self._submitter.channels.get(lease.worker_id) is lease.link:
+            self._submitter.channels.pop(lease.worker_id, None)
         if lease.lease_id not in self._dispatcher.leases:
             return
         self._tasks.costs.on_lease_lost(lease)

@@ -33,6 +33,7 @@ TAGS = """
 230:ReplicaHello 231:WatchCandidates 232:ReplicaCandidates 233:ReadState 234:StateFound 235:WriteState 236:WriteAccepted
 237:StatePart 238:StateAck 239:ReplicaRefusal 250:MoveResult 251:ResultMoved 252:TasksThrottled
 253:ReadSlices 254:SlicesRead 255:ResultsAbandoned
+265:LeaseBegins 266:FenceLease 267:LeaseFenced 268:SettleLease 269:LeaseSettled
 210:KeepCopies 211:CopiesKept 212:CountNodes 213:NodesCounted 214:TaskClock 222:AttemptReport
 200:RecordObjects 201:RecordsHeld 202:CopyRecords 203:KeepRecords 204:RollCall 205:RollCallAnswer 206:BorrowersKnown
 207:LenderReport 208:OwnersDecided 209:RollCallProgress
