@@ -134,6 +134,8 @@ class ActorCallsMachine(RuleBasedStateMachine):
     @rule()
     def pump(self) -> None:
         went = []
+        if self.calls.charges is not None:
+            self.calls.refund(self.calls.charges, lambda task_id: True)
         while (task := self.calls.take()) is not None or self.calls.turn is TurnState.WANTED:
             if task is None:
                 self.calls.on_turn_answered(1)

@@ -11,9 +11,10 @@ When the incarnation dies, calls in flight spend a retry (`max_task_retries`) or
 incarnation. Retried calls precede them, in their original order. Once the actor is known not to be alive, nothing is
 pushed, even if its channel is still open: replies from the old process would be useless.
 
-Retries with a limit are sent one at a time, each in a *turn* that the actor gives (`call_turns.py`), so that a call
-which crashes it again is the only one in flight. The calls of a concurrent actor take turns only once they are cut off
-a second time, or for a last attempt, because turns cost it its concurrency.
+A call gets its retry back if the actor's node shows that it had not started. The other retries with a limit are sent
+one at a time, each in a *turn* that the actor gives (`call_turns.py`), so that a call which crashes it again is the
+only one in flight. The calls of a concurrent actor take turns only once they are cut off a second time, or for a last
+attempt, because turns cost it its concurrency.
 
 Rejected: sequence numbers on the wire (the connection is FIFO, and only the caller decides on resends); failing queued
 calls when the actor restarts (they have had no effect yet).
@@ -25,6 +26,8 @@ import enum
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
+
+from msgspec import Struct
 
 from ftray.ownership.task_states import QUEUED, SENT, SETTLING, TAKEN, WAITING, TaskState
 from ftray.ownership.task_table import TaskTable
@@ -47,6 +50,17 @@ class TurnState(enum.Enum):
     GRANTED = enum.auto()
 
 
+class Charges(Struct, eq=False):
+    """The calls that have spent a retry when the link to a process closed."""
+
+    worker_id: bytes
+    node_id: bytes
+    task_ids: list[bytes]
+    earlier: set[bytes]
+    """Those that had been cut off before."""
+    is_asked: bool = False
+
+
 class Lane:
     """The calls of one concurrency group."""
 
@@ -64,7 +78,7 @@ class ActorCalls:
         "actor_id", "cause", "durable", "endpoint", "grouped", "handle_id", "incarnation", "inflight",
         "inflight_max", "labels", "lanes", "link", "linked", "live", "name", "name_kept", "node_id", "out_of_order",
         "pending_max", "queue", "ran", "site", "stand_in", "state", "taken_out", "tasks", "unowned", "unread",
-        "waiting", "worker_id", "busy_since_s", "cut_off", "turn", "_turn_number", "_turn_call",
+        "waiting", "worker_id", "busy_since_s", "cut_off", "turn", "_turn_number", "_turn_call", "charges", "_process",
     )  # fmt: skip
 
     def __init__(
@@ -121,6 +135,10 @@ class ActorCalls:
         """No handle is left here; the record is still watched for the references in the constructor's arguments."""
         self.cut_off: dict[bytes, bool] = {}
         """The calls that were in flight when a link closed, and whether each needs a turn."""
+        self.charges: Charges | None = None
+        """Until it is known which of these calls had started, none goes to another process."""
+        self._process = b"", b""
+        """The worker and node that the link leads to."""
         self.turn = TurnState.NONE
         self._turn_number = 0
         self._turn_call = b""
@@ -247,6 +265,8 @@ class ActorCalls:
 
     def _use_turn(self, task: TaskRecord) -> bool:
         """Returns whether the call may be sent now."""
+        if self.charges is not None and self.charges.worker_id != self.worker_id:
+            return False
         if not self.cut_off.get(task.task_id):
             return True
         if self.turn is TurnState.GRANTED:
@@ -294,7 +314,25 @@ class ActorCalls:
         if limited:
             is_urgent = any(task.retries_left == 0 or task.task_id in self.cut_off for task in limited)
             needs_turns = is_urgent or not self.out_of_order or any(self.cut_off.values())
-            self.cut_off.update((task.task_id, needs_turns) for task in retried)
+            task_ids = [task.task_id for task in retried]
+            self.charges = Charges(*self._process, task_ids, self.cut_off.keys() & task_ids)
+            self.cut_off.update(dict.fromkeys(task_ids, needs_turns))
+
+    def refund(self, charges: Charges, may_have_started: Callable[[bytes], bool]) -> None:
+        """Gives the unstarted calls their retries back. A second call for these charges does nothing."""
+        if self.charges is charges:
+            self.charges = None
+        is_behind_all_turns = True
+        while charges.task_ids:
+            task = self.tasks.by_id.get(charges.task_ids.pop())
+            if task is None or task.saved_retries is not None or may_have_started(task.task_id):
+                is_behind_all_turns = False
+                continue
+            task.refund_node_retry()
+            task.unstarted += 1
+            is_behind_all_turns = is_behind_all_turns and task.task_id not in charges.earlier
+            if is_behind_all_turns:
+                self.cut_off.pop(task.task_id, None)
 
     # --- connections and restarts ------------------------------------------------------------------------------------
 
@@ -302,6 +340,7 @@ class ActorCalls:
         """Sets the link to the current incarnation; `reconnected` after a broken one, so it may be dead."""
         self.link = link
         self.live = True
+        self._process = self.worker_id, self.node_id
         self.turn = TurnState.NONE
         self._turn_call = b""
         if not reconnected:

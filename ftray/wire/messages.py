@@ -149,6 +149,8 @@ class GetDeathCause(Message, tag=31):
     worker_id: bytes
     lease_id: int = 0
     """The lease lost with the worker. If the worker's node cannot report that, the sender's raylet replaces it."""
+    node_id: bytes = b""
+    """For the worker of an actor on another node: that node."""
 
 
 class ActorReady(Message, tag=33):
@@ -260,6 +262,8 @@ class DeathCauseReply(Message, tag=46):
     cause: dict[str, Any] | None
     node_lost: bool = False
     """The worker's node is dead, stopping or unreachable, so the task is not to blame."""
+    start_marks: dict[int, int] | None = None
+    """Those of an actor whose process has ended (`store/start_marks.py`)."""
 
 
 class LogLines(Message, tag=47):
@@ -303,6 +307,8 @@ class CreateActor(Message, tag=49):
     owner: bytes = b""
     may_wait: bool = False
     """A library server may have what the actor imports. The worker then names that in a `PreloadMismatch`."""
+    has_scoreboard: bool = False
+    """The raylet reads its start marks when it has ended."""
 
 
 DEVICES_WANTED = "other work waits for its accelerators"

@@ -20,6 +20,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `EarlyCall.sources` | its absence | an early call that it has recorded matches a call with any result |
 | `PushActorTask.durable_caller` | empty | its successor's calls wait a minute, even while it is still restarting |
 | `AskCallTurn` | its refusal | retries reach its actors together, and each pays for the next crash |
+| `GetDeathCause.node_id`, `DeathCauseReply.start_marks` | None | all calls in flight pay for an actor's crash |
 | `NodeRemoved.is_spot`, `is_requested` | false | its drivers take a lost spot node for one without a label |
 | `ProgressTurn.digest` | 0 | each save of its workers counts as an advance |
 | the outcomes `..._hit_again` | | its history shows such a loss as pending until the job ends |

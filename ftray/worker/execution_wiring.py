@@ -146,7 +146,7 @@ class Execution:
             shutdown.force_exit, output,
         )  # fmt: skip
         startup = ActorStartup(
-            runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable
+            runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable, scoreboard
         )
         TurnKeeper(runtime, state, receiver, replies, peers)
         self._idleness = Idleness(state, events, submitter.table.by_id, runtime.reactor)

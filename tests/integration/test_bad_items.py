@@ -12,11 +12,15 @@ from ftray.cluster_utils import Cluster
 from ftray.exceptions import ActorUnavailableError, WorkerCrashedError
 
 
-def test_calls_that_crash_their_actor_fail_alone():
+def test_calls_that_crash_their_actor_fail_alone(tmp_path):
     @ftray.remote(max_restarts=-1, max_task_retries=1)
     class Divider:
         def invert(self, number):
-            return 1 / number if number else os._exit(1)
+            if not number:
+                with (tmp_path / "crashes").open("a") as file:
+                    file.write("x")
+                os._exit(1)
+            return 1 / number
 
     with ftray.init(num_cpus=1):
         divider = Divider.remote()
@@ -27,6 +31,7 @@ def test_calls_that_crash_their_actor_fail_alone():
             else:
                 with pytest.raises(ActorUnavailableError):
                     ftray.get(ref, timeout=30)
+    assert (tmp_path / "crashes").read_text() == "xxxx", "each of the two has had its own retry"
 
 
 @pytest.mark.slow

@@ -80,7 +80,7 @@ def test_only_the_bad_calls_fail_and_none_starts_too_often(cluster, tmp_path, cl
     parser = start(cls, tmp_path / "log", (10, 11, 30), **options)
     assert failed_among({item: parser.parse.remote(item, seconds) for item in range(40)}) == [10, 11, 30]
     counts = Counter(starts(tmp_path / "log"))
-    assert max(counts.values()) == counts[10] == 1 + options.get("max_task_retries", 1)
+    assert max(counts.values()) == counts[10] == counts[30] == 1 + options.get("max_task_retries", 1)
 
 
 @pytest.mark.parametrize("concurrency", [1, 3])
@@ -100,6 +100,19 @@ def test_the_calls_of_other_callers_survive_in_their_order(cluster, tmp_path, co
     if concurrency == 1:
         last_starts = list(dict.fromkeys(reversed(starts(tmp_path / "log"))))[::-1]
         assert sorted(last_starts, key=lambda item: item // 100) == sorted(last_starts)
+
+
+@pytest.mark.parametrize("options", [{}, {"max_concurrency": 2}, {"durable": True}, {"num_cpus": 1}])
+@simulated()
+def test_a_call_that_had_not_started_keeps_its_retry(cluster, tmp_path, options):
+    class Flaky(Parser):
+        def parse(self, item):
+            bad = () if item in starts(self.log) else self.bad
+            return Parser(self.log, bad).parse(item, 0.01)
+
+    parser = start(Flaky, tmp_path / "log", (5, 15, 25), **options)
+    assert failed_among({item: parser.parse.remote(item) for item in range(30)}) == []
+    assert [starts(tmp_path / "log").count(item) for item in (5, 15, 25)] == [2, 2, 2]
 
 
 @simulated()

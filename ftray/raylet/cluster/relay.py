@@ -77,6 +77,8 @@ class ClientRelay:
     def on_worker_request(self, local: Callable[[Client, Any], None], client: Client, message: Any) -> None:
         """Routes a request about a worker to the node that runs or ran it; `local` is this node's handler."""
         node_id = self._workers.get(message.worker_id)
+        if isinstance(message, m.GetDeathCause) and message.node_id:
+            node_id = message.node_id
         if node_id is None:
             local(client, message)
         elif not isinstance(message, m.GetDeathCause | FenceLease):

@@ -311,7 +311,11 @@ class Actors:
 
     def _create(self, actor: HostedActor, client: Client) -> None:
         may_wait = self._leases.preloading.may_wait(client.worker_id)
-        client.link.send(CreateActor(*actor.token, actor.job_id, actor.owner, may_wait), actor.creation)
+        scoreboard = self._processes.scoreboard_of(client.worker_id) if actor.restartable else None
+        if scoreboard is not None:
+            self._exits.expect_marks(client.worker_id, scoreboard)
+        create = CreateActor(*actor.token, actor.job_id, actor.owner, may_wait, scoreboard is not None)
+        client.link.send(create, actor.creation)
 
     def _on_setup_done(self, actor: HostedActor, client: Client, error: str) -> None:
         """The worker has applied the environment, or failed to (and is killed)."""

@@ -14,10 +14,13 @@ from typing import NamedTuple
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.raylet.base.clients import Client
 from ftray.raylet.workers.processes import Process
+from ftray.store.scoreboard import Scoreboard
+from ftray.store.start_marks import read_marks
 from ftray.wire.internal_errors import EXIT_STATUS, REPORT_PREFIX
 from ftray.wire.reactor import Reactor, Timer
 
 CAUSES_KEPT = 1_000
+MARKS_KEPT = 128
 
 OnCause = Callable[[DeathCauseRecord | None], None]
 
@@ -36,6 +39,20 @@ class ExitRecords:
         self._complete: OrderedDict[bytes, DeathCauseRecord] = OrderedDict()
         self._partial: OrderedDict[bytes, DeathCauseRecord] = OrderedDict()
         self._waiters: dict[bytes, list[_Waiter]] = {}
+        self._scoreboards: dict[bytes, Scoreboard] = {}
+        self.start_marks: dict[bytes, dict[int, int]] = {}
+        """By the worker of an actor, once its process has ended."""
+
+    def expect_marks(self, worker_id: bytes, scoreboard: Scoreboard) -> None:
+        self._scoreboards[worker_id] = scoreboard
+
+    def _keep_marks(self, worker_id: bytes, has_status: bool) -> None:
+        """Without an exit status the process may still be starting calls."""
+        scoreboard = self._scoreboards.pop(worker_id, None)
+        if has_status and scoreboard is not None and (marks := read_marks(scoreboard.replies, worker_id)) is not None:
+            self.start_marks[worker_id] = marks
+            if len(self.start_marks) > MARKS_KEPT:
+                del self.start_marks[next(iter(self.start_marks))]
 
     def on_link_closed(self, client: Client, what: str, reason: str) -> None:
         """Records a partial cause: the link has closed, but the exit status is unknown."""
@@ -47,6 +64,7 @@ class ExitRecords:
 
     def on_reaped(self, process: Process, what: str) -> DeathCauseRecord:
         """Records the full cause, once the exit status is known and all output is read."""
+        self._keep_marks(process.worker_id, process.status is not None)
         partial = self._partial.pop(process.worker_id, None)
         status = process.status
         code = status if status is not None and status >= 0 else None

@@ -55,7 +55,8 @@ class Liveness:
     def on_ask_death_cause(self, client: Client, message: GetDeathCause) -> None:
         def reply(record: DeathCauseRecord | None) -> None:
             cause = asdict(record) if record is not None else None
-            client.link.send(DeathCauseReply(message.request, cause, node_lost=self._status.ending_workers))
+            marks = self._exits.start_marks.get(message.worker_id)
+            client.link.send(DeathCauseReply(message.request, cause, self._status.ending_workers, marks))
 
         self._exits.wait(message.worker_id, ASK_CAUSE_MS, reply)
 

@@ -15,6 +15,7 @@ from ftray import system
 from ftray.serialization.errors import readable
 from ftray.wire.messages import PushActorTask
 from ftray.wire.reactor import Link
+from ftray.worker.actor_host.marking import LoadCall
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.generators import GeneratorRunner
@@ -49,7 +50,7 @@ class ActorHost:
         self.deferred = deferred
         self.next_call, self.put_back = receiver.next, receiver.put_back
         self.fileno, self.poll, self.wake = receiver.reactor.events_fileno, receiver.poll, receiver.wake
-        self.load_arguments = arguments.load_call
+        self.load_arguments: LoadCall = arguments.load_call
         self.succeed, self.fail, self.stream = results.succeed, results.fail, generators.arun
         self.reply_cancelled = replies.send_cancelled
         self.flush, self.schedule_flush = receiver.flush, receiver.schedule_flush

@@ -124,7 +124,7 @@ class BaseMode(ActorMethods):
         held = False
         try:
             args, kwargs, held = host.load_arguments(message, payload, deferred.closed)
-            result = self.method(message)(*args, **kwargs)
+            result = (self._methods.get(message.method) or self._find(message.method))(*args, **kwargs)
             if host.state.forked:
                 end_child()
             args = kwargs = None  # type: ignore[assignment]
@@ -180,7 +180,8 @@ class SerialMode(BaseMode):
         self._context: TaskContext | None = None
 
     def dispatch(self, link: Link, message: PushActorTask, payload: Any) -> None:
-        context = TaskContext(b"", message.task_id, message.attempt, self.name(message.method), message.actor_id)
+        name = self._names.get(message.method) or self.name(message.method)
+        context = TaskContext(b"", message.task_id, message.attempt, name, message.actor_id)
         if message.name:
             context.rename(message.name)
         self._context = context

@@ -15,8 +15,11 @@ import msgspec
 
 from ftray import system
 from ftray.serialization.errors import remote_traceback
+from ftray.store.scoreboard import Scoreboard
+from ftray.store.start_marks import begin_marks
 from ftray.wire.messages import ActorCreation, ActorReady, CreateActor, PushActorTask
 from ftray.worker.actor_host.host import ActorHost
+from ftray.worker.actor_host.marking import needs_marks, with_marks
 from ftray.worker.actor_host.modes import SerialMode, ThreadMode
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.functions import FunctionCache
@@ -39,7 +42,9 @@ class ActorStartup:
         self, runtime: Runtime, host: ActorHost, functions: FunctionCache, arguments: ArgumentLoader,
         replies: ReplySender, output: OutputCapture, objects: ObjectAccess, raylet: RayletClient,
         libraries: LibraryWatch, start_durable: Callable[[ActorCreation, LoadArguments], ActorMode],
+        scoreboard: Scoreboard | None,
     ) -> None:  # fmt: skip
+        self._scoreboard = scoreboard
         self._start_durable = start_durable
         self._runtime = runtime
         self._host = host
@@ -63,6 +68,8 @@ class ActorStartup:
                 self._runtime.flush()
             return
         state.actor_id, state.incarnation, state.creation = message.actor_id, message.incarnation, spec
+        if not message.has_scoreboard:
+            self._scoreboard = None
         self._output.set_actor(spec.class_name)
         self._libraries.on_actor_starting(message.may_wait)
         self._host.detached = self._runtime.detached = not message.owner
@@ -97,6 +104,9 @@ class ActorStartup:
         try:
             check = partial(self._libraries.check, spec.args, *spec.inline)
             state.actor_class = self._functions.load(spec.class_id, inspect=check)
+            if self._scoreboard is not None and needs_marks(spec, state.actor_class):
+                marks = begin_marks(self._scoreboard.replies, runtime.worker_id)
+                self._host.load_arguments = with_marks(self._host.load_arguments, marks, spec)
             push = PushActorTask(actor_id, actor_id, "__init__", 0, incarnation, len(spec.args), spec.deps)
             load = partial(self._arguments.load_with_refs, push, spec.args + b"".join(spec.inline), wait=False)
             if spec.durable:

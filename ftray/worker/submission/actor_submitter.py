@@ -49,6 +49,7 @@ from ftray.worker.rpc.gcs_access import HANDLES, GcsAccess
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.node_losses import ActorWaits
 from ftray.worker.rpc.peers import Peers
+from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime import waiting
 from ftray.worker.runtime.metrics import recorder
 from ftray.worker.runtime.state import Runtime
@@ -57,12 +58,12 @@ from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import KILLED, cause_of, death_error, unregistered_error
 from ftray.worker.submission.actor_receipts import Receipts
 from ftray.worker.submission.calls_to_parked import CallsToParked
+from ftray.worker.submission.cut_off_calls import CutOffCalls
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.retirement import Retirement
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import FLUSH_BYTES
-from ftray.worker.submission.turn_requests import TurnRequests
 
 INDEX0 = RETURN_INDEX[0]
 _STATES = {ActorState.ALIVE: ALIVE, ActorState.RESTARTING: RESTARTING, ActorState.DEAD: DEAD}
@@ -79,7 +80,7 @@ class ActorSubmitter:
 
     def __init__(
         self, runtime: Runtime, gcs: GcsAccess, liveness: Liveness, objects: ObjectAccess, peers: Peers,
-        streams: StreamManager, tasks: TaskManager, resolver: DependencyResolver,
+        streams: StreamManager, tasks: TaskManager, resolver: DependencyResolver, raylet: RayletClient,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._gcs = gcs
@@ -106,7 +107,7 @@ class ActorSubmitter:
         self.unfitted = self._placement_waits.unfitted
         self.unplaced = self._placement_waits.unplaced
         self._receipts = Receipts(runtime, self.pump)
-        self._turns = TurnRequests(runtime, peers, self.pump)
+        self._cut_off = CutOffCalls(runtime, raylet, peers, self.pump)
         self._parked = CallsToParked(runtime, tasks)
 
     # --- handles -----------------------------------------------------------------------------------------------------
@@ -324,7 +325,7 @@ class ActorSubmitter:
             out += task.frame if task.attempt == 0 and task.frame else resolver.frame(task)
             more = True
         if calls.cut_off:
-            self._turns.review(calls)
+            self._cut_off.review(calls)
         if not more:
             return
         if first:
@@ -634,6 +635,7 @@ class ActorSubmitter:
             return
         self._tasks.history.on_calls_cut(calls)
         self._fail_later(calls, calls.lost())
+        self._cut_off.ask_what_started(calls)
 
     def _fail_later(self, calls: ActorCalls, tasks: list[TaskRecord]) -> None:
         """These calls get no answer. They fail when the GCS has reported why."""

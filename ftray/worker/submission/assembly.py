@@ -138,7 +138,7 @@ class Submission:
         self.failures = failures = WorkerFailures(
             runtime, raylet, dispatcher, retries, tasks, logic, recovery, groups, attempts, submitter, oom, fatal
         )
-        self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver)
+        self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver, raylet)
         self.unfinished_tasks = UnfinishedTasks(runtime, submitter, actors, log)
         self.garbage = GarbageCollector(runtime, raylet, objects, dispatcher, actors, groups, streams)
         self.canceller = canceller_type(runtime, peers, tasks, attempts, submitter, actors, recovery, gcs)
