@@ -207,7 +207,7 @@ def test_a_stuck_owner_keeps_no_idle_cpu(place, what, tmp_path):
 
 @simulated(nodes=0)
 def test_a_stuck_owner_keeps_no_idle_gpu(cluster, tmp_path):
-    cluster.add_node(2, {"GPU": 1})
+    cluster.add_node(2, num_gpus=1)
     compete_while_stuck(tmp_path, num_gpus=1)
 
 

@@ -56,7 +56,7 @@ def test_waiting_does_not_count_and_neighbours_lose_nothing(cluster):
 def test_a_worker_that_is_stopped_before_the_task_arrives_is_replaced(cluster):
     where = ftray.remote(lambda: (ftray.get_runtime_context().get_node_id(), system.getpid()))
     cluster.process(*ftray.get(where.remote())).freeze()
-    assert ftray.get(sleep.remote(0, 0), timeout=30) == 1
+    assert ftray.get(sleep.remote(0, 0), timeout=30) == 0, "a task that has not started spends no retry"
 
 
 class SlowToLoad:

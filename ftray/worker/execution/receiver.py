@@ -59,7 +59,7 @@ class TaskReceiver:
         list has the references that were borrowed for the call (`crashed_callers.py`). Whoever answers or drops a call
         removes it, without a lock."""
         self.last_taken = b""
-        """The push that `next` returned last."""
+        """The actor call that `next` returned last."""
         self.reader_thread = system.get_ident()
         self.notice: Message | None = None
         """Sent to every caller that connects."""
@@ -101,19 +101,23 @@ class TaskReceiver:
         return _NewChannel(self)
 
     def on_message(self, link: Link, message: Any, payload: bytes | bytearray) -> None:
-        if type(message) is self._push_type:
-            if type(message) is PushActorTask and message.method == TERMINATE:
+        kind = type(message)
+        if kind is self._push_type:
+            if kind is PushTask:
+                if link in self._fenced:
+                    self._on_push_dropped(link)
+                else:
+                    self.pending.append((link, message, payload))
+            elif message.method == TERMINATE:
                 self.pending.append((None, Termination(link, message), b""))
                 self._terminating.add(link)
-            elif self._fenced and link in self._fenced:
-                self._on_push_dropped(link)
             elif link not in self._terminating or message.attempt:
-                if type(message) is PushActorTask and (payload or message.deps or message.key) and message.task_id:
+                if (payload or message.deps or message.key) and message.task_id:
                     self.unanswered[id(message)] = link, message, payload, []
                 self.pending.append((link, message, payload))
             if system.get_ident() != self.reader_thread:
                 self.wake()  # read by the loop: the reader thread may be blocked on the now empty socket
-        elif type(message) is LeaseBegins and self._scoreboard is not None and self._push_type is PushTask:
+        elif kind is LeaseBegins and self._scoreboard is not None and self._push_type is PushTask:
             self._begin_lease(link, message.lease_id, self._scoreboard)
         else:
             self.reactor.drop(link, f"unexpected {type(message).__name__} on a task channel")
@@ -231,7 +235,8 @@ class TaskReceiver:
                     self._on_push_dropped(link)
                     return self.next()
                 claims.number = number
-            self.last_taken = item[1].task_id
+            else:
+                self.last_taken = item[1].task_id
             return item
 
     def stop_claiming(self) -> None:

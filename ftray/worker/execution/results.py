@@ -8,13 +8,14 @@ Rule: all returns are serialised before any is written or handed off.
 from __future__ import annotations
 
 from collections.abc import Collection
+from pickle import dumps
 from types import GeneratorType
 from typing import Any
 
 from ftray import system
 from ftray.exceptions import ActorExit, SerializationError, TaskError, UsageValueError, UserCodeException
 from ftray.ids import return_id
-from ftray.serialization.codec import Serialized, serialize
+from ftray.serialization.codec import PROTOCOL, Serialized, serialize
 from ftray.serialization.errors import readable, task_error_payload
 from ftray.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, TaskFailed, TaskReturns, Value
 from ftray.wire.reactor import Link
@@ -31,6 +32,8 @@ from ftray.worker.runtime.state import Runtime
 BACKLOG_BYTES_MAX = 16 << 20
 """Above this backlog to a caller that is not reading, values over `SMALL_BYTES` go into the store."""
 SMALL_BYTES = 1024
+_NUMBERS = frozenset((type(None), bool, int, float))
+"""Their packed form is their pickle. Bypassing `serialize` saves a tenth of an empty task's time."""
 
 
 def _serialize_all(results: list[Any]) -> list[Serialized]:
@@ -84,6 +87,10 @@ class ResultWriter:
             return
         if state.last_task:
             state.retire(MAX_CALLS)
+        elif count == 1 and type(result) in _NUMBERS and len(data := dumps(result, PROTOCOL)) <= SMALL_BYTES:
+            work_us = int((system.perf_counter() - started) * 1e6)
+            self._replies.send(link, message, TaskDone(message.task_id, work_us), data, held)
+            return
         if count == 1:
             if type(result) is GeneratorType:
                 result = only_value(result)

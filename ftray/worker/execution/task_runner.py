@@ -23,7 +23,7 @@ from ftray.worker.execution.replies import ReplySender
 from ftray.worker.execution.results import ResultWriter
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.objects.store_client import ArgumentsPendingError
-from ftray.worker.runtime.context import current_task, task_context
+from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.fork_guard import end_child
 from ftray.worker.runtime.state import Runtime
 
@@ -86,7 +86,7 @@ class TaskRunner:
         started = state.started[task_id] = system.perf_counter()
         if observer is not None:
             observer.on_task_started(message)
-        context = task_context(task_id, message.attempt, "")
+        context = TaskContext(b"", task_id, message.attempt)  # `task_context`, inlined
         context.link = link
         if message.place:
             context.place = message.place
@@ -113,7 +113,7 @@ class TaskRunner:
             if context.function_name != self._output.task:
                 self._output.on_task_started(context.function_name, started)
             if message.deps or message.args_bytes:
-                if message.deps or b"ftray" in payload:
+                if message.deps or payload.find(b"ftray") >= 0:  # `in` is slower: it first tries an integer.
                     held = True
                     args, kwargs = self._arguments.load_with_refs(message, payload, wait=False)
                 else:
