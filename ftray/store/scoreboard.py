@@ -119,7 +119,7 @@ def map_scoreboard(arena_fd: int, offset: int) -> Scoreboard:
     if address == -1:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     memory = _Memory.from_address(address)
-    weakref.finalize(memory, libc().munmap, address, SCOREBOARD_BYTES).atexit = False  # type: ignore[misc]
+    weakref.finalize(memory, libc().munmap, address, SCOREBOARD_BYTES).atexit = False
     view = memoryview(memory).cast("B")
     return Scoreboard(view[:WORDS_BYTES].cast("Q"), view[WORDS_BYTES:], system.Lock())
 

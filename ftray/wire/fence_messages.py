@@ -32,6 +32,8 @@ class LeaseFenced(Message, tag=267):
     """Others have its resources now. The node grants the owner nothing until it sends `FenceLease`."""
     has_ended: bool = False
     """Its worker has died or retired."""
+    was_idle: bool = False
+    """In a reply: no task was running."""
 
 
 class SettleLease(Message, tag=268):

@@ -101,6 +101,23 @@ def test_a_crash_repeats_and_charges_only_its_culprit(place, kind, tmp_path):
     run()
 
 
+@pytest.mark.parametrize("fault", ["hang", "crash"])
+@simulated(**ELSEWHERE)
+def test_results_with_references_outlast_a_neighbours_fault(cluster, fault):
+    @ftray.remote(max_retries=1)
+    def wrap(number, box):
+        if number == BAD and fault == "hang":
+            hold_gil(STUCK_S)
+        elif number == BAD and not get_core().runtime.context().attempt:
+            system.kill(system.getpid(), signal.SIGKILL)
+        return [ftray.put(number), *box]
+
+    box = [ftray.put("lent")]
+    ftray.get(wrap.remote(-1, box))
+    results = ftray.get([wrap.remote(number, box) for number in range(COUNT)])
+    assert [ftray.get(each) for each in results] == [[number, "lent"] for number in range(COUNT)]
+
+
 @simulated(**HERE)
 def test_a_pipelined_task_that_holds_the_gil_is_cancelled_with_force(cluster, tmp_path):
     refs = submit_items(tmp_path, "small", "hang")
@@ -146,6 +163,16 @@ def test_a_stopped_worker_is_not_leased_again(cluster, tmp_path):
     ftray.get([item.remote(tmp_path, number, "small", "") for number in range(5)], timeout=1)
     worker.thaw()
     time.sleep(0.5)
+    assert runs(tmp_path) == once_each(5)
+
+
+@simulated(nodes=1, cpus=1, latency_ms=400.0, settings={"heartbeat_late_ms": 10_000, "heartbeat_timeout_ms": 10_000})
+def test_a_distant_worker_is_not_fenced_for_ever(cluster, tmp_path):
+    ftray.get(item.remote(tmp_path, -1, "small", ""))
+    (lease,) = get_core().submitter.dispatcher.leases.values()
+    cluster.process(lease.node_id.hex(), lease.pid).send_signal(signal.SIGKILL)
+    time.sleep(2)  # The next lease needs a new channel, whose handshake takes longer than a stuck worker is given.
+    ftray.get([item.remote(tmp_path, number, "small", "") for number in range(5)], timeout=30)
     assert runs(tmp_path) == once_each(5)
 
 
@@ -203,6 +230,21 @@ def compete_while_stuck(folder, what="task", size=1, **options):
 @pytest.mark.parametrize("what", ["task", "actor", "group"])
 def test_a_stuck_owner_keeps_no_idle_cpu(place, what, tmp_path):
     simulated(**place)(lambda cluster: compete_while_stuck(tmp_path, what))()
+
+
+@simulated(**HERE)
+def test_a_stuck_owner_keeps_no_cpu_for_replies_that_fill_its_socket(cluster, tmp_path):
+    rival = Rival.remote()
+    ftray.get(rival.ready.remote())
+    seconds = rival.seconds_to_get.remote("task", {"num_cpus": 2})
+    refs = submit_items(tmp_path, "large", "")
+    ftray.get(refs[0])
+    hold_gil(STUCK_S)
+    assert len(runs(tmp_path)) < COUNT
+    assert ftray.get(seconds) < 1
+    for number, ref in enumerate(refs):
+        check_result(ref, number, "large")
+    assert runs(tmp_path) == once_each(COUNT)
 
 
 @simulated(nodes=0)

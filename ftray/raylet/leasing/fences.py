@@ -53,7 +53,8 @@ class LeaseFences:
             client.link.send(LeaseFenced(message.request, message.lease_id))
             return
         reading, replies = lease.scoreboard.fence(lease.lease_id)
-        client.link.send(LeaseFenced(message.request, lease.lease_id, reading.started), replies)
+        report = LeaseFenced(message.request, lease.lease_id, reading.started, was_idle=reading.is_idle)
+        client.link.send(report, replies)
         if lease.stage is Stage.OPEN:
             lease.move(Stage.FENCED)
         elif lease.stage is Stage.REVOKED:

@@ -1,7 +1,8 @@
 """The main loop of a worker: runs what its receiver has queued, in the main thread.
 
 Role: shell. The main thread receives, runs and replies. Replies are written when nothing is queued, at 64 KB, or after
-a millisecond of work. A background flush writes those that a long task would delay.
+a millisecond of work. A background flush writes those that a long task would delay. The raylet can deliver them
+too, if that task holds the GIL or crashes (`claims.py`).
 
 Rejected: a thread per task (one handoff each).
 """

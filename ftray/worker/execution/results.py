@@ -15,8 +15,9 @@ from typing import Any
 from ftray import system
 from ftray.exceptions import ActorExit, SerializationError, TaskError, UsageValueError, UserCodeException
 from ftray.ids import return_id
-from ftray.serialization.codec import PROTOCOL, Serialized, serialize
+from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.errors import readable, task_error_payload
+from ftray.serialization.pickler import PROTOCOL
 from ftray.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, TaskFailed, TaskReturns, Value
 from ftray.wire.reactor import Link
 from ftray.wire.task_messages import MAY_SLICE, SLICED
@@ -33,7 +34,7 @@ BACKLOG_BYTES_MAX = 16 << 20
 """Above this backlog to a caller that is not reading, values over `SMALL_BYTES` go into the store."""
 SMALL_BYTES = 1024
 _NUMBERS = frozenset((type(None), bool, int, float))
-"""Their packed form is their pickle. Bypassing `serialize` saves a tenth of an empty task's time."""
+"""Their packed form is their pickle. Bypassing `serialize` saves three calls for each result."""
 
 
 def _serialize_all(results: list[Any]) -> list[Serialized]:

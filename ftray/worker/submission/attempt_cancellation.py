@@ -52,7 +52,7 @@ class AttemptCanceller:
 
     def _force(self, lease: Lease, task: TaskRecord) -> None:
         dispatcher = self._dispatcher
-        if lease.lease_id not in dispatcher.leases:
+        if lease.lease_id not in dispatcher.leases or (lease.link is not None and lease.link.closed):
             return  # the write found it already dead
         dispatcher.end_worker(lease)
         self.forced.setdefault(lease.lease_id, set()).add(task.task_id)

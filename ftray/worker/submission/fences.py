@@ -14,6 +14,8 @@ Rules:
   scoreboard and on the channel, finds no task the second time.
 - If a worker dies before it has started any task of its lease, the first one is blamed. Otherwise a push that kills
   each worker on arrival would be repeated for ever.
+- A worker that seemed stuck but was idle may only be far away. So the patience doubles, or else each lease could be
+  fenced before its pushes arrive.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ from ftray.worker.runtime.state import Runtime
 
 STUCK_TICKS = 10
 """A lease is fenced if tasks still wait behind one that has run for so many ticks. They were recalled at the first."""
+STUCK_TICKS_MAX = STUCK_TICKS << 10
 
 
 class Submitter(Protocol):
@@ -62,6 +65,7 @@ class Fences:
         self._raylet = raylet
         self._submitter = submitter
         self._dispatcher = submitter.dispatcher
+        self._stuck_ticks = STUCK_TICKS
         self._stuck: set[Lease] = set()
         """Stuck leases whose raylets have yet to answer."""
         self._fenced: list[Lease] = []
@@ -76,15 +80,22 @@ class Fences:
         """Fences stuck leases, and closes the channels of fenced leases that have ended."""
         leases = self._dispatcher.leases
         for lease in leases.values():
-            is_due = lease.slow_ticks and not lease.slow_ticks % STUCK_TICKS and len(lease.inflight) > 1
+            is_due = lease.slow_ticks and not lease.slow_ticks % self._stuck_ticks and len(lease.inflight) > 1
             if is_due and lease.is_fenceable and lease.started is None and lease not in self._stuck:
                 self._stuck.add(lease)
-                self._ask(lease, partial(self._stuck.remove, lease))
+                self._ask(lease, partial(self._adapt_patience, lease, self._stuck_ticks))
         for lease in [each for each in self._fenced if each.lease_id not in leases]:
             self._fenced.remove(lease)
             lease.link.close("its lease was fenced")
         for lease in [each for each in self._last_reports if each.lease_id not in leases]:
             del self._last_reports[lease]
+
+    def _adapt_patience(self, lease: Lease, waited_ticks: int, report: LeaseFenced) -> None:
+        self._stuck.remove(lease)
+        if report.was_idle:
+            self._stuck_ticks = min(2 * waited_ticks, STUCK_TICKS_MAX)
+        elif report.started is not None:
+            self._stuck_ticks = max(waited_ticks // 2, STUCK_TICKS)
 
     def on_channel_closed(self, lease: Lease, then: Callable[[], None]) -> None:
         """Calls `then` when the lease has only the tasks that had started and not ended, as far as that is known."""
@@ -100,14 +111,14 @@ class Fences:
             finish()
         else:
             self._dispatcher.close(lease)
-            self._ask(lease, finish)
+            self._ask(lease, lambda report: finish())
             self._runtime.flush()
 
-    def _ask(self, lease: Lease, then: Callable[[], None] = lambda: None) -> None:
+    def _ask(self, lease: Lease, then: Callable[[LeaseFenced], None] = lambda report: None) -> None:
         def on_reply(message: LeaseFenced | None, replies: bytes) -> None:
             if message is not None:  # Otherwise the session has ended.
                 self.on_report(message, replies)
-                then()
+                then(message)
 
         self._raylet.request(partial(FenceLease, worker_id=lease.worker_id, lease_id=lease.lease_id), on_reply)
 
