@@ -29,6 +29,7 @@ _POSITIVE = frozenset(
 _SWITCHES = (
     "admit_by_memory",
     "collect_garbage",
+    "fence_leases",
     "follow_edited_modules",
     "hint_at_kept_results",
     "owner_fate_sharing",
@@ -66,6 +67,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The target amount of work in flight to one worker, by measured task duration."""
     recall_after_ms: int = 20
     """Tasks queued behind one that has run this long are recalled and given to another worker."""
+    fence_leases: int = 1
+    """0: only a worker gives back its queued tasks and sends its replies, and only an owner returns its leases."""
     block_notice_ms: int = 2
     """A worker that has waited this long in `get` lends its CPU to others."""
     handshake_timeout_ms: int = 10_000
@@ -121,6 +124,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     task_max_retries: int = 3
     task_node_retries: int = 100
     """Retries after the loss of a node, for tasks that do not set `max_retries`; -1 is unlimited."""
+    fatal_node_losses: int = 5
+    """A constructor, or a task without `max_retries`, fails when it appears to have killed so many nodes; 0: never."""
     task_oom_retries: int = 10
     """Retries of a task whose worker the memory monitor killed; -1 is unlimited. They do not count against
     `max_retries`, but a task with retries disabled gets none.

@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from ftray.fatal_work import Losses
 from ftray.ownership.task_states import NEW, TaskState
 
 Position: TypeAlias = int | str | tuple[int | str, int, int]
@@ -107,6 +108,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """Nodes that had no space for its arguments or results."""
     expect_us: float = 0.0
     frame: bytes = b""
+    push_number: int = 0
+    """Its place among the pushes of its lease, from 1."""
     cancelled: bool = False
     actor: Any = None
     """The `calls.ActorCalls` of an actor call."""
@@ -141,6 +144,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """If it fails, that is not reported as unread (`unread_errors.py`)."""
     heap_bytes: int = 0
     """If it was killed for lack of memory: what its retry is admitted by, whatever its function usually needs."""
+    losses: Losses | None = None
+    """Its attempts that ended with their nodes."""
 
     @property
     def result_count(self) -> int:
@@ -151,7 +156,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
         """A copy with the arguments, budgets and attempt numbers, but without the state of this run."""
         copy = msgspec.structs.replace(
             self, holds=holds, deps_left=0, original=None, pushed=False, cancelled=False, last_run=None, state=NEW,
-            reason="", pursued=False, wave=0,
+            reason="", pursued=False, wave=0, losses=None,
         )  # fmt: skip
         if self.saved_retries is not None:
             (copy.retries_left, copy.node_retries_left), copy.saved_retries = self.saved_retries, None

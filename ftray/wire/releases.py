@@ -17,6 +17,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `WhatIsAwaited` | its refusal | a worker whose tasks wait for it shares its accelerators |
 | `ConstructorFailed` | its refusal | the error of an actor whose handle was dropped may go unreported |
 | `PackedLineage.pinned` | | as a successor it keeps only the objects that have borrowers |
+| `fence_messages.py` | no `LeaseDemand.takes_fences` or `LeaseGranted.fenceable` | its leases are never fenced |
 | `PoolTurn` | its refusal | progress raises in its pools |
 | `ProgressWarning` | its refusal | the worker logs the warning |
 | `needed_slices`, `ObjectsMoved.trimmed` | | it trims nothing, and its owners cannot rerun for a trimmed slice |
@@ -24,6 +25,10 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `wait_messages.py`, queries about waits | no `explains_waits`; its refusal | explanations and warnings leave it out |
 | `EarlyCall.sources` | its absence | an early call that it has recorded matches a call with any result |
 | `PushActorTask.durable_caller` | empty | its successor's calls wait a minute, even while it is still restarting |
+| `AskCallTurn` | its refusal | retries reach its actors together, and each pays for the next crash |
+| `GetDeathCause.node_id`, `DeathCauseReply.start_marks` | None | all calls in flight pay for an actor's crash |
+| `NodeRemoved.is_spot`, `is_requested` | false | its drivers take a lost spot node for one without a label |
+| `ProgressTurn.digest` | 0 | each save of its workers counts as an advance |
 | the outcomes `..._hit_again` | | its history shows such a loss as pending until the job ends |
 
 Such a peer also expects these flags to be true: `GcsHello.runs_durable` and `reports_loads`, `NodeHello.keeps_records`,

@@ -11,11 +11,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from ftray import system
+from ftray.store.scoreboard import Scoreboard
 from ftray.wire import messages
+from ftray.wire.fence_messages import LeaseSettled, SettleLease
 from ftray.wire.task_messages import PauseOutput
 from ftray.worker.actor_host.host import ActorHost
 from ftray.worker.actor_host.idleness import Idleness
 from ftray.worker.actor_host.startup import ActorStartup, LoadArguments
+from ftray.worker.actor_host.turns import TurnKeeper
 from ftray.worker.execution.arguments import ArgumentLoader
 from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.attempt_reports import AttemptReports
@@ -72,7 +75,7 @@ class Execution:
         function_table: FunctionTable, objects: ObjectAccess, callbacks: Callbacks, submitter: TaskSubmitter,
         actors: ActorSubmitter, canceller: TaskCanceller, ownership_transfer: Callable[[], OwnershipTransfer],
         output: OutputCapture, report_tasks: Callable[[], None], keepers: Keepers, groups: GroupWatcher,
-        costs: OwnerCosts,
+        costs: OwnerCosts, scoreboard: Scoreboard | None,
     ) -> None:  # fmt: skip
         def start_tracing() -> None:
             from ftray.worker.diagnostics.tracing import trace_worker  # few jobs are traced
@@ -100,6 +103,9 @@ class Execution:
         def on_prepare_exit(message: messages.PrepareExit) -> None:
             shutdown.graceful = True
 
+        def on_settle(message: SettleLease) -> None:
+            replies.when_settled(lambda: raylet.send(LeaseSettled(message.lease_id)))
+
         def on_inherit(message: messages.BecomeSuccessor, payload: bytes) -> None:
             try:
                 ownership_transfer().restore(message, payload)
@@ -109,7 +115,7 @@ class Execution:
             state.lingers = True
             receiver.post(messages.ExitWorker("no process holds its predecessor's objects any more"))
 
-        self.receiver = receiver = TaskReceiver(runtime, liveness, output)
+        self.receiver = receiver = TaskReceiver(runtime, liveness, output, scoreboard)
         self.state = state = WorkerState(receiver.wake)
         libraries = LibraryWatch(runtime, state, raylet, return_task)
         self.functions = functions = FunctionCache(runtime, function_table, callbacks)
@@ -146,10 +152,12 @@ class Execution:
             shutdown.force_exit, output,
         )  # fmt: skip
         startup = ActorStartup(
-            runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable, peers
-        )
+            runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable, peers,
+            scoreboard,
+        )  # fmt: skip
         awaited = AwaitedWork(runtime, gcs, submitter.dispatcher, actors, groups)
         needs = NeedsSearch(runtime, raylet, peers, awaited, owned.unfinished)
+        TurnKeeper(runtime, state, receiver, replies, peers)
         self._idleness = Idleness(state, events, submitter.table.by_id, runtime.reactor)
         self._meter = UsageMeter(runtime, state, functions, raylet, events)
         self.executor = Executor(
@@ -164,6 +172,7 @@ class Execution:
         router.register(messages.ExitWorker, self.executor.on_exit_request)
         router.register(messages.LeaseOwnerDied, lambda message: cancels.on_owner_dead(message.owner))
         router.register(messages.FindNeeds, needs.on_request)
+        router.register(SettleLease, on_settle)
         router.register(messages.PrepareExit, on_prepare_exit)
         router.register_with_payload(messages.BecomeSuccessor, on_inherit)
         router.register_with_payload(messages.CreateActor, receiver.on_create_actor)

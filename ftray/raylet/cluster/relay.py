@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 
 from ftray.exceptions import ProtocolError
 from ftray.gcs.state.commands import DeathCauseRecord
+from ftray.gcs.state.failures import KILLED_BY_REQUEST
 from ftray.ownership.failure_detector import ProcessStatus
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
@@ -25,6 +26,7 @@ from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.workers.liveness import Liveness
 from ftray.succession.owners import Owners
 from ftray.wire import messages as m
+from ftray.wire.fence_messages import FenceLease, LeaseFenced
 from ftray.wire.node_messages import ClientDied, FromRemoteClient, NodeRemoved, PeerStates, ToRemoteClient
 from ftray.wire.owner_messages import OwnersDecided
 from ftray.wire.process_endpoints import parse_process_endpoint
@@ -38,7 +40,7 @@ LAST_OUTPUT_MS = 2_000.0
 """The timeout for an exiting driver's last output; later lines are lost."""
 RELAYED = (
     m.LeaseGranted, m.LeaseInfeasible, m.LeaseReclaim, m.LeaseEnvironmentFailed, m.WorkerKillNotice, m.LogLines,
-    m.TraceEvents, m.DeathCauseReply, m.LivenessReply, m.ObjectsMoved, ObjectsPrefetched, m.LeaseHeap,
+    m.TraceEvents, m.DeathCauseReply, m.LivenessReply, m.ObjectsMoved, ObjectsPrefetched, m.LeaseHeap, LeaseFenced,
 )  # fmt: skip
 """What a node may send to a process of another."""
 
@@ -67,7 +69,7 @@ class ClientRelay:
         """Remote worker that a local client has or had leased -> its node."""
         self._liveness_queries: dict[bytes, dict[tuple[bytes, bytes], str]] = defaultdict(dict)
         """By node: (local client, remote process) -> its endpoint."""
-        self._cause_queries: dict[bytes, dict[tuple[bytes, int], m.GetDeathCause]] = defaultdict(dict)
+        self._cause_queries: dict[bytes, dict[tuple[bytes, int], m.GetDeathCause | FenceLease]] = defaultdict(dict)
         """By node, then by local client and request."""
 
     # --- from local clients ------------------------------------------------------------------------------------------
@@ -75,9 +77,11 @@ class ClientRelay:
     def on_worker_request(self, local: Callable[[Client, Any], None], client: Client, message: Any) -> None:
         """Routes a request about a worker to the node that runs or ran it; `local` is this node's handler."""
         node_id = self._workers.get(message.worker_id)
+        if isinstance(message, m.GetDeathCause) and message.node_id:
+            node_id = message.node_id
         if node_id is None:
             local(client, message)
-        elif not isinstance(message, m.GetDeathCause):
+        elif not isinstance(message, m.GetDeathCause | FenceLease):
             self._peers.send(node_id, FromRemoteClient(client.worker_id, client.job_id, m.encode(message)))
         elif (peer := self._peers.reachable(node_id) and self._peers.use(node_id)) and (peer.link or peer.opening):
             self._cause_queries[node_id][client.worker_id, message.request] = message
@@ -157,7 +161,7 @@ class ClientRelay:
             host = peer.address.rpartition(":")[0]
             if host != self._info.address.rpartition(":")[0]:
                 message.host = host.removeprefix("tcp:")
-        elif isinstance(message, m.DeathCauseReply):
+        elif isinstance(message, m.DeathCauseReply) or (isinstance(message, LeaseFenced) and message.request):
             if self._cause_queries[node_id].pop((reply.worker_id, message.request), None) is None:
                 return
         elif isinstance(message, m.LivenessReply) and message.state != ProcessStatus.HERE:
@@ -185,9 +189,10 @@ class ClientRelay:
         self.on_unreachable(peer)  # before `NodeRemoved`, whose summary counts these tasks
         self._liveness_queries.pop(peer.node_id, None)
         why = self._peers.dead[peer.node_id]
+        is_requested = KILLED_BY_REQUEST in why
         clients = list(self._clients.by_id.values())
         for client in clients:
-            client.link.send(NodeRemoved(peer.node_id, why, {}, peer.routine_exit))
+            client.link.send(NodeRemoved(peer.node_id, why, {}, peer.routine_exit, False, peer.is_spot, is_requested))
 
         def on_decided() -> None:
             endpoints = self._owners.endpoints()
@@ -206,7 +211,10 @@ class ClientRelay:
                 PeerStates(tuple(self._peers.suspicion.suspects), self._peers.rejoined, *self._outlook.current)
             )
 
-    def _reply_node_lost(self, node_id: bytes, client: Client, message: m.GetDeathCause) -> None:
+    def _reply_node_lost(self, node_id: bytes, client: Client, message: m.GetDeathCause | FenceLease) -> None:
+        if isinstance(message, FenceLease):
+            client.link.send(LeaseFenced(message.request, message.lease_id))
+            return
         self._leases.write_off(client.worker_id, message.lease_id)
         why = self._peers.dead.get(node_id, "its node can't be reached")
         cause = DeathCauseRecord(node_id.hex(), worker_id=message.worker_id.hex(), reason=why)

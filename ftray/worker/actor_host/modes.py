@@ -103,6 +103,10 @@ class BaseMode(ActorMethods):
         """The latest attempt of each waiting call. A crashed caller's successor may repeat one that still waits. The
         latest then runs in the place of the first, because only its reply has a reader."""
 
+    @property
+    def has_queued(self) -> bool:
+        return bool(self.queued)
+
     def call(self, link: Link, message: PushActorTask, payload: Any, context: TaskContext) -> None:
         """One synchronous call."""
         host = self.host
@@ -120,7 +124,7 @@ class BaseMode(ActorMethods):
         held = False
         try:
             args, kwargs, held = host.load_arguments(message, payload, deferred.closed)
-            result = self.method(message)(*args, **kwargs)
+            result = (self._methods.get(message.method) or self._find(message.method))(*args, **kwargs)
             if host.state.forked:
                 end_child()
             args = kwargs = None  # type: ignore[assignment]
@@ -184,7 +188,8 @@ class SerialMode(BaseMode):
         self._context: TaskContext | None = None
 
     def dispatch(self, link: Link, message: PushActorTask, payload: Any) -> None:
-        context = TaskContext(b"", message.task_id, message.attempt, self.name(message.method), message.actor_id)
+        name = self._names.get(message.method) or self.name(message.method)
+        context = TaskContext(b"", message.task_id, message.attempt, name, message.actor_id)
         if message.name:
             context.rename(message.name)
         self._context = context

@@ -8,6 +8,7 @@ Rule: all returns are serialised before any is written or handed off.
 from __future__ import annotations
 
 from collections.abc import Collection
+from pickle import dumps
 from types import GeneratorType
 from typing import Any
 
@@ -16,6 +17,7 @@ from ftray.exceptions import ActorExit, SerializationError, TaskError, UsageValu
 from ftray.ids import return_id
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.errors import readable, task_error_payload
+from ftray.serialization.pickler import PROTOCOL
 from ftray.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, TaskFailed, TaskReturns, Value
 from ftray.wire.reactor import Link
 from ftray.wire.task_messages import MAY_SLICE, SLICED
@@ -31,6 +33,8 @@ from ftray.worker.runtime.state import Runtime
 BACKLOG_BYTES_MAX = 16 << 20
 """Above this backlog to a caller that is not reading, values over `SMALL_BYTES` go into the store."""
 SMALL_BYTES = 1024
+_NUMBERS = frozenset((type(None), bool, int, float))
+"""Their packed form is their pickle. Bypassing `serialize` saves three calls for each result."""
 
 
 def _serialize_all(results: list[Any]) -> list[Serialized]:
@@ -84,6 +88,10 @@ class ResultWriter:
             return
         if state.last_task:
             state.retire(MAX_CALLS)
+        elif count == 1 and type(result) in _NUMBERS and len(data := dumps(result, PROTOCOL)) <= SMALL_BYTES:
+            work_us = int((system.perf_counter() - started) * 1e6)
+            self._replies.send(link, message, TaskDone(message.task_id, work_us), data, held)
+            return
         if count == 1:
             if type(result) is GeneratorType:
                 result = only_value(result)

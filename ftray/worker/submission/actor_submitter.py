@@ -49,6 +49,7 @@ from ftray.worker.rpc.gcs_access import HANDLES, GcsAccess
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.node_losses import ActorWaits
 from ftray.worker.rpc.peers import Peers
+from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime import waiting
 from ftray.worker.runtime.metrics import recorder
 from ftray.worker.runtime.state import Runtime
@@ -58,6 +59,7 @@ from ftray.worker.submission.actor_errors import KILLED, cause_of, death_error, 
 from ftray.worker.submission.actor_receipts import Receipts
 from ftray.worker.submission.calls_to_parked import CallsToParked
 from ftray.worker.submission.constructor_errors import ConstructorErrors, ConstructorFailed
+from ftray.worker.submission.cut_off_calls import CutOffCalls
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.retirement import Retirement
 from ftray.worker.submission.streams import StreamManager
@@ -79,7 +81,7 @@ class ActorSubmitter:
 
     def __init__(
         self, runtime: Runtime, gcs: GcsAccess, liveness: Liveness, objects: ObjectAccess, peers: Peers,
-        streams: StreamManager, tasks: TaskManager, resolver: DependencyResolver,
+        streams: StreamManager, tasks: TaskManager, resolver: DependencyResolver, raylet: RayletClient,
     ) -> None:  # fmt: skip
         self._runtime = runtime
         self._gcs = gcs
@@ -108,6 +110,7 @@ class ActorSubmitter:
         self.unfitted = self._placement_waits.unfitted
         self.unplaced = self._placement_waits.unplaced
         self._receipts = Receipts(runtime, self.pump)
+        self._cut_off = CutOffCalls(runtime, raylet, peers, self.pump)
         self._parked = CallsToParked(runtime, tasks)
 
     # --- handles -----------------------------------------------------------------------------------------------------
@@ -325,6 +328,8 @@ class ActorSubmitter:
                     continue
             out += task.frame if task.attempt == 0 and task.frame else resolver.frame(task)
             more = True
+        if calls.cut_off:
+            self._cut_off.review(calls)
         if not more:
             return
         if first:
@@ -360,7 +365,7 @@ class ActorSubmitter:
         task = calls.done(task_id)
         if calls.durable is not None and task is not None and not task.key:
             self._receipts.on_reply(calls, task, message, len(payload))
-        if calls.queue or calls.lanes:
+        if calls.queue or calls.lanes or calls.cut_off:
             self.pump(calls)
         if task is None:
             if isinstance(message, CallsReturned):
@@ -634,6 +639,7 @@ class ActorSubmitter:
             return
         self._tasks.history.on_calls_cut(calls)
         self._fail_later(calls, calls.lost())
+        self._cut_off.ask_what_started(calls)
 
     def _fail_later(self, calls: ActorCalls, tasks: list[TaskRecord]) -> None:
         """These calls get no answer. They fail when the GCS has reported why."""

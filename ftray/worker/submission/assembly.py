@@ -15,6 +15,7 @@ from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.retries import Retries
 from ftray.ownership.task_table import TaskTable
 from ftray.wire import messages
+from ftray.wire.fence_messages import LeaseFenced
 from ftray.wire.node_messages import LeaseUnreachable, PeerStates
 from ftray.wire.reactor import Link
 from ftray.worker.objects.access import ObjectAccess
@@ -36,6 +37,7 @@ from ftray.worker.submission.copied_results import CopiedResults
 from ftray.worker.submission.costs import OwnerCosts
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.escapes import Escapes
+from ftray.worker.submission.fatal_tasks import FatalTasks
 from ftray.worker.submission.garbage import GarbageCollector
 from ftray.worker.submission.history import OwnerHistory
 from ftray.worker.submission.lease_requests import LeaseRequests
@@ -98,7 +100,7 @@ class Submission:
             )  # fmt: skip
 
         def channels_to(worker_id: bytes) -> list[Link]:
-            links = [submitter.channels.get(worker_id)]
+            links = [submitter.channels.get(worker_id), *submitter.fences.channels_to(worker_id)]
             links += [calls.link for calls in actors.calls.values() if calls.worker_id == worker_id]
             return [link for link in links if link is not None]
 
@@ -136,10 +138,11 @@ class Submission:
         )  # fmt: skip
         submitter = self.submitter
         oom = OomRetries(runtime, raylet, tasks, retries, submitter)
+        fatal = FatalTasks(runtime, gcs, dispatcher, retries, tasks, dispatch)
         self.failures = failures = WorkerFailures(
-            runtime, raylet, dispatcher, retries, tasks, logic, recovery, groups, attempts, submitter, oom
+            runtime, raylet, dispatcher, retries, tasks, logic, recovery, groups, attempts, submitter, oom, fatal
         )
-        self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver)
+        self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver, raylet)
         reasons = WaitReasons(runtime, submitter, actors, groups)
         self.unfinished_tasks = UnfinishedTasks(runtime, submitter, reasons, log)
         self.garbage = GarbageCollector(runtime, raylet, objects, dispatcher, actors, groups, streams)
@@ -161,6 +164,7 @@ class Submission:
         objects.describe = reasons.of_object
         register = raylet.router.register
         register(messages.LeaseGranted, submitter.on_lease_granted)
+        raylet.router.register_with_payload(LeaseFenced, submitter.fences.on_raylet_message)
         register(messages.LeaseReclaim, oom.on_reclaim)
         register(messages.LeaseHeap, oom.on_measured)
         register(messages.LeaseInfeasible, leases.on_infeasible)

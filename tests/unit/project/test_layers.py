@@ -41,6 +41,7 @@ LOGIC = (
     "ftray.requirements",
     "ftray.runtime_env",
     "ftray.user_input",
+    "ftray.wire.fence_messages",
     "ftray.wire.frames",
     "ftray.wire.group_messages",
     "ftray.wire.state_replica_messages",
@@ -69,12 +70,16 @@ SHELLS_IN_LOGIC_PACKAGES = (
     "ftray.holding.shell",
     "ftray.store.arena",
     "ftray.store.containers",
+    "ftray.store.scoreboard",
     "ftray.store.private_maps",
     "ftray.store.same_machine",
     "ftray.store.spill_io",
 )
 
-LEAVES = ("ftray.ids", "ftray.config", "ftray.exceptions", "ftray.backoff", "ftray.holds", "ftray.inert_pickles")
+LEAVES = (
+    "ftray.ids", "ftray.config", "ftray.exceptions", "ftray.backoff", "ftray.holds", "ftray.inert_pickles",
+    "ftray.fatal_work",
+)  # fmt: skip
 SYSTEM, ATOMIC_FILES = "ftray.system", "ftray.atomic_files"
 CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
@@ -111,6 +116,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.config": (),
     "ftray.backoff": (),
     "ftray.holds": (),
+    "ftray.fatal_work": ("ftray.ids",),
     "ftray.inert_pickles": (),
     "ftray.exceptions": (),
     "ftray.requirements": (),
