@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from memory_bench import report
 from memory_bench.child import load
-from memory_bench.launch import CHECKOUT, TESTS
+from memory_bench.launch import CHECKOUT, TESTS, Setup, measure
 from memory_bench.rows import Row, select
 from memory_bench.run import Run
 from memory_bench.systems import Ftray
@@ -33,6 +33,14 @@ def test_a_program_passes_its_own_check(row: Row, arguments: dict[str, Any]) -> 
     run = Run(Ftray(), scale=0.025 if row.group == "pipelines" else 0.002)  # more chains than the window
     load(row.program)(run, **row.arguments, **arguments)
     assert run.figures.keys() >= {"seconds", "spilled_bytes", "driver_bytes", *(each.figure for each in row.targets)}
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize("row", select(["scheduling"]), ids=lambda row: row.name)
+def test_a_program_with_a_session_of_its_own_passes_its_check(row: Row) -> None:
+    figures = measure(row, "ftray", Setup(scale=0.002, store_bytes=100_000_000, timeout_s=50))
+    assert figures.keys() >= {"seconds", *(each.figure for each in row.targets)}
 
 
 def test_the_command_compares_two_checkouts() -> None:

@@ -1,7 +1,7 @@
 """`make bench-memory`: times work that is larger than the object store, on ftray, Ray and Dask's own cluster.
 
-Each measurement has a fresh process and two CPUs, leaves out start-up and imports, and checks its result. The table has
-medians. The driver's memory is its peak private memory; with Dask's cluster that includes the scheduler.
+Each measurement has a fresh process and two cores, leaves out start-up and imports, and checks its result. The table
+has medians. The driver's memory is its peak private memory; with Dask's cluster that includes the scheduler.
 Exits with 1 if a measurement failed or gave a wrong result. A missed target is only reported.
 """
 
@@ -39,10 +39,10 @@ def make_parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("rows", nargs="*", metavar="ROW", help="a row, a group, or a pattern such as 'q1*'")
     add("--systems", type=lambda text: text.split(","), help="such as ftray,ray (default: all that a row has)")
-    add("--other", type=Path, metavar="CHECKOUT", help="for the group tasks, and for any row if --systems names other")
+    add("--other", type=Path, metavar="CHECKOUT", help="for tasks, scheduling, or any row if --systems names other")
     add("--scale", type=positive, default=1.0, help="multiplies the data and the numbers of tasks (default: 1)")
     add("--repeats", type=int, default=1, help="measurements of each row on each system (default: 1)")
-    add("--store-mb", type=positive, default=400, help="the size of the object store (default: 400)")
+    add("--store-mb", type=positive, default=400, help="of the object store, unless a row has its own (default: 400)")
     add("--timeout", type=positive, default=1800, help="seconds for each measurement (default: 1800)")
     add("--data", type=Path, default=cache, metavar="FOLDER", help=f"keeps the TPC-H tables (default: {cache})")
     add("--json", action="store_true", help="print JSON, with every sample, instead of the table")

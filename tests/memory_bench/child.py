@@ -28,7 +28,7 @@ def load(program: str) -> Callable[..., None]:
 def measure(request: dict[str, Any], result: Path) -> None:
     os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CPUS])
     program = load(request["program"])
-    with started(request["system"], request["store_bytes"]) as system:
+    with started(request["system"], request["store_bytes"], **request["session"]) as system:
         run = Run(system, request["scale"], request["tables"])
         program(run, **request["arguments"])
         result.write_text(json.dumps(run.figures))

@@ -40,9 +40,10 @@ def measure(row: Row, system: str, setup: Setup) -> dict[str, float]:
     request = {
         "program": row.program,
         "arguments": {**row.arguments, **row.rivals.get(system, {})},
-        "system": system if system in ("ray", "dask") else "nodes" if row.group == "kill" else "ftray",
+        "system": system if system in ("ray", "dask") else "nodes" if row.on_nodes else "ftray",
         "scale": setup.scale,
         "store_bytes": setup.store_bytes,
+        "session": row.session,
         "tables": setup.tables,
     }
     program = [sys.executable, "-m", "memory_bench.child"]

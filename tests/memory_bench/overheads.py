@@ -1,4 +1,4 @@
-"""What ordering and spilling must not slow down: empty tasks, a million waiting tasks, and a large `put`."""
+"""What ordering and spilling must not slow down: empty tasks, a chain, a million waiting tasks, and a large `put`."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import statistics
 import tempfile
 import time
 from pathlib import Path
+from typing import Any
 
 from memory_bench.run import Run, check
 from memory_bench.systems import CPUS, POLL_S
 
 BATCH = 1_000
 WARM_BATCHES = 5
+CHAIN_BYTES = 1_000_000
 PUT_BYTES = 100_000_000
 WARM_PUTS = 5
 """More than the store holds, so that all of its pages have been used."""
@@ -22,6 +24,10 @@ SETTLE_S = 0.05
 
 def nothing(*_: object) -> int:
     return 1
+
+
+def plus_one(array: Any) -> Any:
+    return array + 1
 
 
 def wait_for_file(path: str) -> None:
@@ -43,6 +49,19 @@ def in_flight(run: Run) -> None:
     check("tasks", done, batches * BATCH)
 
 
+def chain(run: Run) -> None:
+    """A chain of 2,000 tasks. Each task takes and returns an array of 1 MB."""
+    import numpy as np
+
+    api, count = run.system.api, run.scaled(2_000)
+    task, ref = api.remote(plus_one), api.put(np.zeros(CHAIN_BYTES // 8))
+    with run.measured(__name__, "numpy"):
+        for _ in range(count):
+            ref = task.remote(ref)
+        last = api.get(ref)[-1]
+    check("the last item", last, count)
+
+
 def waiting(run: Run, dependent: bool) -> None:
     """A million empty tasks, none of which can run until all are submitted. They wait for a CPU, or if `dependent` for
     one argument."""
@@ -61,7 +80,7 @@ def waiting(run: Run, dependent: bool) -> None:
 
 def put(run: Run) -> None:
     """The median time of 30 puts of 100 MB, into memory that the store has used before."""
-    import numpy as np  # only here, so that it is not part of the driver's memory in the other rows
+    import numpy as np  # not at the top, so that it is not part of the driver's memory in the other rows
 
     api, block, times = run.system.api, np.arange(PUT_BYTES // 8), []
     with run.measured():

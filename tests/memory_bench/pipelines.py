@@ -1,4 +1,4 @@
-"""Three pipelines over more data than the store holds, none of which needs the disk.
+"""Pipelines over more data than the store holds, none of which needs the disk.
 
 Each is submitted stage by stage, or with `window` chain by chain with few of them in flight.
 """
@@ -6,19 +6,26 @@ Each is submitted stage by stage, or with `window` chain by chain with few of th
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any
 
 import numpy as np
 from memory_bench.run import Run, check
 
 BLOCK_ITEMS = 25_000_000 // 8
+SMALL_ITEMS = 5_000_000 // 8
+"""Even one source makes such blocks much faster than they are consumed."""
 WINDOW = 3
-ACTOR_CALL_S = 0.05
+CONSUME_S = 0.05
 
 
 def load_block(number: int) -> np.ndarray:
     return np.full(BLOCK_ITEMS, number, dtype=np.float64)
+
+
+def load_small(number: int) -> np.ndarray:
+    return np.full(SMALL_ITEMS, number, dtype=np.float64)
 
 
 def double_block(block: np.ndarray) -> np.ndarray:
@@ -33,10 +40,23 @@ def combine_blocks(left: np.ndarray, right: np.ndarray) -> float:
     return float(right.sum() - 2 * left.sum())
 
 
+def generate_blocks(count: int) -> Iterator[np.ndarray]:
+    yield from map(load_small, range(count))
+
+
+def consume_block(block: np.ndarray) -> float:
+    time.sleep(CONSUME_S)
+    return sum_block(block)
+
+
+class Source:
+    def load(self, number: int) -> np.ndarray:
+        return load_small(number)
+
+
 class Consumer:
     def consume(self, block: np.ndarray) -> float:
-        time.sleep(ACTOR_CALL_S)
-        return float(block.sum())
+        return consume_block(block)
 
 
 def windowed(api: Any, chain: Callable[[int], Any], count: int) -> list[Any]:
@@ -94,3 +114,45 @@ def actor(run: Run, window: bool = False) -> None:
             refs = [consumer.consume.remote(ref) for ref in refs]
         sums = api.get(refs)
     check("sums", sums, [i * BLOCK_ITEMS for i in range(count)])
+
+
+def generator(run: Run, window: bool = False) -> None:
+    """A generator task yields 120 small blocks, for tasks that need 50 ms for each."""
+    api, count = run.system.api, run.scaled(120)
+    generate, consume = map(api.remote, (generate_blocks, consume_block))
+    with run.measured(__name__):
+        blocks = generate.remote(count)
+        if window:
+            refs = windowed(api, lambda _: consume.remote(next(blocks)), count)
+        else:
+            refs = [consume.remote(block) for block in blocks]
+        sums = api.get(refs)
+    check("sums", sums, [i * SMALL_ITEMS for i in range(count)])
+
+
+def actor_source(run: Run, window: bool = False) -> None:
+    """An actor loads 120 small blocks, for tasks that need 50 ms for each."""
+    api, count = run.system.api, run.scaled(120)
+    source, consume = api.remote(Source).remote(), api.remote(consume_block)
+    api.get(source.__ray_ready__.remote())
+
+    def chain(number: int) -> Any:
+        return consume.remote(source.load.remote(number))
+
+    with run.measured(__name__):
+        sums = api.get(windowed(api, chain, count) if window else [chain(i) for i in range(count)])
+    check("sums", sums, [i * SMALL_ITEMS for i in range(count)])
+
+
+def wait_loop(run: Run, window: bool = False) -> None:
+    """120 small loads, which the driver takes with `wait` and `get`. It needs 50 ms for each."""
+    api, count = run.system.api, run.scaled(120)
+    load, sums = api.remote(load_small), []
+    with run.measured(__name__):
+        loads = (load.remote(i) for i in range(count))
+        unread = list(islice(loads, WINDOW if window else count))
+        while unread:
+            (ref,), unread = api.wait(unread)
+            unread += islice(loads, 1)
+            sums.append(consume_block(api.get(ref)))
+    check("sums", sorted(sums), [i * SMALL_ITEMS for i in range(count)])

@@ -73,4 +73,6 @@ def _seconds(figures: Mapping[str, Any]) -> str:
         text += f" ({min(times):.{digits}f} – {max(times):.{digits}f})"
     if "submit_seconds" in figures:
         text += f", {figures['submit_seconds']:.2f} to submit"
+    if "larger_share" in figures:
+        text += f", shares of {1 - figures['larger_share']:.0%} and {figures['larger_share']:.0%}"
     return text

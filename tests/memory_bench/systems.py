@@ -108,8 +108,8 @@ class Dask(System):
 
 
 @contextmanager
-def started(name: str, store_bytes: int) -> Iterator[System]:
-    """`name` is "ftray", "nodes" (a cluster of ftray), "ray" or "dask"."""
+def started(name: str, store_bytes: int, **session: Any) -> Iterator[System]:
+    """`name` is "ftray", "nodes" (a cluster of ftray), "ray" or "dask". `session` has arguments of `init`."""
     if name == "dask":
         from distributed import Client, LocalCluster
 
@@ -127,7 +127,8 @@ def started(name: str, store_bytes: int) -> Iterator[System]:
             yield FtrayNodes(cluster)
     else:
         system = Ray() if name == "ray" else Ftray()
-        system.api.init(num_cpus=CPUS, object_store_memory=store_bytes, include_dashboard=False)
+        usual = {"num_cpus": CPUS, "object_store_memory": store_bytes, "include_dashboard": False}
+        system.api.init(**usual | session)
         try:
             yield system
         finally:
