@@ -1,0 +1,37 @@
+"""The scheduler passes the oracle of `ftray sim scheduling` on each kind of program."""
+
+from __future__ import annotations
+
+import pytest
+from click.testing import CliRunner
+
+from ftray.cli.sim_scheduling import scheduling
+from ftray.config import Config
+from ftray.sim.scheduling.kinds import KINDS, draw_program
+from ftray.sim.scheduling.runner import DELAY_SETTINGS, run_program
+from ftray.sim.scheduling_search import SchedulingSearch
+
+pytestmark = pytest.mark.heavy
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_cpu_idles_and_nobody_starves(kind, seed):
+    result = SchedulingSearch((kind,)).run(seed)
+    assert result.ok, str(result)
+
+
+def test_each_scaled_timer_is_a_setting():
+    assert set(DELAY_SETTINGS) <= set(Config.__struct_fields__)
+
+
+def test_the_record_shows_the_spills_of_a_pipeline_without_backpressure():
+    report = run_program(draw_program("wait_loop", 1), 1, {"throttle_producers": 0})
+    assert report.ok, report.message
+    assert report.value.spilled_bytes > 0
+
+
+def test_one_seed_prints_its_timeline():
+    result = CliRunner().invoke(scheduling, ["--kinds", "priorities", "--seed", "1"])
+    assert result.exit_code == 0, result.output
+    assert "starts task ranked#0 of main" in result.output
