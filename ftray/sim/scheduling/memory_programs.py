@@ -73,7 +73,7 @@ def long_reader(rng: Random) -> Program:
 def actors_in_turn(rng: Random) -> Program:
     """Each of several actors is handed all its blocks before the next one gets any."""
     count, blocks = rng.randint(3, 6), rng.randint(6, 10)
-    cluster = replace(draw_cluster(rng), store_bytes=rng.randint(2 * count + 1, 3 * count) * BLOCK_BYTES)
+    cluster = replace(draw_cluster(rng), store_bytes=max(MIB, rng.randint(2 * count + 1, 3 * count) * BLOCK_BYTES))
     load, read = _draw_load(rng), Work("read", rng.uniform(250, 500))
 
     def main(owner: Owner) -> None:
