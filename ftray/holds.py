@@ -9,9 +9,6 @@ when the progress stays out. The policies have no other timer that guesses at de
 from __future__ import annotations
 
 import enum
-from typing import Final
-
-STALL_AFTER_MS: Final = 1_000
 
 
 class Hold(enum.Enum):
@@ -45,10 +42,9 @@ class Patience(enum.IntEnum):
 class Stall:
     """Measures for how long one hold has seen no progress. Times are milliseconds of any steady clock."""
 
-    __slots__ = ("_after_ms", "_expected_ms", "_since_ms")
+    __slots__ = ("_expected_ms", "_since_ms")
 
-    def __init__(self, after_ms: float) -> None:
-        self._after_ms = after_ms
+    def __init__(self) -> None:
         self._since_ms: float | None = None
         self._expected_ms = 0.0
 
@@ -60,11 +56,11 @@ class Stall:
         """Progress was seen to take this long, so twice that is no stall."""
         self._expected_ms = max(self._expected_ms, 2 * duration_ms)
 
-    def is_due(self, now_ms: float, patience: int) -> bool:
+    def is_due(self, now_ms: float, patience_ms: float) -> bool:
         """Whether the hold must give way now. If so, the measurement begins again."""
         if self._since_ms is None:
             self._since_ms = now_ms
-        if now_ms - self._since_ms < max(patience * self._after_ms, self._expected_ms):
+        if now_ms - self._since_ms < max(patience_ms, self._expected_ms):
             return False
         self._since_ms = now_ms
         return True

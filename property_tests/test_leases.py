@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftray.holds import STALL_AFTER_MS
+from ftray.config import Config
 from ftray.scheduling.leases import DedicatedGrant, Grant, LeaseScheduler
 from ftray.scheduling.resources import ResourceSet
 
@@ -125,7 +125,7 @@ class Model:
             if isinstance(grant, Grant):
                 key = (grant.client, grant.class_id)
                 hungry = self.hungry()
-                if grant.heap_bytes and not self.blocked.issuperset(hungry) and self.now_ms < STALL_AFTER_MS:
+                if grant.heap_bytes and not self.blocked.issuperset(hungry) and self.now_ms < Config().stall_after_ms:
                     assert sum(hungry.values()) + grant.heap_bytes <= self.budget, "admitted without memory"
                 self.leases[grant.lease_id] = (key, grant.class_id)
                 assert self.held(key) <= self.wants[key], "granted more than wanted"

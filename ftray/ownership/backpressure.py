@@ -27,7 +27,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from ftray.holds import STALL_AFTER_MS, Hold, Patience, Stall
+from ftray.config import Config
+from ftray.holds import Hold, Patience
 from ftray.ownership.pipelines import Consumer, Consumers, Pipeline, Source, origin_of
 from ftray.ownership.references import Entry
 from ftray.ownership.stored_results import StoredResult, StoredResults
@@ -63,7 +64,7 @@ class Backpressure:
         self.stored = StoredResults()
         self.consumers = Consumers(entries)
         self.is_active = False
-        self.stall_after_ms: float = STALL_AFTER_MS
+        self.stall_after_ms = Config().stall_after_ms
         self.on_due: Callable[[], None] = lambda: None
         """Asks the shell to call `release` soon."""
         self.pauses: list[tuple[Source, int]] = []
@@ -90,7 +91,7 @@ class Backpressure:
     def _pipeline_of(self, consumer: Consumer) -> Pipeline:
         pipeline = self._pipelines.get(consumer)
         if pipeline is None:
-            pipeline = self._remembered.get(consumer) or Pipeline(consumer, Stall(self.stall_after_ms))
+            pipeline = self._remembered.get(consumer) or Pipeline(consumer)
             self._pipelines[consumer] = pipeline
         return pipeline
 
@@ -198,7 +199,7 @@ class Backpressure:
     def tick(self, now_ms: float) -> None:
         self._now_ms = now_ms
         for pipeline in self.held:
-            if pipeline.stall.is_due(now_ms, _patience(pipeline)):
+            if pipeline.stall.is_due(now_ms, _patience(pipeline) * self.stall_after_ms):
                 self._on_stalled(pipeline)
 
     def _on_stalled(self, pipeline: Pipeline) -> None:

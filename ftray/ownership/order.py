@@ -106,9 +106,9 @@ class TaskOrder:
     def _watch_last_in_line(self, cls: ClassQueue) -> None:
         dispatcher = self._dispatcher
         if cls not in self._overtaken:
-            self._overtaken[cls] = _Overtaken(Stall(dispatcher.backpressure.stall_after_ms))
+            self._overtaken[cls] = _Overtaken(Stall())
         seen = self._overtaken[cls]
-        if not seen.stall.is_due(dispatcher.now_ms, Patience.NOTHING_RUNS):
+        if not seen.stall.is_due(dispatcher.now_ms, Patience.NOTHING_RUNS * dispatcher.backpressure.stall_after_ms):
             return
         task, newest = cls.last_in_line(), next(reversed(dispatcher.tasks.by_id), b"")
         if task is not None and task is seen.task and newest != seen.newest:

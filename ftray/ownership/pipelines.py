@@ -64,10 +64,10 @@ class Source(Struct, eq=False):
 class Pipeline(TaskQueue):
     """One consumer's account, and the queue of its throttled producers."""
 
-    def __init__(self, consumer: Consumer, stall: Stall) -> None:
+    def __init__(self, consumer: Consumer) -> None:
         super().__init__()
         self.consumer = consumer
-        self.stall = stall
+        self.stall = Stall()
         self.throttled: set[TaskRecord] = set()
         self.sources: dict[Source, None] = {}
         """Those that are paused for it."""

@@ -196,11 +196,12 @@ class OwnerPolicy:
         former, self._blocked = self._blocked, {}
         for cls in self._dispatcher.blocked_classes:
             begun = sum(lease.done_count + 1 for lease in cls.leases.values())
-            stall, begun_before = former.get(cls) or (Stall(self._backpressure.stall_after_ms), begun)
+            stall, begun_before = former.get(cls) or (Stall(), begun)
             self._blocked[cls] = stall, begun
             if begun != begun_before:
                 stall.on_progress()
-            if stall.is_due(self._dispatcher.now_ms, Patience.NOTHING_RUNS + cls.want_extra // EXTRA_LEASES_PER_STEP):
+            patience = Patience.NOTHING_RUNS + cls.want_extra // EXTRA_LEASES_PER_STEP
+            if stall.is_due(self._dispatcher.now_ms, patience * self._backpressure.stall_after_ms):
                 self._on_class_stalled(cls)
 
     def _on_class_stalled(self, cls: ClassQueue) -> None:

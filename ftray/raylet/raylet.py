@@ -171,9 +171,7 @@ class Raylet:
         environments = self.environments = Environments(reactor, services, gcs, info.session_dir)
 
         first_lease = lease_base(node_id) if info.address else 0
-        scheduler = LeaseScheduler(
-            info.resources, first_lease, bool(config.pace_blocked_workers), config.stall_after_ms
-        )
+        scheduler = LeaseScheduler(info.resources, first_lease, lambda: reactor.config)
         setups = self.setups = WorkerSetups(reactor, clients, processes, pool, exits, environments)
         preloading = self.preloading = Preloading(reactor, info, gcs, clients, processes, pool)
         leases = Leases(reactor, info, status, clients, traces, processes, pool, scheduler, pulls, setups, preloading)
@@ -446,8 +444,12 @@ class Raylet:
         self.client_server.router.register(ExplainWaits, surveys.on_explain)
         self.client_server.router.register(CheckForDeadlock, surveys.on_check)
         hints = SpillHints(node_id, clients, self.store, queries, calls, notices)
-        if self.reactor.config.hint_at_kept_results:
-            self.store.on_spilled = hints.on_spilled
+
+        def on_spilled(object_id: bytes, size_bytes: int) -> None:
+            if self.reactor.config.hint_at_kept_results:
+                hints.on_spilled(object_id, size_bytes)
+
+        self.store.on_spilled = on_spilled
 
     def _start_archive(self) -> tuple[ArchiveFeed, Archive]:
         """Idempotent: a head may ask before this node knows that it has joined. A session of one node needs none."""

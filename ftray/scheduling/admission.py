@@ -20,9 +20,10 @@ Rejected: a hard limit on processes (a barrier of more tasks would deadlock); th
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final
 
+from ftray.config import Config
 from ftray.holds import Hold, Patience, Stall
 from ftray.scheduling.memory import MIB, HeapRoom, size_text
 from ftray.scheduling.records import DemandClass, Lease, Shape
@@ -38,19 +39,19 @@ HUNGRY_BYTES_MIN: Final = 32 * MIB
 class Crowd:
     """The task leases of a node that have lent their CPUs."""
 
-    __slots__ = ("_awaited", "_enabled", "_stall", "_workers_max", "leases")
+    __slots__ = ("_awaited", "_config", "_stall", "_workers_max", "leases")
 
-    def __init__(self, stall_after_ms: float, enabled: bool) -> None:
-        self._enabled = enabled
+    def __init__(self, config: Callable[[], Config]) -> None:
+        self._config = config
         self.leases: dict[int, Lease] = {}
         self._workers_max = math.inf
         self._awaited = AWAITS_ANYTHING
         """What the last one to block waits for."""
-        self._stall = Stall(stall_after_ms)
+        self._stall = Stall()
 
     @property
     def is_large(self) -> bool:
-        return self._enabled and len(self.leases) >= BLOCKED_MIN
+        return len(self.leases) >= BLOCKED_MIN and bool(self._config().pace_blocked_workers)
 
     def on_measured(self, sizes_bytes: Collection[int], free_bytes: int) -> None:
         """`sizes_bytes` are those of the blocked workers."""
@@ -89,7 +90,8 @@ class Crowd:
             self._stall.on_progress()
             return
         is_worked_on = self._awaited == AWAITS_RUNNING or (tasks_run and self._awaited == AWAITS_ANYTHING)
-        if self._stall.is_due(now_ms, Patience.TASKS_RUN if is_worked_on else Patience.NOTHING_RUNS):
+        patience = Patience.TASKS_RUN if is_worked_on else Patience.NOTHING_RUNS
+        if self._stall.is_due(now_ms, patience * self._config().stall_after_ms):
             step = 1 if is_worked_on else len(self.leases) // 4
             for demand in list(filter(self.holds, parked)):
                 demand.shape.blocked_needed = len(self.leases) + step
@@ -103,22 +105,22 @@ class Heap:
 
     __slots__ = (
         "budget_bytes", "is_known", "leases", "_excess", "_excess_max", "_failed_trials", "_has_killed", "_stall",
-        "_stall_after_ms",
+        "_config",
     )  # fmt: skip
 
-    def __init__(self, stall_after_ms: float) -> None:
+    def __init__(self, config: Callable[[], Config]) -> None:
         self.budget_bytes = math.inf
         self.is_known = False
         """The node has had a hungry lease, or demand for one."""
         self.leases: dict[int, Lease] = {}
-        self._stall_after_ms = stall_after_ms
+        self._config = config
         self._excess: set[int] = set()
         """The leases that exceed the budget because of a stall."""
         self.forget()
 
     def forget(self) -> None:
         """No hungry task runs or waits, so what the stalls and kills have shown no longer applies."""
-        self._stall = Stall(self._stall_after_ms)
+        self._stall = Stall()
         self._excess_max = 0
         self._failed_trials = 0
         self._has_killed = False
@@ -161,7 +163,7 @@ class Heap:
             patience = Patience.KILL_EXPECTED
         else:
             patience = Patience.UNPROVEN_ESTIMATE
-        if self._stall.is_due(now_ms, patience * 3**self._failed_trials):
+        if self._stall.is_due(now_ms, patience * 3**self._failed_trials * self._config().stall_after_ms):
             self._excess_max = len(self._excess) + 1
 
     @property

@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from ftray.holds import STALL_AFTER_MS
+from ftray.config import Config
 from ftray.scheduling.accelerators import Accelerators
 from ftray.scheduling.devices import Devices, numbers
 from ftray.scheduling.policy import NodePolicy
@@ -107,11 +107,9 @@ class LeaseScheduler:
         "_reports", "_shapes", "_turns", "accelerators", "cpus", "heap", "crowd", "occupied_gpus",
     )  # fmt: skip
 
-    def __init__(
-        self, total: Mapping[str, float], base: int = 0, paces_blocked_workers: bool = True,
-        stall_after_ms: float = STALL_AFTER_MS,
-    ) -> None:  # fmt: skip
-        """`total`: the node's resources. Lease ids start after `base`. Raises like `ResourceSet.of`."""
+    def __init__(self, total: Mapping[str, float], base: int = 0, config: Callable[[], Config] = Config) -> None:
+        """`total`: the node's resources. Lease ids start after `base`. `config` gives the settings, which change when
+        the node joins a cluster. Raises like `ResourceSet.of`."""
         self._node = NodeResources(ResourceSet.of(total))
         self.accelerators = Accelerators(ResourceSet.of(total).units)
         """Its devices other than GPUs."""
@@ -127,7 +125,7 @@ class LeaseScheduler:
         self._dedicated: dict[Hashable, Dedicated] = {}
         self._turns = Turns()
         self._shapes: WeakValueDictionary[tuple[ResourceSet, bytes | None, float, int], Shape] = WeakValueDictionary()
-        self._policy = NodePolicy(self._node, self._turns, stall_after_ms, paces_blocked_workers)
+        self._policy = NodePolicy(self._node, self._turns, config)
         self._reports: dict[DemandClass | Dedicated, None] = {}
         self.cpus = total.get(CPU, 0.0)
         self.heap = self._policy.heap

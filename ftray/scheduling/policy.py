@@ -17,8 +17,10 @@ Cost: a grant checks each waiting shape once. Only the review, every `REVIEW_MS`
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Final
 
+from ftray.config import Config
 from ftray.holds import Hold, Patience
 from ftray.ids import plain_resource
 from ftray.scheduling.admission import Crowd, Heap
@@ -32,15 +34,15 @@ REVIEW_MS: Final = 40
 
 
 class NodePolicy:
-    def __init__(self, node: NodeResources, turns: Turns, stall_after_ms: float, paces_blocked_workers: bool) -> None:
+    def __init__(self, node: NodeResources, turns: Turns, config: Callable[[], Config]) -> None:
         self._node = node
         self._turns = turns
-        self._stall_after_ms = stall_after_ms
+        self._config = config
         self.holders = Holders()
-        self.reservations = Reservations(node, self.holders, stall_after_ms)
+        self.reservations = Reservations(node, self.holders)
         self._reclaims = Reclaims(node, self.holders, self.reservations, turns)
-        self.heap = Heap(stall_after_ms)
-        self.crowd = Crowd(stall_after_ms, paces_blocked_workers)
+        self.heap = Heap(config)
+        self.crowd = Crowd(config)
         self.waiting: dict[Shape, None] = {}
         self.parked: dict[DemandClass, None] = {}
         """The classes that are held while others of their shape may start."""
@@ -196,7 +198,7 @@ class NodePolicy:
         is_review = now_ms >= self._review_ms
         if is_review:
             self._review_ms = now_ms + REVIEW_MS
-            self.reservations.review(now_ms, self.running > 0)
+            self.reservations.review(now_ms, self.running > 0, self._config().stall_after_ms)
             self._changed.update(self.waiting)
             for shape in self.waiting:
                 found += self._reclaims.within_shape(shape, now_ms, self._is_owed_a_turn)
@@ -208,7 +210,7 @@ class NodePolicy:
 
     def _is_owed_a_turn(self, demand: DemandClass) -> bool:
         """Finishing the children of many blocked tasks comes before starting more such tasks, unless that stalls."""
-        wait_ms = Patience.TASKS_RUN * self._stall_after_ms if self.crowd.grows_by(demand) else TURN_MS
+        wait_ms = Patience.TASKS_RUN * self._config().stall_after_ms if self.crowd.grows_by(demand) else TURN_MS
         return self._now_ms - demand.since_ms > wait_ms
 
     def is_contended(self, shape: Shape) -> bool:

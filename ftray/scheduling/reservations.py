@@ -54,12 +54,11 @@ class Reservation(Struct, eq=False):
 
 
 class Reservations:
-    __slots__ = ("_holders", "_node", "_stall_after_ms", "_stuck", "by_shape")
+    __slots__ = ("_holders", "_node", "_stuck", "by_shape")
 
-    def __init__(self, node: NodeResources, holders: Holders, stall_after_ms: float) -> None:
+    def __init__(self, node: NodeResources, holders: Holders) -> None:
         self._node = node
         self._holders = holders
-        self._stall_after_ms = stall_after_ms
         self.by_shape: dict[Shape, Reservation] = {}
         """Oldest first."""
         self._stuck: set[Lease] = set()
@@ -76,9 +75,8 @@ class Reservations:
         is_urgent = any(_is_urgent(shape, lease) for lease in leases)
         if is_urgent or now_ms - shape.since_ms > TURN_MS:
             yielding = dict.fromkeys(lease.line for lease in leases)
-            stall = Stall(self._stall_after_ms)
             self.by_shape[shape] = Reservation(
-                shape, now_ms, stall, self._holders.count(shape), self._holders.next_number, yielding, is_urgent
+                shape, now_ms, Stall(), self._holders.count(shape), self._holders.next_number, yielding, is_urgent
             )
 
     def yielding_to(self, shape: Shape, now_ms: float) -> list[Lease]:
@@ -128,7 +126,7 @@ class Reservations:
                 reservation.stall.expect(min(now_ms - lease.since_ms, TASK_PER_REMAINDER_MAX * remainder_ms))
                 reservation.stall.on_progress()
 
-    def review(self, now_ms: float, tasks_run: bool) -> None:
+    def review(self, now_ms: float, tasks_run: bool, stall_after_ms: float) -> None:
         """Ends the reservations that are no longer owed, and detects stalls."""
         for shape, reservation in list(self.by_shape.items()):
             if self._holders.count(shape) and not self.yielding_to(shape, now_ms):
@@ -136,7 +134,7 @@ class Reservations:
             elif not self.can_be_met(shape):
                 reservation.awaited_before = self._holders.next_number
                 reservation.stall.on_progress()
-            elif reservation.stall.is_due(now_ms, _patience(reservation, tasks_run)):
+            elif reservation.stall.is_due(now_ms, _patience(reservation, tasks_run) * stall_after_ms):
                 for name in self._node.short(shape.request):
                     self._stuck.update(lease for lease in self._holders.of(name) if lease.recalled)
             reservation.has_held_work = False

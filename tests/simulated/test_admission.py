@@ -310,3 +310,10 @@ def test_a_spread_task_waits_where_a_blocked_task_has_the_memory_and_not_where_a
     late = hungry.options(scheduling_strategy="SPREAD").remote(ftray.remote(lambda: time.sleep(3) or ()).remote())
     ftray.get(hungry.remote([late]), timeout=60)
     remove_placement_group(group)
+
+
+@simulated(cpus=2, settings={**LIMITED, "admit_by_memory": 0})
+def test_a_node_that_joins_follows_the_switch_of_its_cluster(cluster):
+    task = ftray.remote(hold)
+    ftray.get(task.remote(1_200, 1.5))
+    assert seconds_for(lambda: [task.remote(0, 1), task.remote(0, 1)]) < 1.5

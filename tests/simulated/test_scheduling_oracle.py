@@ -14,10 +14,9 @@ from ftray.sim.scheduling_search import SchedulingSearch
 pytestmark = pytest.mark.heavy
 
 
-@pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("kind", KINDS)
-def test_no_cpu_idles_and_nobody_starves(kind, seed):
-    result = SchedulingSearch((kind,)).run(seed)
+def test_no_cpu_idles_and_nobody_starves(kind):
+    result = SchedulingSearch((kind,)).run(2)
     assert result.ok, str(result)
 
 

@@ -90,7 +90,7 @@ class DeviceHandover:
             return True
         new = Holder(worker.pid, worker.worker_id, lease_id, parts)
         now_ms = self._reactor.now_ms()
-        waiter = self._waiting.setdefault(lease_id, _Waiter(now_ms, Stall(self._reactor.config.stall_after_ms)))
+        waiter = self._waiting.setdefault(lease_id, _Waiter(now_ms, Stall()))
 
         def may_stay(holder: Holder) -> bool:
             return holder in waiter.shares_with or self._scheduler.runs([holder.lease_id])
@@ -199,7 +199,8 @@ class DeviceHandover:
         self._dispatch_soon()
         waited_ms = self._reactor.now_ms() - min(x.since_ms for x in waiters)
         why = self._dependency(holder, needs)
-        if not why and any(x.stall.is_due(self._reactor.now_ms(), Patience.DEVICE_IN_USE) for x in waiters):
+        patience_ms = Patience.DEVICE_IN_USE * self._reactor.config.stall_after_ms
+        if not why and any(x.stall.is_due(self._reactor.now_ms(), patience_ms) for x in waiters):
             why = f"have not ended in {waited_ms / 1000:.0f} s, so they may be waiting for that process"
         if why:
             self._warn(holder, SHARED, why=why)

@@ -26,7 +26,9 @@ REPORT_GROWTH = 1.1
 class HeapWatch:
     """`size_of(pid)` measures a worker with its subprocesses, and raises OSError. Unless `enabled`, no size matters."""
 
-    def __init__(self, clients: Clients, leases: Leases, size_of: Callable[[int], int], enabled: bool) -> None:
+    def __init__(
+        self, clients: Clients, leases: Leases, size_of: Callable[[int], int], enabled: Callable[[], bool]
+    ) -> None:
         self._clients = clients
         self._leases = leases
         self._size_of = size_of
@@ -48,7 +50,7 @@ class HeapWatch:
         cpus = self._leases.scheduler.cpus
         at_once = max(len(self._leases.by_id), cpus / lease.num_cpus if lease.num_cpus else cpus)
         matters = lease.reported_bytes or self._leases.scheduler.heap.matters(lease.peak_bytes, at_once)
-        return lease.peak_bytes if matters and self._enabled else 0
+        return lease.peak_bytes if matters and self._enabled() else 0
 
     def update(self, free_bytes: int) -> None:
         """`free_bytes`: what may still be taken before the monitor kills. Raises OSError."""

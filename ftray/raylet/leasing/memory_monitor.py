@@ -58,7 +58,7 @@ class MemoryMonitor:
         self.on_measured: Event[[int, int]] = Event()
         """The pid of a leased worker, and its size with its subprocesses. Subscribers may raise OSError."""
         self.subprocesses = self._gauge.trees.subprocesses
-        self.heap = HeapWatch(clients, leases, self._measure, bool(reactor.config.admit_by_memory))
+        self.heap = HeapWatch(clients, leases, self._measure, lambda: bool(reactor.config.admit_by_memory))
         self._extra_poll = Debounced(reactor, self._poll_again)
         self._guard_poll = Debounced(reactor, self._poll_again)
         self._preloaded: set[int] = set()

@@ -38,7 +38,7 @@ PATIENCE_TIMERS = 4
 
 def scaled_timers(factor: float) -> dict[str, int]:
     defaults = Config()
-    return {name: math.ceil(getattr(defaults, name) * factor) for name in DELAY_SETTINGS if hasattr(defaults, name)}
+    return {name: math.ceil(getattr(defaults, name) * factor) for name in DELAY_SETTINGS}
 
 
 def run_program(

@@ -7,6 +7,7 @@ of a backlog, so a fault that does is found by a program that is long enough.
 from __future__ import annotations
 
 from ftray.config import Config
+from ftray.holds import Patience
 from ftray.sim.scheduling.record import NEVER, Level, Record
 
 _DEFAULTS = Config()
@@ -21,12 +22,12 @@ NODE_TICK_MS = 50.0
 """A node reviews waiting demand this often."""
 RESERVE_MS = 200.0
 """A node may let a request wait so long before it reserves CPUs or recalls busy leases for it."""
-STALL_MS = 1_000.0
+STALL_MS = float(_DEFAULTS.stall_after_ms)
 """The period of the stall detector."""
 STUCK_MS = 3_000.0
 """The time to tell a stuck process from a slow one, and to take its leases or tasks."""
-HIDDEN_WAIT_STALLS = 5
-"""The periods that a program with hidden waits may lose in all: enough to double a limit until it binds no more."""
+HIDDEN_WAIT_STALLS = 3 * Patience.READERS_RUN + 1
+"""The periods that a program with hidden waits may lose in all: three doublings make a budget cover all blocks."""
 
 SHORT_SHARE = 0.5
 """Below this share of a store or of a node's memory, there is no pressure."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from ftray.holds import STALL_AFTER_MS
+from ftray.config import Config
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.demands import Demands
 from ftray.scheduling.leases import Grant, LeaseScheduler
@@ -171,7 +171,7 @@ def test_workers_start_slowly_while_the_awaited_work_goes_on(awaited: Awaited, r
 
 @pytest.mark.parametrize(("awaited", "runs"), [(AWAITS_ANYTHING, False), (AWAITS_CALL, False), (AWAITS_CALL, True)])
 def test_tasks_that_may_wait_for_each_other_all_start_soon(awaited: Awaited, runs: bool) -> None:
-    assert blocked_after(15 * STALL_AFTER_MS, awaited, runs) == 100
+    assert blocked_after(15 * Config().stall_after_ms, awaited, runs) == 100
 
 
 def test_blocked_workers_may_take_half_of_the_memory() -> None:

@@ -30,7 +30,7 @@ TAGS = """
 140:ReplicateObjects 141:DropCopies 142:SequencedMessage 143:LeaseUnreachable 150:PeerStates 151:AvoidNode
 152:CheckOwners 153:GcsLoads 160:ReportMetrics 161:ReportTasks 162:ReportTimeline 163:FlushMetrics 176:RecordHistory
 164:CollectGarbage 165:LibrariesImported 166:PreloadMismatch 167:PreloadVerdict 190:ReportUsage 229:PeekState
-280:ExplainWaits 281:WaitsExplained 282:CheckForDeadlock
+280:ExplainWaits 281:WaitsExplained 282:CheckForDeadlock 290:PauseOutput
 230:ReplicaHello 231:WatchCandidates 232:ReplicaCandidates 233:ReadState 234:StateFound 235:WriteState 236:WriteAccepted
 237:StatePart 238:StateAck 239:ReplicaRefusal 250:MoveResult 251:ResultMoved 252:TasksThrottled
 253:ReadSlices 254:SlicesRead 255:ResultsAbandoned

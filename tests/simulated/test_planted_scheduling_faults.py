@@ -1,0 +1,99 @@
+"""The oracle of `ftray sim scheduling` finds each fault that the scheduler once had, when it is planted again."""
+
+from __future__ import annotations
+
+import pytest
+
+from ftray.ownership import heap_estimates
+from ftray.ownership.order import TaskOrder
+from ftray.ownership.pipelines import Consumer, Consumers
+from ftray.ownership.policy import OwnerPolicy
+from ftray.ownership.stored_results import StoredResults
+from ftray.raylet.leasing.fences import LeaseFences
+from ftray.scheduling.admission import Crowd
+from ftray.scheduling.leases import LeaseScheduler
+from ftray.scheduling.reservations import Reservations
+from ftray.sim.scheduling_search import EFFICIENCY, SchedulingSearch
+from ftray.worker.submission import resubmission
+from ftray.worker.submission.fences import Fences
+
+pytestmark = pytest.mark.slow
+
+SEEDS = range(12)
+
+
+def do_nothing(*arguments):
+    pass
+
+
+def the_largest_sample_is_the_estimate():
+    heap_estimates._History.estimate = lambda self, unreported: self.largest_bytes
+
+
+def all_consumers_share_one_budget():
+    class AnyActor:
+        advances = True
+
+    Consumers.of_results = Consumers.of_reader = lambda self, task: Consumer(actor=AnyActor)
+
+
+def readers_go_first_in_an_empty_store():
+    StoredResults.room_bytes = lambda self, node_id: 0
+    TaskOrder._take_along = TaskOrder._is_iteration = do_nothing
+
+
+def blocked_workers_hold_back_their_whole_class():
+    Crowd.holds = Crowd.grows_by
+    OwnerPolicy._on_class_stalled = do_nothing
+
+
+def a_rerun_queues_last():
+    resubmission.make_senior = do_nothing
+
+
+def reservations_expire():
+    review = Reservations.review
+
+    def review_and_expire(self, now_ms, *arguments):
+        review(self, now_ms, *arguments)
+        for shape, reservation in self.by_shape.items():
+            if now_ms - reservation.since_ms > 500:
+                self._stuck.update(self._holders.of(shape.names[0]))
+
+    Reservations.review = review_and_expire
+    Reservations.on_lease_ended = do_nothing
+
+
+def shares_are_counted_by_owner():
+    intern = LeaseScheduler._intern
+    LeaseScheduler._intern = lambda self, request, job_id=None, *rest: intern(self, request, job_id and b"all", *rest)
+
+
+def only_workers_give_back_tasks():
+    Fences.tick = do_nothing
+
+
+def only_owners_return_leases():
+    LeaseFences._revoke_idle = do_nothing
+
+
+FAULTS = {
+    "large_input": the_largest_sample_is_the_estimate,
+    "long_reader": all_consumers_share_one_budget,
+    "actors_in_turn": all_consumers_share_one_budget,
+    "chains": readers_go_first_in_an_empty_store,
+    "blocked_tasks": blocked_workers_hold_back_their_whole_class,
+    "lost_result": a_rerun_queues_last,
+    "group": reservations_expire,
+    "jobs": shares_are_counted_by_owner,
+    "held_gil": only_workers_give_back_tasks,
+    "suspended_driver": only_owners_return_leases,
+}
+
+
+@pytest.mark.parametrize("kind", FAULTS)
+def test_the_oracle_finds_a_planted_fault(kind):
+    search = SchedulingSearch((kind,), prepare=FAULTS[kind])
+    failure = next((result for result in map(search.run, SEEDS) if not result.ok), None)
+    assert failure is not None
+    assert failure.kind == EFFICIENCY, str(failure)
