@@ -171,6 +171,7 @@ def test_a_distant_worker_is_not_fenced_for_ever(cluster, tmp_path):
     ftray.get(item.remote(tmp_path, -1, "small", ""))
     (lease,) = get_core().submitter.dispatcher.leases.values()
     cluster.process(lease.node_id.hex(), lease.pid).send_signal(signal.SIGKILL)
+    get_core().submitter.dispatcher.pipeline_work_us = 1e9  # Fetching the function has made it look long.
     time.sleep(2)  # The next lease needs a new channel, whose handshake takes longer than a stuck worker is given.
     ftray.get([item.remote(tmp_path, number, "small", "") for number in range(5)], timeout=30)
     assert runs(tmp_path) == once_each(5)

@@ -68,9 +68,9 @@ SHELLS_IN_LOGIC_PACKAGES = (
     "ftray.holding.shell",
     "ftray.store.arena",
     "ftray.store.containers",
-    "ftray.store.scoreboard",
     "ftray.store.private_maps",
     "ftray.store.same_machine",
+    "ftray.store.scoreboard",
     "ftray.store.spill_io",
 )
 
