@@ -136,7 +136,7 @@ class Reservations:
                 reservation.stall.on_progress()
             elif reservation.stall.is_due(now_ms, _patience(reservation, tasks_run) * stall_after_ms):
                 for name in self._node.short(shape.request):
-                    self._stuck.update(lease for lease in self._holders.of(name) if lease.recalled)
+                    self._stuck.update(self._holders.of(name))
             reservation.has_held_work = False
 
     # --- what is kept, and from whom ---------------------------------------------------------------------------------
