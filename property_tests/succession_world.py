@@ -710,7 +710,7 @@ class World:
     # --- the properties ---
 
     def on_loss(self, node):
-        """Allows the losses that docs/durability.md allows: an owner's node dies while no other has its records."""
+        """Allows the loss in docs/reference/recovery.md: an owner's node dies while no other has its records."""
         for each in self.identities.values():
             if node.node_id in each.guards:
                 each.guards = set()

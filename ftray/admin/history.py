@@ -1,4 +1,6 @@
-"""Reads a cluster's history of jobs, failures and recoveries, as JSON-ready data. docs/history.md has the fields.
+"""Reads a cluster's history of jobs, failures and recoveries, as JSON-ready data.
+
+docs/reference/history.md has the fields.
 
 Role: shell around `ftray/history`. Any head answers, also without a leader. All readers raise the errors of
 `ClusterConnection`.

@@ -1,6 +1,6 @@
 """Builds the cluster's metrics from the GCS's tables and the replies of heads and nodes.
 
-Role: logic. `docs/metrics.md` lists the metrics.
+Role: logic. `docs/reference/metrics.md` lists the metrics.
 
 Rule: the result is valid for Prometheus whatever applications have recorded. Names are made valid, and a series that
 would repeat or contradict an earlier one is left out and counted. The runtime's own series come first.

@@ -1,7 +1,7 @@
 """The CPU and memory of a cluster's processes, tasks and functions, as JSON-ready data.
 
 Role: shell. Each node measures its own (`raylet/admin/usage_queries.py`), and sends only its top processes.
-docs/profiling.md says what each figure means.
+docs/reference/profiling.md says what each figure means.
 """
 
 from __future__ import annotations

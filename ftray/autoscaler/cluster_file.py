@@ -1,4 +1,4 @@
-"""Reads and checks a cluster file; docs/autoscaling.md lists its keys.
+"""Reads and checks a cluster file; docs/reference/autoscaling.md lists its keys.
 
 Role: shell only in `read_cluster_file`. Every error gives the line and the key. A provider's settings are checked
 against its `Options` and `NodeOptions`, so a provider needs no parser of its own.

@@ -147,7 +147,7 @@ def run(
 ) -> None:  # fmt: skip
     """Start a cluster, run a workload on it, inject faults, and check the results.
 
-    SUITE is a name from `ftray chaos list` or a suite file; docs/chaos.md describes the format.
+    SUITE is a name from `ftray chaos list` or a suite file; docs/reference/chaos.md describes the format.
 
     A Python program runs a few times without faults, and then repeatedly while its workers, actors and nodes are
     killed. It must end with exit code 0 and print the same, apart from what varies anyway. Words after -- are its

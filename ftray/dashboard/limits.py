@@ -1,4 +1,4 @@
-"""The limits on what a client may send. docs/dashboard.md lists them."""
+"""The limits on what a client may send. docs/reference/http.md lists them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Divides the run time of one owner's attempts into useful and repeated time. docs/history.md defines both.
+"""Divides the run time of one owner's attempts into useful and repeated time. docs/reference/history.md defines both.
 
 Role: pure. The totals are changes since they were last taken, so they may be negative. An attempt has a record only if
 it has blocked or saved progress.

@@ -1,7 +1,7 @@
 """Session folders, which hold a node's sockets, logs and journal, and let other processes find it.
 
 Role: shell, without node imports, because the CLI and `init` use it before anything else is imported. Each node process
-has one folder, `<root>/session_<YYYYmmdd-HHMMSS>_<pid>/`; docs/operations.md lists its contents.
+has one folder, `<root>/session_<YYYYmmdd-HHMMSS>_<pid>/`; docs/reference/sessions.md lists its contents.
 
 Rules: root and folder are private to the user (mode 0700), since the token gives access to the cluster. `dir_lock.py`
 decides whether a session is alive and local; only those can be joined or stopped. A starting node cleans up after

@@ -1,7 +1,7 @@
 """The deterministic simulator: heads and clients of a cluster in virtual time, with faults drawn from a seed.
 
-It runs the production code. `world.py` describes the simulated parts, and docs/simulation.md the usage. `run` simulates
-a user's own function or script.
+It runs the production code. `world.py` describes the simulated parts, and docs/reference/simulation.md the usage.
+`run` simulates a user's own function or script.
 """
 
 from __future__ import annotations

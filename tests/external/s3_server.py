@@ -25,7 +25,10 @@ _REQUEST = re.compile(rb"(GET|PUT|POST|HEAD|DELETE) (/\S*) HTTP/1\.1\r\n")
 
 
 def _policy(*actions):
-    """As in docs/checkpoints.md, for the prefix `team`. SeaweedFS wants the prefix of a listing in the resource."""
+    """As in docs/reference/checkpoints.md, for the prefix `team`.
+
+    SeaweedFS wants the prefix of a listing in the resource.
+    """
     arn = f"arn:aws:s3:::{BUCKET}"
     names = ["s3:ListBucket", *(f"s3:{each}Object" for each in actions)]
     return [{"Effect": "Allow", "Action": names, "Resource": [f"{arn}/team/*"]}]

@@ -1,4 +1,4 @@
-"""A real Prometheus scrapes three heads, with the configuration of docs/metrics.md."""
+"""A real Prometheus scrapes three heads, with the configuration of docs/reference/metrics.md."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ftray.cluster_utils import Cluster, free_ports
 from ftray.util.metrics import Counter, Gauge, Histogram
 
 pytestmark = pytest.mark.skipif(not shutil.which("promtool"), reason="needs prometheus and promtool")
-MANUAL = (ROOT / "docs" / "metrics.md").read_text()
+MANUAL = (ROOT / "docs" / "reference" / "metrics.md").read_text()
 
 
 def test_prometheus_counts_everything_once_while_a_head_dies(tmp_path):

@@ -107,7 +107,7 @@ def test_the_program_under_test_may_call_init(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_test_that_the_manual_shows_passes(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "chaos.md").read_text(encoding="utf-8").partition("\n## In tests\n")[2]
+    page = (ROOT / "docs" / "reference" / "chaos.md").read_text(encoding="utf-8").partition("\n## In tests\n")[2]
     [shown] = re.findall(r"^```py\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     (tmp_path / "test_shown.py").write_text(shown)
     said = run_pytest(tmp_path, "-p", PLUGIN)

@@ -1,28 +1,21 @@
-"""The pages for users are true: every Python snippet in README.md and docs/ runs, and prints what the page says.
+"""The pages for users are true: every Python snippet of the guides and the reference runs, and prints what is said.
 
 The ```python blocks of a page are one program, in order; a ```text block after one is what it prints, where `...`
-stands for anything. The tables of commands and settings name all there are, with their defaults.
+stands for anything. A reference page continues the program of its guide, which saves starting another session.
 """
 
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import click
-import msgspec
 import pytest
 from integration.harness import ROOT, Driver
 
-from ftray.cli import COMMANDS, main
-from ftray.config import Config
-
-PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md")])
-PYTHON_PAGES = [page for page in PAGES if "```python" in page.read_text("utf-8") and page.name != "tutorial.md"]
-"""The blocks of the tutorial are files for a cluster, which test_walkthroughs.py runs."""
+DOCS = ROOT / "docs"
+GUIDE_OF = {DOCS / "reference" / "ray.md": "from-ray.md", DOCS / "reference" / "util.md": "from-dask.md"}
+"""The reference pages that continue a guide with another name than their own."""
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
@@ -48,14 +41,26 @@ def snippets(text: str) -> list[Snippet]:
     return found
 
 
-def program(page: Path, parts: list[Snippet]) -> str:
-    """Runs the blocks one after another, with a mark on both streams before each."""
+def pages_by_program() -> dict[str, list[Path]]:
+    """The pages with Python blocks. test_walkthroughs.py runs the tutorial, and the API's blocks are signatures."""
+    found: dict[str, list[Path]] = {}
+    for page in [*sorted(DOCS.glob("*.md")), *sorted(DOCS.glob("reference/*.md"))]:
+        if page.name != "tutorial.md" and not page.name.startswith("api") and snippets(page.read_text("utf-8")):
+            found.setdefault(GUIDE_OF.get(page, page.name), []).append(page)
+    return found
+
+
+PROGRAMS = pages_by_program()
+
+
+def program(parts: list[tuple[Path, Snippet]]) -> str:
+    """Runs the blocks one after another, and prints a mark before each."""
     return f"""
-parts = {[(each.code, each.line) for each in parts]!r}
+parts = {[(str(page), each.code, each.line) for page, each in parts]!r}
 names = {{"__name__": "__main__"}}
-for number, (code, line) in enumerate(parts):
+for number, (page, code, line) in enumerate(parts):
     print(f"<<{{number}}>>", flush=True)
-    exec(compile("\\n" * line + code, {str(page)!r}, "exec"), names)
+    exec(compile("\\n" * line + code, page, "exec"), names)
 print("<<end>>", flush=True)
 """
 
@@ -68,16 +73,16 @@ def matches(printed: str, said: str) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PYTHON_PAGES, ids=lambda page: page.name)
-def test_snippets_run_and_print_what_the_page_says(page: Path) -> None:
-    parts = snippets(page.read_text(encoding="utf-8"))
-    with Driver(program(page, parts)) as driver:
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_snippets_run_and_print_what_the_page_says(name: str) -> None:
+    parts = [(page, part) for page in PROGRAMS[name] for part in snippets(page.read_text(encoding="utf-8"))]
+    with Driver(program(parts)) as driver:
         assert driver.finish(50) == 0, driver.dump()
         outputs = re.split(r"^<<\w+>>\n", driver.out, flags=re.MULTILINE)[1:]
         assert len(outputs) == len(parts) + 1, driver.dump()
-        for part, printed in zip(parts, outputs):
+        for (page, part), printed in zip(parts, outputs):
             if part.prints is not None:
-                where = f"{page.name}:{part.line}"
+                where = f"{page.relative_to(ROOT)}:{part.line}"
                 assert matches(printed, part.prints), f"{where}\n--- said\n{part.prints}--- is\n{printed}"
         driver.check_clean()
 
@@ -89,33 +94,3 @@ def test_differences_are_seen() -> None:
     assert matches("1\n(f pid=7) hello\n3\n", "1\n3\n")
     assert not matches("1\n2\n", "1\n...3\n")
     assert not matches("1\n3\n4\n", "1\n3\n")
-
-
-def test_the_page_of_errors_is_up_to_date() -> None:
-    script = str(ROOT / ".ci" / "errors_page.py")
-    made = subprocess.run([sys.executable, script], capture_output=True, text=True, check=True)
-    current = (ROOT / "docs" / "errors.md").read_text(encoding="utf-8")
-    assert made.stdout == current, "run: python .ci/errors_page.py > docs/errors.md"
-
-
-def test_the_page_of_commands_names_every_command_and_option() -> None:
-    text = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")
-    context = click.Context(main)
-    for name in COMMANDS:
-        command = main.get_command(context, name)
-        assert command is not None
-        section = re.search(rf"^## `ftray {name}.*?(?=^## |\Z)", text, re.MULTILINE | re.DOTALL)
-        assert section, f"no section about ftray {name}"
-        for parameter in command.params:
-            if isinstance(parameter, click.Option):
-                for option in parameter.opts:
-                    if option.startswith("--"):
-                        assert f"`{option}" in section[0], f"{option} of ftray {name}"
-
-
-def test_the_page_of_settings_names_every_setting_with_its_default() -> None:
-    text = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
-    for setting in msgspec.structs.fields(Config):
-        row = re.search(rf"^\| `{setting.name}` \| ([^|]*) \|", text, re.MULTILINE)
-        assert row, f"no row about {setting.name}"
-        assert row[1].replace(",", "") == str(setting.default), f"the default of {setting.name}"

@@ -1,4 +1,4 @@
-"""The whole upgrade from the previous release, as docs/heads.md describes it, under traffic.
+"""The whole upgrade from the previous release, as docs/upgrading.md describes it, under traffic.
 
 Each node stands for a machine: commands and programs "on" it use its session root, and the release installed there.
 `upgrade_programs.py` has the programs. The nodes' logs are left in the test's temporary folder.

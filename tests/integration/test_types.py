@@ -29,7 +29,15 @@ pytestmark = [pytest.mark.heavy, pytest.mark.slow, pytest.mark.timeout(300)]
 CHECKERS = ("mypy", "alone", "pyright")
 ERROR = "an error"
 COMMENT = re.compile(r"#\s+(?:(wrong)(?::\s*([\w, ]+))?|is\s+(.+))$")
-PAGES = ("README.md", "docs/tasks.md", "docs/actors.md", "docs/from-ray.md")
+PAGES = (
+    "README.md",
+    "docs/tasks.md",
+    "docs/actors.md",
+    "docs/from-ray.md",
+    "docs/reference/tasks.md",
+    "docs/reference/actors.md",
+    "docs/reference/ray.md",
+)
 UNTYPED = ('# mypy: disable-error-code="no-untyped-def,no-untyped-call,untyped-decorator"', "# pyright: standard")
 PYRIGHTS_OWN = {
     "sum(ftray.get([fibonacci.remote(n - 1)": "the result of the function is to be inferred from itself",
@@ -49,7 +57,7 @@ def page_as_program(page: str) -> str:
 
 
 PROGRAMS = {path.name: path.read_text(encoding="utf-8") for path in sorted((ROOT / "tests" / "typed").glob("*.py"))}
-PROGRAMS |= {f"{Path(page).stem.replace('-', '_').lower()}_page.py": page_as_program(page) for page in PAGES}
+PROGRAMS |= {re.sub(r"\W", "_", page.lower()) + ".py": page_as_program(page) for page in PAGES}
 RUNS = [
     (checker, program)
     for checker in CHECKERS

@@ -57,7 +57,7 @@ def connect(cluster):
 
 
 def stored(cluster):
-    """After the time within which docs/history.md promises the figures."""
+    """After the time within which docs/reference/history.md promises the figures."""
     time.sleep(6.5)
     with connect(cluster) as connection:
         return JobTable(connection).find(ftray.get_runtime_context().get_job_id())["cost"]

@@ -1,4 +1,4 @@
-"""Random scenarios find each planted defect within its bound. docs/simulation-results.md has the measured rates."""
+"""Random scenarios find each planted defect within its bound. docs/internals/searches.md explains the bounds."""
 
 from __future__ import annotations
 

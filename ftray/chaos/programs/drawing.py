@@ -1,4 +1,4 @@
-"""Draws random programs, with the moves of `moves.py` and those that use the features of docs/durability.md.
+"""Draws random programs, with the moves of `moves.py` and those that use the features of docs/reference/durability.md.
 
 Role: logic; the source of randomness is an argument.
 

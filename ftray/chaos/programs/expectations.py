@@ -3,8 +3,8 @@
 Role: logic.
 
 The errors of an object are those of its own call and of its whole ancestry. A cancellation, a kill or a removal counts
-only for reads that come after it. The rules restate docs/recovery.md, docs/clusters.md ("Taking a node away"),
-docs/actors.md ("Restarts", "Ending") and docs/durability.md.
+only for reads that come after it. The rules restate docs/reference/recovery.md, docs/reference/clusters.md
+("Taking a node away"), docs/reference/actors.md ("Restarts", "Ending") and docs/reference/durability.md.
 """
 
 from __future__ import annotations

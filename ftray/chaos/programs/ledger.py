@@ -1,6 +1,6 @@
 """Checks the statements of accounts: each deposit takes effect exactly once, in its sender's order, and the sum stays.
 
-Role: logic. The excuses restate docs/durability.md. None of them covers a doubled or reordered deposit.
+Role: logic. The excuses restate docs/reference/durability.md. None of them covers a doubled or reordered deposit.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Checks what the attempts of a task have loaded against what they have saved.
 
-Role: logic. The rules restate docs/spot.md ("Progress inside a task").
+Role: logic. The rules restate docs/reference/spot.md ("Progress inside a task").
 
 Each call of a batch is checked as a task of its own. The values of all its keys count as one value, which is named
 after the save that has completed it (`probe.py`). So a mix of keys from different moments was never saved.
@@ -8,7 +8,7 @@ after the save that has completed it (`probe.py`). So a mix of keys from differe
 An owner counts on one attempt at a time. So if an attempt still counts when its save returns, the values that are later
 are its own next ones, and those of attempts that begin afterwards, or count after the save began: "a value replaces the
 one before", and a save takes effect at some time between its call and its return. An attempt that has a backup is not
-given up: "the first result counts" (docs/recovery.md).
+given up: "the first result counts" (docs/reference/recovery.md).
 """
 
 from __future__ import annotations

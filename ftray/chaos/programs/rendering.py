@@ -336,8 +336,8 @@ class _Renderer:
 
 
 def _actors_in_cycles(program: Program) -> list[str]:
-    """Durable actors that keep a reference whose lineage may hold an actor's handle. By docs/recovery.md such an actor
-    "lives until it drops that reference", so the driver asks it to, before it drops its own handle."""
+    """Durable actors that keep a reference whose lineage may hold an actor's handle. By docs/reference/recovery.md
+    such an actor "lives until it drops that reference", so the driver asks it to, before it drops its own handle."""
     makers, dequeued = program.makers(), program.dequeued()
     with_handle: set[str] = set()
     actors: dict[str, None] = {}

@@ -12,7 +12,7 @@ Changes to the library
 - The fields in `FIELDS` are read or set. `check_names` verifies them for each new engine and in the tests, so a version
   that renamed them is rejected instead of misbehaving.
 
-docs/raft.md lists what the library leaves to its caller, where ftray does it, and the test for each.
+docs/internals/raft.md lists what the library leaves to its caller, where ftray does it, and the test for each.
 
 Rejected: patching the library in place (all its users in the process would get our clock); its own command queue (it
 forwards commands to the leader, with unknown outcomes).

@@ -1,4 +1,4 @@
-"""Measures how the traffic of a cluster grows with its size (docs/scale.md).
+"""Measures how the traffic of a cluster grows with its size (docs/internals/scale.md).
 
 Role: a driver for `runner.simulate`. Three heads, the driver's node and N production nodes with one CPU each go through
 the same phases at every size: all nodes join, one more joins, the cluster idles, it runs each of `JOBS`, and a tenth of

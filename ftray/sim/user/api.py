@@ -62,9 +62,12 @@ def run(
     seeds themselves (default: 0 to 19), and ends at the first failure if `check` is true. `faults` names kinds, as
     `--faults` does. A run fails if it raises or hangs, or if its output, its return value or the files named by
     `compare` differ from those of undisturbed runs. Lines that match a regular expression of `ignore` are not compared.
-    `report` is a path for the HTML report. docs/simulation.md describes the rest.
+    `report` is a path for the HTML report. docs/reference/simulation.md describes the rest.
 
     The function is pickled like a task, and runs in another process: changes to variables stay there.
+
+    `nodes` is the number of nodes, and `num_cpus` the CPUs of each. `cpu_seconds` limits the real CPU time of an
+    undisturbed run.
 
     Raises SimulationFailure, an AssertionError, for a failure unless `check` is false; SimulationError if the program
     cannot be simulated; TypeError or ValueError for a bad argument.

@@ -1,4 +1,4 @@
-"""docs/chaos.md is true: its tables have all keys of suite files, and its example can be run."""
+"""docs/reference/chaos.md is true: its tables have all keys of suite files, and its example can be run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from ftray.chaos.suite import ChecksSpec, ClusterSpec, FaultSpec, Suite, WorkloadSpec, read
 
-TEXT = (Path(__file__).resolve().parents[3] / "docs" / "chaos.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).resolve().parents[3] / "docs" / "reference" / "chaos.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| `(\w+)` \| [^|]*\w[^|]* \| ([^|]*\w[^|]*) \| [^|]*\w.* \|$", re.MULTILINE)
 """Name, type, default and meaning."""
 TABLES = {"cluster": ClusterSpec, "workload": WorkloadSpec, "fault": FaultSpec, "checks": ChecksSpec}

@@ -1,6 +1,6 @@
 """Terms, votes, promises and acknowledgements.
 
-Each of these tests was seen to fail without what it is about; see docs/raft.md.
+Each of these tests was seen to fail without what it is about; see docs/internals/raft.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Our overrides of pysyncobj, and the refusal of versions that do not allow them.
 
-Each of these tests was seen to fail without what it is about; see docs/raft.md.
+Each of these tests was seen to fail without what it is about; see docs/internals/raft.md.
 """
 
 from __future__ import annotations

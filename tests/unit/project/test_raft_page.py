@@ -1,4 +1,4 @@
-"""The tables of docs/raft.md are true in so far as that can be checked: the modules and the tests that they name exist.
+"""The modules and the tests that the tables of docs/internals/raft.md name exist.
 
 That each of the tests fails without what it is for was seen by breaking it; this keeps the tables from rotting.
 """
@@ -18,7 +18,7 @@ NAME = re.compile(r"`([^`]+)`")
 
 def rows() -> Iterator[list[str]]:
     """The cells of each row, without heads and lines."""
-    for line in (ROOT / "docs" / "raft.md").read_text(encoding="utf-8").splitlines():
+    for line in (ROOT / "docs" / "internals" / "raft.md").read_text(encoding="utf-8").splitlines():
         cells = [cell.strip() for cell in line.strip().strip("|").split("|")]
         if line.startswith("|") and not cells[0].startswith("---") and cells[-1] != "tests that fail without it":
             yield cells

@@ -167,7 +167,7 @@ def test_a_seeds_schedule_in_a_file_makes_the_same_run() -> None:
 
 
 def test_the_schedule_in_the_documentation_is_one(tmp_path: Path) -> None:
-    text = (ROOT / "docs" / "simulation.md").read_text()
+    text = (ROOT / "docs" / "internals" / "searches.md").read_text()
     path = tmp_path / "shown.json"
     path.write_text(text.split("```json\n")[2].split("```")[0])
     code, output = invoke("--seed", "9", "--heads", "5", "--clients", "0", "--seconds", "1", "--schedule", str(path))

@@ -167,7 +167,7 @@ def test_a_wrong_command_line_is_refused(words: list[object], complaint: str) ->
 
 
 def test_the_examples_in_the_documentation_work(tmp_path: Path) -> None:
-    text = (ROOT / "docs" / "simulation.md").read_text()
+    text = (ROOT / "docs" / "internals" / "searches.md").read_text()
     path = tmp_path / "shown.json"
     path.write_text(text.split("```json\n")[1].split("```")[0])
     code, output = invoke("--scenario", path)
