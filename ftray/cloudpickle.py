@@ -38,12 +38,18 @@ CloudPickler = Pickler
 def dump(
     obj: Any, file: IO[bytes], protocol: int | None = None, buffer_callback: Callable[[PickleBuffer], Any] | None = None
 ) -> None:
-    """Writes the pickle of `obj` to a file. The protocol is always 5, which every supported Python reads."""
+    """Writes the pickle of `obj` to a file. The protocol is always 5, which every supported Python reads.
+
+    `buffer_callback` is as for `pickle.dump`.
+    """
     Pickler(file, protocol, buffer_callback).dump(obj)
 
 
 def dumps(obj: Any, protocol: int | None = None, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> bytes:
-    """Returns the pickle of `obj`. Raises the raw pickling error; `ftray.put` names the part at fault."""
+    """Returns the pickle of `obj`. Raises the raw pickling error; `ftray.put` names the part at fault.
+
+    The other arguments are those of `dump`.
+    """
     file = io.BytesIO()
     dump(obj, file, protocol, buffer_callback)
     return file.getvalue()

@@ -71,10 +71,12 @@ class NodeProcess:
 
     @property
     def pid(self) -> int:
+        """The id of the node's process."""
         return self.process.pid
 
     @property
     def node_id(self) -> str:
+        """The id of the node."""
         return str(self.ready.get("node_id", ""))
 
     @property
@@ -84,6 +86,7 @@ class NodeProcess:
 
     @property
     def session_dir(self) -> str:
+        """The node's session folder, which has its logs."""
         return str(self.ready.get("session_dir", ""))
 
     @property
@@ -92,7 +95,7 @@ class NodeProcess:
         return str(self.ready.get("dashboard_url", ""))
 
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Waits until the process has joined. Raises ClusterError with its message if it fails to."""
+        """Waits at most `timeout_s` until the process has joined. Raises ClusterError with its message otherwise."""
         if not self.ready:
             try:
                 self.ready = self._node.ready(timeout_s)
@@ -100,13 +103,13 @@ class NodeProcess:
                 raise ClusterError(str(error)) from error
 
     def stop(self, signum: int = signal.SIGTERM, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Sends a signal and waits for the process to exit. Kills it on timeout."""
+        """Sends the signal `signum`, and waits for the process to exit. Kills it after `timeout_s`."""
         if self.process.poll() is None:
             signals.send(self.pid, signum)
         self.wait(timeout_s)
 
     def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Waits for a process that was told to exit. Kills it on timeout."""
+        """Waits for a process that was told to exit. Kills it after `timeout_s`."""
         self._node.wait(timeout_s)
 
 
@@ -124,6 +127,9 @@ class Cluster:
     single head. `initialize_head=True` does that immediately, with `head_node_args`; `connect=True` then joins it.
     Ray's `Cluster()` is `Cluster(initialize_head=False)` here, except under the alias. The cluster always ends with
     this process, regardless of `shutdown_at_exit`.
+
+    `object_store_bytes` is the size of each object store. A method's `timeout_s` limits its wait, and its `signum` is
+    the signal that it sends.
 
     Raises ClusterError if a process does not start, and leaves nothing running. Raises TypeError if ftray's and Ray's
     arguments are mixed, ValueError for invalid values.
@@ -260,7 +266,10 @@ class Cluster:
         }
 
     def connect(self, namespace: str | None = None, **arguments: Any) -> Any:
-        """Calls `ftray.init` with this cluster's address. `shutdown` ends that session too."""
+        """Calls `ftray.init` with this cluster's address. `shutdown` ends that session too.
+
+        `namespace` and the other arguments are those of `init`.
+        """
         return self._join(self.address, namespace, arguments)
 
     def _join(self, address: str, namespace: str | None, arguments: Mapping[str, Any]) -> Any:
@@ -426,7 +435,10 @@ class Cluster:
         return os.path.join(self.session_root, f"gcs-{self.endpoints[index].rpartition(':')[2]}")
 
     def ask_head(self, index: int, what: str = "heads", timeout_s: float = 5.0, **arguments: Any) -> Any:
-        """Queries one head, as `ftray heads` does. Raises OSError or FtrayError if it does not respond."""
+        """Queries one head, as `ftray heads` does. Raises OSError or FtrayError if it does not respond.
+
+        `what` names the query.
+        """
         from ftray.wire.tool_client import ToolClient
 
         with ToolClient(
@@ -507,6 +519,8 @@ class AutoscalingCluster:
 
     `worker_node_types` maps a name to its `resources`, `labels`, `min_workers` and `max_workers`. Of Ray's other
     settings, `max_workers` and `idle_timeout_minutes` are used. Raises TypeError or ValueError for invalid resources.
+
+    `head_resources` are the head's resources. Ray's `autoscaler_v2` changes nothing.
     """
 
     def __init__(

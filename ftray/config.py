@@ -69,7 +69,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """Incoming connections must authenticate within this time. Live drivers and workers get unlimited time to answer.
     """
     frame_bytes_max: int = 1 << 30
-    """The largest header or payload of one frame."""
+    """The largest header or payload of a message. A call whose inline arguments total more is refused."""
     output_backlog_bytes_max: int = 64 << 20
     """A head disconnects a slow client whose output backlog exceeds this; the client reconnects. Drivers, workers and
     their raylet are exempt: they may be stopped, and their senders apply backpressure.
@@ -84,7 +84,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     log_ended_files_max: int = 1_000
     """How many log files of ended workers a node keeps; the oldest are deleted."""
     log_ended_bytes_max: int = 1 << 30
-    """Limits the total size of those files, and that of the logs of a machine's dead sessions."""
+    """Limits the total size of the log files of ended workers, and that of the logs of a machine's dead sessions."""
     log_sessions_max: int = 10
     """How many dead sessions' folders a starting node keeps, for their logs."""
     log_tail_lines: int = 20
@@ -102,6 +102,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     preload_idle_ms: int = 300_000
     """A library server exits this long after the last worker that used its libraries."""
     heartbeat_period_ms: int = 100
+    """The interval between a node's heartbeats."""
     heartbeat_late_ms: int = 1_000
     """A node without a heartbeat for this long is suspect: it gets no new work, and retriable work starts elsewhere."""
     heartbeat_timeout_ms: int = 10_000
@@ -116,6 +117,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     node_avoid_ms: int = 60_000
     """How long a node is avoided that fails tasks which succeed elsewhere, or whose disk is full; 0 turns that off."""
     task_max_retries: int = 3
+    """The default `max_retries` of tasks; -1 is unlimited."""
     task_node_retries: int = 100
     """Retries after the loss of a node, for tasks that do not set `max_retries`; -1 is unlimited."""
     task_oom_retries: int = 10
@@ -123,19 +125,21 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     `max_retries`, but a task with retries disabled gets none.
     """
     task_oom_pause_ms: int = 200
-    """The delay before the first such retry; it doubles each time, up to 30 s."""
+    """The delay before the first retry after a kill by the memory monitor; it doubles each time, up to 30 s."""
     memory_monitor_period_ms: int = 250
     """How often a node checks its memory; 0 turns the memory monitor off."""
     memory_threshold_percent: float = 95.0
     """Above this share of the memory limit, the monitor kills a worker."""
     memory_limit_bytes: int = 0
-    """Limits the total private memory of a node's workers; 0 uses the machine's or control group's limit."""
+    """Limits the total private memory of a node's workers; 0 uses the machine's or control group's limit. Any
+    other value must be at least 256 MiB."""
     chaos_allowed: int = 0
     """1: `ftray chaos` may inject faults into this cluster although it did not start it."""
     record_call_sites: int = 0
     """1: record where each object was created, for `ftray memory` (costs 1 us a call)."""
     task_events_max: int = 10_000
-    """How many task events each worker keeps for `ftray timeline`; 0 keeps none."""
+    """How many task events each worker keeps for `ftray timeline`; 0 keeps none. For listings, each node keeps as
+    many failed tasks, and five times as many finished ones."""
     generator_ahead_max: int = 1_000
     """Items of a generator task that may wait unread, unless the task overrides this."""
     generator_ahead_bytes_max: int = 16 << 20
@@ -161,7 +165,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     protected_bytes_max: int = 16 << 30
     """A stable node that holds more objects than this takes no copies that their owners can do without."""
     protected_bytes_per_s: int = 200 << 20
-    """The rate at which it takes them."""
+    """The rate at which a stable node takes copies that their owners can do without."""
     store_room_wait_ms: int = 10_000
     """How long `put` and task results wait for object store space while none can be freed."""
     held_state_bytes_max: int = 2 << 30
@@ -177,7 +181,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     job_stop_grace_ms: int = 3_000
     """The time between SIGTERM and SIGKILL for the processes of a stopped job, unless the request names another."""
     task_timeout_grace_ms: int = 0
-    """The same for a task that exceeds its `timeout_s`; 0 sends SIGKILL at once."""
+    """The time between SIGTERM and SIGKILL for a task that exceeds its `timeout_s`; 0 sends SIGKILL at once."""
     collect_garbage: int = 1
     """0: ftray never runs Python's garbage collector for work that waits."""
     pack_returns: int = 1

@@ -45,7 +45,7 @@ RETURN_INDEX = tuple(i.to_bytes(4, "little") for i in range(64))
 class Id(str):
     """An id in hexadecimal, with the methods of Ray's ids. The nil id is empty.
 
-    Takes the id's bytes or its hexadecimal text. Raises ValueError for other text, TypeError for other types.
+    `identifier` is the id's bytes or its hexadecimal text. Raises ValueError for other text, TypeError for other types.
     """
 
     __slots__ = ()
@@ -58,14 +58,17 @@ class Id(str):
 
     @classmethod
     def nil(cls) -> Self:
+        """A placeholder that identifies nothing."""
         return cls()
 
     @classmethod
     def from_hex(cls, hex_id: str | bytes) -> Self:
+        """The inverse of `hex`."""
         return cls(from_hex(hex_id))
 
     @classmethod
     def from_binary(cls, id_bytes: bytes) -> Self:
+        """The inverse of `binary`."""
         return cls(id_bytes)
 
     @classmethod
@@ -81,9 +84,11 @@ class Id(str):
         return cls._BYTES
 
     def hex(self) -> str:
+        """The id as hexadecimal text."""
         return str(self)
 
     def binary(self) -> bytes:
+        """The id as bytes."""
         return bytes.fromhex(self)
 
     def is_nil(self) -> bool:
@@ -97,9 +102,11 @@ class JobID(Id):
 
     @classmethod
     def from_int(cls, value: builtins.int) -> Self:
+        """The inverse of `int`."""
         return cls(value.to_bytes(JOB_ID_BYTES, "little"))
 
     def int(self) -> builtins.int:
+        """The id as a number."""
         return int.from_bytes(self.binary(), "little")
 
 

@@ -65,6 +65,8 @@ class RuntimeEnvConfig(dict[str, Any]):
     """Setup options: `setup_timeout_seconds` (600; -1 is unlimited) and `eager_install` (True), which starts
     installing a job's environment at `init` rather than with the first task.
 
+    Ray's `log_files` must be empty: the error of a failed setup has the installer's output.
+
     Raises TypeError or ValueError.
     """
 
@@ -85,6 +87,7 @@ class RuntimeEnvConfig(dict[str, Any]):
         super().__init__(setup_timeout_seconds=setup_timeout_seconds, eager_install=eager_install)
 
     def to_dict(self) -> dict[str, Any]:
+        """The options as a plain dict."""
         return dict(self)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -176,31 +179,40 @@ class RuntimeEnv(dict[str, Any]):
     # Ray's accessors.
 
     def to_dict(self) -> dict[str, Any]:
+        """The fields as a plain dict."""
         return dict(self)
 
     def serialize(self) -> str:
+        """The fields as JSON."""
         return json.dumps(self, sort_keys=True)
 
     @classmethod
     def deserialize(cls, serialized_runtime_env: str) -> RuntimeEnv:
+        """The inverse of `serialize`. Raises like the constructor."""
         return cls.of(json.loads(serialized_runtime_env))
 
     def env_vars(self) -> dict[str, str]:
+        """A copy of the field `env_vars`; empty if it is not set."""
         return dict(self.get("env_vars", {}))
 
     def has_working_dir(self) -> bool:
+        """Whether the field `working_dir` is set."""
         return "working_dir" in self
 
     def working_dir(self) -> str:
+        """The field `working_dir`, or an empty string."""
         return str(self.get("working_dir", ""))
 
     def py_modules(self) -> list[Any]:
+        """A copy of the field `py_modules`; empty if it is not set."""
         return list(self.get("py_modules", ()))
 
     def working_dir_uri(self) -> str | None:
+        """The field `working_dir`, or None."""
         return self.get("working_dir")
 
     def py_modules_uris(self) -> list[Any]:
+        """The same as `py_modules`."""
         return self.py_modules()
 
     def set(self, name: str, value: Any) -> None:
@@ -210,21 +222,27 @@ class RuntimeEnv(dict[str, Any]):
         self.update(checked)
 
     def has_conda(self) -> bool:
+        """Always False: ftray has no conda environments."""
         return False
 
     def has_py_container(self) -> bool:
+        """Always False: ftray has no container environments."""
         return False
 
     def has_pip(self) -> bool:
+        """Whether the field `pip` is set."""
         return "pip" in self
 
     def has_uv(self) -> bool:
+        """Whether the field `uv` is set."""
         return "uv" in self
 
     def pip_config(self) -> dict[str, Any]:
+        """The field `pip` as a dict with `packages`; empty if it is not set."""
         return normal_form("pip", self.get("pip", ())) or {}
 
     def uv_config(self) -> dict[str, Any]:
+        """The field `uv` as a dict with `packages`; empty if it is not set."""
         return normal_form("uv", self.get("uv", ())) or {}
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -60,7 +60,22 @@ def method(*, num_returns: None = None, **options: Any) -> Callable[[F], F]: ...
 @overload
 def method(*, num_returns: int | str, **options: Any) -> Callable[[Callable[P, Any]], Callable[P, Any]]: ...
 def method(*functions: Any, **options: Any) -> Any:
-    """Sets options of an actor method: `@ftray.method(num_returns=2)`. Raises TypeError or ValueError."""
+    """Sets options of an actor method: `@ftray.method(num_returns=2)`.
+
+    Method options:
+    - `name` (str; default: `Class.method`): the call's name in errors and `ftray status`.
+    - `num_returns` (int, `"streaming"` or `"dynamic"`; default: 1, or `"streaming"` for a generator): the number of
+      results, each with its own reference.
+    - `max_task_retries` (int; default: the actor's): how often the call is retried after the actor's process dies.
+    - `retry_exceptions` (bool or list of types; default: `False`): the method's exceptions that also cause a retry.
+    - `concurrency_group` (str; default: the default group): one of the actor's `concurrency_groups` to run in.
+    - `read_only` (bool; default: `False`): a durable actor saves nothing after such a call. `.options` cannot set this.
+    - `generator_backpressure_num_objects` (int; default: 1,000): a generator pauses while this many of its items are
+      unread; -1 is unlimited.
+    - `enable_task_events` (bool; default: `True`): accepted for Ray's programs. Calls are always recorded.
+
+    Raises TypeError for an unknown option, ValueError for a value out of range.
+    """
     if len(functions) == 1 and callable(functions[0]) and not options:
         return functions[0]
     if functions:
@@ -420,7 +435,10 @@ def _of_instances(cls: type, function: Callable[..., Any]) -> Callable[..., Any]
 
 
 def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
-    """Returns the handle of a named actor. Raises ValueError if no live actor has that name."""
+    """Returns the handle of a named actor. Raises ValueError if no live actor has that name.
+
+    `namespace` defaults to that of this program.
+    """
     core = get_core()
     if not isinstance(name, str) or not name:
         raise UsageValueError("get_actor takes the name of an actor")

@@ -64,12 +64,15 @@ class RuntimeContext:
         self._place = core.runtime.place()
 
     def get_job_id(self) -> str:
+        """The id of the job that this process works for."""
         return self._core.runtime.job_id.hex()
 
     def get_node_id(self) -> str:
+        """The id of this process's node."""
         return self._core.runtime.node_id.hex()
 
     def get_worker_id(self) -> str:
+        """The id of this worker or driver process."""
         return self._core.runtime.worker_id.hex()
 
     def get_task_id(self) -> str | None:
@@ -102,6 +105,7 @@ class RuntimeContext:
     is_cancelled = is_canceled
 
     def get_actor_id(self) -> str | None:
+        """The id of this actor; None outside an actor."""
         worker = self._core.worker_state
         return worker.actor_id.hex() if worker is not None and worker.actor_id else None
 
@@ -181,25 +185,28 @@ class RuntimeContext:
 
     @property
     def job_id(self) -> JobID:
+        """The id of the job that this process works for."""
         return JobID(self.get_job_id())
 
     @property
     def node_id(self) -> NodeID:
+        """The id of this process's node."""
         return NodeID(self.get_node_id())
 
     @property
     def worker_id(self) -> WorkerID:
+        """The id of this worker or driver process."""
         return WorkerID(self.get_worker_id())
 
     @property
     def task_id(self) -> TaskID | None:
-        """None in a driver."""
+        """The id of the running task or actor call; None in a driver."""
         task_id = self.get_task_id()
         return None if task_id is None else TaskID(task_id)
 
     @property
     def actor_id(self) -> ActorID | None:
-        """None outside an actor."""
+        """The id of this actor; None outside an actor."""
         actor_id = self.get_actor_id()
         return None if actor_id is None else ActorID(actor_id)
 
@@ -210,6 +217,7 @@ class RuntimeContext:
 
     @property
     def namespace(self) -> str:
+        """The namespace in which this job names and finds actors."""
         return self._core.runtime.namespace
 
     @property

@@ -75,12 +75,15 @@ class DAGNode:
         return self
 
     def get_args(self) -> tuple[Any, ...]:
+        """The positional arguments of `bind`."""
         return self._args
 
     def get_kwargs(self) -> dict[str, Any]:
+        """The keyword arguments of `bind`."""
         return dict(self._kwargs)
 
     def get_options(self) -> dict[str, Any]:
+        """The options of this node's task, actor or call."""
         return {}
 
     def get_stable_uuid(self) -> str:
@@ -213,6 +216,7 @@ class ClassMethodNode(DAGNode):
         super().__init__(args, kwargs, *after)
 
     def get_method_name(self) -> str:
+        """The name of the method that this node calls."""
         return self._name
 
     def get_options(self) -> dict[str, Any]:

@@ -23,6 +23,8 @@ class JobConfig:
     `default_actor_lifetime="detached"` applies to all actors of the job that set no `lifetime`. `code_search_path`
     lists folders that the driver and its workers import from. `metadata` is kept in this object only.
 
+    `ray_namespace` is the job's namespace. Ray's `jvm_options` are refused, because ftray runs no Java.
+
     Raises TypeError or ValueError, and the errors of `RuntimeEnv`.
     """
 
@@ -64,6 +66,7 @@ class JobConfig:
         return cls(**{name: job_config_json[name] for name in names if name in job_config_json})
 
     def set_metadata(self, key: str, value: str) -> None:
+        """Sets one entry of `metadata`."""
         self.metadata[key] = value
 
     def set_py_logging_config(self, logging_config: Any = None) -> None:
@@ -71,16 +74,18 @@ class JobConfig:
         self.py_logging_config = logging_config
 
     def set_ray_namespace(self, ray_namespace: str | None) -> None:
+        """As `init(namespace=...)`."""
         if ray_namespace is not None and not isinstance(ray_namespace, str):
             raise UsageTypeError(f"ray_namespace must be a string, not {ray_namespace!r:.80}")
         self.ray_namespace = ray_namespace
 
     def set_runtime_env(self, runtime_env: Mapping[str, Any] | None, validate: bool = False) -> None:
-        """The environment is always validated."""
+        """As `init(runtime_env=...)`. The environment is always validated, whatever `validate` is."""
         RuntimeEnv.of({} if runtime_env is None else runtime_env)
         self.runtime_env = dict(runtime_env or {})
 
     def set_default_actor_lifetime(self, default_actor_lifetime: str) -> None:
+        """Sets the `lifetime` of the job's actors that name none."""
         if default_actor_lifetime not in ("detached", "non_detached"):
             raise ValueError(
                 f"default_actor_lifetime must be 'detached' or 'non_detached', not {default_actor_lifetime!r:.80}"

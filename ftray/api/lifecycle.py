@@ -87,7 +87,11 @@ def _rays_addresses(core: Core) -> dict[str, str | None]:
 
 
 class Session:
-    """Returned by `init`: information about the session, and a context manager that ends it."""
+    """Returned by `init`: information about the session, and a context manager that ends it.
+
+    `address_info` is a dict that describes the node; `session["address"]` is the address at which others can join it.
+    `node_id` is the node's id, and `session_dir` the folder with its logs.
+    """
 
     def __init__(self, core: Any, info: Mapping[str, Any], printer: Any, trace: Any = None) -> None:
         from ftray.session.addresses import address_of, names_heads
@@ -202,38 +206,48 @@ def init(
     - "auto" joins the newest node from `ftray start` on this machine, or else another program's newest session.
     - "local" starts a new node, regardless of the environment.
 
-    `num_cpus` (default: the CPUs this process may use), `num_gpus`, `memory` (bytes) and `resources` set the new node's
-    resources. `object_store_memory` is its object store size in bytes. `log_to_driver=False` sends worker output only
-    to files.
+    These describe a new node:
+    - `num_cpus`: its CPUs. The default is those that this process may use.
+    - `num_gpus`: its GPUs. The default is those that are found.
+    - `memory`: the bytes that tasks and actors can reserve. The default is 60 % of the machine's or container's memory.
+    - `resources`: custom resources, such as `{"disk": 2}`.
+    - `labels`: labels that a `label_selector` can select, such as `{"zone": "b"}`.
+    - `object_store_memory`: the size of its object store in bytes. The default is 30 % of the memory.
+    - `include_dashboard`: True serves a dashboard. A cluster that is joined keeps the dashboards that it has.
+    - `dashboard_host`, `dashboard_port`: where it listens. The default is loopback, on 8265 or the next free port.
+    - `_system_config`: settings by name, such as `{"task_max_retries": 0}`.
 
-    `logging_level` sets the level of this process's "ftray" logger. `logging_config` sets the level and format of
-    Python's logging in this program and its workers.
+    These describe this program:
+    - `namespace`: programs with the same namespace see each other's named actors. By default each has its own.
+    - `runtime_env`: environment variables, files, packages and a setup hook for all its tasks and actors, as a dict or
+      an `ftray.runtime_env.RuntimeEnv`.
+    - `checkpoint_dir`: a folder or an fsspec URL for the results of tasks with `checkpoint=True`. A later run with the
+      same directory skips those calls. The default is FTRAY_CHECKPOINT_DIR, and an empty string means none.
+    - `job_config`: Ray's `JobConfig`.
+    - `ignore_reinit_error`: with True, a second call of `init` is not an error.
+    - `log_to_driver`: False sends the output of workers only to files.
+    - `logging_level`: the level of this process's "ftray" logger.
+    - `logging_config`: the level and format of Python's logging, in this program and its workers.
+    - `progress`: True shows a progress bar for each `get` and `wait` that takes over a second. The default is
+      FTRAY_PROGRESS.
+    - `trace`: True records each step of this job on all nodes, as an event log and a Perfetto trace in the session's
+      `trace_dir`. Pass a path instead to choose the directory.
+    - `local_mode`: True is for debugging. Tasks and actors then run serially in this process, when they are called.
 
-    `include_dashboard=True` serves a dashboard beside the new node, on `dashboard_host` (default: loopback) and
-    `dashboard_port` (default: 8265, or the next free port). A cluster that is joined keeps the dashboards that it has.
+    `others` takes Ray's further options. `_memory` is `memory`, `_temp_dir` is the new node's FTRAY_SESSION_ROOT, and
+    `object_spilling_directory` is its FTRAY_SPILL_DIRECTORY. The rest have no effect, and some log a warning.
 
-    `runtime_env` (a dict or an `ftray.runtime_env.RuntimeEnv`) applies to all tasks and actors of this program:
-    environment variables, files, modules, a setup hook.
+    Returns a `Session`, usable as a context manager.
 
-    `local_mode=True` is for debugging: tasks and actors run serially in this process, when they are called.
-
-    `trace=True` records each step of this job on all nodes, as an event log and a Perfetto trace in the session's
-    `trace_dir`. Pass a path instead of True to choose the directory.
-
-    `progress=True` shows a progress bar for each `get` and `wait` of this program that takes over a second. The default
-    is FTRAY_PROGRESS.
-
-    `checkpoint_dir` (default: FTRAY_CHECKPOINT_DIR) is a folder or an fsspec URL for the results of tasks with
-    `checkpoint=True`. A later run of the program with the same directory skips those calls. An empty string means none.
-
-    `job_config` is Ray's `JobConfig`. Of Ray's other options, `_memory` is `memory`, `_temp_dir` is the new node's
-    FTRAY_SESSION_ROOT and `object_spilling_directory` its FTRAY_SPILL_DIRECTORY. Those without effect log a warning.
-
-    Returns a `Session`, usable as a context manager. Raises AlreadyInitializedError (unless `ignore_reinit_error`),
-    ClusterNotFoundError if there is nothing to join, GcsUnavailableError if too few heads are running,
-    AuthenticationError for a wrong token, ValueError or TypeError for invalid arguments, RuntimeEnvSetupError for a
-    runtime_env that is unsupported or cannot be packaged, CheckpointError for an unusable `checkpoint_dir`,
-    FtrayError if the node cannot start.
+    Raises:
+    - AlreadyInitializedError if a session is running, unless `ignore_reinit_error`.
+    - ClusterNotFoundError if there is nothing to join.
+    - GcsUnavailableError if too few heads are running.
+    - AuthenticationError for a wrong token.
+    - RuntimeEnvSetupError for a `runtime_env` that is unsupported or cannot be packaged.
+    - CheckpointError for an unusable `checkpoint_dir`.
+    - ValueError or TypeError for invalid arguments.
+    - FtrayError if the node cannot start.
     """
     flags = {
         "log_to_driver": log_to_driver,
@@ -544,7 +558,8 @@ def _find(address: str) -> dict[str, Any] | None:
 def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = True) -> None:
     """Ends the session. Everything that it started has stopped on return. Does nothing without a session.
 
-    The arguments are Ray's, and change nothing."""
+    `wait_for_processes` and `_exiting_interpreter` are Ray's, and change nothing.
+    """
     global _session, _node
     with _session_lock:
         session, _session = _session, None

@@ -29,6 +29,8 @@ class LoggingConfig:
     """For `init(logging_config=...)`. `encoding` is "TEXT" or "JSON". Each record shows its time, level, place and
     message, the ids of its job, node, worker, task and actor, its `extra`, and `additional_log_standard_attrs`.
 
+    `log_level` is the lowest level that is logged.
+
     Raises ValueError.
     """
 
@@ -48,10 +50,12 @@ class LoggingConfig:
                 )
 
     def to_dict(self) -> dict[str, Any]:
+        """The constructor's arguments, by name."""
         return asdict(self)
 
     @classmethod
     def from_dict(cls, d: Mapping[str, Any]) -> LoggingConfig:
+        """The inverse of `to_dict`."""
         return cls(**d)
 
 

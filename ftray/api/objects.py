@@ -181,6 +181,8 @@ def wait(
 
     `progress` is as in `get`. A loop that passes the not-ready list back in has one bar. `ray_waitables` is Ray's
     name for `refs`.
+
+    `fetch_local` is accepted for Ray's programs, and changes nothing.
     """
     if refs is None:
         refs = ray_waitables

@@ -65,10 +65,12 @@ class PlacementGroup(Bundles):
         return PlacementGroupID(self._id)
 
     def binary(self) -> bytes:
+        """The group's id as bytes."""
         return self._id
 
     @property
     def is_empty(self) -> bool:
+        """Whether this is the handle to no group."""
         return not self._id
 
     @property
@@ -84,6 +86,7 @@ class PlacementGroup(Bundles):
 
     @property
     def bundle_count(self) -> int:
+        """The number of bundles."""
         return len(self.bundle_specs)
 
     def ready(self) -> ObjectRef[PlacementGroup]:
@@ -113,7 +116,7 @@ class PlacementGroup(Bundles):
         return ObjectRef(object_id, core.objects)
 
     def wait(self, timeout_seconds: float = 30) -> bool:
-        """Waits for the group, and returns whether it became ready in time."""
+        """Waits at most `timeout_seconds` for the group, and returns whether it became ready."""
         ref = self.ready()
         try:
             ref._objects.get((ref,), timeout_seconds)
@@ -148,6 +151,8 @@ def placement_group(
     `strategy`: "PACK" on few nodes, "SPREAD" over many, "STRICT_PACK" on one, "STRICT_SPREAD" one bundle per node.
     `bundle_label_selector` has a `label_selector` for each bundle. With `lifetime="detached"` the group outlives its
     program. Raises TypeError or ValueError for invalid arguments or a name that is taken.
+
+    `get_placement_group` finds a group by its `name`. Ray's `topology_strategy` is refused.
     """
     specs, chosen, where = checked_request(bundles, strategy, lifetime, bundle_label_selector)
     if _soft_target_node_id:
@@ -208,7 +213,7 @@ def get_current_placement_group() -> PlacementGroup | None:
 
 
 def placement_group_table(placement_group: PlacementGroup | None = None) -> dict[str, Any]:
-    """Returns the state of one group, or of all groups by id."""
+    """Returns the state of `placement_group`, or without one that of all groups by id."""
     core = running_core()
     if placement_group is not None:
         record = ask_gcs(core, "the placement group", core.gcs.group, placement_group.binary())

@@ -129,7 +129,10 @@ class Bundles:
 class PlacementGroupSchedulingStrategy:
     """Runs in a placement group: in any bundle, or in the one with the given index. With
     `placement_group_capture_child_tasks`, children without their own strategy run in the group too. A group of None
-    opts out of any placement group, even a capturing one. "default" is the same as no strategy."""
+    opts out of any placement group, even a capturing one. "default" is the same as no strategy.
+
+    A `placement_group_bundle_index` of -1 means any bundle.
+    """
 
     def __init__(
         self,

@@ -30,19 +30,26 @@ def _internal_kv_initialized() -> bool:
 
 
 def _internal_kv_get(key: Text, *, namespace: Text | None = None) -> bytes | None:
-    """The value of a key, or None."""
+    """The value of a key, or None.
+
+    Each `namespace` has its own keys.
+    """
     stored = _key(namespace, key)
     value: bytes | None = _ask(lambda gcs, give: gcs.read_kv(NAMESPACE, stored, give))
     return value
 
 
 def _internal_kv_exists(key: Text, *, namespace: Text | None = None) -> bool:
+    """Whether the key has a value in `namespace`."""
     return _internal_kv_get(key, namespace=namespace) is not None
 
 
 def _internal_kv_put(key: Text, value: Text, overwrite: bool = True, *, namespace: Text | None = None) -> bool:
     """Sets a key, and returns whether it existed. With `overwrite=False` an existing value stays, so of several callers
-    exactly one gets False. Raises KeyValueStoreFullError."""
+    exactly one gets False. Raises KeyValueStoreFullError.
+
+    Each `namespace` has its own keys.
+    """
     command = KvPut(NAMESPACE, _key(namespace, key), _bytes("value", value, VALUE_BYTES_MAX), bool(overwrite))
     result = _ask(lambda gcs, give: gcs.command(command, give))
     if not result.ok and result.code is not Code.EXISTS:
@@ -51,7 +58,7 @@ def _internal_kv_put(key: Text, value: Text, overwrite: bool = True, *, namespac
 
 
 def _internal_kv_del(key: Text, *, del_by_prefix: bool = False, namespace: Text | None = None) -> int:
-    """Deletes a key, or all keys of the namespace with that prefix. Returns how many were deleted."""
+    """Deletes a key, or with `del_by_prefix` all keys of the namespace that start with it. Returns their number."""
     command = KvDelete(NAMESPACE, _key(namespace, key), bool(del_by_prefix))
     result = _ask(lambda gcs, give: gcs.command(command, give))
     if not result.ok:

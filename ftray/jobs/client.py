@@ -41,6 +41,9 @@ class JobSubmissionClient:
     The constructor and all methods raise ClusterNotFoundError (a ConnectionError) if no head responds,
     AuthenticationError, and JobRequestError (a RuntimeError) if the job does not exist or the request is refused.
     Methods take a submission id, or the job id of its driver.
+
+    `cookies` are sent with each request. `session_root` replaces FTRAY_SESSION_ROOT. `create_cluster_if_needed` is
+    accepted for Ray's programs, and changes nothing.
     """
 
     def __init__(
@@ -97,6 +100,10 @@ class JobSubmissionClient:
         the same `submission_id` and arguments starts nothing. `job_id` is Ray's former name for `submission_id`.
         With `as_ray`, `import ray` gives ftray in the job's processes, as under `ftray run`.
 
+        `entrypoint_num_cpus`, `entrypoint_num_gpus`, `entrypoint_memory`, `entrypoint_resources` and
+        `entrypoint_label_selector` take the same values as a task's options. `metadata` has strings to keep with the
+        job.
+
         Raises TypeError, ValueError or RuntimeEnvSetupError for arguments that are found invalid here.
         """
         _check_type("entrypoint", entrypoint, str, "a string")
@@ -139,9 +146,11 @@ class JobSubmissionClient:
         return pack_files(_Uploader(self.transport), read_requirements(env))
 
     def get_job_info(self, job_id: str) -> JobDetails:
+        """The job's status, times and exit code, and what was submitted."""
         return msgspec.convert(self.transport.json("GET", _path(job_id)), JobDetails)
 
     def get_job_status(self, job_id: str) -> JobStatus:
+        """The job's current status."""
         return self.get_job_info(job_id).status
 
     def list_jobs(self) -> list[JobDetails]:

@@ -12,6 +12,8 @@ from typing import Any
 
 
 class JobStatus(enum.StrEnum):
+    """The state of a job."""
+
     PENDING = "PENDING"
     """It waits for resources or for its runtime environment."""
     RUNNING = "RUNNING"
@@ -25,6 +27,8 @@ class JobStatus(enum.StrEnum):
 
 
 class JobType(enum.StrEnum):
+    """Whether a job was submitted, or is a driver that connected by itself."""
+
     SUBMISSION = "SUBMISSION"
     DRIVER = "DRIVER"
     """A program that called `ftray.init()` without having been submitted."""
@@ -43,6 +47,8 @@ class JobErrorType(enum.StrEnum):
 
 @dataclass
 class DriverInfo:
+    """The job id, the node's address and the process id of a job's driver."""
+
     id: str
     """Its job id, in hexadecimal."""
     node_ip_address: str

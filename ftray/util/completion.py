@@ -67,6 +67,8 @@ def as_completed(
 
     `next()` raises a task's error in place of its result, and iteration can continue. It raises GetTimeoutError on
     timeout. Raises TypeError unless given a list of references, ValueError for duplicates or a `chunk_size` below 1.
+
+    `fetch_local` is accepted for Ray's programs, and changes nothing.
     """
     if isinstance(refs, ObjectRef):
         raise TypeError("ftray.util.as_completed takes a list of references: use as_completed([ref])")

@@ -99,7 +99,10 @@ class Metric:
 
 
 class Counter(Metric):
-    """A total that only grows. It is summed over the processes of each node, including those that have exited."""
+    """A total that only grows. It is summed over the processes of each node, including those that have exited.
+
+    `description` is the metric's help text. `tag_keys` names its tags, whose values each call gives in `tags`.
+    """
 
     _kind = "counter"
 
@@ -112,7 +115,10 @@ class Counter(Metric):
 
 
 class Gauge(Metric):
-    """The latest value. Each process has its own series."""
+    """The latest value. Each process has its own series.
+
+    `description`, `tag_keys` and `tags` are as for a `Counter`.
+    """
 
     _kind = "gauge"
 
@@ -126,6 +132,8 @@ class Histogram(Metric):
     """Counts observations in buckets, and is summed like a `Counter`.
 
     `boundaries` are the buckets' inclusive upper bounds. Raises ValueError if there are none, or one is not positive.
+
+    `description`, `tag_keys` and `tags` are as for a `Counter`.
     """
 
     _kind = "histogram"

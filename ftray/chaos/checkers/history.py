@@ -94,6 +94,8 @@ def _time(value: object, name: str) -> float:
 class Operation:
     """One call of one client. `action` and `arguments` are in the language of a model (`models`).
 
+    `result` is the answer that the client got.
+
     Raises MalformedOperationError or UnsupportedValueError.
     """
 
@@ -159,7 +161,7 @@ def counted(number: int, noun: str) -> str:
 
 
 class History:
-    """Operations, in the order of their invocations. Immutable.
+    """The `operations`, in the order of their invocations. Immutable.
 
     Raises OverlappingOperationsError if a process invoked an operation before its previous one completed. Operations
     with an unknown outcome are exempt, because it is not known when the client gave up.
@@ -325,6 +327,8 @@ class Recorder:
 
     def complete(self, ticket: int, now_ms: float, result: object = None) -> None:
         """The answer has come.
+
+        `ticket` is what `invoke` returned, and `result` is the answer.
 
         Raises RecorderError, MalformedOperationError, UnsupportedValueError.
         """

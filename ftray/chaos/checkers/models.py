@@ -139,7 +139,10 @@ class Register(Model):
 
 
 class CasRegister(Register):
-    """A register that also knows `cas(expected, new)` → whether it held what was expected, and holds `new` now."""
+    """A register that also knows `cas(expected, new)` → whether it held what was expected, and holds `new` now.
+
+    `value` is what it holds at first.
+    """
 
     name = "CAS register"
     actions = {"read": 0, "write": 1, "cas": 2}

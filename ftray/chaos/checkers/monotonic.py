@@ -49,7 +49,7 @@ class Resumed:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """All watched keys at a revision."""
+    """All watched keys at a revision. `items` has them with their values."""
 
     revision: int
     items: Mapping[Value, Value] = field(default_factory=dict)
@@ -70,6 +70,7 @@ class StreamReport:
 
     @property
     def ok(self) -> bool:
+        """Whether no problem was found."""
         return not self.problems
 
     def __str__(self) -> str:
@@ -114,11 +115,11 @@ def check_stream(
 ) -> StreamReport:
     """Checks a watcher's stream against the log.
 
-    Args:
-        keys: the watched keys; None means all.
-        since: the revision after which the watch started.
-        until: the revision up to which the stream must be complete; None allows a missing tail.
-        initial: the state before the log, if streams have snapshots.
+    - `name`: what the report calls the stream.
+    - `keys`: the watched keys; None means all.
+    - `since`: the revision after which the watch started.
+    - `until`: the revision up to which the stream must be complete; None allows a missing tail.
+    - `initial`: the state before the log, if streams have snapshots.
 
     Raises MalformedLogError.
     """

@@ -59,6 +59,7 @@ class RayDaskCallback(Callback):  # type: ignore[misc]
         self.ray_active.append(self)
 
     def unregister(self) -> None:
+        """Undoes `register`."""
         super().unregister()
         self.ray_active.remove(self)
 

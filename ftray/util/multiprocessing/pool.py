@@ -156,7 +156,7 @@ class Pool:
         callback: Callable[[list[Any]], Any] | None = None,
         error_callback: Callable[[BaseException], Any] | None = None,
     ) -> AsyncResult:
-        """Like `map`, without waiting."""
+        """Like `map`, without waiting. The callbacks are those of `apply_async`."""
         return self._map_async(func, iterable, MAP, chunksize, callback, error_callback)
 
     def starmap_async(
@@ -167,7 +167,7 @@ class Pool:
         callback: Callable[[list[Any]], Any] | None = None,
         error_callback: Callable[[BaseException], Any] | None = None,
     ) -> AsyncResult:
-        """Like `starmap`, without waiting."""
+        """Like `starmap`, without waiting. It takes `chunksize` as `map` does, and the callbacks of `apply_async`."""
         return self._map_async(func, iterable, STAR, chunksize, callback, error_callback)
 
     def _map_async(
@@ -209,6 +209,8 @@ class Pool:
 
         A separate thread reads `iterable`, a limited number of items per worker ahead. If the iterable raises, that
         exception replaces the batch being filled and ends the iteration.
+
+        Workers get batches of `chunksize` items.
         """
         return self._imap(func, iterable, chunksize, IMapIterator)
 

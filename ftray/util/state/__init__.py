@@ -1,4 +1,14 @@
-"""Ray's state API: lists, looks up and counts the tasks, actors, objects and other parts of a cluster."""
+"""Ray's state API: lists, looks up and counts the tasks, actors, objects and other parts of a cluster.
+
+The functions share these parameters:
+- `address`: a head's `HOST:PORT`, or a dashboard's URL. The default is this process's session, or else FTRAY_ADDRESS or
+  the newest local node.
+- `filters`: triples `(key, "=" or "!=", value)`, all of which must match. Values are compared as text, ignoring case.
+- `limit`: the most rows, up to 100,000.
+- `timeout`: the seconds to wait for the heads, and then for the nodes.
+- `detail`: also measures the CPU and memory of tasks, actors and workers. Without it those fields are None.
+- `raise_on_missing_output`: whether a node that does not answer is an error or a warning.
+"""
 
 from __future__ import annotations
 

@@ -23,15 +23,19 @@ class StateSchema:
 
     @classmethod
     def columns(cls) -> set[str]:
+        """The names of the fields, as a set."""
         return set(cls.__dataclass_fields__)
 
     def asdict(self) -> dict[str, Any]:
+        """The row as a plain dict."""
         return asdict(self)
 
     def keys(self) -> list[str]:
+        """The names of the fields, in order."""
         return list(self.__dataclass_fields__)
 
     def get(self, key: str, default: Any = None) -> Any:
+        """The value of a field, or `default` if the row has no such field."""
         return getattr(self, key, default)
 
     def __getitem__(self, key: str) -> Any:

@@ -33,7 +33,10 @@ def list_logs(
     address: str | None = None, node_id: str | None = None, node_ip: str | None = None, glob_filter: str | None = None,
     timeout: float = TIMEOUT_S,
 ) -> dict[str, list[str]]:  # fmt: skip
-    """The names of a node's log files, or of all nodes', by category. Raises RayStateApiException."""
+    """The names of a node's log files, or of all nodes', by category. Raises RayStateApiException.
+
+    `node_id` or `node_ip` selects the node, and `glob_filter` is a pattern for the names.
+    """
     with connect(address, timeout) as connection:
         listing = ClusterLogs(connection, timeout).list(node_id or node_ip, glob_filter or "*")
     if listing.unanswered:
@@ -55,6 +58,10 @@ def get_log(
 
     `tail` selects the last lines, and -1 all. With `encoding=None` the pieces are bytes. A task's log is the whole log
     of the worker of its latest attempt, whatever `attempt_number` is. Raises RayStateApiException.
+
+    Select the log with `filename`, `pid`, `actor_id`, `task_id` or `submission_id`, and its node with `node_id` or
+    `node_ip`. `suffix` is "out" or "err" for a worker's two streams. `follow` keeps yielding new output,
+    `filter_ansi_code` removes terminal codes, and `errors` is as for `bytes.decode`.
     """
     decoder = codecs.getincrementaldecoder(encoding)(errors or "strict") if encoding else None
     with connect(address, timeout) as connection:

@@ -98,6 +98,7 @@ class ObjectRef(Generic[R_co]):
         return TaskID(self._id[:16])
 
     def is_nil(self) -> bool:
+        """Whether this is the placeholder that `nil` returns."""
         return self._id == NIL
 
     @staticmethod
