@@ -1,0 +1,1 @@
+"""Counts the words of many files in parallel."""
