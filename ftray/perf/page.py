@@ -107,7 +107,7 @@ def _spread(figures: Figures | None) -> str:
 
 def _command(names: Sequence[str], against: str | None) -> str:
     other = ["--against", against] if against else []
-    return " ".join(["ftray microbenchmark", *names, *other, "--write docs/benchmarks.md"])
+    return " ".join(["ftray microbenchmark", *names, *other, "--write FILE"])
 
 
 def _facts(about: Mapping[str, str]) -> list[str]:
@@ -116,7 +116,7 @@ def _facts(about: Mapping[str, str]) -> list[str]:
 
 def _head(about: Mapping[str, str], against: str | None) -> list[str]:
     intro = (
-        f"`{_command([], against)}` (`make bench`) generated this page from one run, except for any separate runs and "
+        f"`{_command([], against)}` generated this page from one run, except for any separate runs and "
         "other measurements at its end. Absolute figures depend on the machine and drift over time, so compare the "
         "ratios, whose two sides were measured alternately in the same run. The targets were set before any "
         "measurement."

@@ -1,4 +1,4 @@
-"""Five workloads of Dask's arrays and frames. Their data is made so that the right result is known without Dask."""
+"""Workloads of Dask's arrays and frames. Their data is made so that the right result is known without Dask."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import dask.array as da
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
+from dask.datasets import timeseries
 from memory_bench.run import Run, check
 
 BLOCK_ITEMS = 25_000_000 // 8
@@ -124,3 +125,27 @@ def groupby(run: Run) -> None:
     keys = [range(group, rows, GROUPS) for group in range(min(rows, GROUPS))]
     check("counts", found.y.tolist(), [len(each) for each in keys])
     check("sums", found.x.tolist(), [len(each) * (each[0] + each[-1]) // 2 for each in keys])
+
+
+# --- many small partitions -------------------------------------------------------------------------------------------
+
+
+def make_series(run: Run, seed: int) -> tuple[dd.DataFrame, int]:
+    """Dask's example data for 200 days, with a partition for each day and a row for each second, and its length."""
+    days, start = run.scaled(200), pd.Timestamp("2000-01-01")
+    frame = timeseries(start, start + pd.Timedelta(days=days), freq="1s", partition_freq="1D", seed=seed)
+    return frame.reset_index(), days * 86_400
+
+
+def series_shuffle(run: Run) -> None:
+    with measured(run):
+        frame, rows = make_series(run, 1)
+        found = frame.shuffle("id").map_partitions(len).compute().sum()
+    check("rows", found, rows)
+
+
+def series_join(run: Run) -> None:
+    with measured(run):
+        (left, rows), (right, _) = make_series(run, 1), make_series(run, 2)
+        found = left.merge(right, on="timestamp").map_partitions(len).compute().sum()
+    check("rows", found, rows)

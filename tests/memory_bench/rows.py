@@ -77,7 +77,7 @@ ROWS = (
     _large_sort(300, 300),
     *(
         Row(name, "collections", f"dask_collections:{name}", {"dask": {}}, _DASK)
-        for name in ("halves", "rechunk", "shuffle", "join", "groupby")
+        for name in ("halves", "rechunk", "shuffle", "join", "groupby", "series_shuffle", "series_join")
     ),
     *(Row(f"q{n}", "tpch", "tpch:query", {"dask": {}}, _DASK, {"number": n}) for n in QUERIES),
     *(Row(f"kill-q{n}", "kill", "tpch:query_with_node_killed", {}, (), {"number": n}) for n in QUERIES),

@@ -405,18 +405,3 @@ def test_labels_of_the_plot_do_not_lie_on_each_other() -> None:
     drawn = log_log("t", "x", "y", series)
     heights = sorted(float(y) for y in re.findall(r'class="label" x="[\d.]+" y="([\d.]+)"', drawn))
     assert all(below - above >= 14.9 for above, below in pairwise(heights))
-
-
-def test_the_figures_of_the_readme_are_those_of_the_page() -> None:
-    root = Path(__file__).resolve().parents[3]
-    measured = {}
-    for line in (root / "docs" / "benchmarks.md").read_text(encoding="utf-8").splitlines():
-        cells = [cell.strip() for cell in line.strip("|").split("|")]
-        if len(cells) == 8:
-            name, unit, *figures = cells
-            measured[f"{name} ({unit})"] = [figure.partition(" (")[0] for figure in figures[:2]]
-    table = (root / "README.md").read_text(encoding="utf-8").partition("| measured beside Ray")[2].partition("\n\n")[0]
-    shown = {name: figures for name, *figures in re.findall(r"^\| (.+) \| (.+) \| (.+) \|$", table, re.MULTILINE)}
-    shown.pop("---", None)
-    assert len(shown) == 7
-    assert shown == {name: measured.get(name) for name in shown}, "copy them from docs/benchmarks.md"

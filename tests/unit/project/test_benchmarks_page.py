@@ -1,0 +1,69 @@
+"""docs/benchmarks.md, its chart and the README's table follow from the results, and hide no loss."""
+
+from __future__ import annotations
+
+from xml.etree import ElementTree
+
+import pytest
+from memory_bench.launch import CHECKOUT
+from memory_bench.rows import select
+from published_bench import everyday
+from published_bench.__main__ import read, resumed
+from published_bench.chart import chart
+from published_bench.page import headlines, page, readme_with
+from published_bench.results import Results
+from published_bench.rows import DASK, EVERYDAY, SORTS, SPOT
+from spot_bench.programs import PROGRAMS
+
+ROWS = {
+    "join": {"ftray": [1.0], "dask": [2.0]},
+    "series_join": {"ftray": [3.0, 4.0, 9.0], "dask": [2.0]},
+    "sort-40": {"ftray": [1.0], "ray": [3.0]},
+    "sort-300": {"ftray": [1.0], "ray": [20.0]},
+    "iterative": {"ftray": "failed", "ray": "unfinished", "dask": [50.0]},
+    "tasks-sync": {"ftray": [400.0], "ray": [100.0], "multiprocessing.Pool": [500.0]},
+}
+RESULTS = Results("Made up.", {"date": "Monday", "processor": "small"}, ROWS)
+
+
+def test_the_published_files_follow_from_the_published_results() -> None:
+    results, readme = read(CHECKOUT / "docs" / "benchmarks.json"), (CHECKOUT / "README.md").read_text("utf-8")
+    remedy = "run: make benchmarks BENCHMARKS_ARGS='--publish docs/benchmarks.json'"
+    assert (CHECKOUT / "docs" / "benchmarks.md").read_text("utf-8") == page(results), remedy
+    assert (CHECKOUT / "docs" / "benchmarks.svg").read_text("utf-8") == chart(results), remedy
+    assert readme == readme_with(results, readme), remedy
+
+
+def test_each_row_has_a_program_and_no_dask_program_is_left_out() -> None:
+    assert {row.name for row in EVERYDAY.rows} <= vars(everyday).keys()
+    assert {row.name for row in SPOT.rows} <= PROGRAMS.keys()
+    assert {row.name for row in DASK.rows + SORTS.rows} == {x.name for x in select(["collections", "tpch", "sorts"])}
+
+
+def test_the_speed_is_against_the_best_alternative() -> None:
+    assert "| tasks, one by one | 0.80× | 400 /s | multiprocessing.Pool: 500 /s<br>Ray: 100 /s |" in page(RESULTS)
+
+
+def test_losses_failures_and_missing_rows_are_listed() -> None:
+    losses, _, missing = page(RESULTS).partition("## Where ftray loses")[2].partition("## Not measured")
+    assert losses.strip().splitlines()[2:] == [
+        "| join of time series, 200 partitions | 0.50× | Dask's cluster |",
+        "| 100 dependent rounds | failed |  |",
+        "| tasks, one by one | 0.80× | multiprocessing.Pool |",
+    ]
+    assert f"- {EVERYDAY.title}: all rows." in missing and "query 14" in missing and SORTS.title not in missing
+
+
+def test_a_headline_is_the_range_of_all_rows_of_its_kind() -> None:
+    assert list(headlines(RESULTS)) == [("sorting 2 GB with a store of 400 MB", "Ray", "3.0× to 20×")]
+
+
+def test_the_chart_has_the_whole_programs() -> None:
+    texts = set(ElementTree.fromstring(chart(RESULTS)).itertext())
+    assert {"0.50×", "2.0×", "3.0×", "20×"} <= texts and "0.80×" not in texts
+
+
+def test_a_run_resumes_without_its_failures_and_only_on_its_machine() -> None:
+    assert resumed(RESULTS, {"date": "Tuesday", "processor": "small"}).rows.keys() == ROWS.keys() - {"iterative"}
+    with pytest.raises(SystemExit, match="another machine"):
+        resumed(RESULTS, {"date": "Monday", "processor": "large"})
