@@ -10,7 +10,8 @@ SIDE_BY_SIDE := -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reord
 PYTEST := -m pytest $(or $(PYTEST_ARGS),$(SIDE_BY_SIDE))
 SIM_ARGS ?= --seeds 0..999
 SIM_PROGRAMS_ARGS ?= --seeds 0..499
-BENCH_ARGS ?= --against ray --write docs/benchmarks.md
+BENCH_ARGS ?= --against ray
+BENCHMARKS_ARGS ?=
 COVERAGE_ARGS ?=
 SLOW_TESTS ?=
 SLOW_MARKS ?= slow
@@ -37,6 +38,8 @@ LOWER := .venv-lower
 NEWEST := .venv-newest
 LOCK := .venv-lock
 FUZZ := .venv-fuzz
+DOCS := .venv-docs
+MERMAID := .ci/manual/node_modules
 MEMORY_BENCH := .venv-bench-memory
 LIBRARIES := $(LIBRARIES_VENV)/.installed-libraries
 TORCH := torch==2.13.0
@@ -51,7 +54,7 @@ CONDA_TESTS ?= $(addprefix tests/integration/test_,$(addsuffix .py,jobs tasks ac
     property_tests/test_serialization.py tests/simulated/test_node_loss.py
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-heavy test-slow test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries bench-preload bench-memory bench-spot bench-pages lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo docs reference install-benchmarks benchmarks test test-heavy test-slow test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries bench-preload bench-memory bench-spot bench-pages lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -65,7 +68,7 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 
 # Tests start thousands of processes. Without cached bytecode, each compiles the tests and whatever was edited since the
 # installation.
-test test-heavy test-slow test-long test-external test-conda test-providers test-libraries bench-libraries bench-preload bench-memory bench-spot: export PYTHONDONTWRITEBYTECODE :=
+test test-heavy test-slow test-long test-external test-conda test-providers test-libraries bench-libraries bench-preload bench-memory bench-spot benchmarks: export PYTHONDONTWRITEBYTECODE :=
 
 test: $(DEV) ## all tests but the slow and heavy ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow and not heavy')
@@ -124,6 +127,18 @@ bench-spot: $(MEMORY_BENCH)/.installed-bench-memory ## workers that are killed i
 bench-pages: $(EXTERNAL) ## the dashboard's pages with 1,000 nodes and 100,000 tasks (PAGE_BENCH_ARGS='overview tasks' selects)
 	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(VENV)/bin/python -m page_bench $(PAGE_BENCH_ARGS)
 
+install-benchmarks: $(MEMORY_BENCH)/.installed-bench-memory ## only install what benchmarks needs
+
+benchmarks: install-benchmarks ## measure and write docs/benchmarks.md and the README's table (BENCHMARKS_ARGS=--help)
+	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(MEMORY_BENCH)/bin/python -m published_bench $(BENCHMARKS_ARGS)
+
+docs: $(DOCS)/.installed-docs $(MERMAID)/.package-lock.json ## the manual as a site with search, in build/manual/site
+	$(DOCS)/bin/python .ci/manual/build_site.py
+	@echo "To read it at http://127.0.0.1:8000, run: python3 -m http.server -b 127.0.0.1 -d build/manual/site"
+
+reference: $(DEV) ## write the manual's pages of the Python API, commands, settings and errors from the code
+	PYTHONPATH=.ci $(VENV)/bin/python -m manual.reference
+
 lint: $(DEV) ## ruff, mypy --strict, and the rules of who may import whom
 	$(VENV)/bin/ruff check .
 	$(VENV)/bin/mypy --strict ftray chaos
@@ -144,7 +159,7 @@ chaos: $(DEV) ## break real clusters in all ways there are, and find planted def
 fuzz: $(FUZZ)/.installed-fuzz ## a search for input that our parsers can't take (FUZZ_ARGS='frames journal --seconds 600')
 	$(FUZZ)/bin/python -m fuzz $(FUZZ_ARGS)
 
-bench: $(RUNTIME) ## the microbenchmark, on Ray too; writes docs/benchmarks.md (BENCH_ARGS= for ours alone)
+bench: $(RUNTIME) ## the microbenchmark, on Ray too (BENCH_ARGS= for ours alone)
 	@$(VENV)/bin/python $(COMPILE)
 	$(VENV)/bin/ftray microbenchmark $(BENCH_ARGS)
 
@@ -178,7 +193,7 @@ lock: ## lock the newest versions of all dependencies (LOCK_ARGS= keeps those th
 	.ci/renew-lock $(LOCK)/bin $(LOCK_ARGS)
 
 clean: ## remove the environments and caches that these targets made
-	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(CONDA_VENV) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(MEMORY_BENCH) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
+	rm -rf .venv $(addprefix .venv-,$(PYTHONS)) $(CONDA) $(CONDA_VENV) $(RAY) $(LOWER) $(NEWEST) $(LOCK) $(FUZZ) $(DOCS) $(MERMAID) $(MEMORY_BENCH) .venv-libraries $(SERVERS) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist
 	find ftray chaos fuzz tests property_tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Makes the environment $(1), unless it is there and its interpreter still runs, with the Python that the command $(2) prints.
@@ -229,6 +244,16 @@ $(RAY)/.installed-ray: .ci/lock/ray.txt
 	@echo "$(RAY): installing what .ci/lock/ray.txt lists"
 	@$(RAY)/bin/python $(PIP_INSTALL) --require-hashes -r .ci/lock/ray.txt
 	@touch $@
+
+$(DOCS)/.installed-docs: .ci/lock/docs.txt
+	$(call make_venv,$(DOCS),PYTHON='$(PYTHON)' .ci/find-python)
+	@echo "$(DOCS): installing what .ci/lock/docs.txt lists"
+	@$(DOCS)/bin/python $(PIP_INSTALL) --no-compile --require-hashes -r .ci/lock/docs.txt
+	@touch $@
+
+# Without npm the site shows its diagrams as text.
+$(MERMAID)/.package-lock.json: .ci/manual/package-lock.json
+	@if command -v npm >/dev/null; then cd .ci/manual && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error; fi
 
 # Without dependencies, since the lock lists them all and departs from what some packages declare (see .ci/libraries).
 $(LIBRARIES): pyproject.toml .ci/lock/libraries.txt .ci/lock/build.txt $(wildcard .ci/libraries/rays/*.txt)

@@ -52,3 +52,4 @@ def test_the_readme_of_a_package_has_no_link_into_the_tree() -> None:
     links = LINK.findall(without_code(text))
     assert before > 5 and all(ELSEWHERE.match(link) for link in links)
     assert "docs/tutorial.md" in text and "](docs" not in text
+    assert not re.search(r"(?m)^!", text), "what is left of an image"
