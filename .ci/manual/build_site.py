@@ -99,7 +99,7 @@ class Sources:
 
         parts = FENCED.split(text)
         parts[::2] = [with_empty_lines(CODE_OR_LINK.sub(adapt, part)) for part in parts[::2]]
-        return "".join(parts)
+        return "\n".join(parts)  # A code block needs empty lines around it too.
 
 
 def main() -> int:

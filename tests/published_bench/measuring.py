@@ -53,7 +53,8 @@ def _memory(row: Row, scale: float, folder: Path) -> dict[str, Outcome]:
 
 
 def _spot(row: Row, scale: float, folder: Path) -> dict[str, Outcome]:
-    options = Namespace(repeats=1, unlabelled=False, no_kills=False, seed=0, scale=scale, limit=SPOT_LIMIT_S)
+    """Always at full scale: at a small one, nodes would be killed faster than a step can finish."""
+    options = Namespace(repeats=1, unlabelled=False, no_kills=False, seed=0, scale=1, limit=SPOT_LIMIT_S)
     return _outcomes(spot.measure(row.name, ["ftray", "ray", "dask"], options))
 
 
