@@ -31,8 +31,9 @@ class Patience(enum.IntEnum):
     READERS_RUN = 5
     """Giving way causes spilling."""
     TASKS_RUN = 10
-    """Giving way delays an older request, or starts a process on a node that is short of memory."""
-    KILL_EXPECTED = 30
+    """Giving way may delay an older request, or starts a process on a node that is short of memory."""
+    HARM_EXPECTED = 30
+    """Giving way will probably get a worker killed, or let a backlog take what an older request waits for."""
     NOTHING_IDLES = 60
     """The hold keeps no work from free resources."""
     DEVICE_IN_USE = 120

@@ -199,13 +199,19 @@ class Backpressure:
     def tick(self, now_ms: float) -> None:
         self._now_ms = now_ms
         for pipeline in self.held:
-            if pipeline.stall.is_due(now_ms, _patience(pipeline) * self.stall_after_ms):
+            if pipeline.stall.is_due(now_ms, self._patience_ms(pipeline)):
                 self._on_stalled(pipeline)
+
+    def _patience_ms(self, pipeline: Pipeline) -> float:
+        """Once stalls have raised the budget to twice the stores, most results are spilled anyway."""
+        reads = pipeline.program_drops_results or pipeline.readers or pipeline.producers
+        is_patient = reads and pipeline.needed_bytes < 2 * self.stored.capacity_bytes
+        return (Patience.READERS_RUN if is_patient else Patience.NOTHING_RUNS) * self.stall_after_ms
 
     def _on_stalled(self, pipeline: Pipeline) -> None:
         pipeline.needed_bytes = 2 * (pipeline.size_bytes + pipeline.unread_bytes)
         if pipeline.stalled_since_ms is None:
-            pipeline.stalled_since_ms = self._now_ms - _patience(pipeline) * self.stall_after_ms
+            pipeline.stalled_since_ms = self._now_ms - self._patience_ms(pipeline)
         self._changed[pipeline] = None
         self._remembered[pipeline.consumer] = pipeline
         if len(self._remembered) > REMEMBERED_MAX:
@@ -314,11 +320,11 @@ class Backpressure:
         if not pipeline.is_held:
             self._on_changed(pipeline)
 
-    def _on_new_waiter(self, task: TaskRecord, is_argument: bool) -> None:
+    def _on_new_waiter(self, task: TaskRecord, is_patient: bool) -> None:
         pipeline = self.throttled.get(task)
         if pipeline is None:
             return
-        if not is_argument and pipeline.unread:  # The program wants more before it drops what it has.
+        if not is_patient and pipeline.unread:  # The program wants more before it drops what it has.
             self._forget_unread(pipeline)
         self._rerouted[task] = None
         self.on_due()
@@ -353,6 +359,8 @@ class Backpressure:
 
     def _release_tasks(self, pipeline: Pipeline) -> Iterator[tuple[TaskRecord, Rank]]:
         """Beyond its budget a pipeline gets one task at a time, so that each finds a CPU while it is still needed."""
+        if pipeline.unread and pipeline.queue and self.consumers.of_results(pipeline.queue[0]) is None:
+            self._forget_unread(pipeline)  # An iterator over its results has run dry.
         while pipeline.queue:
             task, rank = pipeline.queue[0], pipeline.rank
             if self._is_full(pipeline, task.function.output_bytes, SHARE, task.cls.room):
@@ -432,8 +440,3 @@ class Backpressure:
 
 def _is_quick(task: TaskRecord, size_bytes: int) -> bool:
     return 0 <= task.function.mean_us * SPILL_BYTES_PER_US < size_bytes
-
-
-def _patience(pipeline: Pipeline) -> Patience:
-    reads = pipeline.program_drops_results or pipeline.readers or pipeline.producers
-    return Patience.READERS_RUN if reads else Patience.NOTHING_RUNS

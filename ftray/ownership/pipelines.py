@@ -121,11 +121,12 @@ class _WatchedWaiters(list[Any]):
 
     def append(self, waiter: Any) -> None:
         super().append(waiter)
-        self._on_added(self._task, hasattr(waiter, "task"))
+        self._on_added(self._task, hasattr(waiter, "task") or getattr(waiter, "is_fed", False))
 
 
 class Consumers:
-    """A waiter with a `task` stands for a task's argument, and one with `remaining` for a thread that blocks."""
+    """A waiter with a `task` stands for a task's argument, and one with `remaining` for a thread that blocks. One that
+    `is_fed` is an iterator over results whose reader is busy."""
 
     def __init__(self, entries: Mapping[bytes, Entry]) -> None:
         self._entries = entries
@@ -143,7 +144,7 @@ class Consumers:
         waiters = [waiter for entry in results for waiter in islice(entry.waiters or (), WAITERS_MAX)]
         if not results or any(hasattr(waiter, "remaining") for waiter in waiters):
             return None
-        if not waiters:
+        if all(getattr(waiter, "is_fed", False) for waiter in waiters):
             origin = origin_of(task)
             return self.latest.get(origin) or Consumer(program_reads=origin)
         reader = self._next_stage(task)
@@ -175,7 +176,7 @@ class Consumers:
         return first
 
     def watch(self, task: TaskRecord, on_added: Callable[[TaskRecord, bool], None]) -> None:
-        """Calls `on_added(task, is_argument)` for each further waiter of its results."""
+        """Calls `on_added(task, is_patient)` for each further waiter of its results."""
         for entry in self._results(task):
             entry.waiters = _WatchedWaiters(entry.waiters or (), task, on_added)
 

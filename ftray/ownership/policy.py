@@ -112,7 +112,7 @@ class OwnerPolicy:
         if entry is not None and not entry.submitted:
             self._backpressure.on_unread(object_id)
 
-    # --- tasks, under pressure ---------------------------------------------------------------------------------------
+    # --- tasks ------------------------------------------------------------------------------------------------------
 
     def on_argument_stored(self, consumer: TaskRecord, object_id: bytes) -> None:
         if consumer.deps_left:
@@ -150,6 +150,15 @@ class OwnerPolicy:
             self._backpressure.on_readable(task, bytes_on)
         if reads or task.pursued:
             self.order.on_ready(task, has_waited)
+
+    def may_backfill(self, cls: ClassQueue, limit_ms: float) -> bool:
+        """Whether the next task of a class should end in time, by its function's finished and running tasks."""
+        if not cls.queue:
+            return False
+        function, limit_us = cls.queue[0].function, 1000 * limit_ms
+        slow = (x for x in self._dispatcher.leases.values() if x.slow_ticks * self._dispatcher.tick_us > limit_us)
+        has_slow_task = any(task.function is function for lease in slow for task in lease.inflight.values())
+        return 0 <= function.mean_us <= limit_us and not has_slow_task
 
     # --- phases ------------------------------------------------------------------------------------------------------
 

@@ -160,7 +160,7 @@ class Heap:
         if not tasks_run:
             patience = Patience.NOTHING_RUNS
         elif self._has_killed or not all(demand.is_retriable for demand in held):
-            patience = Patience.KILL_EXPECTED
+            patience = Patience.HARM_EXPECTED
         else:
             patience = Patience.UNPROVEN_ESTIMATE
         if self._stall.is_due(now_ms, patience * 3**self._failed_trials * self._config().stall_after_ms):

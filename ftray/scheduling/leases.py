@@ -45,6 +45,8 @@ class Grant(NamedTuple):
     """The numbers of its devices."""
     heap_bytes: int = 0
     """The size that it was admitted by. Such a lease is for one task."""
+    backfill_ms: float = 0.0
+    """If not 0, the lease is for one task that is expected to take no longer."""
 
 
 class DedicatedGrant(NamedTuple):
@@ -189,11 +191,14 @@ class LeaseScheduler:
             demand.reported = False  # later demand is reported again
         self._refresh(demand)
 
-    def describe_class(self, client: bytes, class_id: int, is_retriable: bool, parent_lease_id: int) -> None:
+    def describe_class(
+        self, client: bytes, class_id: int, is_retriable: bool, parent_lease_id: int, takes_backfill: bool = False
+    ) -> None:
         """Says whether a class's tasks survive a kill, and under which lease its client runs, if on this node."""
         owner = self._clients.get(client)
         if owner is not None and class_id in owner.classes:
             owner.parent = self._leases.get(parent_lease_id)
+            owner.takes_backfill = takes_backfill
             owner.classes[class_id].is_retriable = is_retriable
 
     def forget_class(self, client: bytes, class_id: int) -> None:
@@ -249,9 +254,10 @@ class LeaseScheduler:
             self._park(demand, False)
         grants: list[Grant | DedicatedGrant] = []
         while policy.waiting and len(grants) < max_grants:
-            chosen = policy.next_waiter()
-            if chosen is None:
+            choice = policy.next_waiter()
+            if choice is None:
                 break
+            chosen = choice.waiter
             if isinstance(chosen, DemandClass) and policy.must_park(chosen):
                 self._park(chosen, True)
                 continue
@@ -259,7 +265,7 @@ class LeaseScheduler:
             if isinstance(chosen, Dedicated):
                 grants.append(self._grant_dedicated(chosen))
             else:
-                grants.append(self._grant(chosen))
+                grants.append(self._grant(chosen, choice.backfill_ms))
         return grants
 
     def end_lease(self, lease_id: int) -> None:
@@ -286,6 +292,12 @@ class LeaseScheduler:
             for waiting in client.waiting.values():
                 waiting.shape.advance(waiting, self._turns.last())
         self._refresh(demand)
+
+    def on_backfill_declined(self, lease_id: int) -> None:
+        """The owner returns a lease for backfill without having used it."""
+        lease = self._leases.get(lease_id)
+        if lease is not None and lease.demand is not None:
+            self._policy.on_backfill_declined(lease, lease.demand)
 
     def shrink(self, lease_id: int, resources: Mapping[str, float]) -> None:
         """Frees a part of a client's lease. Raises DemandError, and changes nothing, unless the lease has at least
@@ -469,20 +481,24 @@ class LeaseScheduler:
         _include(self._policy.parked, demand, parked)
         self._refresh(demand)
 
-    def _grant(self, demand: DemandClass) -> Grant:
+    def _grant(self, demand: DemandClass, backfill_ms: float) -> Grant:
         client, shape = demand.client, demand.shape
         lease = self._lease(shape, demand=demand)
+        lease.backfill_ms, lease.recalled = backfill_ms, backfill_ms > 0
+        self._policy.on_granted(lease)
         demand.held[lease.lease_id] = lease
         client.leases[lease.lease_id] = lease
         self._refresh(demand)
         gpus = numbers(lease.share) if lease.share else ()
         return Grant(
-            client.client_id, demand.class_id, lease.lease_id, demand.job_id, shape.amounts, gpus, shape.heap_bytes
-        )
+            client.client_id, demand.class_id, lease.lease_id, demand.job_id, shape.amounts, gpus, shape.heap_bytes,
+            backfill_ms,
+        )  # fmt: skip
 
     def _grant_dedicated(self, dedicated: Dedicated) -> DedicatedGrant:
         shape = dedicated.shape
         lease = self._lease(shape, dedicated=dedicated)
+        self._policy.on_granted(lease)
         dedicated.lease_id = lease.lease_id
         self._refresh_dedicated(dedicated)
         return DedicatedGrant(dedicated.token, lease.lease_id, shape.amounts, numbers(lease.share))
@@ -497,7 +513,6 @@ class LeaseScheduler:
             lease.share = self._devices_of(lease).take(shape.group_gpus[1], own)
         if self.accelerators.kinds:
             self.accelerators.take(lease.lease_id, shape.request.units)
-        self._policy.on_granted(lease)
         return lease
 
     def _devices_of(self, lease: Lease) -> Devices:

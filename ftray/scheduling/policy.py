@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from ftray.config import Config
 from ftray.holds import Hold, Patience
@@ -26,11 +26,16 @@ from ftray.ids import plain_resource
 from ftray.scheduling.admission import Crowd, Heap
 from ftray.scheduling.reclaims import Reclaim, Reclaims
 from ftray.scheduling.records import Dedicated, DemandClass, Holders, Lease, Shape, Turns
-from ftray.scheduling.reservations import TURN_MS, Reservations
+from ftray.scheduling.reservations import BACKFILL_SHARE, TURN_MS, Reservations
 from ftray.scheduling.resources import NodeResources
 from ftray.wire.placement import Awaited
 
 REVIEW_MS: Final = 40
+
+
+class Choice(NamedTuple):
+    waiter: DemandClass | Dedicated
+    backfill_ms: float = 0.0
 
 
 class NodePolicy:
@@ -89,7 +94,8 @@ class NodePolicy:
             self.holders.add(lease, shape.request)
             if shape.heap_bytes:
                 self.heap.on_granted(lease)
-        self.reservations.on_granted(shape, self._now_ms)
+        if not lease.backfill_ms:
+            self.reservations.on_granted(shape, self._now_ms)
         self._changed[shape] = None
 
     def on_task_lease_ended(self, lease: Lease, demand: DemandClass) -> None:
@@ -103,6 +109,10 @@ class NodePolicy:
             self.heap.on_ended(lease, self._now_ms)
             if not self.heap.leases and not self.sized:
                 self.heap.forget()
+
+    def on_backfill_declined(self, lease: Lease, demand: DemandClass) -> None:
+        """The next offer comes when it is half as long again."""
+        demand.backfill_after_ms = self._now_ms + lease.backfill_ms / BACKFILL_SHARE / 2
 
     def on_blocked(self, lease: Lease, demand: DemandClass, awaited: Awaited, after_task: bool) -> None:
         self.running -= 1
@@ -132,7 +142,7 @@ class NodePolicy:
 
     # --- decisions ---------------------------------------------------------------------------------------------------
 
-    def next_waiter(self) -> DemandClass | Dedicated | None:
+    def next_waiter(self) -> Choice | None:
         """The request to serve now. If it `must_park`, the caller parks it and asks again."""
         fitting = [shape for shape in self.waiting if self._node.fits(shape.request)]
         if fitting and len(self.waiting) > 1:
@@ -143,8 +153,8 @@ class NodePolicy:
             if shape.heap_bytes and (memory_is_claimed or not self.heap.admits(shape)):
                 memory_is_claimed = memory_is_claimed or not self.heap.may_be_overtaken(shape)
                 self.reservations.by_shape.pop(shape, None)
-            elif (waiter := self._first_past_reservations(shape)) is not None:
-                return waiter
+            elif (choice := self._first_past_reservations(shape)) is not None:
+                return choice
         return None
 
     def must_park(self, demand: DemandClass) -> bool:
@@ -178,15 +188,18 @@ class NodePolicy:
         shares = (self.holders.units_of(shape.job_id, name) / self._node.total_units(name) for name in shape.names)
         return max(shares, default=0.0)
 
-    def _first_past_reservations(self, shape: Shape) -> DemandClass | Dedicated | None:
+    def _first_past_reservations(self, shape: Shape) -> Choice | None:
         reservations = self.reservations.against(shape)
         if not reservations:
-            return shape.first()
+            return Choice(shape.first())
+        backfill_ms = 0.0 if shape.rest else min(self.reservations.backfill_ms(x, self._now_ms) for x in reservations)
         for demand in shape.classes():
             if all(self.reservations.lets_pass(reservation, demand) for reservation in reservations):
-                return demand
+                return Choice(demand)
+            if backfill_ms and demand.client.takes_backfill and demand.backfill_after_ms <= self._now_ms:
+                return Choice(demand, backfill_ms)
         for reservation in reservations:
-            reservation.has_held_work = True
+            self.reservations.on_held(reservation, shape, self.running > 0)
         return None
 
     def reclaims(self, now_ms: float) -> list[Reclaim]:
@@ -198,7 +211,7 @@ class NodePolicy:
         is_review = now_ms >= self._review_ms
         if is_review:
             self._review_ms = now_ms + REVIEW_MS
-            self.reservations.review(now_ms, self.running > 0, self._config().stall_after_ms)
+            self.reservations.review(now_ms, self._config().stall_after_ms)
             self._changed.update(self.waiting)
             for shape in self.waiting:
                 found += self._reclaims.within_shape(shape, now_ms, self._is_owed_a_turn)

@@ -73,6 +73,7 @@ class Client(msgspec.Struct, eq=False):
     """When it was last asked for idle leases."""
     parent: Lease | None = None
     """Its own lease, if it is a worker of this node."""
+    takes_backfill: bool = False
     dropped: bool = False
     blocked: dict[int, int] = {}
     """By class: how many of its leases have lent their CPU."""
@@ -95,6 +96,8 @@ class DemandClass(msgspec.Struct, eq=False):
     since_ms: float = 0.0
     """When it began to wait, or was last served."""
     is_retriable: bool = True
+    backfill_after_ms: float = _LONG_AGO_MS
+    """It has declined a lease for backfill, and is offered none until then."""
     waiting: bool = False
     entry: int = 0
     """The number of its entry in its shape's heap while it waits, or else 0."""
@@ -136,6 +139,8 @@ class Lease(msgspec.Struct, eq=False):
     since_ms: float = 0.0
     heap_bytes: int = 0
     """The memory that it is expected to need, if that matters."""
+    backfill_ms: float = 0.0
+    """If not 0, it is for one task that is expected to take no longer."""
 
     @property
     def held(self) -> ResourceSet:

@@ -17,6 +17,9 @@ wait for some time *rests* for as long. So two jobs also share an odd CPU, or a 
 A reservation lasts until its shape has one more lease. It keeps nothing while the request lacks what actors or stuck
 tasks hold. Tasks count as stuck when the reservation has stalled (`holds.py`), and until one of them ends.
 
+Meanwhile the reserved CPUs are offered for *backfill*: one task at a time that is expected to take a small share of the
+time that the reservation has waited. Only the owner knows its tasks, so it may decline.
+
 Rejected: reservations that expire (longer tasks starve the request); killing tasks; counting shares by owner (a job
 gets more by submitting from more processes).
 """
@@ -33,6 +36,8 @@ from ftray.scheduling.resources import NodeResources, ResourceSet
 
 TURN_MS: Final = 100
 """The shortest turn. Tasks of equal size wait this long before they take a busy lease from others."""
+BACKFILL_SHARE: Final = 0.05
+BACKFILL_AFTER_MS: Final = 500
 TASK_PER_REMAINDER_MAX: Final = 30
 """A node sees only how much of a task remained, and the age of its lease. It assumes at most this ratio."""
 
@@ -49,8 +54,8 @@ class Reservation(Struct, eq=False):
     """The shapes whose leases must yield to it."""
     is_urgent: bool
     has_recalled: bool = False
-    has_held_work: bool = False
-    """It has kept work from free resources since the last review."""
+    patience: Patience = Patience.NOTHING_IDLES
+    """Depends on the work that it has kept from free resources since the last review."""
 
 
 class Reservations:
@@ -126,7 +131,7 @@ class Reservations:
                 reservation.stall.expect(min(now_ms - lease.since_ms, TASK_PER_REMAINDER_MAX * remainder_ms))
                 reservation.stall.on_progress()
 
-    def review(self, now_ms: float, tasks_run: bool, stall_after_ms: float) -> None:
+    def review(self, now_ms: float, stall_after_ms: float) -> None:
         """Ends the reservations that are no longer owed, and detects stalls."""
         for shape, reservation in list(self.by_shape.items()):
             if self._holders.count(shape) and not self.yielding_to(shape, now_ms):
@@ -134,10 +139,10 @@ class Reservations:
             elif not self.can_be_met(shape):
                 reservation.awaited_before = self._holders.next_number
                 reservation.stall.on_progress()
-            elif reservation.stall.is_due(now_ms, _patience(reservation, tasks_run) * stall_after_ms):
+            elif reservation.stall.is_due(now_ms, reservation.patience * stall_after_ms):
                 for name in self._node.short(shape.request):
                     self._stuck.update(self._holders.of(name))
-            reservation.has_held_work = False
+            reservation.patience = Patience.NOTHING_IDLES
 
     # --- what is kept, and from whom ---------------------------------------------------------------------------------
 
@@ -155,9 +160,11 @@ class Reservations:
         return lease.recalled or (lease.line is not shape and lease.line.priority <= shape.priority)
 
     def binds(self, reserving: Shape, other: Shape) -> bool:
-        """A reservation takes nothing from a party that holds less, if the own party's leases can meet it."""
+        """A reservation takes nothing from a further party that holds less, if the own party's leases can meet it."""
         if reserving.priority != other.priority:
             return reserving.priority > other.priority
+        if other in self.by_shape[reserving].yielding:
+            return True
         for name, wanted_units in reserving.request.items():
             own_units, their_units = self._holders.compare(reserving, other, name)
             if own_units < wanted_units or own_units <= their_units:
@@ -190,6 +197,22 @@ class Reservations:
             kept[name] = max(0, units - sum(lease.shape.cpu.units.get(name, 0) for lease in holders))
         return ResourceSet(kept)
 
+    def on_held(self, reservation: Reservation, shape: Shape, tasks_run: bool) -> None:
+        """The reservation has kept this shape from free resources."""
+        lacking = sum(demand.want - len(demand.held) for demand in shape.classes())
+        is_backlog = any(lacking * units > self._node.free_units(name) for name, units in shape.request.items())
+        patience = Patience.HARM_EXPECTED if is_backlog else Patience.TASKS_RUN
+        reservation.patience = min(reservation.patience, patience if tasks_run else Patience.NOTHING_RUNS)
+
+    def backfill_ms(self, reservation: Reservation, now_ms: float) -> float:
+        """How long a task may take that starts in spite of the reservation. 0 if only later tasks delay it by now."""
+        waited_ms = now_ms - reservation.since_ms
+        for name, lacking_units in self._node.short(reservation.shape.request).items():
+            later = (lease for lease in self._holders.of(name) if not self._awaits(reservation, lease))
+            if waited_ms >= BACKFILL_AFTER_MS and sum(x.shape.request.units[name] for x in later) < lacking_units:
+                return BACKFILL_SHARE * waited_ms
+        return 0.0
+
     def lets_pass(self, reservation: Reservation, demand: DemandClass) -> bool:
         """Whether the reservation waits for the task that has submitted this work."""
         parent = demand.client.parent
@@ -205,9 +228,3 @@ def _is_urgent(shape: Shape, lease: Lease) -> bool:
     if shape.dedicated or shape.priority > lease.line.priority:
         return True
     return any(units > lease.shape.cpu.units.get(name, units) for name, units in shape.cpu.items())
-
-
-def _patience(reservation: Reservation, tasks_run: bool) -> Patience:
-    if not reservation.has_held_work:
-        return Patience.NOTHING_IDLES
-    return Patience.TASKS_RUN if tasks_run else Patience.NOTHING_RUNS

@@ -29,11 +29,17 @@ _closed: deque[Arrivals] = deque()
 class Arrivals:
     """A queue of ready objects. `arrived` holds the ids that are ready and not yet consumed."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, paces_producers: bool = False) -> None:
+        self._paces_producers = paces_producers
         self.core = core
         self.arrived: deque[bytes] = deque()
         self.pending: dict[bytes, None] = {}
         self.waiters: list[Waiter] = []
+
+    @property
+    def is_fed(self) -> bool:
+        """Whether backpressure may hold the tasks whose results are pending here."""
+        return self._paces_producers and (bool(self.arrived) or not self.waiters)
 
     def ready(self, object_id: bytes, entry: Any) -> None:
         """Records that an object is ready. Call with the lock held."""

@@ -158,7 +158,7 @@ class Completions(Iterator[R]):
         """References whose results have not been yielded."""
         self._batch: deque[bytes] = deque()
         self._read: dict[bytes, Any] = {}
-        self._arrivals = Arrivals(core)
+        self._arrivals = Arrivals(core, paces_producers=True)
 
     def add(self, refs: Sequence[ObjectRef[Any]]) -> None:
         """Adds references to wait for. Raises ValueError for a duplicate."""

@@ -172,6 +172,8 @@ class LeaseGranted(Message, tag=41):
     """How long its node will last, if that is known."""
     fenceable: bool = False
     """The owner must send `LeaseBegins` before the first push."""
+    backfill_ms: float = 0.0
+    """If not 0, its CPUs are reserved for others. The owner returns it unless its next task should take no longer."""
 
 
 class LeaseInfeasible(Message, tag=42):

@@ -18,6 +18,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `ConstructorFailed` | its refusal | the error of an actor whose handle was dropped may go unreported |
 | `PackedLineage.pinned` | | as a successor it keeps only the objects that have borrowers |
 | `fence_messages.py` | no `LeaseDemand.takes_fences` or `LeaseGranted.fenceable` | its leases are never fenced |
+| `LeaseGranted.backfill_ms` | no `LeaseDemand.takes_fences` | its owners are offered no reserved CPUs |
 | `PoolTurn` | its refusal | progress raises in its pools |
 | `ProgressWarning` | its refusal | the worker logs the warning |
 | `needed_slices`, `ObjectsMoved.trimmed` | | it trims nothing, and its owners cannot rerun for a trimmed slice |

@@ -317,3 +317,17 @@ def test_a_node_that_joins_follows_the_switch_of_its_cluster(cluster):
     task = ftray.remote(hold)
     ftray.get(task.remote(1_200, 1.5))
     assert seconds_for(lambda: [task.remote(0, 1), task.remote(0, 1)]) < 1.5
+
+
+@simulated(cpus=4)
+def test_only_short_tasks_use_the_cpus_that_are_reserved_for_a_large_one(cluster):
+    nap, quick = ftray.remote(time.sleep), ftray.remote(lambda: time.sleep(0.05))
+    ftray.get([quick.remote(), nap.remote(0)])
+    started, running = time.monotonic(), nap.remote(15)
+    time.sleep(0.3)
+    large = ftray.remote(num_cpus=4)(lambda: time.monotonic()).remote()
+    time.sleep(1.5)
+    assert seconds_for(lambda: [quick.remote() for _ in range(60)]) < 1.5
+    backlog = [nap.remote(6) for _ in range(4)]
+    assert ftray.get(large) - started < 15.2
+    ftray.get([running, *backlog])

@@ -150,6 +150,14 @@ def wait_loop():
     return ftray.put(sorted(numbers)), list(range(COUNT))
 
 
+def as_completed():
+    numbers = []
+    for block in ftray.util.as_completed(loads()):
+        numbers.append(block[0])
+        time.sleep(0.05)
+    return ftray.put(sorted(numbers)), list(range(COUNT))
+
+
 def three_owners():
     nested = ftray.remote(lambda: get(stages()[0]))
     return [nested.remote() for _ in range(3)], [list(range(COUNT))] * 3
@@ -161,6 +169,7 @@ PROGRAMS = {
     "actor source": actor_source,
     "slow submission": slow_submission,
     "wait loop": wait_loop,
+    "as_completed": as_completed,
     "three owners": three_owners,
     "stages": stages,
     "pairs": pairs,
@@ -282,10 +291,11 @@ def test_actors_that_are_fed_in_turn_work_together(cluster):
     assert time.monotonic() - started < 3.5
 
 
+@pytest.mark.parametrize("in_order", [True, False])
 @small_store
-def test_a_program_that_keeps_what_it_reads_does_not_wait_for_a_stall(cluster):
+def test_a_program_that_keeps_what_it_reads_does_not_wait_for_a_stall(cluster, in_order):
     refs, started = loads(), time.monotonic()
-    for ref in refs:
+    for ref in refs if in_order else ftray.util.as_completed(refs, yield_obj_refs=True):
         get(ref)
         time.sleep(0.01)
     assert time.monotonic() - started < 0.9

@@ -111,7 +111,8 @@ class Leases:
             log.warning("client %s: %s", short(client.worker_id), error)
             client.link.send(m.LeaseInfeasible(class_id, str(error)))
             return
-        self.scheduler.describe_class(client.worker_id, class_id, class_id not in client.not_retriable, client.lease_id)
+        is_retriable = class_id not in client.not_retriable
+        self.scheduler.describe_class(client.worker_id, class_id, is_retriable, client.lease_id, client.takes_fences)
         self.suspended.admit(client.worker_id, class_id, want)
         if not message.want:
             self.infeasible.pop((client.worker_id, class_id), None)
@@ -193,6 +194,8 @@ class Leases:
             if lease.client_id != client.worker_id:
                 log.warning("client %s returns lease %d, which it does not hold", short(client.worker_id), lease_id)
                 continue
+            if lease.backfill_ms and (lease.scoreboard is None or not lease.scoreboard.read(lease_id).started):
+                self.scheduler.on_backfill_declined(lease_id)
             self.on_returned.emit(lease)
             if lease.stage is Stage.OPEN:
                 self.end(lease)
@@ -409,7 +412,7 @@ class Leases:
         cpus, environment = cpus_of(grant.resources), self._setups.of_class(owner, grant.class_id)
         lease = self.by_id[grant.lease_id] = TaskLease(
             grant.lease_id, grant.client, grant.class_id, grant.job_id, retriable, cpus, grant.gpus, environment,
-            grant.heap_bytes,
+            grant.heap_bytes, backfill_ms=grant.backfill_ms,
         )  # fmt: skip
         self._request_worker_for(lease)
 
@@ -443,14 +446,15 @@ class Leases:
         if self._traces.jobs:
             to = short(owner.worker_id)
             self._traces.note(lease.job_id, "lease_granted", lease=lease.lease_id, to=to, worker=client.pid)
-        node_id, once = self._info.node_id, lease.class_id in owner.spread or bool(lease.heap_bytes)
+        node_id = self._info.node_id
+        once = lease.class_id in owner.spread or bool(lease.heap_bytes or lease.backfill_ms)
         ends_s = end_of(self._info.labels)
         self.on_granting.emit(lease, owner)
         owner.link.send(
             m.LeaseGranted(
                 lease.class_id, lease.lease_id, client.worker_id, client.endpoint, node_id, client.pid, once,
                 left_ms=(ends_s - system.wall_time()) * 1000.0 if ends_s else None,
-                fenceable=lease.scoreboard is not None,
+                fenceable=lease.scoreboard is not None, backfill_ms=lease.backfill_ms,
             )
         )  # fmt: skip
         lease.is_granted = True

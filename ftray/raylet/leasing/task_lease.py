@@ -74,6 +74,7 @@ class TaskLease(msgspec.Struct, eq=False):
     reported_bytes: int = 0
     scoreboard: Scoreboard | None = None
     """That of its worker, if the lease can be fenced."""
+    backfill_ms: float = 0.0
     stage: Stage = Stage.OPEN
     seen_started: int = 0
     """The latest push that had started at the last check."""

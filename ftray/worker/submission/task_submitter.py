@@ -363,7 +363,7 @@ class TaskSubmitter:
             self._runtime.observer.on_lease_granted(message)
         dispatcher = self.dispatcher
         cls = dispatcher.by_id.get(message.class_id)
-        if cls is None:
+        if cls is None or (message.backfill_ms and not self._policy.may_backfill(cls, message.backfill_ms)):
             dispatcher.returns.append(message.lease_id)
             self._leases.send()
             return

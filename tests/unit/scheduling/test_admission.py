@@ -73,15 +73,15 @@ def test_small_lower_requests_leave_room_for_a_large_one_but_not_for_ever() -> N
     scheduler.set_demand(b"high", 1, 1, {"CPU": 2}, priority=1)
     assert recalled(scheduler) == [1, 2]
     scheduler.end_lease(1)
-    for now_ms in range(0, 10_001, 50):
+    for now_ms in range(0, 30_001, 50):
         assert served(scheduler, now_ms) == recalled(scheduler, now_ms) == []
-    served(scheduler, 10_100)
-    recalled(scheduler, 10_100)
-    assert served(scheduler, 11_000) == [b"usual"], "the running task may be polling for this one"
+    served(scheduler, 30_100)
+    recalled(scheduler, 30_100)
+    assert served(scheduler, 31_000) == [b"usual"], "the running task may be polling for this one"
     scheduler.end_lease(2)
-    assert served(scheduler, 25_000) == []
+    assert served(scheduler, 45_000) == []
     scheduler.end_lease(3)
-    assert served(scheduler, 25_000) == [b"high"]
+    assert served(scheduler, 45_000) == [b"high"]
 
 
 def test_a_request_that_lacks_what_a_blocked_task_holds_lets_its_child_run() -> None:

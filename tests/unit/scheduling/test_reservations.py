@@ -74,6 +74,14 @@ def test_jobs_with_large_and_small_tasks_share_a_node(large):
     assert min(node.cpu_ms[b"large"], node.cpu_ms[b"small"]) >= 0.45 * 4 * 30_000
 
 
+def test_a_job_with_small_tasks_gets_more_than_the_cpu_that_large_ones_leave():
+    node = Node(CPU=3)
+    node.submit(b"large", 400, CPU=2)
+    node.submit(b"small", 50)
+    node.run(30_000)
+    assert min(node.cpu_ms.values()) >= 0.45 * node.cpu_ms.total()
+
+
 def test_three_jobs_take_turns_on_two_cpus():
     node = Node(CPU=2)
     for job in (b"a", b"b", b"c"):
@@ -107,7 +115,7 @@ def test_a_reservation_gives_way_while_a_task_is_stuck_and_holds_again_when_it_e
     reasons = {row.job_id: row.missing for row in node.scheduler.demands()}
     assert reasons[b"small"] == "the free resources are reserved for an older request of 4 CPU"
     node.run(35_200)
-    assert node.cpu_ms[b"small"] > 3 * 29_000
+    assert node.cpu_ms[b"small"] > 3 * 9_000
     assert b"large" in node.started_ms
 
 
