@@ -70,3 +70,22 @@ ftray.wait([second])
 def test_an_awaited_result_counts_as_read_although_another_has_failed_first() -> None:
     with run_driver(GATHER) as driver:
         assert "handled" in driver.out and "Unhandled error" not in driver.err, driver.dump()
+
+
+TIMEOUT = """
+import asyncio, ftray
+from ftray.util.queue import Queue
+ftray.init(num_cpus=2)
+gate = Queue()
+late = ftray.remote(lambda: 1 / gate.get()).remote()
+try:
+    asyncio.run(asyncio.wait_for(late, 0.05))
+except asyncio.TimeoutError:
+    gate.put(0)
+ftray.wait([late])
+"""
+
+
+def test_a_failure_after_an_await_has_timed_out_is_reported() -> None:
+    with run_driver(TIMEOUT) as driver:
+        assert "Unhandled error" in driver.err and "ZeroDivisionError" in driver.err, driver.dump()

@@ -93,6 +93,7 @@ class ObjectAccess(StoreClient):
         self.callbacks = callbacks
         self.released = runtime.released
         self.error_reports = ErrorReports(runtime, raylet)
+        self._await_failed_s = -1.0
         self.unread = self.error_reports.unread
         self._gcs = gcs
         self._peers = peers
@@ -631,15 +632,26 @@ class ObjectAccess(StoreClient):
         """Keeps the present and future errors of these results from being reported as unread. Not under the lock."""
         with self.runtime.lock:
             for ref in refs:
-                if (entry := self.runtime.entries.get(ref._id)) is not None:
-                    self.dismiss_error(ref._id, entry)
+                entry = self.runtime.entries.get(ref._id)
+                if entry is None:
+                    continue
+                if entry.state is PENDING and (task := self._peers.tasks.get(ref._id[:TASK_ID_BYTES])) is not None:
+                    task.is_error_handled = True
+                self.unread.on_read(entry)
 
-    def dismiss_error(self, object_id: bytes, entry: Entry) -> None:
-        """The same for one result. Without the lock, the caller must read an error that arrives at this moment."""
-        if entry.state is PENDING and (task := self._peers.tasks.get(object_id[:TASK_ID_BYTES])) is not None:
-            task.is_error_handled = True
-        if self.unread.held:
-            self.unread.on_read(entry)
+    def submitted_s(self, object_id: bytes) -> float:
+        """When this process submitted the unfinished task that returns the object. 0 if it has no such task."""
+        task = self._peers.tasks.get(object_id[:TASK_ID_BYTES])
+        return 0.0 if task is None else task.created_s
+
+    def on_await_failed(self, entry: Entry) -> None:
+        self._await_failed_s = system.wall_time()
+        self.unread.on_read(entry)
+
+    def on_await_cancelled(self, ref: ObjectRef[Any], submitted_s: float) -> None:
+        """`gather` and task groups give up on all results when one fails, as `get` does. A timeout reads no error."""
+        if self._await_failed_s >= submitted_s:
+            self.dismiss_errors((ref,))
 
     def error_of(self, entry: Entry) -> BaseException:
         """A failed object's exception; a new one each time, since raising adds a traceback."""

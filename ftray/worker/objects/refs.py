@@ -55,7 +55,11 @@ class RefSession(Protocol):
 
     def dismiss_errors(self, refs: Sequence[Any]) -> None: ...
 
-    def dismiss_error(self, object_id: bytes, entry: Entry) -> None: ...
+    def submitted_s(self, object_id: bytes) -> float: ...
+
+    def on_await_failed(self, entry: Entry) -> None: ...
+
+    def on_await_cancelled(self, ref: Any, submitted_s: float) -> None: ...
 
     def when_ready(self, object_id: bytes, fn: Callable[[], None]) -> Listeners | None: ...
 
@@ -206,14 +210,18 @@ class ObjectRef(Generic[R_co]):
         objects.runtime.cluster_used = True
         entry = objects.runtime.entries.get(self._id)
         waited = False
-        if entry is not None and entry.state is not INLINE:
-            objects.dismiss_error(self._id, entry)  # The failure of another awaitable may cancel this wait.
         while entry is not None and entry.state is PENDING:  # repeats if it is lost before this coroutine resumes
             wake, wait = waker()
             listeners = objects.when_ready(self._id, wake)
             objects.runtime.awaiting[wake] = (self._id, objects.runtime.context())
+            submitted_s = objects.submitted_s(self._id)
             try:
                 await wait()
+            except GeneratorExit:  # The garbage collector may raise it in a thread that holds the lock.
+                raise
+            except BaseException:
+                objects.on_await_cancelled(self, submitted_s)
+                raise
             finally:
                 del objects.runtime.awaiting[wake]
                 if listeners is not None:
@@ -222,6 +230,8 @@ class ObjectRef(Generic[R_co]):
             if (errand := objects.runtime.reactor.errand) is not None and errand.suits_thread():
                 errand.run()
             entry = objects.runtime.entries.get(self._id)
+        if entry is not None and entry.state is FAILED:
+            objects.on_await_failed(entry)
         if not waited and asyncio_loop() is None:
             await checkpoint()  # every trio await must be a checkpoint
         if entry is not None and _is_stored(entry):
