@@ -189,18 +189,26 @@ class NodePolicy:
         return max(shares, default=0.0)
 
     def _first_past_reservations(self, shape: Shape) -> Choice | None:
-        reservations = self.reservations.against(shape)
-        if not reservations:
+        """Stops at the first reservation that holds all classes of the shape, because there may be one per shape."""
+        choices: list[tuple[DemandClass, bool]] | None = None
+        backfill_ms = 0.0 if shape.rest else math.inf
+        for reservation in self.reservations.against(shape):
+            if choices is None:
+                choices = [(demand, True) for demand in shape.classes()]
+            if backfill_ms:
+                backfill_ms = min(backfill_ms, self.reservations.backfill_ms(reservation, self._now_ms))
+            choices = [(x, passes and self.reservations.lets_pass(reservation, x)) for x, passes in choices]
+            choices = [(x, passes) for x, passes in choices if passes or (backfill_ms and self._takes_backfill(x))]
+            if not choices:
+                self.reservations.on_held(reservation, shape, self.running > 0)
+                return None
+        if choices is None:
             return Choice(shape.first())
-        backfill_ms = 0.0 if shape.rest else min(self.reservations.backfill_ms(x, self._now_ms) for x in reservations)
-        for demand in shape.classes():
-            if all(self.reservations.lets_pass(reservation, demand) for reservation in reservations):
-                return Choice(demand)
-            if backfill_ms and demand.client.takes_backfill and demand.backfill_after_ms <= self._now_ms:
-                return Choice(demand, backfill_ms)
-        for reservation in reservations:
-            self.reservations.on_held(reservation, shape, self.running > 0)
-        return None
+        demand, passes = choices[0]
+        return Choice(demand, 0.0 if passes else backfill_ms)
+
+    def _takes_backfill(self, demand: DemandClass) -> bool:
+        return demand.client.takes_backfill and demand.backfill_after_ms <= self._now_ms
 
     def reclaims(self, now_ms: float) -> list[Reclaim]:
         self._stamp(now_ms)
@@ -247,7 +255,7 @@ class NodePolicy:
         names = set(shape.names)
         if any(other.priority > shape.priority and not names.isdisjoint(other.names) for other in self.waiting):
             return "; ".join(filter(None, (missing, Hold.PRIORITY.value)))
-        if not missing and (reservations := self.reservations.against(shape)):
-            amounts = {plain_resource(name): amount for name, amount in reservations[0].shape.amounts.items()}
+        if not missing and (reservation := next(self.reservations.against(shape), None)) is not None:
+            amounts = {plain_resource(name): amount for name, amount in reservation.shape.amounts.items()}
             return Hold.RESERVED.value.format(request=", ".join(f"{x:g} {name}" for name, x in amounts.items()))
         return missing

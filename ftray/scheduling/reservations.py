@@ -26,6 +26,7 @@ gets more by submitting from more processes).
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec import Struct
@@ -171,9 +172,8 @@ class Reservations:
                 return True
         return False
 
-    def against(self, shape: Shape) -> list[Reservation]:
-        """The reservations that keep a shape from the free resources."""
-        found = []
+    def against(self, shape: Shape) -> Iterator[Reservation]:
+        """The reservations that keep a shape from the free resources, oldest first."""
         is_older = True
         for reserving, reservation in self.by_shape.items():
             is_older = is_older and reserving is not shape
@@ -182,8 +182,7 @@ class Reservations:
                 continue
             if self.binds(reserving, shape) and self.can_be_met(reserving):
                 if not self._node.fits_beside(shape.request, self._kept_for(reserving)):
-                    found.append(reservation)
-        return found
+                    yield reservation
 
     def _kept_for(self, shape: Shape) -> ResourceSet:
         """A request that also lacks something else, such as a GPU, gets CPUs from the tasks that hold that."""
