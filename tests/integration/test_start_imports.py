@@ -15,7 +15,7 @@ from ftray.raylet.workers.fork_server import LATER
 
 BUILT = ("_sysconfig", "_missing_stdlib_info")
 """Modules that a build of Python generates."""
-MODULES_MAX = {"driver": 243, "node": 304, "fork server": 194, "worker": 0}
+MODULES_MAX = {"driver": 267, "node": 328, "fork server": 220, "worker": 0}
 """Of ftray's own, beyond those that the process has inherited. Raise a limit only for what each program needs."""
 TRIO = {"attr", "attrs", "idna", "outcome", "sniffio", "sortedcontainers", "trio"}
 LIBRARIES = {

@@ -26,8 +26,8 @@ STALL_MS = float(_DEFAULTS.stall_after_ms)
 """The period of the stall detector."""
 STUCK_MS = 3_000.0
 """The time to tell a stuck process from a slow one, and to take its leases or tasks."""
-HIDDEN_WAIT_STALLS = 3 * Patience.READERS_RUN + 1
-"""The periods that a program with hidden waits may lose in all: three doublings make a budget cover all blocks."""
+HIDDEN_WAIT_STALLS = 2 * Patience.READERS_RUN + 3
+"""The periods that a program with hidden waits may lose in all: two slow doublings of a budget, and fast ones."""
 
 SHORT_SHARE = 0.5
 """Below this share of a store or of a node's memory, there is no pressure."""

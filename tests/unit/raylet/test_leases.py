@@ -31,7 +31,9 @@ def test_a_worker_that_was_busy_when_its_job_ended_ends_when_it_is_free(over: bo
     processes: Any = SimpleNamespace(kill=lambda worker_id, reason: killed.append(worker_id))
     unused: Any = None
     pool = WorkerPool(2, 1, 10_000)
-    leases = Leases(reactor, unused, unused, clients, unused, processes, pool, unused, unused, setups, unused)
+    info: Any = SimpleNamespace(node_id=b"n" * 16)
+    scheduler = LeaseScheduler({"CPU": 2})
+    leases = Leases(reactor, info, unused, clients, unused, processes, pool, scheduler, unused, setups, unused)
     pool.started(WORKER, 0)
     pool.registered(WORKER, 0)
     assert pool.acquire(JOB) is not None

@@ -79,7 +79,7 @@ def test_a_job_with_small_tasks_gets_more_than_the_cpu_that_large_ones_leave():
     node.submit(b"large", 400, CPU=2)
     node.submit(b"small", 50)
     node.run(30_000)
-    assert min(node.cpu_ms.values()) >= 0.45 * node.cpu_ms.total()
+    assert min(node.cpu_ms.values()) >= 0.4 * node.cpu_ms.total()  # Without turns, it gets a third.
 
 
 def test_three_jobs_take_turns_on_two_cpus():

@@ -200,7 +200,7 @@ def test_a_pipeline_must_not_spill():
         (90, Trait.PIPELINE, 2_000, False),
         (90, Trait.PIPELINE, 3_000, True),
         (90, Trait.HIDDEN_WAITS, 5_000, False),
-        (90, Trait.HIDDEN_WAITS, 9_000, True),
+        (90, Trait.HIDDEN_WAITS, 17_000, True),
     ],
 )
 def test_what_the_soft_limits_may_cost(store, trait, delay_ms, is_slow):

@@ -12,6 +12,7 @@ import pytest
 from raylet_node import NodeProcess
 
 from ftray.exceptions import AuthenticationError, ProtocolError
+from ftray.store.scoreboard import SCOREBOARD_BYTES, SCOREBOARDS_MAX
 from ftray.wire.descriptors import fetch_store_fd, receive_fds, send_store_fd
 
 
@@ -28,7 +29,7 @@ def test_a_driver_is_given_the_memory_of_the_store(node: NodeProcess) -> None:
     token, cluster_id = bytes.fromhex(node.ready["token"]), bytes.fromhex(node.ready["cluster_id"])
     endpoint = node.ready["raylet_endpoint"]
     first, second = (fetch_store_fd(endpoint, token, cluster_id, 20.0) for _ in range(2))
-    assert os.fstat(first).st_size == 16 << 20
+    assert os.fstat(first).st_size == (16 << 20) + SCOREBOARDS_MAX * SCOREBOARD_BYTES
     assert os.path.sameopenfile(first, second)
     assert not os.get_inheritable(first)
     os.close(first)
