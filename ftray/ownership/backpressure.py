@@ -56,6 +56,8 @@ class _Count(Struct, eq=False):
     size_bytes: int
     bytes_on: Mapping[bytes, int]
     since_ms: float = 0.0
+    is_tentative: bool = False
+    """The producer was released because a node had space, and has not got its lease yet."""
 
 
 class Backpressure:
@@ -282,14 +284,17 @@ class Backpressure:
 
     def throttles(self, task: TaskRecord, rank: Rank) -> bool:
         """It is the turn of a task with expected results. If it is THROTTLED now, the caller pops it from its queue."""
-        if task.attempt or task.original is not None or task in self.outputs:
+        if task.attempt or task.original is not None:
+            return False
+        was_released = task in self.outputs
+        if was_released and not self._uncount_if_misplaced(task):
             return False
         consumer = self.consumers.of_results(task)
         if consumer is None:
             return False
         pipeline, output_bytes = self._pipeline_of(consumer), task.function.output_bytes
         frees_space = task in self.inputs and 2 * output_bytes < self.inputs[task].size_bytes
-        is_behind_others = bool(pipeline.throttled) and pipeline.rank >= rank
+        is_behind_others = not was_released and bool(pipeline.throttled) and pipeline.rank >= rank
         if not frees_space and (is_behind_others or self._must_wait(task, pipeline)):
             self._tasks.park(task, THROTTLED, Hold.UNREAD_RESULTS.value)
             self._enter(task, pipeline, rank)
@@ -300,6 +305,14 @@ class Backpressure:
             return True
         self._count_output(task, pipeline)
         return False
+
+    def _uncount_if_misplaced(self, task: TaskRecord) -> bool:
+        """A released producer is judged again if its lease is not on the node that it was counted for."""
+        count, room = self.outputs[task], task.cls.room
+        if not count.is_tentative or not room or room[0].node_id in count.bytes_on:
+            return False
+        self._uncount(task)
+        return True
 
     def _must_wait(self, task: TaskRecord, pipeline: Pipeline) -> bool:
         is_full = self._is_full(pipeline, task.function.output_bytes, SHARE, task.cls.room)
@@ -363,13 +376,15 @@ class Backpressure:
             self._forget_unread(pipeline)  # An iterator over its results has run dry.
         while pipeline.queue:
             task, rank = pipeline.queue[0], pipeline.rank
-            if self._is_full(pipeline, task.function.output_bytes, SHARE, task.cls.room):
+            is_full = self._is_full(pipeline, task.function.output_bytes, SHARE, task.cls.room)
+            if is_full:
                 is_one_queued = pipeline.released is not None and pipeline.released.state is QUEUED
                 if is_one_queued or self._is_fed(pipeline, task):
                     return
                 pipeline.released = task
                 self.on_due()
             self.let_pass(task)
+            self.outputs[task].is_tentative = not is_full and len(self.stored.capacities) > 1
             pipeline.stall.on_progress()
             yield task, rank
 

@@ -20,6 +20,12 @@ def test_no_cpu_idles_and_nobody_starves(kind):
     assert result.ok, str(result)
 
 
+@pytest.mark.parametrize("seed", [100554, 100600])
+def test_released_producers_do_not_start_on_the_node_whose_store_is_full(seed):
+    result = SchedulingSearch(("wait_loop",)).run(seed)
+    assert result.ok, str(result)
+
+
 def test_each_scaled_timer_is_a_setting():
     assert set(DELAY_SETTINGS) <= set(Config.__struct_fields__)
 
