@@ -297,6 +297,8 @@ class Backpressure:
         is_behind_others = not was_released and bool(pipeline.throttled) and pipeline.rank >= rank
         if not frees_space and (is_behind_others or self._must_wait(task, pipeline)):
             self._tasks.park(task, THROTTLED, Hold.UNREAD_RESULTS.value)
+            if was_released:  # It stays ahead of the others, because an actor reads their results in order.
+                rank = rank[0], rank[1] + 1
             self._enter(task, pipeline, rank)
             self._uncount(task)
             for _, object_id in islice(task.deps, SEARCHED_MAX):

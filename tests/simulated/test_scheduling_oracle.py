@@ -26,6 +26,12 @@ def test_released_producers_do_not_start_on_the_node_whose_store_is_full(seed):
     assert result.ok, str(result)
 
 
+@pytest.mark.parametrize("seed", [200486, 201084])
+def test_a_producer_that_is_held_again_keeps_its_place(seed):
+    result = SchedulingSearch(("task_source",)).run(seed)
+    assert result.ok, str(result)
+
+
 def test_each_scaled_timer_is_a_setting():
     assert set(DELAY_SETTINGS) <= set(Config.__struct_fields__)
 
