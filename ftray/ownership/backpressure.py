@@ -383,12 +383,23 @@ class Backpressure:
                 is_one_queued = pipeline.released is not None and pipeline.released.state is QUEUED
                 if is_one_queued or self._is_fed(pipeline, task):
                     return
-                pipeline.released = task
+                task = pipeline.released = self._input_of_next_call(pipeline) or task
                 self.on_due()
             self.let_pass(task)
             self.outputs[task].is_tentative = not is_full and len(self.stored.capacities) > 1
             pipeline.stall.on_progress()
             yield task, rank
+
+    def _input_of_next_call(self, pipeline: Pipeline) -> TaskRecord | None:
+        """An actor runs its calls in order, so the results of other throttled tasks would only wait in the store."""
+        calls = pipeline.consumer.actor
+        if calls is None or not calls.queue:
+            return None
+        for _, object_id in islice(calls.queue[0].deps, SEARCHED_MAX):
+            producer = self._tasks.by_id.get(object_id[:16])
+            if producer is not None and producer in pipeline.throttled and producer.priority == pipeline.rank[0]:
+                return producer
+        return None
 
     def throttled_names(self) -> tuple[str, ...]:
         """For status: the functions that are next in the first pipelines."""

@@ -26,8 +26,8 @@ def test_released_producers_do_not_start_on_the_node_whose_store_is_full(seed):
     assert result.ok, str(result)
 
 
-@pytest.mark.parametrize("seed", [200486, 201084])
-def test_a_producer_that_is_held_again_keeps_its_place(seed):
+@pytest.mark.parametrize("seed", [200486, 201084, 301203])
+def test_held_producers_start_in_the_order_in_which_an_actor_reads(seed):
     result = SchedulingSearch(("task_source",)).run(seed)
     assert result.ok, str(result)
 
