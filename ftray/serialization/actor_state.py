@@ -27,6 +27,7 @@ from ftray.serialization.durable import sentinels
 from ftray.serialization.durable.audit import Audit
 from ftray.serialization.durable.state_pickler import StatePickler, StateTooLargeError
 from ftray.serialization.durable.variables import Reach
+from ftray.serialization.pickled_names import stable_name
 from ftray.serialization.pickler import PROTOCOL, context, loading_refs, registered
 
 _FORMER_REMEDY = " Leave it out"
@@ -46,18 +47,21 @@ def _is_plain(cls: type) -> bool:
     return cls is not object and all(_HOOKS.isdisjoint(vars(base)) for base in cls.__mro__[:-1])
 
 
+@stable_name
 def actor_class() -> type:
-    """Stands for the actor's class in pickles. Do not rename or move it."""
+    """Stands for the actor's class in pickles."""
     raise SerializationError("the state of a durable actor can be loaded only by that actor")
 
 
+@stable_name
 def load_sentinel(key: tuple[Any, ...], default: Any) -> Any:
-    """Unpickles a sentinel. Do not rename or move it."""
+    """Unpickles a sentinel."""
     return sentinels.find_sentinel(key, default)
 
 
+@stable_name
 def load_map(key: tuple[Any, ...], copy: Any) -> Any:
-    """Unpickles a small `numpy.memmap`. Do not rename or move it."""
+    """Unpickles a small `numpy.memmap`."""
     from ftray.serialization.durable.numpy_views import open_map
 
     return open_map(key, copy)
@@ -76,7 +80,7 @@ class _StateUnpickler(pickle.Unpickler):
         self._cls, self._find = cls, find
 
     def find_class(self, module: str, name: str) -> Any:
-        if (module, name) == (__name__, actor_class.__name__):
+        if (module, name) == (actor_class.__module__, actor_class.__name__):
             cls = self._cls
             return lambda: cls
         return (self._find or super().find_class)(module, name)

@@ -10,8 +10,9 @@ from importlib import import_module
 from typing import Any
 
 from ftray.serialization.libraries import Call
+from ftray.serialization.pickled_names import PICKLED_AS
 
-_LOADERS = Call(import_module, "ftray.serialization.actor_state")
+_LOADERS = Call(import_module, PICKLED_AS["ftray.serialization.actor_state"])
 _SECOND_ARGUMENT = Call(getattr, {}, "get")
 
 
