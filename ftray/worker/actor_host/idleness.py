@@ -17,15 +17,19 @@ import socket
 import sys
 import traceback
 from collections.abc import Sized
-from typing import TYPE_CHECKING, cast
+from typing import Protocol, cast
 
 from ftray import system
 from ftray.wire.reactor import Reactor
 from ftray.worker.execution.state import WorkerState
 from ftray.worker.execution.task_events import TaskEvents
 
-if TYPE_CHECKING:
-    from ftray.worker.actor_host.durable.mode import DurableMode
+
+class DurableMode(Protocol):
+    """What this module reads from the host of a durable actor."""
+
+    @property
+    def has_background_tasks(self) -> bool: ...
 
 
 class _Role(enum.Enum):

@@ -6,7 +6,9 @@ A node that has trimmed a container reports its new size, which transfers need.
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable
 from math import inf
+from typing import Protocol
 
 from ftray.ownership.containers import Containers, Needed
 from ftray.ownership.objects import INLINE
@@ -17,10 +19,23 @@ from ftray.wire.store_messages import FreeObjects, ObjectsMoved
 from ftray.worker.objects.copies import ObjectCopies
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.escapes import Escapes
 
 REVIEW_MS = 100.0
 REVIEW_MS_PER_CONTAINER = 0.1
+
+
+class Escapes(Protocol):
+    """What trimming needs from the records of owner recovery (`worker/submission/escapes.py`)."""
+
+    is_final: bool
+
+    @property
+    def recorded(self) -> Container[bytes]: ...
+
+    @property
+    def rebuilding(self) -> bool: ...
+
+    def on_keepers_changed(self, object_ids: Iterable[bytes]) -> None: ...
 
 
 class ContainerTrimming:
