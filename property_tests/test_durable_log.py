@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.ownership import durable_log
-from ftray.ownership.durable_log import Address, DurableLog, LoggedCall, Record, Reply
-from ftray.worker.actor_host.durable.blocked import BlockedCalls
+from ftray.durable.actor.blocked import BlockedCalls
+from ftray.durable.log import records as durable_log
+from ftray.durable.log.records import Address, DurableLog, LoggedCall, Record, Reply
 
 ids = st.sampled_from([bytes([n]) * 16 for n in range(5)])
 callers = st.sampled_from([b"a", b"b"])

@@ -7,9 +7,9 @@ import itertools
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from ftray.ownership import outgoing_calls
-from ftray.ownership.durable_log import BegunCall, DurableLog, EarlyCall, OutgoingCall
-from ftray.ownership.outgoing_calls import Outgoing, OutgoingCalls
+from ftray.durable.log import outgoing_calls
+from ftray.durable.log.outgoing_calls import Outgoing, OutgoingCalls
+from ftray.durable.log.records import BegunCall, DurableLog, EarlyCall, OutgoingCall
 
 CALLEE = b"callee"
 

@@ -17,15 +17,15 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
+from ftray.durable.node.replica import StateReplica
+from ftray.durable.replication import client as c
+from ftray.durable.replication.choice import Failure
+from ftray.durable.replication.copies import is_current, is_obsolete
+from ftray.durable.replication.reader import StateReader
+from ftray.durable.replication.writer import StateWriter
 from ftray.gcs.state.replica_records import repair_rank, worker_rank
 from ftray.gcs.state.tables import ActorState
-from ftray.holding import client as c
-from ftray.holding.choice import Failure
-from ftray.holding.copies import is_current, is_obsolete
-from ftray.holding.reader import StateReader
-from ftray.holding.writer import StateWriter
 from ftray.raylet.base.node_info import NodeStatus
-from ftray.raylet.holding.replica import StateReplica
 from ftray.wire.state_replica_messages import ReplicaCandidates, StateAck, StatePart
 
 ACTOR = b"actor"

@@ -12,10 +12,11 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from ftray.durable.actor.commits import Committer
+from ftray.durable.log.records import DurableLog
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.history.cluster_events import ClusterEvents
 from ftray.history.losses import Losses
-from ftray.ownership.durable_log import DurableLog
 from ftray.ownership.lineage import Lineage
 from ftray.ownership.lineage_references import LineageReferences
 from ftray.ownership.progress import Saved
@@ -31,7 +32,6 @@ from ftray.sim.cluster.scenario import Choices, draw_scenario
 from ftray.succession.node import NodeSuccession
 from ftray.succession.records import life_key
 from ftray.wire.owner_messages import CopyRecords
-from ftray.worker.actor_host.durable.commits import Committer
 from ftray.worker.submission.escapes import Escapes
 
 MISS_CHANCE = 1e-4

@@ -19,6 +19,7 @@ from cluster_plants import skip, wrap
 from msgspec.structs import replace
 
 from ftray import system
+from ftray.durable.actor.commits import Committer
 from ftray.ownership.calls import ActorCalls
 from ftray.ownership.objects import IN_STORE
 from ftray.raylet.raylet import Raylet
@@ -26,7 +27,6 @@ from ftray.raylet.workers.fork_client import ForkClient
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Choices, Scenario, draw_scenario
 from ftray.worker import main as worker_main
-from ftray.worker.actor_host.durable.commits import Committer
 from ftray.worker.objects.prefetching import Prefetch
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.submission.copied_results import CopiedResults

@@ -12,18 +12,18 @@ from typing import NamedTuple
 from ftray import system
 from ftray.admin.actions import find
 from ftray.admin.connection import ClusterConnection
+from ftray.durable.replication.client import Outcome
+from ftray.durable.replication.directory import Directory
+from ftray.durable.replication.parts import join, split
+from ftray.durable.replication.reader import StateReader
+from ftray.durable.replication.shell import ClientShell
+from ftray.durable.replication.writer import StateWriter
 from ftray.exceptions import FtrayError
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state import replica_records
 from ftray.gcs.state.commands import RestartActor
 from ftray.gcs.state.durable_actors import restart_refusal
 from ftray.gcs.state.tables import ActorRecord, ActorState, Table
-from ftray.holding.client import Outcome
-from ftray.holding.directory import Directory
-from ftray.holding.parts import join, split
-from ftray.holding.reader import StateReader
-from ftray.holding.shell import ClientShell
-from ftray.holding.writer import StateWriter
 from ftray.wire.state_replica_messages import PAUSE_MAX_MS
 
 POLL_S = 0.05

@@ -58,10 +58,10 @@ from ftray.wire.resolver import NAMES
 from ftray.wire.text import shown
 
 if TYPE_CHECKING:
+    from ftray.durable.node.replica import HeadDirectory
     from ftray.raylet.autoscaling.host import AutoscalerHost
     from ftray.raylet.base.query_server import Query
     from ftray.raylet.dashboard import DashboardSupervisor
-    from ftray.raylet.holding.replica import HeadDirectory
 
 log = logging.getLogger("ftray.raylet")
 
@@ -197,7 +197,7 @@ class Node:
         services.every(TIDY_PERIOD_MS, raylet.tidy)
 
     def _keep_directory(self, hosting: GcsHost) -> HeadDirectory | None:
-        from ftray.raylet.holding.replica import HeadDirectory
+        from ftray.durable.node.replica import HeadDirectory
 
         if hosting.directory is None:
             return None

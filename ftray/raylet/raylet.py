@@ -13,6 +13,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ftray.durable.node.replica import HeadDirectory, StateReplica
+from ftray.durable.node.upkeep import Upkeep, replica_candidates
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import NodeRecord
 from ftray.ids import lease_base
@@ -61,8 +63,6 @@ from ftray.raylet.drain.draining import NodeControl, NodeDrain
 from ftray.raylet.drain.object_migration import ObjectMigration
 from ftray.raylet.drain.succession import Succession, View
 from ftray.raylet.drain.worker_eviction import WorkerEviction
-from ftray.raylet.holding.replica import HeadDirectory, StateReplica
-from ftray.raylet.holding.upkeep import Upkeep, replica_candidates
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.dispatcher import Dispatcher

@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 PICKLED_AS = {
     "ftray.serialization.pickler": "ftray.worker.pickler",
-    "ftray.serialization.actor_state": "ftray.serialization.actor_state",
+    "ftray.durable.pickling.actor_state": "ftray.serialization.actor_state",
     "ftray.serialization.by_value": "ftray.worker.by_value",
     "ftray.serialization.deferred_names": "ftray.worker.late_names",
     "ftray.serialization.polars_frames": "ftray.serialization.polars_frames",

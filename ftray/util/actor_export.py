@@ -17,9 +17,9 @@ from dataclasses import astuple, dataclass, field
 from functools import cached_property, partial
 from typing import Any
 
+from ftray.durable.log.records import DurableLog
+from ftray.durable.pickling.actor_state import StateCodec, load_map
 from ftray.exceptions import FtrayError
-from ftray.ownership.durable_log import DurableLog
-from ftray.serialization.actor_state import StateCodec, load_map
 from ftray.serialization.codec import deserialize_args
 
 

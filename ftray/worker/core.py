@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from ftray import system
 from ftray.config import Config
+from ftray.durable.caller.keeping import Keepers
 from ftray.exceptions import LocalRayletDiedError
 from ftray.ownership.objects import IN_STORE, PENDING
 from ftray.ownership.reference_types import AllRegistered, FreedValues, ReviewLineage
@@ -32,7 +33,6 @@ from ftray.wire.node_messages import NodeRemoved
 from ftray.wire.owner_messages import OwnersDecided
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
-from ftray.worker.objects.keeping import Keepers
 from ftray.worker.objects.repeats import RepeatedArguments
 from ftray.worker.rpc.function_table import RELEASE_BYTES, FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from ftray import system
+from ftray.durable.caller.keeping import Keepers, KeptReferences
 from ftray.store.scoreboard import Scoreboard
 from ftray.wire import messages
 from ftray.wire.fence_messages import LeaseSettled, SettleLease
@@ -46,7 +47,6 @@ from ftray.worker.execution.task_interrupts import TaskInterrupts
 from ftray.worker.execution.task_runner import TaskRunner
 from ftray.worker.execution.usage_meter import UsageMeter
 from ftray.worker.objects.access import ObjectAccess
-from ftray.worker.objects.keeping import Keepers, KeptReferences
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
@@ -83,7 +83,7 @@ class Execution:
             trace_worker(runtime, raylet, functions.task_name)
 
         def start_durable(spec: messages.ActorCreation, load: LoadArguments) -> ActorMode:
-            from ftray.worker.actor_host.durable.startup import Submitters, start_durable  # few actors are durable
+            from ftray.durable.actor.startup import Submitters, start_durable  # few actors are durable
 
             kept = KeptReferences(runtime, peers, keepers, state.actor_id)
             submitters = Submitters(function_table, submitter, actors, canceller, groups)

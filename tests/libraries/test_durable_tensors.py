@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from ftray.serialization.actor_state import StateCodec
+from ftray.durable.pickling.actor_state import StateCodec
 
 
 class State:

@@ -19,12 +19,12 @@ import ftray
 from ftray import cloudpickle
 from ftray.checkpoints.fingerprint import Fingerprinter
 from ftray.cluster_utils import Cluster
+from ftray.durable.actor.replay import digest_of
+from ftray.durable.pickling.actor_state import StateCodec
 from ftray.serialization import pickler
-from ftray.serialization.actor_state import StateCodec
 from ftray.serialization.codec import deserialize, serialize
 from ftray.store import private_maps
 from ftray.store.arena import Arena
-from ftray.worker.actor_host.durable.replay import digest_of
 
 LARGE = 1 << 18
 """This many elements of any dtype are mapped."""

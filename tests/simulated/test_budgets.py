@@ -12,8 +12,8 @@ from simulated.test_held_state import cycle_power, files_of
 
 import ftray
 from ftray import system
+from ftray.durable.replication.copies import Copy
 from ftray.exceptions import CopiesUnavailableError
-from ftray.holding.copies import Copy
 from ftray.raylet import node
 from ftray.scheduling import budgets
 from ftray.scheduling.memory import Usage
@@ -97,7 +97,7 @@ def restart_with_memory(cluster, size_bytes):
 
 def warnings():
     found = []
-    patch.setattr(logging.getLogger("ftray.holding"), "warning", lambda form, text: found.append(text))
+    patch.setattr(logging.getLogger("ftray.durable.replication"), "warning", lambda form, text: found.append(text))
     return found
 
 

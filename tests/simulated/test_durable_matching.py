@@ -14,7 +14,7 @@ from simulated.test_durable_actors import LARGE, die, get
 from simulated.test_durable_outbox import assert_logs_empty, warnings_in
 
 import ftray
-from ftray.ownership.outgoing_calls import CANDIDATES_MAX
+from ftray.durable.log.outgoing_calls import CANDIDATES_MAX
 
 pytestmark = pytest.mark.heavy
 

@@ -22,6 +22,7 @@ from ftray.admin.backup_file import read_backup
 from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.admin.restore_plan import plan_restore
 from ftray.admin.state import ClusterState
+from ftray.durable.replication import file_format
 from ftray.exceptions import (
     ActorDiedError,
     ActorParkedError,
@@ -31,7 +32,6 @@ from ftray.exceptions import (
     SerializationError,
 )
 from ftray.gcs.state import commands
-from ftray.holding import file_format
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.scenario import Fault
 from ftray.util.actor_export import ActorExport

@@ -22,6 +22,8 @@ from ftray.api.local.core import LocalCore, Place
 from ftray.api.local.items import LoopProducer, Producer
 from ftray.api.local.loops import AsyncioLoop, Loop, TrioLoop, run_to_completion
 from ftray.api.local.variables import Variables
+from ftray.durable.actor.held_state import STATE_BYTES_MAX
+from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import ActorExit, SerializationError
 from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorPlacing, DeathCauseRecord, RegisterActor
 from ftray.gcs.state.lifecycle import WAITING
@@ -29,12 +31,10 @@ from ftray.gcs.state.tables import ActorRecord
 from ftray.ids import WORKER_ID_BYTES
 from ftray.ownership.calls import DEAD, ActorCalls
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
-from ftray.serialization.actor_state import StateCodec
 from ftray.serialization.errors import remote_traceback
 from ftray.wire.messages import ActorCreation
 from ftray.worker.actor_host.modes import ActorMethods
 from ftray.worker.execution.generators import iterate, only_async_value
-from ftray.worker.rpc.held_state import STATE_BYTES_MAX
 from ftray.worker.runtime.coroutines import construct, must_await
 from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import death_error

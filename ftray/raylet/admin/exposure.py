@@ -5,9 +5,9 @@ Role: shell, under the reactor's lock.
 
 from __future__ import annotations
 
+from ftray.durable.node.replica import StateReplica
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.cluster.peers import PeerNodes
-from ftray.raylet.holding.replica import StateReplica
 from ftray.raylet.objects.replicas import Replicas
 from ftray.succession.replication import Replication
 

@@ -25,6 +25,7 @@ from functools import partial
 
 import msgspec
 
+from ftray.durable.node.start_failures import StartFailures
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorMoved, ActorUnplaced, DeathCauseRecord
 from ftray.gcs.state.tables import Result
@@ -33,7 +34,6 @@ from ftray.raylet.base.clients import Client, Clients, KillCause
 from ftray.raylet.base.node_info import NodeStatus
 from ftray.raylet.leasing.leases import Leases
 from ftray.raylet.leasing.preloading import Use
-from ftray.raylet.leasing.start_failures import StartFailures
 from ftray.raylet.leasing.task_lease import cpus_of
 from ftray.raylet.leasing.worker_setup import WorkerSetups
 from ftray.raylet.runtime_envs.environments import Environment, Environments

@@ -70,7 +70,7 @@ LATER = (
     "ftray.api.remote_function",
     "ftray.api.context",
     "ftray.worker.submission.ownership_transfer",
-    "ftray.worker.actor_host.durable.startup",
+    "ftray.durable.actor.startup",
 )
 """A replacement for a worker would spend much of its recovery time on these. A program's first task must not wait for
 them, so by default they are imported after `LATER_MS` without a request, and requests are served in between."""

@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 CPU_LIMIT_S = 30.0
 RESULT_FD = 3
-_PACKAGES = ("wire", "gcs", "gcs.raft", "store", "ownership", "scheduling", "raylet", "worker", "api")
+_PACKAGES = ("wire", "gcs", "store", "ownership", "scheduling", "raylet", "worker", "api", "durable", "succession")
 _MODULES = ("ftray.util.placement_group", "ftray.util.scheduling_strategies", "concurrent.futures", "xxhash")
 
 before_exit: list[Callable[[], object]] = []

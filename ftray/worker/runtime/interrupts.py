@@ -56,7 +56,8 @@ _WEAK_CONTAINER_CALLBACKS = {("weakref", "remove"), ("_weakrefset", "_remove")}
 _PICKLING_MODULES = ("copyreg", "cloudpickle")
 _DIAGNOSTICS_MODULE = "ftray.serialization.diagnostics"
 RUNTIME_MODULES = (
-    "ftray.worker.", "ftray.wire.", "ftray.ownership.", "ftray.gcs.", "ftray.serialization.", "ftray.util.arrivals",
+    "ftray.worker.", "ftray.wire.", "ftray.ownership.", "ftray.tasks.", "ftray.lineage.", "ftray.durable.",
+    "ftray.succession.", "ftray.memory.", "ftray.gcs.", "ftray.serialization.", "ftray.util.arrivals",
     "ftray.util.multiprocessing.engine", "ftray.api.remote_function", "ftray.api.actor_handles", "ftray.api.generators",
 )  # fmt: skip
 """Prefixes of the modules in which the main thread may be in the middle of a table update, or hold a count for a

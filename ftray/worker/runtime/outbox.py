@@ -1,6 +1,6 @@
 """How the components report the calls and tasks that a durable actor makes.
 
-Role: leaf. `worker/actor_host/durable/outbox.py` implements it. Methods run under the runtime's lock unless noted.
+Role: leaf. `durable/actor/outbox.py` implements it. Methods run under the runtime's lock unless noted.
 """
 
 from __future__ import annotations

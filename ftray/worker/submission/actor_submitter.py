@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from ftray import system
+from ftray.durable.caller.receipts import Receipts
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, GcsUnavailableError, PendingCallsLimitExceeded
 from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, DeathKind
@@ -56,7 +57,6 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_creation import ActorCreator
 from ftray.worker.submission.actor_errors import KILLED, cause_of, death_error, unregistered_error
-from ftray.worker.submission.actor_receipts import Receipts
 from ftray.worker.submission.calls_to_parked import CallsToParked
 from ftray.worker.submission.constructor_errors import ConstructorErrors, ConstructorFailed
 from ftray.worker.submission.cut_off_calls import CutOffCalls

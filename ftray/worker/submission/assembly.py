@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from ftray.durable.caller.keeping import Keepers
 from ftray.ownership.dispatch import Lease, TaskDispatcher
 from ftray.ownership.kept_results import KeptResults
 from ftray.ownership.policy import OwnerPolicy
@@ -21,7 +22,6 @@ from ftray.wire.reactor import Link
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import Borrowing
 from ftray.worker.objects.copies import ObjectCopies
-from ftray.worker.objects.keeping import Keepers
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness

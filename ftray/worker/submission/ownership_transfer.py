@@ -24,6 +24,7 @@ from typing import Any
 
 import msgspec
 
+from ftray.durable.caller.keeping import Keepers
 from ftray.exceptions import ActorDiedError, OwnerDiedError
 from ftray.gcs.state.tables import ActorRecord
 from ftray.ownership.dispatch import TaskDispatcher
@@ -45,7 +46,6 @@ from ftray.succession.snapshot import (
 from ftray.wire.messages import BecomeSuccessor, PeerHello, SuccessorReady, TransferOwnership, decode, encode
 from ftray.wire.reactor import Link
 from ftray.worker.objects.copies import ObjectCopies
-from ftray.worker.objects.keeping import Keepers
 from ftray.worker.rpc.function_table import FunctionTable
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness

@@ -10,14 +10,14 @@ import msgspec
 import pytest
 from gcs_states import CAUSE, DRIVER, JOB, N1, A, B, Gcs
 
+from ftray.durable.log.records import DurableLog
+from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import FtrayError
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.job_keys import HANDLES
 from ftray.gcs.state.lifecycle import LOADS_MAX
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code
-from ftray.ownership.durable_log import DurableLog
-from ftray.serialization.actor_state import StateCodec
 from ftray.util.actor_export import ActorExport, StandIn
 
 NEW_JOB = b"job9"

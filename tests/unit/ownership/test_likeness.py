@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ftray.ownership.durable_log import DurableLog, Source, SourceKind
-from ftray.ownership.likeness import Likeness, as_input, compare
-from ftray.ownership.outgoing_calls import OutgoingCalls
+from ftray.durable.log.likeness import Likeness, as_input, compare
+from ftray.durable.log.outgoing_calls import OutgoingCalls
+from ftray.durable.log.records import DurableLog, Source, SourceKind
 
 RECORD_OF_5331CEC = bytes.fromhex(
     "9901c40173909080808096808081c4036b657997c4056163746f72a4706f7374a6422e706f737401c40461726773930001029392c40172c406"

@@ -37,7 +37,7 @@ LOGIC = (
     "ftray.history",
     "ftray.waits",
     "ftray.wire.wait_messages",
-    "ftray.holding",
+    "ftray.durable.replication",
     "ftray.requirements",
     "ftray.runtime_env",
     "ftray.user_input",
@@ -64,10 +64,10 @@ LOGIC = (
     "ftray.chaos.checkers",
 )
 SHELLS_IN_LOGIC_PACKAGES = (
-    "ftray.holding.directory",
-    "ftray.holding.part_stream",
-    "ftray.holding.repair",
-    "ftray.holding.shell",
+    "ftray.durable.replication.directory",
+    "ftray.durable.replication.part_stream",
+    "ftray.durable.replication.repair",
+    "ftray.durable.replication.shell",
     "ftray.store.arena",
     "ftray.store.containers",
     "ftray.store.private_maps",
@@ -83,7 +83,7 @@ LEAVES = (
 SYSTEM, ATOMIC_FILES = "ftray.system", "ftray.atomic_files"
 CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
-    "ftray.store", "ftray.gcs", "ftray.history", "ftray.holding", ATOMIC_FILES, "ftray.user_input",
+    "ftray.store", "ftray.gcs", "ftray.history", "ftray.durable.replication", ATOMIC_FILES, "ftray.user_input",
     "ftray.succession", "ftray.preload", "ftray.waits",
 )  # fmt: skip
 BELOW_API = (
@@ -148,7 +148,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.succession": (*LEAVES, "ftray.ownership", "ftray.gcs.state.commands", "ftray.wire"),
     "ftray.history": (*LEAVES, "ftray.gcs.state", "ftray.wire.domains", "ftray.wire.placement"),
     "ftray.waits": (*LEAVES, "ftray.gcs.state", "ftray.wire"),
-    "ftray.holding": (*LEAVES, "ftray.gcs", "ftray.wire"),
+    "ftray.durable.replication": (*LEAVES, "ftray.gcs", "ftray.wire"),
     "ftray.serialization": (*LEAVES, SYSTEM, "ftray.wire"),
     "ftray.session": CORE,
     **layered("ftray.raylet", RAYLET_LAYERS, (*CORE, "ftray.session", "ftray.autoscaler")),

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ftray.holding import reader, writer
+from ftray.durable.replication import reader, writer
 from ftray.ownership import objects, task_states
 from ftray.preload import planner
 from ftray.succession import phases, rebuilding, replication, roll_calls, takeover

@@ -64,7 +64,7 @@ ALLOWED = {
     "worker/objects/parallel_copy.py": {"os.sched_getaffinity"},  # it changes no outcome
     "api/init_types.py": {"os.path.abspath"},  # for a real node process
     "api/job_config.py": {"os.path.abspath"},  # for the real import path
-    "worker/actor_host/durable/loops.py": {"selectors.EpollSelector"},  # as asyncio's own
+    "durable/actor/loops.py": {"selectors.EpollSelector"},  # as asyncio's own
     "api/output.py": {"os.get_terminal_size"},  # only for a real terminal
     "session/addresses.py": {"os.path.abspath"},  # of a path on the command line
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server

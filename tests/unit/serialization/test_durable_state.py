@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 import ftray
+from ftray.durable.actor.replay import Readers, digest_of
+from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import SerializationError
-from ftray.serialization.actor_state import StateCodec
-from ftray.worker.actor_host.durable.replay import Readers, digest_of
 
 
 class Plain:

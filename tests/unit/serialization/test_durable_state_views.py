@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.lib.stride_tricks import sliding_window_view
 
-from ftray.serialization import actor_state
-from ftray.serialization.actor_state import StateCodec
+from ftray.durable.pickling import actor_state
+from ftray.durable.pickling.actor_state import StateCodec
 from ftray.serialization.codec import deserialize, serialize
 
 MARK = object()

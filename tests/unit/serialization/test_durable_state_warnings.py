@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from ftray.serialization.actor_state import StateCodec
+from ftray.durable.pickling.actor_state import StateCodec
 
 NAMES = {
     each.__name__: each for each in (asyncio, collections, dataclasses, enum, functools, itertools, logging, mmap, re)

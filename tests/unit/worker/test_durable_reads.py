@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import ftray
-from ftray.worker.actor_host.durable.costs import STREAK, CommitCosts
-from ftray.worker.actor_host.durable.reads import digests_of_state, read_only_methods
+from ftray.durable.actor.costs import STREAK, CommitCosts
+from ftray.durable.actor.reads import digests_of_state, read_only_methods
 
 
 class Base:

@@ -22,7 +22,7 @@ from ftray.sim.user.inside.calls import Calls
 from ftray.worker.runtime.waiting import block
 
 FRAMES_MAX, STACKS_MAX, WAITS_MAX = 6, 8, 4
-_RUNTIME = ("ftray.wire.", "ftray.worker.", "ftray.raylet.")
+_RUNTIME = ("ftray.wire.", "ftray.worker.", "ftray.raylet.", "ftray.durable.", "ftray.succession.", "ftray.memory.")
 
 
 def frames_from(frame: FrameType | None) -> list[FrameType]:

@@ -1,0 +1,4 @@
+"""Durable actors, whose state survives the loss of any process or node.
+
+docs/internals/durability.md has the protocols.
+"""

@@ -1,0 +1,490 @@
+"""Serves the calls of a durable actor, one at a time, and decides when their effects are staged for a commit.
+
+Role: shell, in the actor's main thread. A *batch* is the calls that have run since the state was last pickled.
+
+Rules:
+- A call whose reply is stored does not run again. The reply of a read-only call is stored only if it has references.
+- The state can be pickled only between calls, so a batch's replies wait for its last call. A call joins a batch only if
+  that saves much pickling and its method was quick the last time.
+- If a batch's state cannot be saved, the instance is rebuilt from the log, and the calls run again one by one. The one
+  whose state cannot be saved fails, and has no effect.
+- A call that has been cut off twice runs alone, after a commit that says so. Only crashes in such runs count against
+  it, so the calls around one that kills the process never fail.
+- The calls that the log has as begun run before any other, each alone (`durable/log/outgoing_calls.py`).
+- What background tasks change is staged before any reply, with any call that they make, and otherwise at a pace that
+  leaves the actor most of its time.
+
+Rejected: concurrent calls (the state is consistent only while none runs, so one blocked call would hold back every
+reply); blaming the oldest call in flight for a crash (several callers each have one).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Any
+
+from ftray import system
+from ftray.durable.actor.blocked import Block, BlockedCalls, Expire
+from ftray.durable.actor.callers import STALE, Callers
+from ftray.durable.actor.commits import Committer
+from ftray.durable.actor.outbox import Outbox
+from ftray.durable.actor.outcomes import Call, OutcomePacker
+from ftray.durable.actor.reads import read_only_methods
+from ftray.durable.actor.runner import CallRunner
+from ftray.durable.actor.staging import Stager
+from ftray.durable.log.records import DurableLog, Reply, size_of
+from ftray.exceptions import ActorUnavailableError, FtrayError, SerializationError, WorkerCrashedError
+from ftray.serialization.codec import serialize
+from ftray.serialization.errors import error_payload
+from ftray.wire.durable_calls import RECEIVED, RESUME, ROLLBACK_FAILED
+from ftray.wire.messages import ActorCreation, PushActorTask, decode
+from ftray.wire.reactor import Link
+from ftray.worker.actor_host.host import ActorHost
+from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.objects.store_client import ArgumentsPendingError
+from ftray.worker.runtime.state import Runtime
+
+log = logging.getLogger("ftray.durable")
+
+BATCH_MAX = 256
+BATCH_BYTES_MAX = 1 << 20
+QUICK_US = 1_000
+MANY_CALLS = 32
+LARGE_STATE_BYTES = 32 << 10
+ALONE_FROM_ATTEMPT = 2
+CRASHES_MAX = 3
+SETTLE_S = 0.002
+"""How long an idle main thread reads a state replica's acknowledgement itself, before it leaves that to the loop."""
+BACKGROUND_PAUSE_S, BACKGROUND_PAUSE_FACTOR = 0.02, 10
+"""The pause between two snapshots for background tasks: at least so long, and so many times as long as the last."""
+EXIT_WAIT_S, MOVE_WAIT_S = 10.0, 1.0
+"""How long an actor waits for its unfinished calls before it ends, or moves to another node."""
+NONE = serialize(None).to_bytes()
+
+
+class DurableMode:
+    serial = False
+    takes_over = True
+    has_queued = False
+
+    def __init__(
+        self, runtime: Runtime, host: ActorHost, spec: ActorCreation, receiver: TaskReceiver, content: DurableLog,
+        packer: OutcomePacker, runner: CallRunner, commits: Committer, callers: Callers, outbox: Outbox, stager: Stager,
+    ) -> None:  # fmt: skip
+        self._runtime = runtime
+        self._host = host
+        self._state = host.state
+        self._spec = spec
+        self._receiver = receiver
+        self._log = content
+        self._outbox = outbox
+        self._stager = stager
+        self._packer = packer
+        self._runner = runner
+        self._commits = commits
+        self._callers = callers
+        self._batch: list[Call] = []
+        self._batch_bytes = 0
+        self._written = False
+        """Whether a call of the batch may have changed the instance."""
+        self._staging: list[Call] = []
+        self._read_only = read_only_methods(host.state.actor_class)
+        self._begun = list(content.begun.items.values())
+        self._background_at_s = 0.0
+        self._is_moving = self._warned = False
+        self._quick: set[str] = set()
+        self._blocked: BlockedCalls[Call] = BlockedCalls()
+        receiver.close_callbacks.append(callers.closed.append)
+
+    @property
+    def instance(self) -> Any:
+        return self._runner.methods.instance
+
+    @property
+    def has_background_tasks(self) -> bool:
+        return self._runner.loop is not None and self._runner.loop.has_tasks
+
+    # --- receiving ---------------------------------------------------------------------------------------------------
+
+    def dispatch(self, link: Link, message: PushActorTask, payload: Any) -> None:
+        self._host.put_back((link, message, payload))
+        self.serve()
+
+    def serve(self) -> None:
+        host, state = self._host, self._state
+        self._run_begun()
+        while not state.exit_reason:
+            item = host.next_call()
+            if item is None:
+                self._idle()
+                continue
+            link, message, payload = item
+            if link is None:
+                host.put_back(item)
+                break
+            if message.task_id:
+                self._on_call(link, message, payload)
+            elif message.method == RECEIVED:
+                self._callers.on_received(link, payload)
+            elif message.method == RESUME:
+                self.stage()
+                self._callers.on_resume(link, message, payload)
+                self._drop_blocked()
+            del item, payload
+        self.stage()
+        if state.exit_reason and not state.exit_code:
+            self._wait_for_outgoing()
+
+    def _idle(self) -> None:
+        host, callers = self._host, self._callers
+        if self._blocked.methods:
+            self._review_blocked()
+        if len(self._batch) == 1 and (len(self._log.state) < LARGE_STATE_BYTES or not self._written):
+            self._answer_at_once()
+        self.stage()
+        if self._outbox.due or self._runner.changed:
+            self._stage_between_calls()
+        if callers.closed:
+            self._retire_channels()
+        callers.check()
+        if self._state.exit_reason:
+            return
+        if self._commits.busy:
+            host.poll(0)
+            if self._receiver.pending:
+                return
+            self._commits.settle(SETTLE_S)
+            if self._state.exit_reason or callers.closed or (self._state.cancelled and self._review_blocked()):
+                return  # that poll may have taken the wakeup
+        host.flush()
+        if not (self._receiver.pending or self._outbox.due):
+            self._wait_for_calls()
+
+    def _wait_for_calls(self) -> None:
+        runner, deadline = self._runner, self._blocked.next_deadline()
+        times = [self._callers.check_at_s, deadline and deadline[0], self._background_at_s if runner.changed else None]
+        due_s = min([at_s for at_s in times if at_s is not None], default=None)
+        timeout_s = None if due_s is None else min(max(0.0, due_s - system.monotonic()), 3600.0)
+        if runner.loop is not None and runner.loop.may_have_work:
+            runner.run_in_background(timeout_s)
+            timeout_s = 0.0
+        self._host.poll(-1 if timeout_s is None else timeout_s)
+
+    def _answer_at_once(self) -> None:
+        """Commits a lone call and reads the acknowledgement in this thread, which saves waking the loop's."""
+        reactor = self._runtime.reactor
+        reactor.close_gate()
+        try:
+            self.stage()
+            self._commits.settle(SETTLE_S)
+        finally:
+            reactor.open_gate()
+
+    def _retire_channels(self) -> None:
+        closed = self._callers.closed
+        with self._receiver.reactor.lock:  # a channel's last calls are queued before it closes
+            links = [] if self._receiver.pending else [closed.popleft() for _ in range(len(closed))]
+        for link in links:
+            self._callers.retire(link)
+        self._drop_blocked()
+
+    def _on_call(self, link: Link, message: PushActorTask, payload: Any) -> None:
+        host, task_id, caller = self._host, message.task_id, link.tag
+        if host.deferred.backlogs:
+            _borrowed = host.deferred.admit(link, message, payload, "")
+            if _borrowed is None:
+                return
+        if caller is STALE:
+            self._host.drop_call(message)
+            return
+        if self._state.cancelled and task_id in self._state.cancelled:
+            host.reply_cancelled(link, message)
+            return
+        call = Call(link, message, payload, caller or b"")
+        owner = None if message.key else link.peer.worker_id  # a key is the same from the successor of its caller
+        if message.rerun:
+            self.stage()  # The batch may have its first attempt.
+        stored = self._log.reply(owner, call.key)
+        if stored is not None:
+            self.stage()
+            call.caller, call.reply = link.peer.worker_id, stored
+            with self._runtime.lock:
+                self._commits.repeat(call)
+            self._exit_if_asked(call)
+        elif (message.rerun or (caller is None and message.attempt)) and message.method not in self._read_only:
+            self._on_orphaned_call(call)
+        elif message.attempt >= ALONE_FROM_ATTEMPT:
+            self._run_alone(call)
+        else:
+            if self._batch and not self._may_join(message):
+                self.stage()
+            self._run(call, False)
+        if self._blocked.methods:
+            self._resume_blocked()
+
+    def _on_orphaned_call(self, call: Call) -> None:
+        """The successor of a caller repeats a call without a stored reply."""
+        message = call.message
+        why = "the reply to a call was lost with its caller, and repeating the call could apply it twice"
+        error = ActorUnavailableError(why, message.actor_id, self._spec.class_name)
+        if not message.key:
+            self._refuse(call, error)
+            return
+        call.reply = Reply(error=error_payload(error))
+        with self._runtime.lock:
+            self._commits.resends.add(call)
+
+    def _may_join(self, message: PushActorTask) -> bool:
+        if message.method not in self._quick or message.deps or self._batch_bytes > BATCH_BYTES_MAX:
+            return False
+        costly = len(self._log.state) > LARGE_STATE_BYTES and self._runner.logged is None
+        return len(self._batch) < BATCH_MAX and (costly or len(self._receiver.pending) > MANY_CALLS)
+
+    # --- running -----------------------------------------------------------------------------------------------------
+
+    def _run(self, call: Call, again: bool) -> bool:
+        """Runs a call and adds it to the batch. False if it waits instead, or ends the process."""
+        message = call.message
+        reads = message.method in self._read_only
+        outbox = self._outbox
+        outbox.running.append(call)
+        try:
+            request = self._runner.run(call, again, reads)
+        except ArgumentsPendingError:
+            outbox.withdraw()
+            if self._host.deferred.defer(call.link, message, call.payload, ""):
+                return False
+            return self._run(call, True)
+        if self._state.exit_code:
+            return False
+        if isinstance(request, Block):
+            outbox.withdraw()
+            deadline_s = None if request.timeout_s is None else system.monotonic() + request.timeout_s
+            self._blocked.add(message.task_id, message.method, call, deadline_s)
+            return False
+        if isinstance(request, Expire):
+            self._expire(request.task_id)
+            call.reply = NONE
+        if call.work_us < QUICK_US:
+            self._quick.add(message.method)
+        else:
+            self._quick.discard(message.method)
+        if not reads or self._runner.changed:
+            self._written = True
+        elif self._is_plain_read(call):
+            self._answer_read(call)
+            return True
+        self._add(call)
+        self._exit_if_asked(call)
+        if call.large or outbox.logic.held:  # a later call that waits would make these calls leave early
+            outbox.on_returned()
+            self.stage()
+        return True
+
+    def _is_plain_read(self, call: Call) -> bool:
+        """Whether a read-only call needs nothing in the log. A durable caller must get the same reply each time."""
+        if type(call.reply) is not bytes or self._batch or call.message.key or call.from_log:
+            return False
+        return self._commits.registered and not self._outbox.logic.uncommitted
+
+    def _answer_read(self, call: Call) -> None:
+        receiver = self._receiver
+        receiver.flush_output()
+        self._outbox.withdraw()
+        with self._runtime.lock:
+            self._commits.answer_read(call)
+        if not receiver.pending or not receiver.flush_scheduled:
+            receiver.flush_channels()
+        if receiver.pending:
+            receiver.schedule_flush()  # the next call may be long
+
+    def _add(self, call: Call) -> None:
+        self._batch.append(call)
+        self._batch_bytes += size_of(call.reply)
+        if call.large:
+            self._batch_bytes += sum(value.size for value in call.large.values())
+
+    def _exit_if_asked(self, call: Call) -> None:
+        if type(call.reply) is Reply and call.reply.exits:
+            self._state.retire(self._state.exit_reason or "the task called sys.exit")
+
+    def _refuse(self, call: Call, error: FtrayError) -> None:
+        call.reply = Reply(error=error_payload(error))
+        self._add(call)
+
+    def _run_begun(self) -> None:
+        while self._begun and not self._state.exit_reason:
+            begun = self._begun.pop(0)
+            message: Any = decode(begun.push)
+            self._run_alone(Call(None, message, begun.payload, begun.caller))  # type: ignore[arg-type]
+
+    def _run_alone(self, call: Call) -> None:
+        task_id, lock = call.message.task_id, self._runtime.lock
+        self.stage()
+        if self._log.suspects.get(task_id, 0) >= CRASHES_MAX + (call.from_log and not call.message.attempt):
+            name = self._runner.methods.name(call.message.method)
+            error = WorkerCrashedError()
+            error.args = (  # without the advice for tasks
+                f"the process of the durable actor died each time it ran this call of {name} ({CRASHES_MAX} times in a "
+                "row, with no other call). The call has had no effect on the state, and the actor serves other calls. "
+                "Look for a crash in the method, or a lack of memory.",
+            )  # fmt: skip
+            self._refuse(call, error)
+        elif not self._state.exit_reason:
+            with lock:
+                self._log.suspect(task_id)
+                self._commits.commit()
+            self._commits.settle()
+            self._run(call, call.from_log)
+        self.stage(cleared=task_id)
+        if not self._state.exit_code:
+            self._commits.settle()  # a crash in the next call must not count against this one
+
+    # --- blocked calls ------------------------------------------------------------------------------------------------
+
+    def _resume_blocked(self) -> None:
+        blocked, progress = self._blocked, True
+        while progress and not self._state.exit_reason:
+            progress = False
+            for call in blocked.oldest():
+                if call.link.closed:  # without a channel, it would take an item for no one
+                    self._host.drop_call(call.message)
+                elif not self._run(call, True):
+                    continue
+                blocked.remove(call.message.task_id)
+                progress = True
+
+    def _review_blocked(self) -> bool:
+        """Ends the blocked calls that are cancelled or have timed out. Returns whether there are replies to stage."""
+        for task_id in sorted(self._state.cancelled.copy()):
+            if (call := self._blocked.remove(task_id)) is not None:
+                self._host.reply_cancelled(call.link, call.message)
+        while (deadline := self._blocked.next_deadline()) is not None and deadline[0] <= system.monotonic():
+            self._expire(deadline[1])
+        return bool(self._batch)
+
+    def _expire(self, task_id: bytes) -> None:
+        call = self._blocked.remove(task_id)
+        if call is not None:
+            call.reply = NONE
+            self._add(call)
+
+    def _drop_blocked(self) -> None:
+        """Drops the blocked calls of channels that are no longer served. Live callers send them again."""
+        for call in self._blocked.all():
+            if call.link.tag is STALE:
+                self._host.drop_call(call.message)
+                self._blocked.remove(call.message.task_id)
+
+    # --- staging -----------------------------------------------------------------------------------------------------
+
+    def stage(self, cleared: bytes = b"") -> None:
+        """Puts the batch's effect into the log and commits. A crashing process stages nothing."""
+        if self._state.exit_code or not (self._batch or cleared):
+            return
+        self._staging = batch = self._batch
+        size, self._batch, self._batch_bytes = self._batch_bytes, [], 0
+        written, self._written = self._written, False
+        try:
+            if written or self._runner.changed:
+                self._stager.save(batch, size, cleared)
+            else:
+                self._stager.save_unchanged(batch, size, cleared)
+        except SerializationError as error:
+            self._undo(batch, error, cleared)
+        self._staging = []
+        if self._stager.channels_changed:
+            self._stager.channels_changed = False
+            self._drop_blocked()
+
+    def _stage_between_calls(self) -> None:
+        """Stages what background tasks have changed, and the outgoing calls that have begun or ended."""
+        outbox, started_s = self._outbox, system.monotonic()
+        due, outbox.due = outbox.due, False
+        if self._state.exit_code:
+            return
+        if not self._runner.changed:
+            self._stager.save_unchanged([], 0)
+        elif due or outbox.logic.uncommitted or started_s >= self._background_at_s:
+            try:
+                self._stager.save([], 0, snapshot=True)
+            except SerializationError as error:
+                self._runner.logged = None
+                if not self._warned:
+                    self._warned = True
+                    log.warning("what a background task has changed is not saved: %s", error)
+            now_s = system.monotonic()
+            self._background_at_s = now_s + max(BACKGROUND_PAUSE_S, BACKGROUND_PAUSE_FACTOR * (now_s - started_s))
+
+    def _undo(self, batch: list[Call], error: SerializationError, cleared: bytes) -> None:
+        """Returns to the last staged state, and fails the call after which the state could not be saved."""
+        self._outbox.roll_back()
+        try:
+            self._runner.restore(self._log)
+        except FtrayError as failure:
+            log.warning("%s", failure)
+            self._state.exit_code, self._state.exit_reason = 1, f"{ROLLBACK_FAILED}: {failure}"
+            return
+        if len(batch) == 1:
+            unsaved = SerializationError(f"{error} The call has had no effect on the state.", error.path)
+            self._packer.fail(batch[0], unsaved, self._runner.methods.name(batch[0].message.method), final=True)
+            self._stager.save_unchanged(batch, 0, cleared)
+            return
+        for call in batch:
+            if self._state.exit_code:
+                return
+            self._run(call, True)
+            self.stage()
+            self._staging = batch
+
+    # --- the rest of `ActorMode` -------------------------------------------------------------------------------------
+
+    def finish(self) -> None:
+        if not self._is_moving:
+            self._run_begun()
+        self.stage()
+        if (self._log.calls or self._runner.changed) and not self._state.exit_code:
+            try:
+                self._stager.save([], 0, snapshot=True)  # the next incarnation then replays nothing
+            except SerializationError:
+                pass  # the log is as good
+        if not self._state.exit_code:
+            self._wait_for_outgoing()
+
+    def _wait_for_outgoing(self) -> None:
+        """The unfinished calls of an actor that ends are lost with it. Those of one that moves would run again."""
+        outbox, commits = self._outbox, self._commits
+        commits.settle()
+        names = outbox.wait_for_unfinished(MOVE_WAIT_S if self._is_moving else EXIT_WAIT_S)
+        if outbox.logic.ended:
+            self._stager.save_unchanged([], 0)
+            commits.settle()
+        if names and not self._is_moving:
+            log.warning(
+                "the durable actor %s ends, although %d of its calls have not ended within %.0f s, such as one of %s. "
+                "They may be lost. Keep its handle, or wait for them before it exits",
+                self._spec.class_name, len(names), EXIT_WAIT_S, names[0],
+            )  # fmt: skip
+
+    def running(self) -> Iterable[bytes]:
+        context = self._runner.context
+        ran = [call.message.task_id for call in (*self._staging, *self._batch)]
+        return [*self._commits.unanswered(), *ran, *(() if context is None else (context.task_id,))]
+
+    def drop_queued(self) -> None:
+        """Calls are queued only in the receiver."""
+        self._is_moving = True
+
+    def cancel(self, task_id: bytes) -> bool:
+        context = self._runner.context
+        if context is not None and context.task_id == task_id:
+            context.cancelled = True
+            return True
+        if task_id in self._blocked.methods:
+            self._host.wake()
+            return True
+        found = self._host.remove_call(task_id)
+        if found is not None:
+            self._host.reply_cancelled(*found)
+        return found is not None or task_id in self.running()

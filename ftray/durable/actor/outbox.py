@@ -1,0 +1,393 @@
+"""Commits the calls and tasks that a durable actor makes, and sends those that were held back.
+
+Role: shell around `durable/log/outgoing_calls.py`, which has the rules. Methods run under the runtime's lock unless
+noted. The main thread stages calls between methods. Any thread may release them early: one that waits for a result, or
+the timer, for a method that waits in some way that ftray does not see.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from ftray import system
+from ftray.durable.actor.commits import Committer
+from ftray.durable.actor.early_arguments import EarlyArguments
+from ftray.durable.actor.matching import CallMatcher
+from ftray.durable.actor.origins import Origins
+from ftray.durable.actor.outcomes import Call
+from ftray.durable.actor.references import LogReferences
+from ftray.durable.log.outgoing_calls import EARLY_BYTES_MAX, Outgoing, OutgoingCalls, Phase, Plan, Step
+from ftray.durable.log.records import BegunCall, DurableLog, EarlyCall, OutgoingCall
+from ftray.ownership.lineage import ALL_RETURNS, LineageEntry
+from ftray.ownership.lineage_transfer import pack_tasks
+from ftray.ownership.task_states import DEFERRED
+from ftray.ownership.tasks import TaskRecord
+from ftray.wire.messages import PeerHello, Ref, encode
+from ftray.worker.objects.access import ObjectAccess
+from ftray.worker.objects.refs import ObjectRef
+from ftray.worker.rpc.function_table import FunctionTable
+from ftray.worker.runtime.outbox import ActorOptions
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.waiting import Answer, Waiter, block
+from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.cancellation import TaskCanceller
+from ftray.worker.submission.task_submitter import TaskSubmitter
+
+log = logging.getLogger("ftray.durable")
+
+HOLD_S = 1.0
+"""How long a call is held back at most while its method runs."""
+REVIEW_MS = 5.0
+"""How long the end of a call may wait for a commit that happens anyway."""
+EXIT_POLL_S = 0.02
+SHARE_OF_HELD_STATE = 8
+"""The unfinished calls may take this fraction of `held_state_bytes_max`."""
+
+
+class Submitted:
+    """The shell's part of an outgoing call."""
+
+    __slots__ = ("former", "former_results", "owner", "payload", "refs", "task", "waits")
+
+    def __init__(self, task: TaskRecord, payload: bytes, refs: list[ObjectRef[Any]], owner: tuple[bytes, str]) -> None:
+        self.task, self.payload = task, payload
+        self.owner = owner
+        """The process that has submitted it, and its endpoint."""
+        self.refs = refs
+        """To `task.holds`. The callee's handle among them keeps the channel open for the acknowledgement."""
+        self.former: tuple[Ref, ...] = ()
+        """Its task ids and owners in earlier incarnations."""
+        self.former_results: list[ObjectRef[Any]] = []
+        self.waits = 1
+        """It has ended when this is 0: see `Outbox.on_ended`."""
+
+
+class Outbox:
+    """Implements `CallRecorder`. `wake` makes the main thread look at `due`."""
+
+    def __init__(
+        self, runtime: Runtime, content: DurableLog, commits: Committer, references: LogReferences,
+        renamed: Mapping[bytes, bytes], objects: ObjectAccess, functions: FunctionTable, submitter: TaskSubmitter,
+        actors: ActorSubmitter, canceller: TaskCanceller, actor_id: bytes, class_name: str,
+        early: EarlyArguments, wake: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._runtime, self._log, self._commits, self._references = runtime, content, commits, references
+        self._objects = objects
+        self._functions = functions
+        self._early = early
+        self._submitter, self._actors, self._canceller = submitter, actors, canceller
+        self.actor_id, self.epoch, self._class_name, self._wake = actor_id, content.epoch, class_name, wake
+        self._bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_HELD_STATE
+        self.logic: OutgoingCalls[Submitted] = OutgoingCalls(content, self._bytes_max)
+        self._origins = Origins(runtime, objects, references, actors.calls, renamed)
+        self._matcher = CallMatcher(runtime, objects, self.logic, commits, self._origins, renamed)
+        self.running: list[Call] = []
+        """The calls that have started since the last staging. The main thread appends without the lock."""
+        self._begun = 0
+        """How many of them the log has."""
+        self.confirmed = False
+        self.due = False
+        """There is something to stage, although no call has run."""
+        self._held_since_s: float | None = None
+        """When the running method made its first call."""
+        self._is_staging = self._hold_timer = self._review_timer = self._warned = False
+        commits.when_held(self._on_confirmed)
+
+    def _on_confirmed(self) -> None:
+        self.confirmed = True
+        self._actors.open_channels()
+
+    def keys_for(self, actor_id: bytes) -> Iterable[bytes]:
+        return self.logic.keys_for(actor_id)
+
+    # --- calls -------------------------------------------------------------------------------------------------------
+
+    def assign_key(self, task: TaskRecord, payload: bytes) -> None:
+        task.durable_caller = self.actor_id
+        if task.key:  # it is restored
+            return
+        task.key, task.held = task.task_id, True
+        if len(task.holds) > 1 or self.logic.earlier:
+            self._matcher.match(task, payload)
+
+    def on_submitted(self, task: TaskRecord, payload: bytes) -> None:
+        if task.task_id in self.logic.calls:  # it is restored
+            return
+        call = self.outgoing(task, payload)
+        self._origins.on_submitted(task, payload)
+        self.logic.add(call)
+        if self.running or not self._log.state:
+            self._release_later()
+        else:  # from a thread or a background task
+            self._request_staging()
+
+    def outgoing(self, task: TaskRecord, payload: bytes) -> Outgoing[Submitted]:
+        for object_id in task.holds:
+            self._runtime.table.add_local(object_id)
+        refs: list[ObjectRef[Any]] = [ObjectRef(x, self._objects) for x in task.holds]
+        item = Submitted(task, payload, refs, (self._runtime.worker_id, self._runtime.endpoint))
+        actor_id = b"" if task.actor is None else task.actor.actor_id
+        call = Outgoing(task.task_id, task.key, actor_id, len(payload), task.num_returns >= 0, item)
+        call.function_id = task.function.function_id
+        return call
+
+    def on_ended(self, task_id: bytes) -> None:
+        """Also called for each result under a former id, once its borrowers need the callee's reply no more."""
+        self._early.on_ended(task_id)
+        call = self.logic.calls.get(task_id)
+        if call is None:
+            return
+        call.item.waits -= 1
+        if call.item.waits > 0:
+            return
+        call.item.former_results = []
+        if not call.key and task_id in self.logic.uncommitted:  # A durable callee repeats the references in its reply.
+            self._origins.on_ended(call.item.task)
+        if self.logic.end(task_id) is not None:
+            self._acknowledge([(call.actor_id, call.key)])
+            call.item.refs = []
+        elif self.logic.ended:
+            self.review_soon()
+
+    def on_cancelled(self, task_id: bytes) -> None:
+        """It may end only after the commit of the method that has cancelled it."""
+        if (record := self._log.outgoing.items.get(task_id)) is not None and not record.cancelled:
+            self._log.outgoing.set(task_id, msgspec.structs.replace(record, cancelled=True))
+
+    def before_creating(self, actor_id: bytes, name: str) -> None:
+        answer = Answer()
+        with self._runtime.lock:
+            self._log.children.set(actor_id, name.encode())
+            self._commits.when_held(partial(answer.give, None))
+            self._commits.commit()
+            if not self.running:
+                self._request_staging()
+        block(self._runtime.reactor, answer.waiter, None)
+
+    def on_exported(self, function_id: bytes, code: object, has_ticket: bool) -> None:
+        self._origins.on_exported(function_id, code, has_ticket)
+
+    def on_created(self, constructor: TaskRecord, payload: bytes, options: ActorOptions) -> None:
+        with self._runtime.lock:
+            self._origins.on_submitted(constructor, payload, options)
+
+    def kill_uncommitted_children(self) -> None:
+        """Frees their names for the next run of the methods that created them. Not under the lock."""
+        for actor_id in list(self._log.children.items):
+            self._actors.kill(actor_id, no_restart=True)
+
+    def review_soon(self) -> None:
+        if not self._review_timer:
+            self._review_timer = True
+            self._runtime.reactor.call_later(REVIEW_MS, self._on_review_timer)
+
+    def _on_review_timer(self) -> None:
+        self._review_timer = False
+        if self.logic.ended or self._references.due:
+            self._request_staging()
+
+    def _request_staging(self) -> None:
+        self.due = True
+        self._wake()
+
+    # --- leaving early -----------------------------------------------------------------------------------------------
+
+    def on_review(self, owner: PeerHello, object_ids: list[bytes]) -> None:
+        self._early.on_review(owner, object_ids)
+
+    def on_waiting(self, blocks: bool) -> None:
+        """A background task that awaits a result lets the main thread commit the state with its call."""
+        if self.logic.held and not self._is_staging and (blocks or self.running or not self._log.state):
+            with self._runtime.lock:
+                self._release_early()
+
+    def _release_later(self) -> None:
+        if self._held_since_s is None:
+            self._held_since_s = system.monotonic()
+        if not self._hold_timer:
+            self._hold_timer = True
+            left_s = self._held_since_s + HOLD_S - system.monotonic()
+            self._runtime.reactor.call_later(max(0.0, left_s) * 1e3 + 1, self._on_hold_timer)
+
+    def _on_hold_timer(self) -> None:
+        self._hold_timer, since_s = False, self._held_since_s
+        if since_s is not None and system.monotonic() < since_s + HOLD_S:
+            self._release_later()
+        elif since_s is not None and not self._is_staging:
+            self._release_early()
+
+    def on_returned(self) -> None:
+        """The method has returned, so the time that saving its state takes releases nothing. Not under the lock."""
+        self._held_since_s = None
+
+    def _release_early(self) -> None:
+        if not self.logic.held:
+            return
+        self._held_since_s = None
+        for held in self.logic.held if self._matcher.calls else ():
+            if not held.ended:
+                self._matcher.before_leaving(held.task_id)
+        step = self.logic.release_early(self._describe_early)
+        begun, self._begun = self.running[self._begun :], len(self.running)
+        for call in begun:
+            if call.payload is not None and call.key not in self._log.begun.items:
+                self._log.begun.set(call.key, BegunCall(call.caller, encode(call.message), bytes(call.payload)))
+        arguments = {x.task_id: x.item.refs[:-1] for x in step.release if x.phase is Phase.EARLY}  # not the handle
+        self._early.keep(arguments, partial(self._on_held, step))
+        self._commits.commit()
+        self._warn_of_limit()
+
+    def _describe_early(self, item: Submitted) -> EarlyCall:
+        return self._matcher.describe(item.task, item.payload)
+
+    def withdraw(self) -> None:
+        """The call that started last has changed nothing, and is in no batch. In the main thread, without the lock."""
+        if not self._begun and not self.logic.uncommitted:
+            self.running.pop()
+            if self._origins.in_use and not self.running and not self._log.begun.items:
+                with self._runtime.lock:
+                    self._origins.clear()
+            return
+        with self._runtime.lock:
+            self._log.begun.remove(self.running.pop().key)
+            self._begun = min(self._begun, len(self.running))
+
+    # --- staging, in the main thread ---------------------------------------------------------------------------------
+
+    @property
+    def has_changes(self) -> bool:
+        logic = self.logic
+        return bool(logic.uncommitted or logic.ended or logic.held or logic.earlier or self._log.begun.items)
+
+    def plan(self) -> Plan[Submitted]:
+        """Decides what the next commit has, and counts the references in it. Not under the lock."""
+        with self._runtime.lock:
+            self.due, self._is_staging = False, True
+            if self._matcher.calls:
+                self._matcher.close()
+            plan = self.logic.plan()
+        self._references.add([ref for call in plan.recorded for ref in call.item.refs])
+        self._references.on_finished([call.task_id for call in plan.finished])
+        return plan
+
+    def stage(self, plan: Plan[Submitted] | None, calls: list[Call]) -> None:
+        """Writes the plan to the log, in the same step as the effect of these incoming calls."""
+        self.running.clear()
+        self._begun, self._is_staging, self._held_since_s = 0, False, None
+        if self.logic.uncommitted:  # a thread has made them since the plan
+            self._request_staging()
+        for actor_id in list(self._log.children.items) if self._log.children.items else ():
+            self._log.children.remove(actor_id)
+        if self._log.begun.items:
+            for incoming in calls:
+                self._log.begun.remove(incoming.key)
+        if self._origins.in_use and not self._log.begun.items:
+            self._origins.clear()
+        if plan is None:
+            return
+        recorded = self._log.outgoing.items
+        refs = [ref for call in plan.finished if call.task_id in recorded for ref in call.item.refs]
+        step = self.logic.stage(plan, _describe, self._functions.code_to_save)
+        self._commits.release(self._references.remove(refs))
+        self._commits.when_held(partial(self._on_held, step))
+        for call in (*plan.recorded, *plan.unrecorded):
+            call.item.payload = b""
+        self._warn_of_limit()
+        if step.unmatched:
+            self._warn_of_unmatched(list(step.unmatched.values()))
+
+    def replace_restored(self, calls: list[Outgoing[Submitted]]) -> None:
+        self.logic.replace_restored(calls, _describe)
+        self._release_later()
+
+    def roll_back(self) -> None:
+        """The state that the uncommitted calls belong to is discarded. Not under the lock."""
+        with self._runtime.lock:
+            self.running.clear()
+            self._begun = 0
+            self._matcher.close()
+            self._origins.clear()
+            for call in self.logic.roll_back():
+                self.cancel(call.task_id)
+            self._runtime.flush()
+        self.kill_uncommitted_children()
+
+    def cancel(self, task_id: bytes) -> None:
+        self._canceller.cancel_task(task_id, False, False)
+
+    def wait_for_unfinished(self, timeout_s: float) -> list[str]:
+        """Before the actor exits. Returns the names of the calls that have not ended in time. Not under the lock."""
+        deadline_s = system.monotonic() + timeout_s
+        while True:
+            with self._runtime.lock:
+                calls = [x for x in self.logic.calls.values() if x.repeatable and x.actor_id != self.actor_id]
+                names = [x.item.task.function.name for x in calls if not x.ended]
+            if not names or system.monotonic() >= deadline_s:
+                return names
+            self._objects.block(Waiter(1), EXIT_POLL_S)
+
+    # --- after a commit ----------------------------------------------------------------------------------------------
+
+    def _on_held(self, step: Step[Submitted]) -> None:
+        callees = {}
+        for call in step.release:
+            task = call.item.task
+            if call.task_id in self._matcher.to_examine:
+                self._matcher.examine(call.task_id, partial(self._on_held, Step([call])))
+            elif task.actor is not None:
+                task.held = False
+                callees[call.actor_id] = task.actor
+            elif task.state is DEFERRED:
+                self._submitter.start(task, call.item.payload)
+        for calls in callees.values():
+            self._actors.pump(calls)
+        keys = [(call.actor_id, call.key) for call in step.finished]
+        self._acknowledge(keys + [(early.actor_id, key) for key, early in step.unmatched.items()])
+        for call in step.finished:
+            call.item.refs = []
+        self._runtime.tick_soon()
+        self._runtime.flush()
+
+    def _acknowledge(self, keys: list[tuple[bytes, bytes]]) -> None:
+        for actor_id, key in keys:
+            if key:
+                self.logic.on_finished(actor_id, key)
+                self._actors.acknowledge(actor_id, key)
+                self._early.on_acknowledged(key)
+
+    # --- warnings ----------------------------------------------------------------------------------------------------
+
+    def _warn_of_limit(self) -> None:
+        if self.logic.over_limit and not self._warned:
+            self._warned = True
+            log.warning(
+                "the calls that the durable actor %s has made are over the limit: %d MiB for unfinished ones, or %d "
+                "MiB (about 100,000 calls) for those that one method makes to durable actors before it returns. After "
+                "a crash, further ones may be lost or take effect twice. Make fewer calls at a time, or pass large "
+                "arguments with ftray.put",
+                self._class_name, self._bytes_max >> 20, EARLY_BYTES_MAX >> 20,
+            )  # fmt: skip
+
+    def _warn_of_unmatched(self, calls: list[EarlyCall]) -> None:
+        more = f" and {len(calls) - 1} more" if len(calls) > 1 else ""
+        log.warning(
+            "a method of the durable actor %s was cut off or rolled back after it had sent a call of %s%s, and has not "
+            "made an equal call again. That call may have taken effect, beside any different one. A method that waits "
+            "for a durable actor must make the same calls in each attempt, also those whose results it passes on: take "
+            "times and random numbers as arguments, or derive them from get_call_id()",
+            self._class_name, calls[0].name, more,
+        )  # fmt: skip
+
+
+def _describe(item: Submitted) -> OutgoingCall:
+    task = item.task.for_lineage(tuple(ref.binary() for ref in item.refs))
+    task.frame, task.args = b"", item.payload
+    task.durable_caller = b""  # It is this actor.
+    packed = msgspec.msgpack.encode(pack_tasks([LineageEntry(task.task_id, task, 0, (), ALL_RETURNS)]))
+    actor_id, refs = b"" if task.actor is None else task.actor.actor_id, tuple(ref.wire() for ref in item.refs)
+    return OutgoingCall(packed, refs, task.key, actor_id, *item.owner, item.former, item.task.cancelled)

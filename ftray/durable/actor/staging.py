@@ -1,0 +1,148 @@
+"""Puts the effect of calls into a durable actor's log, as one change: state, replies, and the calls that they made.
+
+Role: shell, in the actor's main thread and not under the lock. `commits.py` sends the change.
+"""
+
+from __future__ import annotations
+
+import logging
+from itertools import islice
+from typing import Any
+
+from ftray import system
+from ftray.durable.actor.callers import Callers
+from ftray.durable.actor.commits import Committer
+from ftray.durable.actor.costs import CommitCosts
+from ftray.durable.actor.held_state import STATE_BYTES_MAX
+from ftray.durable.actor.large_results import LargeResults
+from ftray.durable.actor.outbox import Outbox
+from ftray.durable.actor.outcomes import Call
+from ftray.durable.actor.references import LogReferences
+from ftray.durable.actor.runner import CallRunner
+from ftray.durable.log.records import DurableLog, Reply, size_of, size_of_call
+from ftray.durable.pickling.actor_state import StateCodec
+from ftray.exceptions import ActorUnavailableError
+from ftray.serialization.errors import error_payload
+from ftray.wire.durable_calls import RESUME
+from ftray.wire.messages import ActorCreation
+from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.runtime.state import Runtime
+
+log = logging.getLogger("ftray.durable")
+
+CONTENT_BYTES_MAX = STATE_BYTES_MAX - (6 << 20)
+"""The limit on the state and the stored replies. The rest is for the records' own fields."""
+ROOM_POLL_S = 0.01
+EVICTED_BYTES_MIN = 1024
+
+
+class Stager:
+    def __init__(
+        self, runtime: Runtime, spec: ActorCreation, receiver: TaskReceiver, content: DurableLog, codec: StateCodec,
+        runner: CallRunner, commits: Committer, callers: Callers, references: LogReferences, outbox: Outbox,
+        large: LargeResults,
+    ) -> None:  # fmt: skip
+        self._runtime, self._spec, self._receiver, self._log, self._codec = runtime, spec, receiver, content, codec
+        self._runner, self._commits, self._callers = runner, commits, callers
+        self._references, self._outbox, self._large = references, outbox, large
+        self._costs = CommitCosts(spec.class_name, spec.checkpoint_every)
+        self._state_refs: list[Any] = []
+        self.channels_changed = False
+        """It has read callers' notices, so some channels may be stale."""
+
+    def adopt(self, state_refs: list[Any]) -> None:
+        """Takes over the references of a restored state, which are kept already."""
+        self._state_refs = state_refs
+        self._references.add(state_refs)
+        self._references.secure(self._outbox.logic.unfinished, self._outbox.review_soon, wait=False)
+        with self._runtime.lock:
+            self._references.drop_unused_values()
+
+    def save(self, calls: list[Call], replies_bytes: int, cleared: bytes = b"", snapshot: bool = False) -> None:
+        """Stages the instance's state with these replies. Raises SerializationError, and then has changed nothing."""
+        content, logged = self._log, self._runner.logged
+        self._runner.begin_batch()
+        state, refs, size = None, None, 0
+        if logged is not None:
+            size = len(content.state) + content.calls_bytes + sum(map(size_of_call, logged)) + replies_bytes
+            snapshot |= len(content.calls) + len(logged) >= self._spec.checkpoint_every or size > CONTENT_BYTES_MAX
+        if logged is None or snapshot:
+            started_s = system.perf_counter()
+            state, refs = self._codec.dump(self._runner.methods.instance)
+            size = len(state) + replies_bytes
+            if size > CONTENT_BYTES_MAX:
+                raise self._codec.too_large()
+            elapsed_s = system.perf_counter() - started_s
+            if calls and (warning := self._costs.warning(calls[-1].message.method, elapsed_s, len(state))):
+                log.warning("%s", warning)
+        self._stage(calls, size, state, refs, logged, cleared)
+
+    def save_unchanged(self, calls: list[Call], replies_bytes: int, cleared: bytes = b"") -> None:
+        """Stages the replies of calls that have not changed the state."""
+        size = len(self._log.state) + self._log.calls_bytes + replies_bytes
+        self._stage(calls, size, None, None, None, cleared)
+
+    def _stage(
+        self, calls: list[Call], size: int, state: bytes | None, refs: list[Any] | None, logged: list[Any] | None,
+        cleared: bytes,
+    ) -> None:  # fmt: skip
+        commits, references, outbox = self._commits, self._references, self._outbox
+        if calls and calls[-1].large:
+            size -= self._large.store(calls[-1])
+        if size + self._log.replies_bytes > CONTENT_BYTES_MAX:
+            self._make_room(size)
+        plan = outbox.plan() if outbox.has_changes else None
+        if refs == self._state_refs:
+            refs = None
+        if refs:
+            references.add(refs)
+        if references.due:
+            references.secure(outbox.logic.unfinished, outbox.review_soon)
+        commits.keep([ref for call in calls if call.refs for ref in call.refs])
+        self._receiver.flush_output()
+        with self._runtime.lock:
+            if state is not None:
+                self._log.set_state(state)
+            elif logged:
+                self._log.add_calls(logged)
+            if refs is not None:
+                commits.release(references.remove(self._state_refs))
+                self._state_refs = refs
+            if cleared:
+                self._log.clear_blame(cleared)
+            outbox.stage(plan, calls)
+            commits.stage(calls)
+            if self._runtime.released:
+                self._runtime.process_releases()
+                self._runtime.flush()
+
+    def _make_room(self, size: int) -> None:
+        """Waits for receipts, which are queued behind calls, until `size` more bytes fit beside the stored replies."""
+        receiver, callers = self._receiver, self._callers
+        self.channels_changed = True
+        while size + self._log.replies_bytes > CONTENT_BYTES_MAX:
+            self._commits.settle()
+            receiver.poll(ROOM_POLL_S)
+            for link, message, payload in receiver.take(lambda _, push: not push.task_id):
+                if message.method == RESUME:
+                    callers.on_resume(link, message, payload)
+                else:
+                    callers.on_received(link, payload)
+            while callers.closed:
+                callers.retire(callers.closed.popleft())
+            callers.check()
+            if size + self._log.replies_bytes > CONTENT_BYTES_MAX:
+                self._evict_replies()
+
+    def _evict_replies(self) -> None:
+        """A durable caller sends no receipt while its method runs, and that may wait for this actor. Its older replies
+        have been sent, so they give way to an error, which still keeps their calls from running twice."""
+        why = "the call has had its effect, but its result was dropped to make room before its caller was restarted"
+        error = Reply(error=error_payload(ActorUnavailableError(why, self._spec.task_id, self._spec.class_name)))
+        content = self._log
+        with self._runtime.lock:
+            durable = {caller for caller, address in content.callers.items() if address.channel}
+            replies = content.replies.items()
+            keys = [key for key, (to, reply) in replies if to in durable and size_of(reply) > EVICTED_BYTES_MIN]
+            for key in islice(keys, (len(keys) + 1) // 2):
+                content.replace_reply(key, error)

@@ -1,0 +1,133 @@
+"""Starts an incarnation of a durable actor: from its held state, or with its constructor if it has none.
+
+Role: wiring and shell, in the worker's main thread. The actor is reported alive only once a state is held, so the
+constructor never runs again after any call has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from ftray import system
+from ftray.durable.actor.callers import Callers
+from ftray.durable.actor.commits import LEASE_WAIT_S, Committer
+from ftray.durable.actor.early_arguments import EarlyArguments
+from ftray.durable.actor.held_state import HeldState
+from ftray.durable.actor.large_results import LargeResults
+from ftray.durable.actor.mode import DurableMode
+from ftray.durable.actor.outbox import Outbox
+from ftray.durable.actor.outcomes import OutcomePacker
+from ftray.durable.actor.references import LogReferences
+from ftray.durable.actor.restoring import Restorer, renaming_loader
+from ftray.durable.actor.runner import CallRunner
+from ftray.durable.actor.staging import CONTENT_BYTES_MAX, Stager
+from ftray.durable.caller.keeping import KeptReferences
+from ftray.durable.log.records import DurableLog, Reply
+from ftray.durable.pickling.actor_state import StateCodec
+from ftray.exceptions import STATE_LOST, FtrayError
+from ftray.wire.messages import ActorCreation
+from ftray.worker.actor_host.host import ActorHost
+from ftray.worker.execution.receiver import TaskReceiver
+from ftray.worker.execution.replies import ReplySender
+from ftray.worker.objects.access import ObjectAccess
+from ftray.worker.rpc.function_table import FunctionTable
+from ftray.worker.rpc.gcs_access import GcsAccess
+from ftray.worker.rpc.liveness import Liveness
+from ftray.worker.rpc.raylet_client import RayletClient
+from ftray.worker.runtime.state import Runtime
+from ftray.worker.runtime.waiting import Answer, block
+from ftray.worker.submission.actor_submitter import ActorSubmitter
+from ftray.worker.submission.cancellation import TaskCanceller
+from ftray.worker.submission.placement_groups import GroupWatcher
+from ftray.worker.submission.task_submitter import TaskSubmitter
+
+
+class Submitters(NamedTuple):
+    """The components through which the actor makes calls."""
+
+    functions: FunctionTable
+    tasks: TaskSubmitter
+    actors: ActorSubmitter
+    canceller: TaskCanceller
+    groups: GroupWatcher
+
+
+def start_durable(
+    runtime: Runtime, host: ActorHost, receiver: TaskReceiver, replies: ReplySender, objects: ObjectAccess,
+    raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, kept: KeptReferences, submitters: Submitters,
+    spec: ActorCreation, load_arguments: Callable[[], tuple[list[Any], dict[str, Any]]],
+) -> DurableMode:  # fmt: skip
+    """Propagates the constructor's error. Raises FtrayError if the state cannot be saved or restored."""
+    state, name = host.state, spec.class_name
+    functions, tasks, actors, canceller, groups = submitters
+
+    def on_replaced(reason: str) -> None:
+        state.exit_code, state.exit_reason = 1, reason
+        host.force_exit()
+
+    held = HeldState(runtime, gcs, state.actor_id, state.incarnation, host.detached, on_replaced)
+    log = _read(runtime, held, name)
+    log.begin_epoch(int(system.wall_time()))
+    unleased_s = system.monotonic() + LEASE_WAIT_S
+    renamed: dict[bytes, bytes] = {}
+    codec = StateCodec(state.actor_class, CONTENT_BYTES_MAX)
+    packer = OutcomePacker(runtime.node_id, runtime.config.inline_bytes_max, CONTENT_BYTES_MAX)
+    commits = Committer(runtime, log, held, kept, receiver, replies, liveness, gcs)
+    runner = CallRunner(runtime, host, spec, codec, packer, commits.end_task, renaming_loader(objects, renamed))
+    callers = Callers(runtime, log, commits, liveness, gcs)
+    references = LogReferences(runtime, objects, log, commits, actors.calls, host.detached, name)
+    runtime.outbox = outbox = Outbox(
+        runtime, log, commits, references, renamed, objects, functions, tasks, actors, canceller, state.actor_id, name,
+        EarlyArguments(log, kept, commits), host.wake,
+    )  # fmt: skip
+    large = LargeResults(runtime, objects, raylet, callers)
+    stager = Stager(runtime, spec, receiver, log, codec, runner, commits, callers, references, outbox, large)
+    mode = DurableMode(runtime, host, spec, receiver, log, packer, runner, commits, callers, outbox, stager)
+    outbox.kill_uncommitted_children()
+    if not log.state:
+        state.stateless = True
+        runner.construct(state.actor_class, *load_arguments())
+        outbox.on_returned()
+        stager.save([], 0, snapshot=True)
+        state.stateless = False
+        commits.settle()
+        return mode
+    _adopt_replies(runtime, objects, log, commits)
+    restorer = Restorer(runtime, objects, log, outbox, references, kept, functions, tasks, actors, groups, renamed)
+    restorer.restore()
+    stager.adopt(runner.restore(log))
+    if log.outgoing.items:  # the state must have the new ids of their results before they leave the log
+        stager.save([], 0, snapshot=True)
+    else:
+        stager.save_unchanged([], 0)
+    system.sleep(max(0.0, unleased_s - system.monotonic()))
+    return mode
+
+
+def _read(runtime: Runtime, held: HeldState, name: str) -> DurableLog:
+    answer = Answer()
+    with runtime.lock:
+        held.open(answer.give)
+        runtime.flush()
+    block(runtime.reactor, answer.waiter, None)
+    runtime.check_open()
+    entries, why_lost = answer.message, answer.payload
+    try:
+        if why_lost:
+            raise ValueError(why_lost)
+        return DurableLog.restore(entries)
+    except ValueError as error:
+        raise FtrayError(f"{STATE_LOST} {name} cannot be restored: {error}") from None
+
+
+def _adopt_replies(runtime: Runtime, objects: ObjectAccess, log: DurableLog, commits: Committer) -> None:
+    load = objects.ref_loader(None)
+    reply_refs = {
+        key: [load(ref.object_id, ref.owner, ref.endpoint) for refs in reply.refs.values() for ref in refs]
+        for key, (_, reply) in log.replies.items()
+        if isinstance(reply, Reply) and reply.refs
+    }
+    with runtime.lock:
+        commits.adopt(reply_refs)
+        runtime.flush()

@@ -1,0 +1,1 @@
+"""What every driver and worker does for durable actors: it acknowledges their replies, and keeps their objects."""

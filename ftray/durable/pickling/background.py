@@ -1,0 +1,44 @@
+"""Finds the threads and asyncio tasks that an actor's code has started, which a restart does not start again.
+
+Role: shell. A thread does not record who started it. It counts if it runs the user's code, or a public function under
+a default name; libraries give their own threads a name or a private target.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+from ftray.durable.pickling.variables import UserCode, functions_in, is_library_file
+
+
+def threads(user: UserCode) -> Iterator[tuple[threading.Thread, str]]:
+    """Each such thread, and the name of what it runs."""
+    for thread in threading.enumerate():
+        state = vars(thread)
+        target: Any = state.get("function") if isinstance(thread, threading.Timer) else state.get("_target")
+        plain = type(thread) in (threading.Thread, threading.Timer)
+        functions = functions_in(target or type(thread).run)
+        name = functions[0].__qualname__ if functions else getattr(target, "__qualname__", "")
+        ours = bool(functions) and str(functions[0].__module__).startswith("ftray.")
+        public = bool(name) and not any(part.startswith(("_", "<")) for part in name.split("."))
+        unnamed = plain and target is not None and thread.name.startswith("Thread-")
+        if any(map(user.has_function, functions)) or (unnamed and public and not ours):
+            yield thread, name
+
+
+def tasks() -> Iterator[tuple[Any, str]]:
+    """Each unfinished task of the user's on this thread's asyncio loop, and the name of what it runs."""
+    asyncio = sys.modules.get("asyncio")
+    if asyncio is None:
+        return
+    try:
+        loop = asyncio.get_event_loop()
+    except RuntimeError:
+        return
+    for task in asyncio.all_tasks(loop):
+        code = getattr(task.get_coro(), "cr_code", None)
+        if code is not None and not is_library_file(code.co_filename):
+            yield task, code.co_qualname
