@@ -35,7 +35,7 @@ from ftray.ownership.references import (
     RemoveBorrower,
     TaskMayReply,
 )
-from ftray.succession.snapshot import export_references, import_references, release_own_references
+from ftray.succession.logic.snapshot import export_references, import_references, release_own_references
 
 Hold = tuple[int, bytes]  # process, object
 TOLD = ("remove", "ack")

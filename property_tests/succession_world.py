@@ -27,17 +27,17 @@ from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.ids import PUT_INDEX
 from ftray.ownership.objects import INLINE, ObjectTable
 from ftray.ownership.references import ReferenceTable
-from ftray.succession import effects as e
-from ftray.succession.escape_log import ObjectRecord, read_records
-from ftray.succession.generations import after_takeover
-from ftray.succession.node import NodeSuccession
-from ftray.succession.owners import STARTS_MAX, Start
-from ftray.succession.phases import DELEGATED, HERE, REMOTE, SERVING, STARTING
-from ftray.succession.rebuilding import AWAITING_VALUES, REBUILT, Rebuilding
-from ftray.succession.records import life_key
-from ftray.succession.replication import LATE, NONE, REPLICAS
-from ftray.succession.snapshot import OwnerSnapshot, export_references, release_own_references, restore_objects
-from ftray.succession.takeover import CLAIMS, KEEP_MS, Claim
+from ftray.succession.logic import effects as e
+from ftray.succession.logic.escape_log import ObjectRecord, read_records
+from ftray.succession.logic.generations import after_takeover
+from ftray.succession.logic.node import NodeSuccession
+from ftray.succession.logic.owners import STARTS_MAX, Start
+from ftray.succession.logic.phases import DELEGATED, HERE, REMOTE, SERVING, STARTING
+from ftray.succession.logic.rebuilding import AWAITING_VALUES, REBUILT, Rebuilding
+from ftray.succession.logic.records import life_key
+from ftray.succession.logic.replication import LATE, NONE, REPLICAS
+from ftray.succession.logic.snapshot import OwnerSnapshot, export_references, release_own_references, restore_objects
+from ftray.succession.logic.takeover import CLAIMS, KEEP_MS, Claim
 from ftray.wire.messages import BecomeSuccessor, SuccessorReady, TransferOwnership, decode, encode
 from ftray.wire.node_messages import ClientDied, SuccessorStarted
 from ftray.wire.owner_messages import BorrowersKnown, RecordObjects, RecordsHeld, RollCall, RollCallAnswer
@@ -182,7 +182,7 @@ class Once(NamedTuple):
 
 
 class Node:
-    """Implements `NodeView`, and does the work of `raylet/drain/succession.py`."""
+    """Implements `NodeView`, and does the work of `succession/node/service.py`."""
 
     def __init__(self, world, node_id):
         self.world, self.node_id = world, node_id

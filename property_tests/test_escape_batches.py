@@ -13,15 +13,15 @@ from ftray.ids import PUT_INDEX
 from ftray.ownership.lineage import Lineage
 from ftray.ownership.objects import Location, ObjectTable
 from ftray.ownership.references import ReferenceTable
-from ftray.succession.batches import Batches
-from ftray.succession.escape_log import EscapeLog
-from ftray.succession.records import Records
+from ftray.succession.logic.batches import Batches
+from ftray.succession.logic.escape_log import EscapeLog
+from ftray.succession.logic.records import Records
 
 picks = st.lists(st.integers(0, 50), max_size=2)
 
 
 class Escapes(RuleBasedStateMachine):
-    """Does the work of `worker/submission/escapes.py`. Batches and copies complete at any time."""
+    """Does the work of `succession/worker/escapes.py`. Batches and copies complete at any time."""
 
     def __init__(self):
         super().__init__()

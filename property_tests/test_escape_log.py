@@ -15,9 +15,9 @@ from ftray.ownership.objects import IN_STORE, PENDING, Location, ObjectTable
 from ftray.ownership.references import Forgot, Freed, ReferenceTable
 from ftray.ownership.task_table import TaskTable
 from ftray.ownership.tasks import FunctionInfo, TaskRecord
-from ftray.succession.escape_log import FUNCTION, EscapeLog, read_records
-from ftray.succession.rebuilding import Rebuilding
-from ftray.succession.snapshot import restore_objects
+from ftray.succession.logic.escape_log import FUNCTION, EscapeLog, read_records
+from ftray.succession.logic.rebuilding import Rebuilding
+from ftray.succession.logic.snapshot import restore_objects
 
 OWNER, LENDER, NODE = b"o" * 16, b"l" * 16, b"n" * 16
 SKIPPED = 1000

@@ -29,10 +29,10 @@ from ftray.raylet.raylet import Raylet
 from ftray.scheduling.copy_placement import Domains
 from ftray.sim.cluster.runner import Report, run_scenario
 from ftray.sim.cluster.scenario import Choices, draw_scenario
-from ftray.succession.node import NodeSuccession
-from ftray.succession.records import life_key
+from ftray.succession.logic.node import NodeSuccession
+from ftray.succession.logic.records import life_key
+from ftray.succession.worker.escapes import Escapes
 from ftray.wire.owner_messages import CopyRecords
-from ftray.worker.submission.escapes import Escapes
 
 MISS_CHANCE = 1e-4
 FREED = "owner has freed|raised (ObjectFreedError|ObjectLostError|OwnerDiedError)"

@@ -26,11 +26,11 @@ from ftray.raylet.raylet import Raylet
 from ftray.raylet.workers.fork_client import ForkClient
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Choices, Scenario, draw_scenario
+from ftray.succession.worker.ownership_transfer import OwnershipTransfer
 from ftray.worker import main as worker_main
 from ftray.worker.objects.prefetching import Prefetch
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.submission.copied_results import CopiedResults
-from ftray.worker.submission.ownership_transfer import OwnershipTransfer
 
 FIRST_SEED = 800_000
 CPU_S_MAX = 480.0

@@ -61,7 +61,6 @@ from ftray.raylet.cluster.quarantine import Quarantine
 from ftray.raylet.cluster.relay import ClientRelay
 from ftray.raylet.drain.draining import NodeControl, NodeDrain
 from ftray.raylet.drain.object_migration import ObjectMigration
-from ftray.raylet.drain.succession import Succession, View
 from ftray.raylet.drain.worker_eviction import WorkerEviction
 from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
@@ -94,7 +93,8 @@ from ftray.raylet.workers.pool import WorkerPool
 from ftray.raylet.workers.processes import Processes
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.store.arena import Arena
-from ftray.succession.node import REPLIES, REQUESTS
+from ftray.succession.logic.node import REPLIES, REQUESTS
+from ftray.succession.node.service import Succession, View
 from ftray.waits.facts import FACTS_QUERY, FactsWanted
 from ftray.wire import messages as m
 from ftray.wire import node_messages as n

@@ -117,7 +117,7 @@ class PrepareExit(Message, tag=128):
 
 class TransferOwnership(Message, tag=122):
     """The sending driver or worker is about to exit while others hold its objects, so the node starts a successor.
-    Payload: the successor's state (`succession/snapshot.py`).
+    Payload: the successor's state (`succession/logic/snapshot.py`).
     """
 
     borrowers: tuple[bytes, ...] = ()

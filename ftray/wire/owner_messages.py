@@ -1,6 +1,6 @@
 """Messages that let objects outlive a crash of their owner.
 
-Role: pure data, a part of the union in `messages.py`. Raylets treat records as opaque; `succession/escape_log.py` has
+Role: pure data, a part of the union in `messages.py`. Raylets treat records as opaque; `succession/logic/escape_log.py` has
 their format. A *generation* counts the crashes of one owner id.
 """
 

@@ -26,7 +26,7 @@ from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.raylet_client import LogSink, TraceSink
 from ftray.worker.runtime.metrics import Reporter
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.assembly import Submission
+from ftray.worker.submission_wiring import Submission
 
 if TYPE_CHECKING:
     from ftray.worker.diagnostics.introspection import Introspector

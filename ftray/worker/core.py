@@ -47,15 +47,15 @@ from ftray.worker.runtime.waiting import Waiter
 if TYPE_CHECKING:
     from ftray.ownership.policy import OwnerPolicy
     from ftray.ownership.reconstruction import Reconstruction
-    from ftray.worker.execution.crashed_callers import CrashedCallers
+    from ftray.succession.worker.crashed_callers import CrashedCallers
+    from ftray.succession.worker.escapes import Escapes
+    from ftray.succession.worker.ownership_transfer import OwnershipTransfer
     from ftray.worker.execution.state import WorkerView
     from ftray.worker.execution_wiring import Execution
     from ftray.worker.submission.actor_submitter import ActorSubmitter
     from ftray.worker.submission.cancellation import TaskCanceller
-    from ftray.worker.submission.escapes import Escapes
     from ftray.worker.submission.garbage import GarbageCollector
     from ftray.worker.submission.lease_requests import LeaseRequests
-    from ftray.worker.submission.ownership_transfer import OwnershipTransfer
     from ftray.worker.submission.placement_groups import GroupWatcher
     from ftray.worker.submission.progress import ProgressKeeper, ProgressTurns
     from ftray.worker.submission.recovery import Recovery

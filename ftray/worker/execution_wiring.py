@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from ftray import system
 from ftray.durable.caller.keeping import Keepers, KeptReferences
 from ftray.store.scoreboard import Scoreboard
+from ftray.succession.worker.crashed_callers import CrashedCallers
 from ftray.wire import messages
 from ftray.wire.fence_messages import LeaseSettled, SettleLease
 from ftray.wire.task_messages import PauseOutput
@@ -25,7 +26,6 @@ from ftray.worker.execution.attempt_clock import AttemptClock
 from ftray.worker.execution.attempt_reports import AttemptReports
 from ftray.worker.execution.cancellation import CancelHandler
 from ftray.worker.execution.cpu_release import CpuRelease
-from ftray.worker.execution.crashed_callers import CrashedCallers
 from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.environment import JobSetup
 from ftray.worker.execution.executor import Executor
@@ -62,7 +62,7 @@ from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
 if TYPE_CHECKING:
-    from ftray.worker.submission.ownership_transfer import OwnershipTransfer
+    from ftray.succession.worker.ownership_transfer import OwnershipTransfer
 
 log = logging.getLogger("ftray.worker")
 

@@ -17,10 +17,10 @@ from ftray.exceptions import ActorDiedError, GetTimeoutError, ObjectReconstructi
 from ftray.gcs.state.commands import KillActor
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.scenario import Fault
+from ftray.succession.worker.escapes import EXIT_WAIT_S
 from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ftray.wire.process_endpoints import worker_socket
 from ftray.worker.core import get_core
-from ftray.worker.submission.escapes import EXIT_WAIT_S
 
 pytestmark = pytest.mark.heavy
 

@@ -20,7 +20,7 @@ from ftray.exceptions import (
     ProgressError,
     SerializationError,
 )
-from ftray.ownership.lineage_transfer import unpack
+from ftray.succession.logic.lineage_transfer import unpack
 from ftray.wire.domains import ENDS_LABEL, MARKET_LABEL
 from ftray.wire.placement import SCALE_DOWN
 from ftray.worker.core import get_core

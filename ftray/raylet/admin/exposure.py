@@ -9,7 +9,7 @@ from ftray.durable.node.replica import StateReplica
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.objects.replicas import Replicas
-from ftray.succession.replication import Replication
+from ftray.succession.logic.replication import Replication
 
 
 def exposed_copies(

@@ -70,7 +70,7 @@ class Client:
         self.driver, self.entrypoint, self.log_to_driver = hello.driver, hello.entrypoint, hello.log_to_driver
         self.explains_waits = hello.explains_waits
         self.generation = 0
-        """Of a successor, see `succession/generations.py`."""
+        """Of a successor, see `succession/logic/generations.py`."""
         self.started_s = system.wall_time()
         self.job_id = b""
         self.exit_reason: str | None = None

@@ -27,7 +27,7 @@ from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Event
 from ftray.raylet.cluster.jobs import Jobs
 from ftray.raylet.cluster.peers import Peer, PeerNodes, ProxyLink
-from ftray.succession.node import NodeSuccession
+from ftray.succession.logic.node import NodeSuccession
 from ftray.wire.messages import LeaseDemand, Message, RegisterClient, decode
 from ftray.wire.node_messages import CheckOwners, ClientDied, FromRemoteClient, NodeHello, SequencedMessage
 from ftray.wire.reactor import Link, Reactor

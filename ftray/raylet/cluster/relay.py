@@ -24,7 +24,7 @@ from ftray.raylet.cluster.outlook import Outlook
 from ftray.raylet.cluster.peer_queries import PeerQueries
 from ftray.raylet.cluster.peers import Peer, PeerNodes
 from ftray.raylet.workers.liveness import Liveness
-from ftray.succession.owners import Owners
+from ftray.succession.logic.owners import Owners
 from ftray.wire import messages as m
 from ftray.wire.fence_messages import FenceLease, LeaseFenced
 from ftray.wire.node_messages import ClientDied, FromRemoteClient, NodeRemoved, PeerStates, ToRemoteClient

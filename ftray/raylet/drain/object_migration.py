@@ -22,7 +22,7 @@ from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
 from ftray.scheduling import draining as d
-from ftray.succession.owners import Owners
+from ftray.succession.logic.owners import Owners
 from ftray.wire.messages import ObjectsMovedAck
 from ftray.wire.node_messages import ObjectsTaken, TakeObjects
 from ftray.wire.reactor import Link, Reactor

@@ -23,7 +23,7 @@ from ftray.raylet.workers.processes import Processes
 from ftray.scheduling import draining as d
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.resources import ResourceSet
-from ftray.succession.owners import Owners
+from ftray.succession.logic.owners import Owners
 from ftray.wire.messages import ExitWorker, LeaseReclaim, WorkerKillNotice
 from ftray.wire.reactor import Reactor
 

@@ -27,7 +27,7 @@ from ftray.raylet.cluster.peers import PeerNodes
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.remote_copies import RemoteCopies
 from ftray.raylet.objects.store_service import StoreService
-from ftray.succession.node import NodeSuccession
+from ftray.succession.logic.node import NodeSuccession
 from ftray.wire.node_messages import DropCopies, PromoteCopies
 from ftray.wire.store_messages import ObjectsMovedAck
 

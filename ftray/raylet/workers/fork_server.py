@@ -69,7 +69,7 @@ LATER = (
     "ftray.api.objects",
     "ftray.api.remote_function",
     "ftray.api.context",
-    "ftray.worker.submission.ownership_transfer",
+    "ftray.succession.worker.ownership_transfer",
     "ftray.durable.actor.startup",
 )
 """A replacement for a worker would spend much of its recovery time on these. A program's first task must not wait for

@@ -14,7 +14,7 @@ from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
 from ftray.raylet.workers.exit_records import ExitRecords, describe_death
 from ftray.raylet.workers.processes import Processes
-from ftray.succession.owners import Owners
+from ftray.succession.logic.owners import Owners
 from ftray.wire.messages import CheckLiveness, DeathCauseReply, GetDeathCause, LivenessReply
 from ftray.wire.reactor import Reactor
 

@@ -19,7 +19,7 @@ from ftray.raylet.base.clients import Client
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.kernel.processes import Machine, Process
-from ftray.succession.escape_log import FUNCTION
+from ftray.succession.logic.escape_log import FUNCTION
 from ftray.worker.core import Core
 
 

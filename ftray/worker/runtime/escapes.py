@@ -1,6 +1,6 @@
 """How the components report references that leave this process.
 
-Role: leaf. `worker/submission/escapes.py` implements it, and has the rules. Methods run under the runtime's lock unless
+Role: leaf. `succession/worker/escapes.py` implements it, and has the rules. Methods run under the runtime's lock unless
 noted.
 """
 

@@ -25,7 +25,7 @@ REVIEW_MS_PER_CONTAINER = 0.1
 
 
 class Escapes(Protocol):
-    """What trimming needs from the records of owner recovery (`worker/submission/escapes.py`)."""
+    """What trimming needs from the records of owner recovery (`succession/worker/escapes.py`)."""
 
     is_final: bool
 

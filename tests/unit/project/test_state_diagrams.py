@@ -13,7 +13,7 @@ import pytest
 from ftray.durable.replication import reader, writer
 from ftray.ownership import objects, task_states
 from ftray.preload import planner
-from ftray.succession import phases, rebuilding, replication, roll_calls, takeover
+from ftray.succession.logic import phases, rebuilding, replication, roll_calls, takeover
 
 DOCS = Path(__file__).parents[3] / "docs"
 DIAGRAM = re.compile(r"(?<=```mermaid\n)stateDiagram-v2\n.*?(?=```)", re.DOTALL)

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.succession import effects as e
-from ftray.succession import owners
-from ftray.succession.generations import after_takeover
-from ftray.succession.phases import DELEGATED, GONE, REMOTE, SERVING, STARTING, WAITING
-from ftray.succession.records import Records, life_key
-from ftray.succession.replication import LATE, NAMING, PART_BYTES, REPLICAS, WINDOW_BYTES
-from ftray.succession.takeover import CLAIMS
+from ftray.succession.logic import effects as e
+from ftray.succession.logic import owners
+from ftray.succession.logic.generations import after_takeover
+from ftray.succession.logic.phases import DELEGATED, GONE, REMOTE, SERVING, STARTING, WAITING
+from ftray.succession.logic.records import Records, life_key
+from ftray.succession.logic.replication import LATE, NAMING, PART_BYTES, REPLICAS, WINDOW_BYTES
+from ftray.succession.logic.takeover import CLAIMS
 from ftray.wire.node_messages import StartSuccessor, SuccessorStarted
 from ftray.wire.owner_messages import RecordObjects
 from property_tests.succession_world import World

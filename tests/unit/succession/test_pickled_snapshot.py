@@ -5,8 +5,8 @@ from __future__ import annotations
 import pickle
 import pickletools
 
-from ftray.succession.snapshot import EntrySnapshot, TableSnapshot
-from ftray.worker.submission.ownership_transfer import OwnerSnapshot
+from ftray.succession.logic.snapshot import EntrySnapshot, TableSnapshot
+from ftray.succession.worker.ownership_transfer import OwnerSnapshot
 
 
 def test_the_transferred_state_is_pickled_under_the_names_of_earlier_releases() -> None:

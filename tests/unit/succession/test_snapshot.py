@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ftray.ownership.reference_types import REGISTERING
 from ftray.ownership.references import ReferenceTable
-from ftray.succession.owners import Need, is_needed
-from ftray.succession.snapshot import (
+from ftray.succession.logic.owners import Need, is_needed
+from ftray.succession.logic.snapshot import (
     export_references,
     import_references,
     release_own_references,

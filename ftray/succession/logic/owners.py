@@ -35,10 +35,10 @@ from typing import NamedTuple
 import msgspec
 
 from ftray.gcs.state.commands import OwnerMoved
-from ftray.succession import effects as e
-from ftray.succession.generations import after_crash
-from ftray.succession.machine import step
-from ftray.succession.phases import (
+from ftray.succession.logic import effects as e
+from ftray.succession.logic.generations import after_crash
+from ftray.succession.logic.machine import step
+from ftray.succession.logic.phases import (
     DELEGATED,
     EXITING,
     FENCED,
@@ -53,8 +53,8 @@ from ftray.succession.phases import (
     WAITING,
     OwnerPhase,
 )
-from ftray.succession.records import Records
-from ftray.succession.replication import Replication
+from ftray.succession.logic.records import Records
+from ftray.succession.logic.replication import Replication
 from ftray.wire.lease_messages import BecomeSuccessor, TransferOwnership
 from ftray.wire.node_messages import OwnerReleased, StartSuccessor, SuccessorLocation, SuccessorStarted
 

@@ -24,10 +24,10 @@ from typing import Final
 import msgspec
 
 from ftray.gcs.state.commands import KvDelete, KvPut
-from ftray.succession.effects import After, Commit, Emit, NodeView, Read
-from ftray.succession.machine import step
-from ftray.succession.records import life_key
-from ftray.succession.replication import REPLICAS
+from ftray.succession.logic.effects import After, Commit, Emit, NodeView, Read
+from ftray.succession.logic.machine import step
+from ftray.succession.logic.records import life_key
+from ftray.succession.logic.replication import REPLICAS
 
 CLAIMS = "ftray.claims.1"
 """The key-value namespace of the claims, by `life_key` of the dead node."""

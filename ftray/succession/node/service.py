@@ -1,6 +1,6 @@
 """Feeds a node's events to its succession logic, and carries out the effects.
 
-Role: shell around `succession/node.py`, under the reactor's lock. Effects never nest: an event that arrives while one
+Role: shell around `succession/logic/node.py`, under the reactor's lock. Effects never nest: an event that arrives while one
 is carried out only queues its own.
 """
 
@@ -31,9 +31,9 @@ from ftray.raylet.workers.processes import Processes
 from ftray.scheduling import draining as d
 from ftray.scheduling.budgets import record_memory_bytes
 from ftray.scheduling.cluster import ClusterView
-from ftray.succession import effects as e
-from ftray.succession.node import NodeSuccession
-from ftray.succession.owners import Start
+from ftray.succession.logic import effects as e
+from ftray.succession.logic.node import NodeSuccession
+from ftray.succession.logic.owners import Start
 from ftray.wire.messages import Message, SuccessorReady, TransferOwnership
 from ftray.wire.node_messages import ClientDied, SuccessorStarted
 from ftray.wire.owner_messages import RecordObjects, RollCallAnswer

@@ -1,6 +1,6 @@
 """One node's part in owner recovery: its state machines, and the events that concern several of them.
 
-Role: pure. After each event the shell (`raylet/drain/succession.py`) carries out what `take_effect` returns.
+Role: pure. After each event the shell (`succession/node/service.py`) carries out what `take_effect` returns.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from collections import deque
 from functools import partial
 from math import inf
 
-from ftray.succession.effects import Connect, Effect, NodeView, Reply
-from ftray.succession.owners import Owners
-from ftray.succession.records import RecordReplica, Records, life_key
-from ftray.succession.replication import Replication
-from ftray.succession.roll_calls import Call, LocalRollCalls, RollCalls
-from ftray.succession.takeover import Claim, Takeovers
+from ftray.succession.logic.effects import Connect, Effect, NodeView, Reply
+from ftray.succession.logic.owners import Owners
+from ftray.succession.logic.records import RecordReplica, Records, life_key
+from ftray.succession.logic.replication import Replication
+from ftray.succession.logic.roll_calls import Call, LocalRollCalls, RollCalls
+from ftray.succession.logic.takeover import Claim, Takeovers
 from ftray.wire.messages import Message
 from ftray.wire.node_messages import OwnerReleased, StartSuccessor, SuccessorLocation, SuccessorStarted
 from ftray.wire.owner_messages import CopyRecords, KeepRecords, RecordsHeld, RollCall, RollCallAnswer, RollCallProgress

@@ -1,6 +1,6 @@
 """Makes the snapshot of an owner that exits while others hold its objects, and restores an owner in its successor.
 
-Role: shell around `succession/snapshot.py`. The successor is a new worker with the same id. It restores exited and
+Role: shell around `succession/logic/snapshot.py`. The successor is a new worker with the same id. It restores exited and
 crashed owners in the same way, and stays until none of its objects is held (`worker/execution/owned_state.py`).
 
 Rules:
@@ -28,14 +28,14 @@ from ftray.durable.caller.keeping import Keepers
 from ftray.exceptions import ActorDiedError, OwnerDiedError
 from ftray.gcs.state.tables import ActorRecord
 from ftray.ownership.dispatch import TaskDispatcher
-from ftray.ownership.lineage_transfer import PackedLineage, make_classes, make_tasks, pack, unpack
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.serialization.errors import error_payload
 from ftray.serialization.pickled_names import pin_name
-from ftray.succession.escape_log import read_records
-from ftray.succession.generations import attempts_skipped
-from ftray.succession.snapshot import (
+from ftray.succession.logic.escape_log import read_records
+from ftray.succession.logic.generations import attempts_skipped
+from ftray.succession.logic.lineage_transfer import PackedLineage, make_classes, make_tasks, pack, unpack
+from ftray.succession.logic.snapshot import (
     EntrySnapshot,
     OwnerSnapshot,
     TableSnapshot,
@@ -43,6 +43,8 @@ from ftray.succession.snapshot import (
     release_own_references,
     restore_objects,
 )
+from ftray.succession.worker.escapes import Escapes
+from ftray.succession.worker.successor import Successor
 from ftray.wire.messages import BecomeSuccessor, PeerHello, SuccessorReady, TransferOwnership, decode, encode
 from ftray.wire.reactor import Link
 from ftray.worker.objects.copies import ObjectCopies
@@ -53,10 +55,8 @@ from ftray.worker.rpc.peers import PeerChannel, Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_submitter import ActorSubmitter
-from ftray.worker.submission.escapes import Escapes
 from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.recovery import Recovery
-from ftray.worker.submission.successor import Successor
 
 pin_name(OwnerSnapshot, "ftray.worker.succession", "Will")
 pin_name(TableSnapshot, "ftray.ownership.succession", "Estate")

@@ -1,6 +1,6 @@
 """A crashed owner's successor, until it knows its borrowers.
 
-Role: pure. It changes the reference table, whose effects the shell (`worker/submission/successor.py`) carries out.
+Role: pure. It changes the reference table, whose effects the shell (`succession/worker/successor.py`) carries out.
 
 Rules
 - The successor serves borrowers at once, but frees nothing until its node reports that every process has registered
@@ -22,7 +22,7 @@ from ftray.ids import PUT_INDEX
 from ftray.ownership.objects import PENDING, ObjectTable
 from ftray.ownership.recovery_errors import not_taken_over
 from ftray.ownership.references import ReferenceTable
-from ftray.succession.machine import step
+from ftray.succession.logic.machine import step
 
 
 class RebuildPhase(enum.Enum):

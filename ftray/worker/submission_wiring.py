@@ -15,6 +15,8 @@ from ftray.ownership.policy import OwnerPolicy
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.retries import Retries
 from ftray.ownership.task_table import TaskTable
+from ftray.succession.worker.escapes import Escapes
+from ftray.succession.worker.roll_call import Callers, RollCallAnswers
 from ftray.wire import messages
 from ftray.wire.fence_messages import LeaseFenced
 from ftray.wire.node_messages import LeaseUnreachable, PeerStates
@@ -36,7 +38,6 @@ from ftray.worker.submission.cancellation import TaskCanceller
 from ftray.worker.submission.copied_results import CopiedResults
 from ftray.worker.submission.costs import OwnerCosts
 from ftray.worker.submission.dependencies import DependencyResolver
-from ftray.worker.submission.escapes import Escapes
 from ftray.worker.submission.fatal_tasks import FatalTasks
 from ftray.worker.submission.garbage import GarbageCollector
 from ftray.worker.submission.history import OwnerHistory
@@ -46,7 +47,6 @@ from ftray.worker.submission.placement_groups import GroupWatcher
 from ftray.worker.submission.progress import ProgressKeeper, ProgressTurns
 from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.resubmission import Resubmitter
-from ftray.worker.submission.roll_call import Callers, RollCallAnswers
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_log import TaskLog
 from ftray.worker.submission.task_manager import TaskManager
@@ -58,7 +58,7 @@ from ftray.worker.submission.wait_reasons import WaitReasons
 from ftray.worker.submission.worker_failures import WorkerFailures
 
 if TYPE_CHECKING:
-    from ftray.worker.submission.ownership_transfer import OwnershipTransfer
+    from ftray.succession.worker.ownership_transfer import OwnershipTransfer
 
 
 class Submission:
@@ -92,7 +92,7 @@ class Submission:
             copies.on_moved(message, recovery.on_objects_moved)
 
         def ownership_transfer() -> OwnershipTransfer:
-            from ftray.worker.submission.ownership_transfer import OwnershipTransfer  # few processes need it
+            from ftray.succession.worker.ownership_transfer import OwnershipTransfer  # few processes need it
 
             return OwnershipTransfer(
                 runtime, raylet, gcs, liveness, peers, functions, dispatcher, logic, recovery, groups, actors, copies,

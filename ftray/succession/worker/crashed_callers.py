@@ -1,4 +1,4 @@
-"""Takes over the references in the calls of a caller that has crashed (`worker/submission/roll_call.py`).
+"""Takes over the references in the calls of a caller that has crashed (`succession/worker/roll_call.py`).
 
 Role: shell, in workers, under the runtime's lock. A caller covers the references in a call until the reply. After its
 crash the actor borrows them itself for as long, whether the call is queued, deferred or running.

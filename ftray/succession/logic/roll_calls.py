@@ -24,9 +24,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from ftray.succession.effects import After, Connect, Emit, NodeView, ReportObjects, Send, ToProcess
-from ftray.succession.machine import step
-from ftray.succession.owners import Owners
+from ftray.succession.logic.effects import After, Connect, Emit, NodeView, ReportObjects, Send, ToProcess
+from ftray.succession.logic.machine import step
+from ftray.succession.logic.owners import Owners
 from ftray.wire.owner_messages import BorrowersKnown, RollCall, RollCallAnswer, RollCallProgress
 
 PROGRESS_MS = 1_000.0

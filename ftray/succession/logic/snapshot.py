@@ -52,7 +52,7 @@ class TableSnapshot(NamedTuple):
 
 
 class OwnerSnapshot(NamedTuple):
-    """All but the lineage, which follows it (`ownership/lineage_transfer.py`)."""
+    """All but the lineage, which follows it (`succession/logic/lineage_transfer.py`)."""
 
     references: TableSnapshot
     values: dict[bytes, tuple[int, Any]]

@@ -1,4 +1,4 @@
-"""Feeds a successor's messages to `succession/rebuilding.py`, and runs its predecessor's unfinished tasks again.
+"""Feeds a successor's messages to `succession/logic/rebuilding.py`, and runs its predecessor's unfinished tasks again.
 
 Role: shell, under the runtime's lock. The tasks run only once their new attempt numbers are recorded.
 """
@@ -11,14 +11,14 @@ from functools import partial
 from ftray.exceptions import OwnerDiedError
 from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.reference_types import ReviewLineage
-from ftray.succession.rebuilding import REBUILT, Rebuilding
+from ftray.succession.logic.rebuilding import REBUILT, Rebuilding
+from ftray.succession.worker.escapes import Escapes
 from ftray.wire.messages import BecomeSuccessor, PeerHello, RemoveBorrowers, ReturnsHeld
 from ftray.wire.owner_messages import BorrowersKnown, LenderReport
 from ftray.wire.reactor import Link
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
-from ftray.worker.submission.escapes import Escapes
 from ftray.worker.submission.recovery import Recovery
 
 WHY = "its owner died before its task had finished"

@@ -10,8 +10,8 @@ from math import inf
 
 from msgspec import Struct
 
-from ftray.succession.effects import Emit, ReadIncarnation, Reply
-from ftray.succession.generations import after_takeover
+from ftray.succession.logic.effects import Emit, ReadIncarnation, Reply
+from ftray.succession.logic.generations import after_takeover
 from ftray.wire.owner_messages import CopyRecords, KeepRecords, RecordObjects, RecordsHeld
 
 RECORD_OVERHEAD_BYTES = 150

@@ -1,6 +1,6 @@
 """Sends the records of escaped objects to the raylet, and delays each escape until they are held.
 
-Role: shell around `succession/escape_log.py` and `batches.py`. Methods run under the runtime's lock unless noted.
+Role: shell around `succession/logic/escape_log.py` and `batches.py`. Methods run under the runtime's lock unless noted.
 
 | escape | what waits |
 | --- | --- |
@@ -29,8 +29,8 @@ from ftray.ownership.recovery_effects import TaskResubmitter
 from ftray.ownership.references import Entry
 from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.errors import error_payload
-from ftray.succession.batches import REVIEW_MS, Batches
-from ftray.succession.escape_log import EscapeLog
+from ftray.succession.logic.batches import REVIEW_MS, Batches
+from ftray.succession.logic.escape_log import EscapeLog
 from ftray.wire.messages import PeerHello, Ref
 from ftray.wire.owner_messages import RecordObjects, RecordsHeld
 from ftray.worker.objects.access import ObjectAccess

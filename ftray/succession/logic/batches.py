@@ -1,6 +1,6 @@
 """Decides when an owner sends the changes of its records, and when an escape that waits for them may go on.
 
-Role: pure. After each event the shell (`worker/submission/escapes.py`) sends `outgoing`, copies `uncopied`, and calls
+Role: pure. After each event the shell (`succession/worker/escapes.py`) sends `outgoing`, copies `uncopied`, and calls
 what is `released`.
 
 Rules
@@ -22,7 +22,7 @@ from typing import NamedTuple
 from ftray.ids import PUT_INDEX
 from ftray.ownership.objects import INLINE
 from ftray.ownership.references import Entry
-from ftray.succession.escape_log import EscapeLog
+from ftray.succession.logic.escape_log import EscapeLog
 from ftray.wire.messages import Ref
 from ftray.wire.owner_messages import RecordObjects
 

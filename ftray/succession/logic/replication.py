@@ -33,9 +33,19 @@ from typing import Final
 from msgspec.structs import replace
 
 from ftray.gcs.state.commands import KvPut
-from ftray.succession.effects import After, Commit, Connect, Deliver, Emit, NodeView, ReadIncarnation, Send, ToProcess
-from ftray.succession.machine import step
-from ftray.succession.records import Records, life_key
+from ftray.succession.logic.effects import (
+    After,
+    Commit,
+    Connect,
+    Deliver,
+    Emit,
+    NodeView,
+    ReadIncarnation,
+    Send,
+    ToProcess,
+)
+from ftray.succession.logic.machine import step
+from ftray.succession.logic.records import Records, life_key
 from ftray.wire.owner_messages import CopyRecords, KeepRecords, RecordObjects, RecordsHeld
 
 REPLICAS = "ftray.holders.1"

@@ -1,0 +1,1 @@
+"""A raylet's shell around the logic of owner recovery."""
