@@ -1,6 +1,6 @@
 """Why ready work may be held back, and the stall detector that ends a hold which does not end by itself.
 
-Role: pure. The owner's policy (`ownership/policy.py`) and the node's (`scheduling/policy.py`) hold work only for one of
+Role: pure. The owner's policy (`tasks/policy.py`) and the node's (`scheduling/policy.py`) hold work only for one of
 these reasons. Each hold expects some progress: a reader frees a result, or a running task ends. That task may in turn
 wait for the held work through a file or a socket, which ftray cannot see. So each hold has a `Stall`, and gives way
 when the progress stays out. The policies have no other timer that guesses at deadlock.

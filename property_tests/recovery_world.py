@@ -11,13 +11,13 @@ from itertools import count
 
 from ftray.exceptions import WorkerCrashedError
 from ftray.ids import PUT_INDEX, return_id, return_ids
-from ftray.ownership import recovery_effects as effects
-from ftray.ownership.lineage import Yielded
+from ftray.lineage import effects
+from ftray.lineage.reconstruction import Reconstruction
+from ftray.lineage.table import Yielded
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING, Location, ObjectTable
-from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.reference_types import ReviewLineage
 from ftray.ownership.references import ReferenceTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.wire.messages import STREAMING
 
 HOME = b"home"

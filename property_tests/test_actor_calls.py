@@ -9,10 +9,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from ftray.ownership.calls import ALIVE, DEAD, RESTARTING, ActorCalls, TurnState
-from ftray.ownership.task_states import QUEUED, SENT, WAITING
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.actor_calls import ALIVE, DEAD, RESTARTING, ActorCalls, TurnState
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.states import QUEUED, SENT, WAITING
+from ftray.tasks.table import TaskTable
 
 INFO = FunctionInfo(b"", "A.m")
 INFLIGHT_MAX = 2

@@ -7,13 +7,13 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.ownership.backups import Backups
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.retries import Retries
-from ftray.ownership.task_audit import check_tasks
-from ftray.ownership.task_states import ENDED, QUEUED
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.audit import check_tasks
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.retries import Retries
+from ftray.tasks.speculation import Backups
+from ftray.tasks.states import ENDED, QUEUED
+from ftray.tasks.table import TaskTable
 
 NODES = [b"a", b"b", b"c"]
 

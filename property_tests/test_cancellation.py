@@ -12,11 +12,11 @@ from typing import Any
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.task_audit import check_tasks
-from ftray.ownership.task_states import ENDED, QUEUED, SENT
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.audit import check_tasks
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.states import ENDED, QUEUED, SENT
+from ftray.tasks.table import TaskTable
 
 WANT_MAX = 6
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from ftray.ids import PUT_INDEX
-from ftray.ownership.lineage import Lineage
+from ftray.lineage.table import Lineage
 from ftray.ownership.objects import Location, ObjectTable
 from ftray.ownership.references import ReferenceTable
 from ftray.succession.logic.batches import Batches

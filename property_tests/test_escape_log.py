@@ -8,16 +8,16 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from ftray.ids import PUT_INDEX, return_id
-from ftray.ownership.dispatch import TaskDispatcher
-from ftray.ownership.lineage import ALL_RETURNS, Lineage
-from ftray.ownership.lineage_references import LineageReferences
+from ftray.lineage.references import LineageReferences
+from ftray.lineage.table import ALL_RETURNS, Lineage
 from ftray.ownership.objects import IN_STORE, PENDING, Location, ObjectTable
 from ftray.ownership.references import Forgot, Freed, ReferenceTable
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.succession.logic.escape_log import FUNCTION, EscapeLog, read_records
 from ftray.succession.logic.rebuilding import Rebuilding
 from ftray.succession.logic.snapshot import restore_objects
+from ftray.tasks.dispatch import TaskDispatcher
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.table import TaskTable
 
 OWNER, LENDER, NODE = b"o" * 16, b"l" * 16, b"n" * 16
 SKIPPED = 1000

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from ftray.ownership.held_results import HeldResults
+from ftray.tasks.held_results import HeldResults
 
 keys = st.sampled_from("ab")
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from ftray.exceptions import ObjectLostError, WorkerCrashedError
-from ftray.ownership.lineage_references import TASK_BYTES
+from ftray.lineage.references import TASK_BYTES
 from property_tests.recovery_world import World
 
 picks = st.integers(0, 1_000)

@@ -6,12 +6,12 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.task_audit import check_tasks
-from ftray.ownership.task_states import ENDED
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.scheduling.leases import Grant, LeaseScheduler
+from ftray.tasks.audit import check_tasks
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.states import ENDED
+from ftray.tasks.table import TaskTable
 
 TOTAL = {"CPU": 3.0, "memory": 1000.0}
 

@@ -15,7 +15,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.ownership.streams import DISCARD, DROPPED, FREE, GAP, SKIP, TAKE, Stream, Window
+from ftray.tasks.streams import DISCARD, DROPPED, FREE, GAP, SKIP, TAKE, Stream, Window
 
 FREE_MAX, BYTES_MAX = 12, 60
 

@@ -7,10 +7,10 @@ from itertools import count
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from ftray.ownership import task_queue
-from ftray.ownership.dispatch import ClassQueue
-from ftray.ownership.task_states import QUEUED, SENT, TAKEN
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks import queue as task_queue
+from ftray.tasks.dispatch import ClassQueue
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.states import QUEUED, SENT, TAKEN
 
 FUNCTION = FunctionInfo(b"f", "f")
 

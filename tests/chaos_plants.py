@@ -87,8 +87,8 @@ def a_helper_outlives_its_node(_: str) -> None:
 
 def what_running_generators_lose_is_lost(_: str) -> None:
     """Nobody waits for the items that an interrupted generator makes once more."""
-    from ftray.ownership.reconstruction import Reconstruction
-    from ftray.ownership.recovery_errors import no_lineage_error
+    from ftray.lineage.errors import no_lineage_error
+    from ftray.lineage.reconstruction import Reconstruction
 
     _patch(Reconstruction, "on_reproduced", lambda own, task, index: None)
     _patch(Reconstruction, "_await_item", lambda own, lost, *more: no_lineage_error(lost, own.lineage, *more))

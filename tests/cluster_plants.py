@@ -17,9 +17,8 @@ from ftray.durable.log.records import DurableLog
 from ftray.gcs.state.abandoned_groups import AbandonedGroups
 from ftray.history.cluster_events import ClusterEvents
 from ftray.history.losses import Losses
-from ftray.ownership.lineage import Lineage
-from ftray.ownership.lineage_references import LineageReferences
-from ftray.ownership.progress import Saved
+from ftray.lineage.references import LineageReferences
+from ftray.lineage.table import Lineage
 from ftray.ownership.references import ReferenceTable, TaskMayReply
 from ftray.raylet.cluster.peer_server import PeerServer
 from ftray.raylet.leasing.leases import Leases
@@ -32,6 +31,7 @@ from ftray.sim.cluster.scenario import Choices, draw_scenario
 from ftray.succession.logic.node import NodeSuccession
 from ftray.succession.logic.records import life_key
 from ftray.succession.worker.escapes import Escapes
+from ftray.tasks.progress import Saved
 from ftray.wire.owner_messages import CopyRecords
 
 MISS_CHANCE = 1e-4

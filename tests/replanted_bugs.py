@@ -20,13 +20,13 @@ from msgspec.structs import replace
 
 from ftray import system
 from ftray.durable.actor.commits import Committer
-from ftray.ownership.calls import ActorCalls
 from ftray.ownership.objects import IN_STORE
 from ftray.raylet.raylet import Raylet
 from ftray.raylet.workers.fork_client import ForkClient
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Choices, Scenario, draw_scenario
 from ftray.succession.worker.ownership_transfer import OwnershipTransfer
+from ftray.tasks.actor_calls import ActorCalls
 from ftray.worker import main as worker_main
 from ftray.worker.objects.prefetching import Prefetch
 from ftray.worker.rpc.liveness import Liveness

@@ -15,7 +15,7 @@ import coverage
 ROOT = Path(__file__).resolve().parents[1]
 AREAS = {
     "recovery": (
-        "worker/submission/recovery.py", "worker/submission/resubmission.py", "ownership/reconstruction.py",
+        "worker/submission/recovery.py", "worker/submission/resubmission.py", "lineage/reconstruction.py",
         "ownership/lineage*.py", "ownership/objects.py",
     ),
     "ownership": ("ownership/*.py",),

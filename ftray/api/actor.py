@@ -36,7 +36,7 @@ from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterActorWhere
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import GROUP_ID_BYTES
 from ftray.ownership.objects import FAILED, PENDING
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.wire.messages import ActorCreation
 from ftray.wire.placement import Where
 from ftray.worker.core import Core, core_or_none

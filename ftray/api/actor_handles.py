@@ -18,8 +18,8 @@ from ftray.api.options import METHOD_OPTIONS, backpressure_limit, check_options,
 from ftray.api.signatures import arity_from, text_of
 from ftray.api.typed import Method, Of, P, R, T_co, remote_attribute
 from ftray.ids import ActorID, return_ids
-from ftray.ownership.calls import REFUSING, ActorCalls
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.actor_calls import REFUSING, ActorCalls
+from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.worker.core import Core, core_or_none, get_core
 from ftray.worker.objects.refs import ObjectRef, check_current
 from ftray.worker.runtime.context import current_task

@@ -23,7 +23,7 @@ from ftray.exceptions import FtrayError, GcsUnavailableError, UsageTypeError, Us
 from ftray.gcs.state.commands import NewCode, RestartActor
 from ftray.gcs.state.durable_actors import restart_refusal
 from ftray.gcs.state.tables import CREATIONS
-from ftray.ownership.calls import DEAD
+from ftray.tasks.actor_calls import DEAD
 from ftray.wire.messages import ActorCreation
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import check_current

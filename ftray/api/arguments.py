@@ -19,9 +19,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ftray.ownership.tasks import FunctionInfo
 from ftray.serialization.codec import EMPTY_ARGS, ArgsPayload, serialize, serialize_args, serialize_function
 from ftray.serialization.pickler import noting_pinned
+from ftray.tasks.records import FunctionInfo
 from ftray.wire.user_signals import deferred
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef, check_current

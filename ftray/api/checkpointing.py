@@ -40,9 +40,9 @@ from ftray.checkpoints.watching import Note
 from ftray.checkpoints.witness import Source, Witness
 from ftray.exceptions import SerializationError
 from ftray.gcs.state.commands import JobKvPut
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.libraries import Call as LoadsAs
+from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.worker.core import Core, core_or_none, get_core
 from ftray.worker.objects.refs import ObjectRef
 from ftray.worker.runtime.context import TaskContext, current_task

@@ -18,8 +18,8 @@ from ftray.api.reloading import EditedModules, use_edited_code
 from ftray.api.tracebacks import format_uncaught, is_shortened
 from ftray.exceptions import FtrayError
 from ftray.ids import TASK_ID_BYTES
-from ftray.ownership.task_states import QUEUED, SENT
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import QUEUED, SENT
 from ftray.worker.core import Core, core_or_none
 
 CHECK_S = 1.0

@@ -36,7 +36,6 @@ from ftray.exceptions import GcsUnavailableError, RuntimeEnvSetupError
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.packages import PACKAGES, USERS
 from ftray.ids import content_hash
-from ftray.ownership.tasks import FunctionInfo
 from ftray.raylet.runtime_envs.packages import (
     CHUNK_BYTES,
     DEPTH_MAX,
@@ -49,6 +48,7 @@ from ftray.raylet.runtime_envs.packages import (
 from ftray.raylet.runtime_envs.requirement_files import read_on_submitter
 from ftray.runtime_env import PACKAGE_URI, RuntimeEnv, decode, encode, merge
 from ftray.serialization.codec import serialize_function
+from ftray.tasks.records import FunctionInfo
 from ftray.wire.text import is_text
 from ftray.worker.core import Core
 

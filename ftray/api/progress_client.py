@@ -15,7 +15,7 @@ from ftray import system
 from ftray.api.gcs_queries import ask_gcs
 from ftray.exceptions import ProgressError
 from ftray.gcs.state.tables import JobState
-from ftray.ownership.progress_values import Values, in_parts
+from ftray.tasks.progress_values import Values, in_parts
 from ftray.wire.peer_messages import PeerQuery
 from ftray.wire.process_endpoints import ProcessEndpoint, driver_socket, format_process_endpoint
 from ftray.wire.progress_queries import (

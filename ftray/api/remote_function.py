@@ -34,8 +34,8 @@ from ftray.api.signatures import Arity, signature_of
 from ftray.api.typed import F, Runs, remote_attribute
 from ftray.exceptions import UsageTypeError, also
 from ftray.ids import GROUP_ID_BYTES, return_ids
-from ftray.ownership.dispatch import ClassQueue
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.dispatch import ClassQueue
+from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.wire.messages import STREAMING
 from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN
 from ftray.worker.core import Core, core_or_none

@@ -23,8 +23,8 @@ from ftray.api.progress_client import KeeperClient, KeeperError, LocalClient
 from ftray.api.progress_sites import is_in_loop, place_of
 from ftray.checkpoints import class_ids
 from ftray.exceptions import ProgressError, SerializationError
-from ftray.ownership.progress_values import NO_KEY, Values
 from ftray.serialization.codec import deserialize, dump_inband, serialize
+from ftray.tasks.progress_values import NO_KEY, Values
 from ftray.worker.core import Core
 from ftray.worker.runtime.context import TaskContext, current_task
 from ftray.worker.runtime.user_calls import current_call

@@ -32,10 +32,10 @@ from ftray.checkpoints.stubs import LOADER_NAME
 from ftray.checkpoints.tally import NO_KEY, NOT_STORED, REUSED, profile_key
 from ftray.checkpoints.verdicts import Verdicts
 from ftray.ids import return_ids
-from ftray.ownership.held_results import Holds
 from ftray.ownership.objects import INLINE, PENDING
-from ftray.ownership.task_states import DEFERRED, ENDED
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.held_results import Holds
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import DEFERRED, ENDED
 from ftray.wire import values as kinds
 from ftray.wire.messages import TaskReturns
 from ftray.worker.runtime.state import Runtime

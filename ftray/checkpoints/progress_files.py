@@ -16,7 +16,7 @@ from xxhash import xxh3_128
 from ftray.checkpoints import formats
 from ftray.checkpoints.directory import Directory, cause_of
 from ftray.checkpoints.formats import HEADER_BYTES, PROGRESS_MAGIC, FormatError
-from ftray.ownership.progress_values import KEYED
+from ftray.tasks.progress_values import KEYED
 from ftray.wire.progress_queries import PART_BYTES, Checkpoint
 
 DIGEST_BYTES = 16

@@ -20,8 +20,8 @@ from ftray.checkpoints.class_ids import replace_ids
 from ftray.checkpoints.stubs import Stub, stub_in
 from ftray.exceptions import FtrayError
 from ftray.ids import return_id
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.codec import Serialized
+from ftray.tasks.records import TaskRecord
 from ftray.wire import values as kinds
 from ftray.wire.messages import PushTask, TaskReturns, Value
 from ftray.wire.reactor import Link

@@ -19,8 +19,8 @@ from collections import deque
 
 from msgspec import Struct
 
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.tasks import FunctionInfo
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.records import FunctionInfo
 
 SAMPLES = 8
 KILLED_FACTOR = 1.5

@@ -1,6 +1,6 @@
 """The node's scheduling policy: which waiting request is served next, and why any other waits.
 
-Role: pure. `LeaseScheduler` keeps the books and reports events here. The owner's policy is in `ownership/policy.py`.
+Role: pure. `LeaseScheduler` keeps the books and reports events here. The owner's policy is in `tasks/policy.py`.
 
 Among the requests that fit, the next is chosen by:
 1. the highest priority (actors and bundles have priority 0);

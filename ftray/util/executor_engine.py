@@ -41,8 +41,8 @@ from typing import Any
 from ftray.api.objects import put
 from ftray.api.remote_function import RemoteFunction
 from ftray.exceptions import TaskCancelledError, TaskError, WorkerCrashedError
-from ftray.ownership.dispatch import ClassQueue
 from ftray.serialization.codec import serialize, serialize_function
+from ftray.tasks.dispatch import ClassQueue
 from ftray.util.arrivals import Arrivals
 from ftray.util.errors import as_raised, remote_traceback
 from ftray.util.executor_calls import (

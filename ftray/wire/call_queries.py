@@ -1,4 +1,4 @@
-"""Queries with which a caller gets a turn at an actor for a retried call (`ownership/call_turns.py`).
+"""Queries with which a caller gets a turn at an actor for a retried call (`tasks/call_turns.py`).
 
 Role: pure data. A caller numbers its turns, because a query may arrive twice.
 """

@@ -180,7 +180,7 @@ class StorePressure(Message, tag=55):
 
 
 class TasksThrottled(Message, tag=252):
-    """From an owner, for status: the functions whose tasks it holds back (`ownership/backpressure.py`)."""
+    """From an owner, for status: the functions whose tasks it holds back (`tasks/backpressure.py`)."""
 
     names: tuple[str, ...]
 

@@ -44,7 +44,7 @@ class PushTask(UntimedPush, tag=2):
     timed: bool = False
     """The task has a timeout, so the worker sends `TaskClock`."""
     resources: dict[str, float] | None = None
-    """What the task has asked for, if its lease has more (`ownership/siblings.py`)."""
+    """What the task has asked for, if its lease has more (`tasks/siblings.py`)."""
     slices: int = NO_SLICES
 
 
@@ -63,7 +63,7 @@ class TaskClock(Message, tag=214):
 
 
 class AttemptReport(Message, tag=222):
-    """Times of a running attempt since its last report (`ownership/costs.py`)."""
+    """Times of a running attempt since its last report (`tasks/costs.py`)."""
 
     task_id: bytes
     blocked_us: Count

@@ -45,11 +45,11 @@ from ftray.worker.runtime.state import Runtime, current, not_initialized
 from ftray.worker.runtime.waiting import Waiter
 
 if TYPE_CHECKING:
-    from ftray.ownership.policy import OwnerPolicy
-    from ftray.ownership.reconstruction import Reconstruction
+    from ftray.lineage.reconstruction import Reconstruction
     from ftray.succession.worker.crashed_callers import CrashedCallers
     from ftray.succession.worker.escapes import Escapes
     from ftray.succession.worker.ownership_transfer import OwnershipTransfer
+    from ftray.tasks.policy import OwnerPolicy
     from ftray.worker.execution.state import WorkerView
     from ftray.worker.execution_wiring import Execution
     from ftray.worker.submission.actor_submitter import ActorSubmitter

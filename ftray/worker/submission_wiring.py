@@ -9,14 +9,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ftray.durable.caller.keeping import Keepers
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.kept_results import KeptResults
-from ftray.ownership.policy import OwnerPolicy
-from ftray.ownership.reconstruction import Reconstruction
-from ftray.ownership.retries import Retries
-from ftray.ownership.task_table import TaskTable
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.succession.worker.escapes import Escapes
 from ftray.succession.worker.roll_call import Callers, RollCallAnswers
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.kept_results import KeptResults
+from ftray.tasks.policy import OwnerPolicy
+from ftray.tasks.retries import Retries
+from ftray.tasks.table import TaskTable
 from ftray.wire import messages
 from ftray.wire.fence_messages import LeaseFenced
 from ftray.wire.node_messages import LeaseUnreachable, PeerStates

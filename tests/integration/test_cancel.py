@@ -24,7 +24,7 @@ from integration.harness import (
 
 import ftray
 from ftray import exceptions
-from ftray.ownership.dispatch import TaskDispatcher
+from ftray.tasks.dispatch import TaskDispatcher
 from ftray.worker.core import get_core
 
 SESSION = {"num_cpus": 2, "resources": {"slot": 1}, "_system_config": {"infeasible_timeout_ms": 60_000}}

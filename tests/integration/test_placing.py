@@ -15,7 +15,7 @@ from integration.harness import is_running, wait_for_file, wait_for_none, wait_u
 import ftray
 from ftray import exceptions
 from ftray.cluster_utils import Cluster
-from ftray.ownership.dispatch import CLASSES_KEPT
+from ftray.tasks.dispatch import CLASSES_KEPT
 from ftray.util import get_current_placement_group, get_placement_group, placement_group_table
 from ftray.util.placement_group import PlacementGroup, placement_group, remove_placement_group
 from ftray.util.scheduling_strategies import (

@@ -35,7 +35,7 @@ def die_before_the_reply() -> None:
 
 def die_before_item(last: int) -> None:
     """The same for an item of a generator."""
-    from ftray.ownership.streams import Window
+    from ftray.tasks.streams import Window
 
     yielded = Window.yielded
 

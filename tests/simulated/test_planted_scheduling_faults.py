@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from ftray.ownership import heap_estimates
-from ftray.ownership.order import TaskOrder
-from ftray.ownership.pipelines import Consumer, Consumers
-from ftray.ownership.policy import OwnerPolicy
-from ftray.ownership.stored_results import StoredResults
 from ftray.raylet.leasing.fences import LeaseFences
 from ftray.scheduling.admission import Crowd
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.scheduling.reservations import Reservations
 from ftray.sim.scheduling_search import EFFICIENCY, SchedulingSearch
+from ftray.tasks.order import TaskOrder
+from ftray.tasks.pipelines import Consumer, Consumers
+from ftray.tasks.policy import OwnerPolicy
+from ftray.tasks.stored_results import StoredResults
 from ftray.worker.submission import resubmission
 from ftray.worker.submission.fences import Fences
 

@@ -10,7 +10,7 @@ from simulated.harness import simulated
 
 import ftray
 from ftray.exceptions import TaskCancelledError
-from ftray.ownership.task_states import THROTTLED
+from ftray.tasks.states import THROTTLED
 from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy

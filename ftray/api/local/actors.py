@@ -29,9 +29,9 @@ from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorPlacing, DeathC
 from ftray.gcs.state.lifecycle import WAITING
 from ftray.gcs.state.tables import ActorRecord
 from ftray.ids import WORKER_ID_BYTES
-from ftray.ownership.calls import DEAD, ActorCalls
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.serialization.errors import remote_traceback
+from ftray.tasks.actor_calls import DEAD, ActorCalls
+from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.wire.messages import ActorCreation
 from ftray.worker.actor_host.modes import ActorMethods
 from ftray.worker.execution.generators import iterate, only_async_value

@@ -24,9 +24,9 @@ from ftray.api.local.variables import Variables
 from ftray.exceptions import ActorExit, FtrayError, UsageValueError
 from ftray.ids import return_id
 from ftray.ownership.objects import PENDING
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.codec import Serialized, deserialize_args, loading_refs, serialize
 from ftray.serialization.errors import task_error_payload
+from ftray.tasks.records import TaskRecord
 from ftray.worker.execution.generators import iterate, only_value
 from ftray.worker.runtime.context import TaskContext, current_task, task_context
 from ftray.worker.submission.streams import HANDLE_INDEX

@@ -11,9 +11,9 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ftray.ownership.streams import DROPPED, FREE
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.codec import serialize
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.streams import DROPPED, FREE
 from ftray.wire.messages import DYNAMIC, INLINE, TaskYield, Value
 from ftray.worker.execution.generators import close_quietly
 from ftray.worker.submission.streams import StreamManager, StreamRecord

@@ -23,7 +23,7 @@ from ftray.chaos.evidence.observing import Guard, observe
 from ftray.chaos.evidence.own_code import is_users
 from ftray.chaos.verdicts.facts import Fact, Kind
 from ftray.exceptions import FtrayError, GetTimeoutError
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
 from ftray.wire.messages import ActorCreation
 from ftray.worker.execution.state import Push
 from ftray.worker.runtime.observer import TaskObserver

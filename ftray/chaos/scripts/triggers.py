@@ -36,7 +36,7 @@ from ftray.chaos.scripts.aiming import Site
 from ftray.chaos.trace import GrowingFile, clock_ms
 from ftray.chaos.verdicts.diagnosis import Callee
 from ftray.chaos.verdicts.facts import Fact, settled
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
 from ftray.wire.messages import ActorCreation, PushTask
 from ftray.worker.core import get_core
 from ftray.worker.execution.state import Push

@@ -24,7 +24,7 @@ from ftray.chaos.verdicts.facts import Facts
 from ftray.chaos.verdicts.lines import row_of
 from ftray.chaos.verdicts.observation import EMPTY, Content, Observation
 from ftray.chaos.verdicts.template import Template
-from ftray.ownership.unread_errors import GUTTER
+from ftray.tasks.unread_errors import GUTTER
 
 ERROR_LINES, ERROR_CHARS = 15, 200
 TOTALS_MAX = 2

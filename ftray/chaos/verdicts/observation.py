@@ -18,7 +18,7 @@ from zlib import crc32
 import msgspec
 
 from ftray.chaos.verdicts.facts import Fact
-from ftray.ownership.unread_errors import GUTTER
+from ftray.tasks.unread_errors import GUTTER
 
 KEPT_LINES, KEPT_BYTES = 5_000, 256 << 10
 """So much of the start of a text is kept, and as much of its end. The middle is reduced to a checksum."""

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from ftray.api.actor_handles import ActorHandle
 from ftray.api.generators import ObjectRefGenerator
 from ftray.api.objects import ObjectRef, wait
-from ftray.ownership.calls import PENDING
+from ftray.tasks.actor_calls import PENDING
 from ftray.worker.execution.generators import yield_results
 
 

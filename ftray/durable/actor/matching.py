@@ -32,8 +32,8 @@ from ftray.durable.log.likeness import Likeness, as_input, compare
 from ftray.durable.log.outgoing_calls import OutgoingCalls
 from ftray.durable.log.records import EarlyCall, Source, SourceKind
 from ftray.exceptions import FtrayError
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.codec import deserialize_args
+from ftray.tasks.records import TaskRecord
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.runtime.state import Runtime
 

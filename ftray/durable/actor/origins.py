@@ -27,9 +27,9 @@ from ftray.durable.log.records import Source, SourceKind
 from ftray.exceptions import FtrayError
 from ftray.ids import PUT_INDEX, TASK_ID_BYTES, children_prefix, creator_of_group, group_among, return_ids
 from ftray.ownership.objects import location_of
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.by_value import set_class_state
 from ftray.serialization.codec import deserialize
+from ftray.tasks.records import TaskRecord
 from ftray.wire.placement import Where
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.refs import ObjectRef

@@ -23,10 +23,10 @@ from ftray.durable.actor.outcomes import Call
 from ftray.durable.actor.references import LogReferences
 from ftray.durable.log.outgoing_calls import EARLY_BYTES_MAX, Outgoing, OutgoingCalls, Phase, Plan, Step
 from ftray.durable.log.records import BegunCall, DurableLog, EarlyCall, OutgoingCall
-from ftray.ownership.lineage import ALL_RETURNS, LineageEntry
-from ftray.ownership.task_states import DEFERRED
-from ftray.ownership.tasks import TaskRecord
+from ftray.lineage.table import ALL_RETURNS, LineageEntry
 from ftray.succession.logic.lineage_transfer import pack_tasks
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import DEFERRED
 from ftray.wire.messages import PeerHello, Ref, encode
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.refs import ObjectRef

@@ -28,9 +28,9 @@ from ftray.durable.log.records import DurableLog, OutgoingCall, SavedValue
 from ftray.ids import PUT_INDEX, return_ids
 from ftray.ownership.objects import PENDING
 from ftray.ownership.references import REGISTERED, REGISTERING
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.codec import Serialized, deserialize, deserialize_args, serialize
 from ftray.succession.logic.lineage_transfer import make_classes, make_tasks, unpack
+from ftray.tasks.records import TaskRecord
 from ftray.wire.messages import Ref
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.refs import ObjectRef

@@ -16,8 +16,8 @@ import itertools
 from collections.abc import Callable
 from functools import partial
 
-from ftray.ownership.calls import ActorCalls
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.actor_calls import ActorCalls
+from ftray.tasks.records import TaskRecord
 from ftray.wire.durable_calls import EPOCH_SHIFT, RECEIVED, notice, resume
 from ftray.wire.messages import Message, TaskFailed, TaskReturns, TaskYield
 from ftray.worker.runtime.state import Runtime

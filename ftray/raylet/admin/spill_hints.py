@@ -1,6 +1,6 @@
 """Tells owners which of their objects this node has spilled, and passes their hint on to the driver.
 
-Role: shell, under the reactor's lock. Only an owner knows why an object is kept (`ownership/kept_results.py`). Owners
+Role: shell, under the reactor's lock. Only an owner knows why an object is kept (`tasks/kept_results.py`). Owners
 are told each time that a part of the store's capacity has gone to disk, so a store that does not spill sends nothing.
 """
 

@@ -14,12 +14,12 @@ from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, GroupState
 from ftray.ids import creator_of_group, creator_tag
 from ftray.ownership.reference_types import REGISTERED
-from ftray.ownership.task_audit import check_tasks
 from ftray.raylet.base.clients import Client
 from ftray.raylet.raylet import Raylet
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.kernel.processes import Machine, Process
 from ftray.succession.logic.escape_log import FUNCTION
+from ftray.tasks.audit import check_tasks
 from ftray.worker.core import Core
 
 

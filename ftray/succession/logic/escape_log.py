@@ -34,15 +34,15 @@ from typing import Any, Protocol
 import msgspec
 
 from ftray.ids import PUT_INDEX
-from ftray.ownership.lineage import ALL_RETURNS, Lineage, LineageEntry, Yielded
-from ftray.ownership.lineage_references import TASK_BYTES
+from ftray.lineage.errors import may_rerun
+from ftray.lineage.references import TASK_BYTES
+from ftray.lineage.table import ALL_RETURNS, Lineage, LineageEntry, Yielded
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
-from ftray.ownership.recovery_errors import may_rerun
 from ftray.ownership.references import COVERED, Entry, ReferenceTable
-from ftray.ownership.streams import item_index
-from ftray.ownership.tasks import TaskRecord
 from ftray.succession.logic.lineage_transfer import PackedLineage, pack_tasks, unpack
 from ftray.succession.logic.snapshot import EntrySnapshot, OwnerSnapshot, TableSnapshot
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.streams import item_index
 
 FUNCTION, ACTOR = b"function:", b"actor:"
 FUNCTIONS_MAX = 64

@@ -13,10 +13,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 import msgspec
 
-from ftray.ownership.calls import ActorCalls
-from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
-from ftray.ownership.lineage import Lineage, LineageEntry, Yielded
-from ftray.ownership.tasks import FunctionInfo, Position, TaskRecord
+from ftray.lineage.table import Lineage, LineageEntry, Yielded
+from ftray.tasks.actor_calls import ActorCalls
+from ftray.tasks.dispatch import ClassQueue, TaskDispatcher
+from ftray.tasks.records import FunctionInfo, Position, TaskRecord
 from ftray.wire.placement import Where
 
 Copies = dict[bytes, tuple[int, tuple[bytes, ...]]]

@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from ftray.ids import PUT_INDEX
+from ftray.lineage.errors import not_taken_over
 from ftray.ownership.objects import PENDING, ObjectTable
-from ftray.ownership.recovery_errors import not_taken_over
 from ftray.ownership.references import ReferenceTable
 from ftray.succession.logic.machine import step
 

@@ -23,14 +23,14 @@ from functools import partial
 from typing import Any
 
 from ftray.ids import PUT_INDEX, RETURN_INDEX
+from ftray.lineage.effects import TaskResubmitter
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import IN_STORE, PENDING
-from ftray.ownership.reconstruction import Reconstruction
-from ftray.ownership.recovery_effects import TaskResubmitter
 from ftray.ownership.references import Entry
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.errors import error_payload
 from ftray.succession.logic.batches import REVIEW_MS, Batches
 from ftray.succession.logic.escape_log import EscapeLog
+from ftray.tasks.records import TaskRecord
 from ftray.wire.messages import PeerHello, Ref
 from ftray.wire.owner_messages import RecordObjects, RecordsHeld
 from ftray.worker.objects.access import ObjectAccess

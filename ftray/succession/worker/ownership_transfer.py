@@ -27,9 +27,8 @@ import msgspec
 from ftray.durable.caller.keeping import Keepers
 from ftray.exceptions import ActorDiedError, OwnerDiedError
 from ftray.gcs.state.tables import ActorRecord
-from ftray.ownership.dispatch import TaskDispatcher
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import FAILED, IN_STORE, PENDING
-from ftray.ownership.reconstruction import Reconstruction
 from ftray.serialization.errors import error_payload
 from ftray.serialization.pickled_names import pin_name
 from ftray.succession.logic.escape_log import read_records
@@ -45,6 +44,7 @@ from ftray.succession.logic.snapshot import (
 )
 from ftray.succession.worker.escapes import Escapes
 from ftray.succession.worker.successor import Successor
+from ftray.tasks.dispatch import TaskDispatcher
 from ftray.wire.messages import BecomeSuccessor, PeerHello, SuccessorReady, TransferOwnership, decode, encode
 from ftray.wire.reactor import Link
 from ftray.worker.objects.copies import ObjectCopies

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from functools import partial
 
 from ftray.exceptions import OwnerDiedError
-from ftray.ownership.reconstruction import Reconstruction
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.reference_types import ReviewLineage
 from ftray.succession.logic.rebuilding import REBUILT, Rebuilding
 from ftray.succession.worker.escapes import Escapes

@@ -1,12 +1,12 @@
 """Gives callers turns for their retries, and holds other calls back meanwhile.
 
-Role: shell around `ownership/call_turns.py`, in the actor's worker. Its state changes under the channels' lock. It
+Role: shell around `tasks/call_turns.py`, in the actor's worker. Its state changes under the channels' lock. It
 samples what the actor is doing while turns are wanted, so calls pay nothing for it at other times.
 """
 
 from __future__ import annotations
 
-from ftray.ownership.call_turns import CallTurns, Load, Phase, Turn
+from ftray.tasks.call_turns import CallTurns, Load, Phase, Turn
 from ftray.wire.call_queries import AskCallTurn, EndCallTurn
 from ftray.wire.messages import PeerHello
 from ftray.worker.execution.receiver import Item, TaskReceiver, Termination

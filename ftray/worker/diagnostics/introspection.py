@@ -19,7 +19,7 @@ from ftray.ids import return_id, short_object
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.ownership.reference_audit import reasons
 from ftray.ownership.references import Entry
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
 from ftray.wire.task_reports import TaskQuery
 from ftray.wire.text import shown
 from ftray.worker.diagnostics import stacks

@@ -10,8 +10,8 @@ from typing import Any
 
 from ftray import system
 from ftray.ids import return_id, short_object
-from ftray.ownership.dispatch import Lease
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import Lease
+from ftray.tasks.records import TaskRecord
 from ftray.wire.messages import IN_STORE, LeaseGranted, TraceEvents, Value
 from ftray.wire.traces import event_line
 from ftray.worker.execution.state import Push

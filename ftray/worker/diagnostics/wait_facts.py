@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from ftray import system
 from ftray.ids import GROUP_READY_SUFFIX, PREFIX_BYTES, return_id
-from ftray.ownership.task_states import QUEUED, RACING, SENT, WAITING
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import QUEUED, RACING, SENT, WAITING
 from ftray.waits.facts import Process, ProcessFacts, Request, SlotFacts, WaitFacts, Work, WorkFacts
 from ftray.wire.text import visible
 from ftray.worker.objects.wait_watch import OBJECTS_SHOWN, WaitWatch

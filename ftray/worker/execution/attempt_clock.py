@@ -1,4 +1,4 @@
-"""Tells the owner of a task with `timeout_s` how long its attempt has run (`ownership/deadlines.py`).
+"""Tells the owner of a task with `timeout_s` how long its attempt has run (`tasks/deadlines.py`).
 
 Role: shell, in a worker's main thread. Each report is written at once: the task may hang next, holding the GIL.
 """

@@ -1,6 +1,6 @@
 """Tells the owner of a running attempt how long it was blocked, and how long its children have run.
 
-Role: shell, in workers, under the runtime's lock. See `ownership/costs.py`. An attempt that never blocks sends nothing.
+Role: shell, in workers, under the runtime's lock. See `tasks/costs.py`. An attempt that never blocks sends nothing.
 The report of a short wait is not flushed, and so leaves with the reply.
 
 The children of an actor's call stay in the actor's own totals: an actor may keep their results beyond the call.

@@ -17,7 +17,7 @@ from __future__ import annotations
 import signal
 
 from ftray import system
-from ftray.ownership.streams import DROPPED
+from ftray.tasks.streams import DROPPED
 from ftray.wire.messages import CancelTask, KillWorker, PushTask, StreamRead, TaskFailed, WorkerIdle
 from ftray.worker.execution.deferred_calls import DeferredCalls
 from ftray.worker.execution.functions import FunctionCache

@@ -31,8 +31,8 @@ from typing import Any
 
 from ftray import system
 from ftray.exceptions import UsageTypeError
-from ftray.ownership.streams import Window, item_id
 from ftray.serialization.codec import serialize
+from ftray.tasks.streams import Window, item_id
 from ftray.wire.messages import DYNAMIC, IN_STORE, INLINE, STREAMING, StreamRead, TaskReturns, TaskYield, Value
 from ftray.wire.reactor import Link, wake
 from ftray.worker.execution.attempt_clock import AttemptClock

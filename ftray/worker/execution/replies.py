@@ -1,6 +1,6 @@
 """Sends the replies to tasks and actor calls.
 
-Role: shell, in workers. A reply is held (`ownership/held_results.py`) until the references that its task keeps are
+Role: shell, in workers. A reply is held (`tasks/held_results.py`) until the references that its task keeps are
 registered, and those that it returns are recorded.
 
 Rule: when the exit decides what a successor takes over, the references of exactly those replies are handed off that
@@ -16,7 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ftray import system
-from ftray.ownership.held_results import Holds
+from ftray.tasks.held_results import Holds
 from ftray.wire.messages import Message, PeerHello, Ref, TaskFailed, TasksReturned
 from ftray.wire.reactor import Link
 from ftray.worker.execution.owned_state import OwnedState

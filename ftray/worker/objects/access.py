@@ -26,14 +26,14 @@ from ftray.exceptions import (
     TaskError,
 )
 from ftray.ids import PUT_INDEX, TASK_ID_BYTES, return_id, short_object
-from ftray.ownership.kept_results import KeptResults
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING, Location
-from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import REGISTERED, Entry
 from ftray.serialization.arrays import aligned, load_array, load_stored_array, note_array
 from ftray.serialization.codec import PACKED, PLAIN, Serialized, deserialize, loading_refs
 from ftray.serialization.errors import load_task_error
 from ftray.serialization.pointers import Slice, is_pointer, owner_in, slice_in
+from ftray.tasks.kept_results import KeptResults
 from ftray.wire import values as kinds
 from ftray.wire.messages import ObjectsLost, ResolveObjects, Value
 from ftray.wire.store_messages import UNREACHABLE

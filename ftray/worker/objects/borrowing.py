@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+from ftray.lineage.errors import not_taken_over
 from ftray.ownership.objects import FAILED, INLINE, PENDING, location_of
-from ftray.ownership.recovery_errors import not_taken_over
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import error_payload
 from ftray.wire import messages as m

@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from ftray.exceptions import CopiesUnavailableError
-from ftray.ownership.held_results import Holds
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import Location
-from ftray.ownership.reconstruction import Reconstruction
+from ftray.tasks.held_results import Holds
 from ftray.wire.store_messages import CopiesKept, CountNodes, KeepCopies, ObjectsMoved
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime

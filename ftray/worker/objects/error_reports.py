@@ -1,6 +1,6 @@
 """Logs the errors of this process's tasks and calls that nobody reads.
 
-Role: shell around `ownership/unread_errors.py`, under the runtime's lock. A task that succeeds never gets here. A
+Role: shell around `tasks/unread_errors.py`, under the runtime's lock. A task that succeeds never gets here. A
 worker's log reaches the driver as its other output does. A worker outlives its driver, so it tells its raylet of its
 first failure, and is asked for the remaining reports when the driver exits.
 """
@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from ftray.backoff import Backoff
 from ftray.history.events import NAME_CHARS_MAX, clip
 from ftray.ownership.references import Entry
-from ftray.ownership.unread_errors import Failure, Reports, UnreadErrors
 from ftray.serialization.errors import describe_error
+from ftray.tasks.unread_errors import Failure, Reports, UnreadErrors
 from ftray.wire.messages import ClientReply, HasUnreadErrors, ReportUnreadErrors
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime

@@ -32,7 +32,7 @@ from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer, block
 
 if TYPE_CHECKING:
-    from ftray.ownership.tasks import FunctionInfo
+    from ftray.tasks.records import FunctionInfo
     from ftray.wire.messages import PeerHello
 
 log = logging.getLogger("ftray.worker")

@@ -19,8 +19,8 @@ from ftray.exceptions import ProtocolError
 from ftray.ids import TASK_ID_BYTES
 from ftray.ownership.failure_detector import ProcessStatus
 from ftray.ownership.outbox import Outbox
-from ftray.ownership.task_states import SENT
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import SENT
 from ftray.wire import messages as m
 from ftray.wire.handshake import ROLE_PEER
 from ftray.wire.messages import Message

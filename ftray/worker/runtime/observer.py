@@ -11,8 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from ftray.ownership.dispatch import Lease
-    from ftray.ownership.tasks import TaskRecord
+    from ftray.tasks.dispatch import Lease
+    from ftray.tasks.records import TaskRecord
     from ftray.wire.messages import ActorCreation, LeaseGranted, PushActorTask, PushTask, Value
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from ftray.wire.placement import Where
 
 if TYPE_CHECKING:
-    from ftray.ownership.tasks import TaskRecord
+    from ftray.tasks.records import TaskRecord
     from ftray.wire.messages import PeerHello
 
 

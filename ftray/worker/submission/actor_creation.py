@@ -20,11 +20,11 @@ from ftray.exceptions import ActorDiedError, ActorExistsError, GcsUnavailableErr
 from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorOutOfScope, KillActor, KvDelete, RegisterActor
 from ftray.gcs.state.tables import Code
 from ftray.ids import RETURN_INDEX
-from ftray.ownership.calls import DEAD, ActorCalls
 from ftray.ownership.objects import FAILED, INLINE, PENDING
 from ftray.ownership.references import Entry
-from ftray.ownership.unread_errors import Failure
 from ftray.serialization.errors import load_task_error
+from ftray.tasks.actor_calls import DEAD, ActorCalls
+from ftray.tasks.unread_errors import Failure
 from ftray.wire.messages import ActorCreation, Dependency
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import value_of

@@ -25,12 +25,12 @@ from ftray.exceptions import (
 )
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.tables import ActorRecord, DeathKind
-from ftray.ownership.calls import ActorCalls
 from ftray.ownership.objects import FAILED
 from ftray.ownership.references import Entry
-from ftray.ownership.tasks import TaskRecord
 from ftray.runtime_env import SETUP
 from ftray.serialization.errors import describe_error, load_task_error
+from ftray.tasks.actor_calls import ActorCalls
+from ftray.tasks.records import TaskRecord
 
 _DRAINED = re.compile(r"\b(is|was) drained\b|\bdrained: ")
 """In the cause of a death. Ray Train does not count such a death as a failure."""

@@ -1,6 +1,6 @@
 """Submits actor calls, and follows the actors' restarts and deaths. For creation, see `actor_creation.py`.
 
-Role: shell around `ownership/calls.py`. The GCS manages actor lifecycles. This process watches the actors it has
+Role: shell around `tasks/actor_calls.py`. The GCS manages actor lifecycles. This process watches the actors it has
 handles to, connects to them, and pushes calls. Handles count as references to the actor's handle object (return 0 of
 its creation). When the owner frees that object, the actor goes out of scope.
 
@@ -20,12 +20,12 @@ from ftray.exceptions import ActorDiedError, ActorUnavailableError, GcsUnavailab
 from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, DeathKind
 from ftray.ids import RETURN_INDEX, return_ids
-from ftray.ownership.calls import ALIVE, DEAD, PARKED, REFUSING, RESTARTING, ActorCalls
 from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.references import Entry
-from ftray.ownership.retries import is_retriable
-from ftray.ownership.task_states import TAKEN
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.actor_calls import ALIVE, DEAD, PARKED, REFUSING, RESTARTING, ActorCalls
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.retries import is_retriable
+from ftray.tasks.states import TAKEN
 from ftray.wire.frames import PREFIX
 from ftray.wire.handshake import ROLE_TASK
 from ftray.wire.messages import (

@@ -14,8 +14,8 @@ cancelled).
 
 from __future__ import annotations
 
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.records import TaskRecord
 from ftray.wire.messages import CancelTask, KillWorker
 from ftray.worker.rpc.peers import Peers
 from ftray.worker.rpc.raylet_client import RayletClient

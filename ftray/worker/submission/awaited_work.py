@@ -14,11 +14,11 @@ import msgspec
 
 from ftray.gcs.state.tables import ActorRecord, ActorState, GroupRecord
 from ftray.ids import GROUP_READY_SUFFIX, TASK_ID_BYTES
-from ftray.ownership.calls import ALIVE, ActorCalls
-from ftray.ownership.dispatch import TaskDispatcher
 from ftray.ownership.objects import PENDING
-from ftray.ownership.task_states import QUEUED, THROTTLED, WAITING
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.actor_calls import ALIVE, ActorCalls
+from ftray.tasks.dispatch import TaskDispatcher
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import QUEUED, THROTTLED, WAITING
 from ftray.wire.messages import PeerHello
 from ftray.wire.peer_messages import PeerQuery
 from ftray.worker.rpc.gcs_access import GcsAccess

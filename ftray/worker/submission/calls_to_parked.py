@@ -12,8 +12,8 @@ from functools import partial
 
 from ftray.gcs.state.tables import ActorRecord
 from ftray.ids import return_ids
-from ftray.ownership.calls import PARKED, ActorCalls
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.actor_calls import PARKED, ActorCalls
+from ftray.tasks.records import TaskRecord
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_errors import death_error
 from ftray.worker.submission.task_manager import TaskManager

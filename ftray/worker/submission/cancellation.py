@@ -13,11 +13,11 @@ from functools import partial
 
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import GROUP_READY_SUFFIX, PUT_INDEX, RETURN_INDEX, children_prefix
-from ftray.ownership.calls import ActorCalls
 from ftray.ownership.objects import PENDING
 from ftray.ownership.references import Entry
-from ftray.ownership.task_states import QUEUED, RACING, SENT, THROTTLED
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.actor_calls import ActorCalls
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import QUEUED, RACING, SENT, THROTTLED
 from ftray.wire.messages import CancelObject, CancelTask
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.peers import Peers

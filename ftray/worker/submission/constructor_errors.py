@@ -10,8 +10,8 @@ from collections import OrderedDict
 from collections.abc import Mapping
 
 from ftray.exceptions import ActorDiedError, TaskError
-from ftray.ownership.calls import DEAD, ActorCalls
-from ftray.ownership.unread_errors import Failure
+from ftray.tasks.actor_calls import DEAD, ActorCalls
+from ftray.tasks.unread_errors import Failure
 from ftray.wire.messages import PeerHello
 from ftray.wire.peer_messages import PeerQuery
 from ftray.worker.objects.error_reports import ErrorReports

@@ -1,6 +1,6 @@
 """Holds back the results of tasks with `copies=` until their copies exist.
 
-Role: shell around `ownership/held_results.py`, in the owner, under the runtime's lock. All that follows a held result
+Role: shell around `tasks/held_results.py`, in the owner, under the runtime's lock. All that follows a held result
 on its task channel waits behind it, the channel's end too. To the rest of the owner this is a slow network, so
 cancellation, backups and the loss of the node need no new cases. A channel that the owner gives up loses what is held.
 Its stream items are freed at once, and its other values by the task's next attempt or failure.
@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from ftray.ids import return_id
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.held_results import HeldResults
 from ftray.ownership.objects import PENDING, Location
-from ftray.ownership.streams import item_id
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.held_results import HeldResults
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.streams import item_id
 from ftray.wire import values as kinds
 from ftray.wire.messages import Message, TaskDone, TaskFailed, TaskReturns, TaskYield
 from ftray.worker.objects.store_client import StoreClient

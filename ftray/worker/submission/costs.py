@@ -1,6 +1,6 @@
 """Counts this owner's part of its job's cost: useful time, repeated work, and the wait for machines.
 
-Role: shell around `ownership/costs.py`, under the runtime's lock. The task log adds successful attempts in batches, and
+Role: shell around `tasks/costs.py`, under the runtime's lock. The task log adds successful attempts in batches, and
 takes the totals to the raylet, with a row for each attempt that was repeated or did not count.
 
 A lost attempt has reported no run time, and reading the clock for each push would slow all tasks. So its start is
@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from ftray import system
 from ftray.history.events import NAME_CHARS_MAX, clip
-from ftray.ownership.calls import ActorCalls
-from ftray.ownership.costs import CostLedger, Place, Work
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.errors import describe_error
+from ftray.tasks.actor_calls import ActorCalls
+from ftray.tasks.costs import CostLedger, Place, Work
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.records import TaskRecord
 from ftray.wire.task_messages import AttemptReport
 from ftray.wire.task_reports import OVERTAKEN, RAISED_AND_RETRIED, WORKER_LOST, AttemptRow, Site, site_of
 from ftray.worker.runtime.state import Runtime

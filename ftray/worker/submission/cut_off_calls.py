@@ -2,7 +2,7 @@
 
 Role: shell, under the runtime's lock. When a channel closes, the actor's raylet is asked which calls had started
 (`store/start_marks.py`), and the others get their retries back. The rest ask the next incarnation for turns
-(`ownership/call_turns.py`). A caller asks for its next turn as soon as it has used one, so the actor alone decides how
+(`tasks/call_turns.py`). A caller asks for its next turn as soon as it has used one, so the actor alone decides how
 long a call runs alone.
 """
 
@@ -12,8 +12,8 @@ import itertools
 from collections.abc import Callable
 from functools import partial
 
-from ftray.ownership.calls import ActorCalls, Charges, TurnState
 from ftray.store.start_marks import may_have_started
+from ftray.tasks.actor_calls import ActorCalls, Charges, TurnState
 from ftray.wire.call_queries import AskCallTurn, EndCallTurn
 from ftray.wire.messages import DeathCauseReply, GetDeathCause
 from ftray.wire.reactor import Link

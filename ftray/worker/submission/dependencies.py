@@ -9,15 +9,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
-from ftray.ownership.pipelines import BARRIER_ARGUMENTS
-from ftray.ownership.policy import OwnerPolicy
-from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import Entry
-from ftray.ownership.task_states import WAITING
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.errors import error_payload
 from ftray.serialization.pointers import head_of, is_pointer, pointer, slice_in
+from ftray.tasks.pipelines import BARRIER_ARGUMENTS
+from ftray.tasks.policy import OwnerPolicy
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import WAITING
 from ftray.wire import values as kinds
 from ftray.wire.frames import PREFIX
 from ftray.wire.messages import Dependency, PushActorTask, Value, decode, encode

@@ -16,10 +16,10 @@ from msgspec import Struct
 from ftray import fatal_work
 from ftray.exceptions import NodeDiedError, WorkerCrashedError, also
 from ftray.fatal_work import Loss, Losses, NodeDeaths
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.retries import Retries
-from ftray.ownership.task_states import ENDED, PAUSED
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.retries import Retries
+from ftray.tasks.states import ENDED, PAUSED
 from ftray.wire.node_messages import NodeRemoved
 from ftray.worker.rpc.cluster_lock import ClusterLock
 from ftray.worker.rpc.gcs_access import GcsAccess

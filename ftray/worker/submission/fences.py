@@ -28,7 +28,7 @@ from typing import Protocol
 import msgspec
 
 from ftray.exceptions import ProtocolError
-from ftray.ownership.dispatch import Lease, TaskDispatcher
+from ftray.tasks.dispatch import Lease, TaskDispatcher
 from ftray.wire.fence_messages import FenceLease, LeaseFenced
 from ftray.wire.frames import FrameDecoder
 from ftray.wire.messages import Message, TaskDone, TaskReturns, decode

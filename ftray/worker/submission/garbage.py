@@ -23,8 +23,8 @@ from math import inf
 
 from ftray import system
 from ftray.backoff import Backoff
-from ftray.ownership.dispatch import TaskDispatcher
-from ftray.ownership.task_states import QUEUED
+from ftray.tasks.dispatch import TaskDispatcher
+from ftray.tasks.states import QUEUED
 from ftray.wire.messages import CollectGarbage
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.raylet_client import RayletClient

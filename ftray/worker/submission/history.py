@@ -14,10 +14,10 @@ from ftray.history.buffer import Buffer
 from ftray.history.events import NAME_CHARS_MAX, Error, Event, Example, FailedTask, actor_fault, clip, node_fault
 from ftray.history.losses import Losses
 from ftray.history.storage import encode_batch
-from ftray.ownership.calls import ActorCalls
-from ftray.ownership.costs import Work
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.errors import describe_error
+from ftray.tasks.actor_calls import ActorCalls
+from ftray.tasks.costs import Work
+from ftray.tasks.records import TaskRecord
 from ftray.wire.messages import RecordHistory
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime

@@ -1,6 +1,6 @@
 """Reports lease demand to the raylet, and handles the demand that the cluster cannot meet.
 
-Role: shell around `ownership/dispatch.py`, under the runtime's lock. The tasks of an infeasible class fail after
+Role: shell around `tasks/dispatch.py`, under the runtime's lock. The tasks of an infeasible class fail after
 `infeasible_timeout_ms`, unless they wait for a placement group or for the replacement of a lost node.
 """
 
@@ -12,9 +12,9 @@ from collections.abc import Callable
 
 from ftray.exceptions import RuntimeEnvSetupError, TaskUnschedulableError
 from ftray.ids import group_of_resource
-from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import IN_STORE
-from ftray.ownership.reconstruction import Reconstruction
+from ftray.tasks.dispatch import ClassQueue, TaskDispatcher
 from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseInfeasible, ReturnLeases
 from ftray.wire.store_messages import RemoteLocation
 from ftray.worker.objects.access import ObjectAccess

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ftray import system
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import FAILED, PENDING, ObjectTable, location_of
-from ftray.ownership.reconstruction import Reconstruction
 from ftray.worker.submission.history import OwnerHistory
 
 

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING
 from ftray.backoff import Backoff
 from ftray.exceptions import OutOfMemoryError, WorkerCrashedError
 from ftray.history.events import worker_fault
-from ftray.ownership.dispatch import Lease
-from ftray.ownership.retries import Retries
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import Lease
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.retries import Retries
 from ftray.wire.messages import LeaseHeap, LeaseReclaim, WorkerKillAck, WorkerKillNotice
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime

@@ -21,8 +21,8 @@ from ftray import system
 from ftray.exceptions import TaskPlacementGroupRemoved
 from ftray.gcs.state.groups import reason_of
 from ftray.gcs.state.tables import GroupRecord, GroupState
-from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import ClassQueue, TaskDispatcher
+from ftray.tasks.records import TaskRecord
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.task_manager import TaskManager

@@ -1,6 +1,6 @@
 """The owner's and the keeper's part in the progress of tasks (`wire/progress_queries.py`).
 
-Role: shell around `ownership/progress.py`. A keeper has one value for each user call of a task, and does not look into
+Role: shell around `tasks/progress.py`. A keeper has one value for each user call of a task, and does not look into
 it. Its space (`progress_space.py`) and its files may block, so it works in callback threads.
 
 Rejected: the GCS (a model's weights would go through the Raft log); the owner as keeper (it may be on a spot node,
@@ -17,9 +17,9 @@ from typing import Protocol
 from msgspec.msgpack import encode
 
 from ftray import system
-from ftray.ownership.progress import Ended, Rank, Saved, rank_of
-from ftray.ownership.task_states import SENT
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.progress import Ended, Rank, Saved, rank_of
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import SENT
 from ftray.wire.messages import PeerHello
 from ftray.wire.progress_queries import (
     STALE_BASE,

@@ -1,6 +1,6 @@
 """The memory and the files in which a keeper has the progress of tasks.
 
-Role: shell around `Budget` in `ownership/progress.py`; the methods run in callback threads. The bytes of one save are a
+Role: shell around `Budget` in `tasks/progress.py`; the methods run in callback threads. The bytes of one save are a
 *segment*. A segment on disk is an open file without a name, so no crash of the keeper leaves anything behind.
 
 Rejected: the node's object store (progress would take the space of the program's own objects, and each save would wait
@@ -16,7 +16,7 @@ from functools import partial
 from zlib import crc32
 
 from ftray import system
-from ftray.ownership.progress import Budget, Limits, Share
+from ftray.tasks.progress import Budget, Limits, Share
 from ftray.worker.objects.store_client import StoreClient
 
 StoredPart = Callable[[], bytes]

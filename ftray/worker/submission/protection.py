@@ -1,4 +1,4 @@
-"""Copies the results that `ownership/protection.py` chooses to stable nodes.
+"""Copies the results that `lineage/protection.py` chooses to stable nodes.
 
 Role: shell, under the runtime's lock. It exists only in an owner whose node has said that it expects losses.
 """
@@ -8,10 +8,10 @@ from __future__ import annotations
 from functools import partial
 from math import inf
 
-from ftray.ownership.held_results import Holds
-from ftray.ownership.protection import Copying, Protection
-from ftray.ownership.reconstruction import Reconstruction
-from ftray.ownership.tasks import TaskRecord
+from ftray.lineage.protection import Copying, Protection
+from ftray.lineage.reconstruction import Reconstruction
+from ftray.tasks.held_results import Holds
+from ftray.tasks.records import TaskRecord
 from ftray.wire.reactor import Timer
 from ftray.worker.objects.copies import ObjectCopies
 from ftray.worker.runtime.state import Runtime

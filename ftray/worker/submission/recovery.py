@@ -1,6 +1,6 @@
 """Feeds events to an owner's recovery logic, and carries out its effects.
 
-Role: shell around `ownership/reconstruction.py`, which has the rules. All methods run under the runtime's lock.
+Role: shell around `lineage/reconstruction.py`, which has the rules. All methods run under the runtime's lock.
 
 Effects never nest: an event that arrives while one is carried out only queues its own. So the logic is never
 interrupted by a waiter, and a loop over tasks is never interrupted by a resubmission. The exception is `Abandon`,
@@ -15,13 +15,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, assert_never
 
 from ftray.ids import PUT_INDEX, short, short_object
-from ftray.ownership import recovery_effects as e
-from ftray.ownership.lineage import ALL_RETURNS, Yielded
+from ftray.lineage import effects as e
+from ftray.lineage.effects import Effect, TaskResubmitter
+from ftray.lineage.reconstruction import Reconstruction
+from ftray.lineage.table import ALL_RETURNS, Yielded
 from ftray.ownership.objects import Resolution, location_of
-from ftray.ownership.reconstruction import Reconstruction
-from ftray.ownership.recovery_effects import Effect, TaskResubmitter
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.errors import describe_error
+from ftray.tasks.records import TaskRecord
 from ftray.wire.messages import FindCopies, ObjectsMoved, ObjectsMovedAck
 from ftray.wire.store_messages import EVERYWHERE, ReplicateObjects
 from ftray.worker.objects.store_client import StoreClient

@@ -5,9 +5,9 @@ Role: shell, under the runtime's lock. `Resubmitter` implements `ownership.recov
 
 from __future__ import annotations
 
-from ftray.ownership.order import make_senior
-from ftray.ownership.task_states import ENDED, PAUSED, SENT
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.order import make_senior
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import ENDED, PAUSED, SENT
 from ftray.wire.metrics import RECONSTRUCTIONS
 from ftray.worker.runtime.metrics import recorder
 from ftray.worker.submission.actor_submitter import ActorSubmitter

@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from ftray.exceptions import ActorDiedError
 from ftray.ids import content_hash
-from ftray.ownership.calls import DEAD, ActorCalls
+from ftray.tasks.actor_calls import DEAD, ActorCalls
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.actor_creation import ActorCreator, ActorRegistry, Recipe
 

@@ -1,6 +1,6 @@
 """The owner's side of generator tasks: turns items into objects, serves readers, and reports reads to the worker.
 
-Role: shell around `ownership/streams.py`. Besides its items, a streaming task has two reference table entries:
+Role: shell around `tasks/streams.py`. Besides its items, a streaming task has two reference table entries:
 - the *completion* (`completed()`), which is ready when the task has ended;
 - the *handle*, held only by the `ObjectRefGenerator`. Once it is freed, there is no reader.
 The next item to arrive (the *head*) also has an entry, so a reader waits for it as for any object: in `next`, in
@@ -20,15 +20,15 @@ from typing import Any, TypeVar
 
 from ftray.exceptions import FtrayError
 from ftray.ids import return_id
-from ftray.ownership.lineage import Yielded
+from ftray.lineage.errors import replay_error
+from ftray.lineage.reconstruction import Reconstruction
+from ftray.lineage.table import Yielded
 from ftray.ownership.objects import FAILED, INLINE, PENDING, Location, Resolution
-from ftray.ownership.reconstruction import Reconstruction
-from ftray.ownership.recovery_errors import replay_error
 from ftray.ownership.references import Entry
-from ftray.ownership.streams import DROPPED, GAP, SKIP, TAKE, Stream
-from ftray.ownership.tasks import TaskRecord
 from ftray.serialization.codec import serialize
 from ftray.serialization.pickled_names import stable_name
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.streams import DROPPED, GAP, SKIP, TAKE, Stream
 from ftray.wire import values as kinds
 from ftray.wire.messages import DYNAMIC, StreamRead, TaskYield
 from ftray.worker.objects.access import ObjectAccess

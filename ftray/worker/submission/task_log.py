@@ -13,10 +13,10 @@ from typing import Any
 import msgspec
 
 from ftray import system
-from ftray.ownership.calls import ActorCalls
-from ftray.ownership.dispatch import Lease
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.serialization.errors import describe_error
+from ftray.tasks.actor_calls import ActorCalls
+from ftray.tasks.dispatch import Lease
+from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.wire.messages import ReportTasks
 from ftray.wire.task_reports import (
     ACTOR_TASK,

@@ -12,20 +12,20 @@ from typing import Any, Protocol
 
 from ftray.exceptions import TaskCancelledError
 from ftray.ids import RETURN_INDEX, return_id, return_ids
-from ftray.ownership.backups import Backups
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.held_results import HeldResults, Holds
-from ftray.ownership.lineage import ALL_RETURNS, Yielded
+from ftray.lineage.reconstruction import Reconstruction
+from ftray.lineage.table import ALL_RETURNS, Yielded
 from ftray.ownership.objects import IN_STORE, PENDING, Location
-from ftray.ownership.policy import OwnerPolicy
-from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import Entry
-from ftray.ownership.streams import item_id
-from ftray.ownership.task_states import ENDED, PAUSED, RETURNED, SETTLING
-from ftray.ownership.tasks import TaskRecord
-from ftray.ownership.unread_errors import Failure
 from ftray.serialization.errors import argument_error
 from ftray.serialization.pointers import head_of, pointer
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.held_results import HeldResults, Holds
+from ftray.tasks.policy import OwnerPolicy
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.speculation import Backups
+from ftray.tasks.states import ENDED, PAUSED, RETURNED, SETTLING
+from ftray.tasks.streams import item_id
+from ftray.tasks.unread_errors import Failure
 from ftray.wire import values as kinds
 from ftray.wire.messages import TaskReturns, TaskYield, Value
 from ftray.wire.task_messages import MAY_SLICE, NOT_SLICED, SLICED

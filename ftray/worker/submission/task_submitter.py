@@ -1,6 +1,6 @@
 """Task submission: from a call to a frame on a worker's channel, and from the reply to a value.
 
-Role: shell around `ownership/dispatch.py`. A task without dependencies is encoded at submission. Any other is encoded
+Role: shell around `tasks/dispatch.py`. A task without dependencies is encoded at submission. Any other is encoded
 once its dependencies are ready, with small values inline.
 
 Output is batched, never delayed: the first task on an idle channel is sent at once, later ones at 8 KB, and the rest
@@ -18,14 +18,14 @@ from functools import partial
 from typing import Any
 
 from ftray.ids import RETURN_INDEX, return_ids, short
-from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import IN_STORE, location_of
-from ftray.ownership.order import make_senior
-from ftray.ownership.reconstruction import Reconstruction
 from ftray.ownership.references import Entry
-from ftray.ownership.retries import Retries, is_retriable
-from ftray.ownership.task_states import DEFERRED, TAKEN, WAITING
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import ClassQueue, Lease, TaskDispatcher
+from ftray.tasks.order import make_senior
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.retries import Retries, is_retriable
+from ftray.tasks.states import DEFERRED, TAKEN, WAITING
 from ftray.waits.wording import amounts
 from ftray.wire.fence_messages import LeaseBegins, LeaseFenced
 from ftray.wire.frames import PREFIX

@@ -1,6 +1,6 @@
 """Ends the attempts that exceed their task's `timeout_s`, and retries or fails those tasks.
 
-Role: shell around `ownership/deadlines.py`, in the owner, under the runtime's lock. The raylet kills the worker. The
+Role: shell around `tasks/deadlines.py`, in the owner, under the runtime's lock. The raylet kills the worker. The
 owner reads the task channel to its end, so a result that was sent before the kill still counts.
 """
 
@@ -13,11 +13,11 @@ from ftray import system
 from ftray.exceptions import TaskTimeoutError
 from ftray.history.events import NAME_CHARS_MAX, Error, Event, clip, worker_fault
 from ftray.ids import short
-from ftray.ownership.deadlines import Deadlines
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.reconstruction import Reconstruction
-from ftray.ownership.retries import Retries
-from ftray.ownership.tasks import TaskRecord
+from ftray.lineage.reconstruction import Reconstruction
+from ftray.tasks.deadlines import Deadlines
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.retries import Retries
 from ftray.wire.messages import KillWorker
 from ftray.wire.reactor import Timer
 from ftray.wire.task_messages import TaskClock

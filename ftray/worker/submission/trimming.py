@@ -1,6 +1,6 @@
 """Asks the nodes to trim this owner's containers to the slices that are still needed.
 
-Role: shell around `ownership/containers.py`, under the runtime's lock. A request has no answer, and may be repeated.
+Role: shell around `lineage/containers.py`, under the runtime's lock. A request has no answer, and may be repeated.
 A node that has trimmed a container reports its new size, which transfers need.
 """
 
@@ -10,11 +10,11 @@ from collections.abc import Container, Iterable
 from math import inf
 from typing import Protocol
 
-from ftray.ownership.containers import Containers, Needed
+from ftray.lineage.containers import Containers, Needed
+from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import INLINE
-from ftray.ownership.reconstruction import Reconstruction
-from ftray.ownership.task_table import TaskTable
 from ftray.serialization.pointers import is_pointer, slice_in
+from ftray.tasks.table import TaskTable
 from ftray.wire.store_messages import FreeObjects, ObjectsMoved
 from ftray.worker.objects.copies import ObjectCopies
 from ftray.worker.rpc.raylet_client import RayletClient

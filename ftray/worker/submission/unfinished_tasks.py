@@ -13,8 +13,8 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from ftray import system
-from ftray.ownership.task_states import PAUSED, RACING, SENT, WAITING
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import PAUSED, RACING, SENT, WAITING
 from ftray.wire.task_reports import (
     ACTOR_TASK,
     FAILED,

@@ -6,10 +6,10 @@ Role: shell, under the runtime's lock. This is only what the owner knows. `ftray
 from __future__ import annotations
 
 from ftray.ids import GROUP_READY_SUFFIX, TASK_ID_BYTES, short, short_object
-from ftray.ownership.dispatch import Lease
 from ftray.ownership.objects import PENDING
-from ftray.ownership.task_states import QUEUED, RACING, SENT, WAITING
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import Lease
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import QUEUED, RACING, SENT, WAITING
 from ftray.waits.wording import with_reason
 from ftray.wire.task_reports import SENT_TO_ACTOR
 from ftray.worker.runtime.state import Runtime

@@ -1,6 +1,6 @@
 """Handles the death of a leased worker and the loss of a node: retries their tasks, or fails them with the cause.
 
-Role: shell around `ownership/retries.py`, under the runtime's lock.
+Role: shell around `tasks/retries.py`, under the runtime's lock.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Any
 from ftray.exceptions import DeathCause, WorkerCrashedError
 from ftray.fatal_work import Loss
 from ftray.history.events import worker_fault
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.reconstruction import Reconstruction
-from ftray.ownership.retries import Retries
-from ftray.ownership.tasks import TaskRecord
+from ftray.lineage.reconstruction import Reconstruction
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.retries import Retries
 from ftray.wire.messages import GetDeathCause, KillWorker
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime

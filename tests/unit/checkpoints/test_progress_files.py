@@ -10,7 +10,7 @@ from ftray.api.task_progress import _unpack
 from ftray.checkpoints.progress_files import ProgressFiles
 from ftray.checkpoints.storage import open_storage
 from ftray.checkpoints.store import CheckpointStore
-from ftray.ownership.progress_values import NO_KEY, Values
+from ftray.tasks.progress_values import NO_KEY, Values
 
 SAMPLE = Path(__file__).parent / "checkpoint_samples" / "1-progress"
 

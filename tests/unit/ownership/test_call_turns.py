@@ -1,7 +1,7 @@
 """When an actor gives a turn, and how long it waits."""
 from __future__ import annotations
 
-from ftray.ownership.call_turns import WAIT_MS, WAIT_TOTAL_MS, CallTurns, Load, Phase, Turn
+from ftray.tasks.call_turns import WAIT_MS, WAIT_TOTAL_MS, CallTurns, Load, Phase, Turn
 
 IDLE = Load((), False, False)
 FIRST, SECOND = Turn(b"a", 1), Turn(b"b", 1)

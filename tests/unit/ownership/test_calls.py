@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ftray.ownership.calls import ALIVE, DEAD, RESTARTING, ActorCalls
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.actor_calls import ALIVE, DEAD, RESTARTING, ActorCalls
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.table import TaskTable
 
 INFO = FunctionInfo(b"", "A.m")
 

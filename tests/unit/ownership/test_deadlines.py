@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from math import inf
 
-from ftray.ownership.deadlines import GRACE_MS, Deadlines
-from ftray.ownership.dispatch import ClassQueue, Lease
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.deadlines import GRACE_MS, Deadlines
+from ftray.tasks.dispatch import ClassQueue, Lease
+from ftray.tasks.records import FunctionInfo, TaskRecord
 
 
 def running() -> tuple[Deadlines, Lease, TaskRecord]:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.ownership.dispatch import UNNEEDED_MAX, ClassQueue, Lease, TaskDispatcher
-from ftray.ownership.policy import OwnerPolicy
-from ftray.ownership.task_states import QUEUED
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.dispatch import UNNEEDED_MAX, ClassQueue, Lease, TaskDispatcher
+from ftray.tasks.policy import OwnerPolicy
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.states import QUEUED
+from ftray.tasks.table import TaskTable
 from ftray.wire.placement import labels_of
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 
-from ftray.ownership.lineage import ALL_RETURNS, Lineage
-from ftray.ownership.lineage_references import LineageReferences
+from ftray.lineage.references import LineageReferences
+from ftray.lineage.table import ALL_RETURNS, Lineage
 from ftray.ownership.objects import Location, ObjectTable
 from ftray.ownership.reference_types import ReviewLineage
 from ftray.ownership.references import ReferenceTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.records import FunctionInfo, TaskRecord
 
 MB = 1_000_000
 

@@ -7,12 +7,12 @@ import random
 
 import pytest
 
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.node_failures import FORGET_MS
-from ftray.ownership.retries import Retries
-from ftray.ownership.task_states import QUEUED, SENT
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.node_failures import FORGET_MS
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.retries import Retries
+from ftray.tasks.states import QUEUED, SENT
+from ftray.tasks.table import TaskTable
 from ftray.wire.messages import TaskFailed
 
 NODES = [b"a", b"b", b"c"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ftray.exceptions import ObjectReconstructionFailedError
-from ftray.ownership.lineage_references import TASK_BYTES
+from ftray.lineage.references import TASK_BYTES
 from property_tests.recovery_world import World
 
 A, B, C = b"a", b"b", b"c"

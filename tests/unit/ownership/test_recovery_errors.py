@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ftray.exceptions import ObjectReconstructionFailedError, ObjectReconstructionFailedMaxAttemptsExceededError
-from ftray.ownership.recovery_errors import retry_error
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.lineage.errors import retry_error
+from ftray.tasks.records import FunctionInfo, TaskRecord
 
 
 def _error(**fields):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.ownership.calls import ActorCalls
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.task_audit import check_tasks
-from ftray.ownership.task_states import ENDED, NEW, PAUSED, QUEUED, SENT, TRANSITIONS, WAITING, TaskState
-from ftray.ownership.task_table import IllegalMoveError, TaskTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
+from ftray.tasks.actor_calls import ActorCalls
+from ftray.tasks.audit import check_tasks
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.states import ENDED, NEW, PAUSED, QUEUED, SENT, TRANSITIONS, WAITING, TaskState
+from ftray.tasks.table import IllegalMoveError, TaskTable
 
 
 def reachable(state):

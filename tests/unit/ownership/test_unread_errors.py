@@ -6,7 +6,7 @@ import re
 
 from ftray.chaos.verdicts.observation import log_of
 from ftray.ownership.references import Entry
-from ftray.ownership.unread_errors import KINDS_MAX, MESSAGES_MAX, Failure, Reports, UnreadErrors
+from ftray.tasks.unread_errors import KINDS_MAX, MESSAGES_MAX, Failure, Reports, UnreadErrors
 
 
 def test_many_different_failures_give_few_lines_that_count_them_all() -> None:

@@ -382,9 +382,9 @@ def test_every_package_of_the_architecture_page_is_in_the_table() -> None:
     ("module", "source", "blamed"),
     [
         # purity
-        ("ftray.ownership.tasks", "import time", "time"),
-        ("ftray.ownership.tasks", "import os.path", "os.path"),
-        ("ftray.ownership.tasks", "from random import Random", "random"),
+        ("ftray.tasks.records", "import time", "time"),
+        ("ftray.tasks.records", "import os.path", "os.path"),
+        ("ftray.tasks.records", "from random import Random", "random"),
         ("ftray.scheduling.leases", "def f():\n    import socket", "socket"),
         ("ftray.scheduling.leases", "try:\n    import trio\nexcept ImportError:\n    pass", "trio"),
         ("ftray.gcs.state.tables", "import typing\nif typing.TYPE_CHECKING:\n    import asyncio", "asyncio"),
@@ -396,8 +396,8 @@ def test_every_package_of_the_architecture_page_is_in_the_table() -> None:
         ("ftray.gcs.raft.elections", "import random", "random"),
         ("ftray.gcs.raft.elections", "from ftray.gcs.raft.log import RaftLog", "ftray.gcs.raft.log"),
         # layers
-        ("ftray.ownership.tasks", "from ftray.wire import frames", "ftray.wire.frames"),
-        ("ftray.ownership.tasks", "from ftray.scheduling import leases", "ftray.scheduling"),
+        ("ftray.tasks.records", "from ftray.wire import frames", "ftray.wire.frames"),
+        ("ftray.tasks.records", "from ftray.scheduling import leases", "ftray.scheduling"),
         ("ftray.scheduling.leases", "import ftray.wire.messages", "ftray.wire.messages"),
         ("ftray.gcs.state.tables", "from ..client import Client", "ftray.gcs.client"),
         ("ftray.gcs.server", "from ftray.store import arena", "ftray.store.arena"),
@@ -429,12 +429,12 @@ def test_a_planted_violation_is_found(module: str, source: str, blamed: str) -> 
 @pytest.mark.parametrize(
     ("module", "source"),
     [
-        ("ftray.ownership.tasks", "import heapq\nfrom collections import deque\nimport timeit_not_time"),
+        ("ftray.tasks.records", "import heapq\nfrom collections import deque\nimport timeit_not_time"),
         (
-            "ftray.ownership.tasks",
+            "ftray.tasks.records",
             "from ..wire import messages\nfrom ftray.wire.messages import Push\nimport ftray.ids",
         ),
-        ("ftray.ownership.tasks", "from .references import ReferenceTable"),
+        ("ftray.tasks.records", "from .references import ReferenceTable"),
         ("ftray.gcs.raft.elections", "import logging\nimport typing\nif typing.TYPE_CHECKING:\n    import random"),
         ("ftray.wire.handshake", "import hashlib\nimport hmac\nfrom . import frames"),
         ("ftray.wire.reactor", "import select\nimport socket\nfrom .frames import Decoder"),

@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from ftray.durable.replication import reader, writer
-from ftray.ownership import objects, task_states
+from ftray.ownership import objects
 from ftray.preload import planner
 from ftray.succession.logic import phases, rebuilding, replication, roll_calls, takeover
+from ftray.tasks import states as task_states
 
 DOCS = Path(__file__).parents[3] / "docs"
 DIAGRAM = re.compile(r"(?<=```mermaid\n)stateDiagram-v2\n.*?(?=```)", re.DOTALL)

@@ -7,13 +7,13 @@ from collections.abc import Callable
 
 import pytest
 
-from ftray.ownership.dispatch import CLASSES_KEPT, RECLAIMED_EARLY_MAX, TaskDispatcher
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import FunctionInfo, TaskRecord
 from ftray.scheduling.cluster import ClusterView
 from ftray.scheduling.demands import Demands, LeaseTarget
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.scheduling.resources import ResourceSet
+from ftray.tasks.dispatch import CLASSES_KEPT, RECLAIMED_EARLY_MAX, TaskDispatcher
+from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.table import TaskTable
 
 
 def reachable(root: object) -> int:

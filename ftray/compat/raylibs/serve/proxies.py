@@ -15,7 +15,7 @@ from typing import Any
 import ftray
 from ftray.api.actor_handles import ActorHandle
 from ftray.compat.raylibs import cluster
-from ftray.ownership.calls import ALIVE, DEAD
+from ftray.tasks.actor_calls import ALIVE, DEAD
 from ftray.worker.objects.refs import unreported
 
 NAMESPACE = "serve"

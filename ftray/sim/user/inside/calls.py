@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ftray.ownership.tasks import TaskRecord
 from ftray.sim.engine import Simulation
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import running, sleep
 from ftray.sim.user.records import Moment, Usage
+from ftray.tasks.records import TaskRecord
 from ftray.worker.execution.state import Push, WorkerState
 from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.observer import TaskObserver

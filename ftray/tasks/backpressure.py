@@ -29,13 +29,13 @@ from msgspec import Struct
 
 from ftray.config import Config
 from ftray.holds import Hold, Patience
-from ftray.ownership.pipelines import Consumer, Consumers, Pipeline, Source, origin_of
 from ftray.ownership.references import Entry
-from ftray.ownership.stored_results import StoredResult, StoredResults
-from ftray.ownership.task_queue import Rank
-from ftray.ownership.task_states import QUEUED, SENT, THROTTLED
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.pipelines import Consumer, Consumers, Pipeline, Source, origin_of
+from ftray.tasks.queue import Rank
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import QUEUED, SENT, THROTTLED
+from ftray.tasks.stored_results import StoredResult, StoredResults
+from ftray.tasks.table import TaskTable
 
 SHARE: Final = 0.6
 """Spilling begins at 0.8 by default. The rest is for results that are not counted, and those that are being freed."""

@@ -24,8 +24,8 @@ from math import inf
 from msgspec import Struct
 
 from ftray.backoff import Backoff
-from ftray.ownership.lineage import Lineage, LineageEntry
-from ftray.ownership.lineage_references import LineageReferences
+from ftray.lineage.references import LineageReferences
+from ftray.lineage.table import Lineage, LineageEntry
 from ftray.ownership.objects import location_of
 from ftray.ownership.references import ReferenceTable
 

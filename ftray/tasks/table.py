@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from ftray.ownership.task_states import ENDED, NEW, SENT, TRANSIENT, TRANSITIONS, WAITING, TaskState
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import ENDED, NEW, SENT, TRANSIENT, TRANSITIONS, WAITING, TaskState
 
 
 class IllegalMoveError(AssertionError):

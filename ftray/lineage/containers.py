@@ -18,7 +18,7 @@ from typing import Any
 from ftray.ids import TASK_ID_BYTES, return_ids
 from ftray.ownership.objects import IN_STORE
 from ftray.ownership.reference_types import Entry
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
 
 Needed = dict[bytes, tuple[int, ...]]
 """The indexes of the needed slices, by container."""

@@ -26,9 +26,9 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
-from ftray.ownership.task_states import ENDED, NEW, PAUSED, QUEUED, RACING, SENT, SETTLING, THROTTLED, WAITING
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import ClassQueue, Lease, TaskDispatcher
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import ENDED, NEW, PAUSED, QUEUED, RACING, SENT, SETTLING, THROTTLED, WAITING
 
 FAILURES_MAX = 3
 """After so many failed backups a task waits for its suspect node."""

@@ -31,11 +31,11 @@ from msgspec import Struct
 
 from ftray.holds import Patience, Stall
 from ftray.ids import PUT_INDEX
-from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
 from ftray.ownership.objects import IN_STORE
 from ftray.ownership.references import Entry
-from ftray.ownership.task_states import QUEUED, THROTTLED, WAITING
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import ClassQueue, TaskDispatcher
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import QUEUED, THROTTLED, WAITING
 
 FIRST_WAVE: Final = 1
 CALLS_AHEAD: Final = 32

@@ -26,13 +26,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from ftray.exceptions import FtrayError
-from ftray.ownership.kept_arguments import KeptArguments, value_bytes
-from ftray.ownership.lineage import Lineage, LineageEntry, Yielded
+from ftray.lineage.errors import may_rerun
+from ftray.lineage.kept_arguments import KeptArguments, value_bytes
+from ftray.lineage.table import Lineage, LineageEntry, Yielded
 from ftray.ownership.objects import IN_STORE, Resolution
-from ftray.ownership.recovery_errors import may_rerun
 from ftray.ownership.reference_types import ReviewLineage
 from ftray.ownership.references import Entry, ReferenceTable
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
 
 TASK_BYTES = 600
 """The size of a task in the lineage, without its arguments."""

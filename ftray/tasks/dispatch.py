@@ -18,8 +18,8 @@ Rules:
   that such a task cannot endanger those objects.
 - When a worker is killed on purpose (`ending`), its other tasks are requeued as if never pushed.
 - A task of a `speculative` function is a straggler when it has run for `STRAGGLES` times the function's mean and
-  nothing else waits for a lease. It is reported on each tick; `backups.py` ignores duplicates.
-- A queue is ordered by priority and wave (`task_queue.py`), and a task with large results may be throttled when its
+  nothing else waits for a lease. It is reported on each tick; `tasks/speculation.py` ignores duplicates.
+- A queue is ordered by priority and wave (`tasks/queue.py`), and a task with large results may be throttled when its
   turn comes. `policy.py` decides both.
 - A cancelled task that returns from a lease goes to `ended`.
 - Many classes that differ only in their amounts share leases (`siblings.py`). So a task in flight may have another
@@ -41,13 +41,13 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 from weakref import WeakValueDictionary
 
-from ftray.ownership.backpressure import Backpressure
 from ftray.ownership.references import Entry
-from ftray.ownership.siblings import ASKING_MAX, HELD_TASKS_MAX, Siblings, covers
-from ftray.ownership.task_queue import TaskQueue
-from ftray.ownership.task_states import QUEUED, SENT, SETTLING, TAKEN, THROTTLED
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import MEAN_WEIGHT, FunctionInfo, TaskRecord
+from ftray.tasks.backpressure import Backpressure
+from ftray.tasks.queue import TaskQueue
+from ftray.tasks.records import MEAN_WEIGHT, FunctionInfo, TaskRecord
+from ftray.tasks.siblings import ASKING_MAX, HELD_TASKS_MAX, Siblings, covers
+from ftray.tasks.states import QUEUED, SENT, SETTLING, TAKEN, THROTTLED
+from ftray.tasks.table import TaskTable
 from ftray.wire.placement import NODE_ID_LABELS, NOT_IN, LabelRule, Where
 
 OVERHEAD_US = 10.0

@@ -16,9 +16,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ftray.ownership.dispatch import Lease, TaskDispatcher
-from ftray.ownership.node_failures import NodeFailures
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import Lease, TaskDispatcher
+from ftray.tasks.node_failures import NodeFailures
+from ftray.tasks.records import TaskRecord
 from ftray.wire.messages import TaskFailed
 
 _ENDS = frozenset(("builtins.SystemExit", "ftray.exceptions.ActorExit"))

@@ -10,7 +10,7 @@ from typing import Protocol, TypeAlias
 from msgspec import Struct
 
 from ftray.ownership.references import Entry
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
 
 
 class Wake(Struct, frozen=True):

@@ -20,10 +20,10 @@ from msgspec import Struct
 from ftray.holds import Stall
 from ftray.ids import return_id
 from ftray.ownership.references import Entry
-from ftray.ownership.stored_results import StoredResult
-from ftray.ownership.task_queue import TaskQueue
-from ftray.ownership.task_states import WAITING
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.queue import TaskQueue
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import WAITING
+from ftray.tasks.stored_results import StoredResult
 
 BARRIER_ARGUMENTS: Final = 16
 """A task that lacks more is a barrier: its arguments will not be freed soon, whatever else reads them."""

@@ -18,7 +18,7 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Final, TypeAlias
 
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
 
 Rank: TypeAlias = tuple[float, int]
 """A task's priority, and its wave (`order.py`). The highest runs first."""

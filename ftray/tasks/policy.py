@@ -22,14 +22,14 @@ from typing import Final
 
 from ftray.holds import Patience, Stall
 from ftray.ids import PUT_INDEX
-from ftray.ownership.dispatch import ClassQueue, TaskDispatcher
 from ftray.ownership.objects import IN_STORE
-from ftray.ownership.order import SENIOR_WAVES, TaskOrder
-from ftray.ownership.pipelines import BARRIER_ARGUMENTS, Source, origin_of
 from ftray.ownership.references import Entry
-from ftray.ownership.stored_results import StoredResult
-from ftray.ownership.task_states import QUEUED, SENT, WAITING
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import ClassQueue, TaskDispatcher
+from ftray.tasks.order import SENIOR_WAVES, TaskOrder
+from ftray.tasks.pipelines import BARRIER_ARGUMENTS, Source, origin_of
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import QUEUED, SENT, WAITING
+from ftray.tasks.stored_results import StoredResult
 from ftray.wire.placement import BLOCKED_MIN
 
 OUTPUT_BYTES_MIN: Final = 1024

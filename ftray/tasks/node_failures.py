@@ -21,8 +21,8 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from ftray.ownership.dispatch import ClassQueue, Lease, TaskDispatcher
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import ClassQueue, Lease, TaskDispatcher
+from ftray.tasks.records import TaskRecord
 
 FAILURES_MIN = 3
 SUCCESSES_MIN = 5

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from math import inf
 
-from ftray.ownership.dispatch import Lease
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.dispatch import Lease
+from ftray.tasks.records import TaskRecord
 
 PICKUP_MS = 10_000.0
 LATE_MS = 50.0

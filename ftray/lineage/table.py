@@ -7,7 +7,7 @@ Rules
 - A task is kept while one of its stored results is referenced, or needed by another kept task. It does not hold
   arguments that can be reconstructed themselves (`needs`); it holds all others.
 - Above `bytes_max` the oldest tasks are evicted. Their results cannot be reconstructed, and the error says why.
-  `lineage_references.py` evicts more tasks for the arguments that they hold.
+  `lineage/references.py` evicts more tasks for the arguments that they hold.
 - `plan` lists each task once, arguments first, however many paths lead to it. It omits tasks that are already
   rerunning.
 

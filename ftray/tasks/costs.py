@@ -18,7 +18,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
 
 
 class Place(Protocol):

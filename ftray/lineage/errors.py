@@ -15,9 +15,9 @@ from ftray.exceptions import (
     OwnerDiedError,
 )
 from ftray.ids import PUT_INDEX
-from ftray.ownership.lineage import Lineage
-from ftray.ownership.streams import item_id
-from ftray.ownership.tasks import TaskRecord
+from ftray.lineage.table import Lineage
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.streams import item_id
 
 
 def no_lineage_error(object_id: bytes, lineage: Lineage | None, node_id: bytes, why: str) -> FtrayError:

@@ -1,6 +1,6 @@
 """Recovers an owner's lost objects: from another copy, or by running their tasks again.
 
-Role: pure. Events are the `on_` methods; effects (`recovery_effects.py`) are queued on `effects`. A reader that cannot
+Role: pure. Events are the `on_` methods; effects (`lineage/effects.py`) are queued on `effects`. A reader that cannot
 fetch an object reports it, and the object is pending again. All nodes are asked for copies, and one that is found
 becomes the primary. Without a copy the task is resubmitted, after the tasks of its arguments that are gone too.
 
@@ -34,15 +34,15 @@ from typing import NamedTuple
 
 from ftray.exceptions import FtrayError, TaskCancelledError
 from ftray.ids import short
-from ftray.ownership import recovery_effects as e
-from ftray.ownership.lineage import ALL_RETURNS, Lineage, Yielded
-from ftray.ownership.lineage_references import LineageReferences, Rerun
+from ftray.lineage import effects as e
+from ftray.lineage.effects import Effect, SearchCopies, TaskResubmitter
+from ftray.lineage.errors import no_lineage_error, replay_error, replay_raised, retry_error
+from ftray.lineage.references import LineageReferences, Rerun
+from ftray.lineage.table import ALL_RETURNS, Lineage, Yielded
 from ftray.ownership.objects import IN_STORE, Location, ObjectTable, Resolution, location_of
-from ftray.ownership.recovery_effects import Effect, SearchCopies, TaskResubmitter
-from ftray.ownership.recovery_errors import no_lineage_error, replay_error, replay_raised, retry_error
 from ftray.ownership.references import ReferenceTable
-from ftray.ownership.streams import item_id, item_index
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.streams import item_id, item_index
 from ftray.wire.store_messages import SLICE_TRIMMED
 
 PRECAUTION_MS = 60_000.0

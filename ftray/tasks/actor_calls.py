@@ -29,9 +29,9 @@ from typing import Any
 
 from msgspec import Struct
 
-from ftray.ownership.task_states import QUEUED, SENT, SETTLING, TAKEN, WAITING, TaskState
-from ftray.ownership.task_table import TaskTable
-from ftray.ownership.tasks import TaskRecord
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.states import QUEUED, SENT, SETTLING, TAKEN, WAITING, TaskState
+from ftray.tasks.table import TaskTable
 
 PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
 PARKED = "PARKED"

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 
 from ftray.ownership.objects import IN_STORE
 from ftray.ownership.references import Entry
-from ftray.ownership.stored_results import StoredResult
+from ftray.tasks.stored_results import StoredResult
 
 FUNCTIONS_SHOWN = 3
 

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from ftray.fatal_work import Losses
-from ftray.ownership.task_states import NEW, TaskState
+from ftray.tasks.states import NEW, TaskState
 
 Position: TypeAlias = int | str | tuple[int | str, int, int]
 """An argument's index or keyword. For a container: that, and the index and size of the argument's slice."""
@@ -99,9 +99,9 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     last_attempt: int = 0
     """The highest attempt number so far: an earlier attempt may have won a race."""
     original: TaskRecord | None = None
-    """Set in the copy that stands for one of several concurrent attempts (`backups.py`)."""
+    """Set in the copy that stands for one of several concurrent attempts (`tasks/speculation.py`)."""
     rerun: bool = False
-    """The task had ended, and this record runs it again for its lost results (`lineage_references.py`)."""
+    """The task had ended, and this record runs it again for its lost results (`lineage/references.py`)."""
     pushed: bool = False
     """For a rerun: it has been sent to a worker."""
     full_nodes: tuple[bytes, ...] = ()

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from ftray.ownership.backups import Race
-from ftray.ownership.calls import ActorCalls
-from ftray.ownership.dispatch import TaskDispatcher
-from ftray.ownership.task_queue import TaskQueue
-from ftray.ownership.task_states import (
+from ftray.tasks.actor_calls import ActorCalls
+from ftray.tasks.dispatch import TaskDispatcher
+from ftray.tasks.queue import TaskQueue
+from ftray.tasks.records import TaskRecord
+from ftray.tasks.speculation import Race
+from ftray.tasks.states import (
     DEFERRED,
     ENDED,
     PAUSED,
@@ -23,7 +24,6 @@ from ftray.ownership.task_states import (
     WAITING,
     TaskState,
 )
-from ftray.ownership.tasks import TaskRecord
 
 _PARKED = (DEFERRED, PAUSED, RETURNED)
 
