@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ftray import system
-from ftray.scheduling.control_groups import groups_of
+from ftray.memory.logic.control_groups import groups_of
 
 LIMIT_S = 10.0
 LIMITS = {

@@ -20,7 +20,7 @@ from msgspec import inspect
 from ftray.autoscaler import providers
 from ftray.autoscaler.spec import ClusterSpec, FilePath, MovedActors, NodeType
 from ftray.exceptions import FtrayError
-from ftray.scheduling.memory import STORE_BYTES_MIN
+from ftray.memory.logic.victims import STORE_BYTES_MIN
 from ftray.scheduling.resources import CPU, GPU, MEMORY, parse_resources
 from ftray.session.spec import SpecError, endpoints_of
 from ftray.user_input.files import Path, UserFileError, suggest_names

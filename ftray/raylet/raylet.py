@@ -18,6 +18,8 @@ from ftray.durable.node.upkeep import Upkeep, replica_candidates
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import NodeRecord
 from ftray.ids import lease_base
+from ftray.memory.node.idle_owners import replace_idle_owners
+from ftray.memory.node.monitor import MemoryMonitor
 from ftray.raylet.admin.driver_notices import DriverNotices
 from ftray.raylet.admin.exposure import exposed_copies
 from ftray.raylet.admin.job_logs import JobLogQueries
@@ -66,9 +68,7 @@ from ftray.raylet.leasing.actors import Actors
 from ftray.raylet.leasing.cluster_demand import ClusterDemand
 from ftray.raylet.leasing.dispatcher import Dispatcher
 from ftray.raylet.leasing.fences import LeaseFences
-from ftray.raylet.leasing.idle_owners import replace_idle_owners
 from ftray.raylet.leasing.leases import Leases
-from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.raylet.leasing.placement_groups import PlacementGroups
 from ftray.raylet.leasing.preload_mismatches import PreloadMismatches
 from ftray.raylet.leasing.preloading import Preloading

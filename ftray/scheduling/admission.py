@@ -25,7 +25,7 @@ from typing import Final
 
 from ftray.config import Config
 from ftray.holds import Hold, Patience, Stall
-from ftray.scheduling.memory import MIB, HeapRoom, size_text
+from ftray.memory.logic.victims import MIB, HeapRoom, size_text
 from ftray.scheduling.records import DemandClass, Lease, Shape
 from ftray.wire.placement import AWAITS_ANYTHING, AWAITS_RUNNING, BLOCKED_MIN, Awaited
 

@@ -39,7 +39,7 @@ from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from ftray.ids import plain_resource
-from ftray.scheduling.memory import HeapRoom
+from ftray.memory.logic.victims import HeapRoom
 from ftray.scheduling.resources import CPU, GPU, UNITS_PER_ONE, ResourceSet
 from ftray.wire.domains import end_of
 from ftray.wire.placement import Where, is_driver_node, labels_of

@@ -1,7 +1,7 @@
 """The CPU and memory limits of this process.
 
 Role: shell, and the one authority for both. They determine the node's CPUs, its store size and the memory monitor's
-limits. `scheduling/control_groups.py` interprets control groups.
+limits. `memory/logic/control_groups.py` interprets control groups.
 
 Rejected: psutil (it ignores control groups, and reads ten files where one will do).
 """
@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from functools import cache
 
 from ftray import system
-from ftray.scheduling.control_groups import Group, cpus_allowed, groups_of, memory_of
-from ftray.scheduling.memory import Usage
+from ftray.memory.logic.control_groups import Group, cpus_allowed, groups_of, memory_of
+from ftray.memory.logic.victims import Usage
 
 
 def usable_cpus() -> int:

@@ -18,7 +18,7 @@ import msgspec
 
 from ftray import system
 from ftray.exceptions import FtrayError
-from ftray.scheduling.memory import HEAP_SHARE, STORE_BYTES_MIN, STORE_SHARE
+from ftray.memory.logic.victims import HEAP_SHARE, STORE_BYTES_MIN, STORE_SHARE
 from ftray.scheduling.resources import parse_resources
 from ftray.session.gpus import NO_GPUS, Gpus, find_gpus
 from ftray.session.machine import mapping_limit, memory_limit, usable_cpus

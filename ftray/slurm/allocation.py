@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ftray.exceptions import FtrayError
-from ftray.scheduling.memory import HEAP_SHARE, MIB, STORE_BYTES_MIN, STORE_SHARE
+from ftray.memory.logic.victims import HEAP_SHARE, MIB, STORE_BYTES_MIN, STORE_SHARE
 from ftray.wire.domains import ENDS_LABEL, MARKET_LABEL, SPOT
 
 EPOCH_TIMES = {"SLURM_TIME_FORMAT": "%s"}

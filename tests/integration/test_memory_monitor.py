@@ -15,7 +15,7 @@ import ftray
 from ftray.chaos.workloads.clients import UnknownOutcomeError
 from ftray.chaos.workloads.durable import call_through_relay
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, OutOfMemoryError
-from ftray.raylet.leasing.memory_usage import ProcessTrees, process_bytes
+from ftray.memory.usage import ProcessTrees, process_bytes
 
 pytestmark = pytest.mark.heavy
 

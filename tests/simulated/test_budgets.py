@@ -14,9 +14,9 @@ import ftray
 from ftray import system
 from ftray.durable.replication.copies import Copy
 from ftray.exceptions import CopiesUnavailableError
+from ftray.memory.logic.victims import Usage
 from ftray.raylet import node
 from ftray.scheduling import budgets
-from ftray.scheduling.memory import Usage
 from ftray.sim.disk import SimFiles
 
 pytestmark = pytest.mark.heavy

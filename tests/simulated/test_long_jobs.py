@@ -123,7 +123,7 @@ def test_a_class_stays_for_its_actors(cluster):
 
 @simulated(settings={"idle_worker_kill_ms": 1_000})
 def test_a_large_idle_owner_is_replaced_unless_its_globals_hold_references(cluster):
-    from ftray.raylet.leasing import idle_owners
+    from ftray.memory.node import idle_owners
 
     idle_owners.LARGE_BYTES = 0
 

@@ -10,7 +10,7 @@ from ftray.chaos.programs import Program, Shape, library, render
 from ftray.chaos.programs.steps import Actor, Arg, Backlog, Call, Drop, Pause, Payroll, Read, Where
 from ftray.config import config_from
 from ftray.durable.log.likeness import Likeness
-from ftray.raylet.leasing import memory_monitor
+from ftray.memory.node import monitor as memory_monitor
 from ftray.sim import scenario_files
 from ftray.sim.cluster.aims import Aims
 from ftray.sim.cluster.fault_drawing import GROUPS

@@ -18,7 +18,7 @@ import msgspec
 
 from ftray.autoscaler.provider import ClusterAccess, Launch, Machine, MachineState
 from ftray.autoscaler.spec import FilePath, NodeType
-from ftray.scheduling.memory import HEAP_SHARE, MIB, STORE_SHARE
+from ftray.memory.logic.victims import HEAP_SHARE, MIB, STORE_SHARE
 from ftray.user_input.sizes import parse_size
 from ftray.wire.domains import MACHINE_LABEL, MARKET_LABEL, SPOT, ZONE_LABEL, market_of
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+from ftray.memory.node.monitor import MemoryMonitor
 from ftray.raylet.admin.local_status import node_resources
 from ftray.raylet.admin.metric_store import MetricStore
 from ftray.raylet.admin.utilization import Utilization
@@ -17,7 +18,6 @@ from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.leasing.leases import Leases
-from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.raylet.objects.pull_manager import PullManager
 from ftray.raylet.objects.store_service import StoreService
 from ftray.raylet.workers.pool import State

@@ -12,6 +12,8 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from ftray import system
+from ftray.memory.node.monitor import MemoryMonitor
+from ftray.memory.usage import cpu_seconds, process_bytes
 from ftray.raylet.admin.timeline import Timeline
 from ftray.raylet.admin.usage_ledger import UsageLedger
 from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
@@ -19,8 +21,6 @@ from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.actors import Actors
-from ftray.raylet.leasing.memory_monitor import MemoryMonitor
-from ftray.raylet.leasing.memory_usage import cpu_seconds, process_bytes
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.objects.store_service import StoreService
 from ftray.wire.messages import ReportUsage

@@ -26,12 +26,12 @@ import msgspec
 import trio
 
 from ftray import system
+from ftray.memory.node.monitor import MemoryMonitor
 from ftray.raylet.admin.stacks import dump_stack
 from ftray.raylet.admin.worker_queries import BUSY, Reply, WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
-from ftray.raylet.leasing.memory_monitor import MemoryMonitor
 from ftray.wire.profiles import DURATION_MAX_S, FINISH_S, PROCESSES_MAX, RATE_MAX_HZ
 from ftray.wire.reactor import Link
 from ftray.wire.signals import PTRACE_SCOPE

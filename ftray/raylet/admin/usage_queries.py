@@ -17,14 +17,14 @@ import trio
 
 from ftray import system
 from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
+from ftray.memory.node.monitor import MemoryMonitor
+from ftray.memory.usage import cpu_seconds, process_bytes
 from ftray.raylet.admin.usage_ledger import UsageLedger, Used
 from ftray.raylet.admin.worker_queries import Reply, WorkerQueries
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
 from ftray.raylet.leasing.actors import Actors
-from ftray.raylet.leasing.memory_monitor import MemoryMonitor
-from ftray.raylet.leasing.memory_usage import cpu_seconds, process_bytes
 from ftray.wire.filters import LIMIT_MAX
 
 REPLY_MS = 300.0

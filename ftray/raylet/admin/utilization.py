@@ -14,11 +14,11 @@ from typing import NamedTuple
 import trio
 
 from ftray import system
+from ftray.memory.node.monitor import MemoryMonitor
+from ftray.memory.usage import MemoryGauge
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.query_server import Query
 from ftray.raylet.base.services import Services
-from ftray.raylet.leasing.memory_monitor import MemoryMonitor
-from ftray.raylet.leasing.memory_usage import MemoryGauge
 from ftray.raylet.objects.store_service import StoreService
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.wire.metrics import PACKED, SAMPLE_INTERVAL_S, SAMPLES_KEPT, Sample

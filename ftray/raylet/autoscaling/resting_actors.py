@@ -13,12 +13,12 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ftray.memory.node.monitor import MemoryMonitor
+from ftray.memory.usage import process_bytes
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.leasing.actors import Actors, Stage
 from ftray.raylet.leasing.leases import Leases
-from ftray.raylet.leasing.memory_monitor import MemoryMonitor
-from ftray.raylet.leasing.memory_usage import process_bytes
 from ftray.raylet.leasing.placement_groups import PlacementGroups
 from ftray.wire.placement import LAUNCH_LABEL
 from ftray.wire.usage import Resting

@@ -24,6 +24,7 @@ from ftray import system
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.lost_resources import LostResources
 from ftray.gcs.state.tables import NodeRecord, NodeState
+from ftray.memory.logic.victims import HeapRoom
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.node_info import NodeInfo, NodeStatus
@@ -37,7 +38,6 @@ from ftray.raylet.objects.store_service import StoreService
 from ftray.runtime_env import has_installer, has_preload
 from ftray.scheduling.cluster import QUEUE_NODES, ClusterView
 from ftray.scheduling.demands import Demands, Key, LeaseTarget
-from ftray.scheduling.memory import HeapRoom
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseGranted, LeaseInfeasible, ReturnLeases, encode
 from ftray.wire.node_messages import FromRemoteClient, LeasesEnded, LeaseUnreachable, NodeLoad

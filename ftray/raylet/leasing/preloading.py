@@ -19,12 +19,12 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import JobKvPut
 from ftray.gcs.state.tables import KvRecord, Record, Table, kv_key
 from ftray.ids import content_hash
+from ftray.memory.usage import process_bytes
 from ftray.preload.libraries import is_installed, library_of
 from ftray.preload.planner import Load, Planner, Profile, Work
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.base.node_info import NodeInfo
-from ftray.raylet.leasing.memory_usage import process_bytes
 from ftray.raylet.runtime_envs.environments import Environment
 from ftray.raylet.workers import fork_messages
 from ftray.raylet.workers.pool import Libraries, Request, State, WorkerPool

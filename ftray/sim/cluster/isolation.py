@@ -30,7 +30,10 @@ T = TypeVar("T")
 
 CPU_LIMIT_S = 30.0
 RESULT_FD = 3
-_PACKAGES = ("wire", "gcs", "store", "ownership", "scheduling", "raylet", "worker", "api", "durable", "succession")
+_PACKAGES = (
+    "wire", "gcs", "store", "ownership", "tasks", "lineage", "scheduling", "raylet", "worker", "api", "durable",
+    "succession", "memory",
+)  # fmt: skip
 _MODULES = ("ftray.util.placement_group", "ftray.util.scheduling_strategies", "concurrent.futures", "xxhash")
 
 before_exit: list[Callable[[], object]] = []

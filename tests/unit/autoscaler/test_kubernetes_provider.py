@@ -16,7 +16,7 @@ from ftray.autoscaler.providers.kubernetes import ApiError, Options, create
 from ftray.autoscaler.providers.kubernetes_pods import LAUNCH_LABEL, machine_of, manifest
 from ftray.autoscaler.spec import NodeType
 from ftray.config import Config, own_settings
-from ftray.scheduling.memory import GIB, STORE_SHARE
+from ftray.memory.logic.victims import GIB, STORE_SHARE
 from ftray.wire.domains import MARKET_LABEL, SPOT, ZONE_LABEL
 from ftray.wire.placement import IN, LabelRule, Where
 

@@ -38,7 +38,7 @@ NOT_SIMULATED = {
     "clients outside the cluster": ("session/signals.py",),
     "session directories": ("session/dir_lock.py", "session/scratch.py", "session/folders.py"),
     "copies for runs under test": ("session/checkpoint_copies.py",),
-    "measuring": ("session/machine.py", "raylet/leasing/memory_usage.py", "worker/execution/usage_meter.py"),
+    "measuring": ("session/machine.py", "memory/usage.py", "worker/execution/usage_meter.py"),
     "runtime environments": (
         "api/packaging.py", "raylet/runtime_envs/environments.py", "raylet/runtime_envs/packages.py",
         "raylet/runtime_envs/installations.py", "raylet/runtime_envs/installer.py", "raylet/runtime_envs/layering.py",

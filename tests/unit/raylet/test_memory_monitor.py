@@ -13,9 +13,9 @@ import pytest
 
 from ftray import system
 from ftray.config import Config
-from ftray.raylet.leasing.memory_monitor import MemoryMonitor
+from ftray.memory.logic.victims import GIB, Candidate
+from ftray.memory.node.monitor import MemoryMonitor
 from ftray.scheduling.leases import LeaseScheduler
-from ftray.scheduling.memory import GIB, Candidate
 from ftray.wire.reactor import Reactor
 
 

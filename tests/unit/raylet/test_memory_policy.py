@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from ftray.config import config_from
-from ftray.raylet.leasing.memory_usage import MemoryGauge
-from ftray.scheduling.memory import GIB, Candidate, Usage, choose, explain, is_short
+from ftray.memory.logic.victims import GIB, Candidate, Usage, choose, explain, is_short
+from ftray.memory.usage import MemoryGauge
 
 
 def candidate(name: str, since_ms: float, *, retriable: bool = True, idle: bool = False, gib: float = 1.0) -> Candidate:

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from ftray.scheduling.control_groups import Group, Read, cpus_allowed, groups_of, memory_of
-from ftray.scheduling.memory import Usage
+from ftray.memory.logic.control_groups import Group, Read, cpus_allowed, groups_of, memory_of
+from ftray.memory.logic.victims import Usage
 
 MIB = 1 << 20
 UNLIMITED = "9223372036854771712\n"

@@ -18,7 +18,7 @@ from ftray.autoscaler.providers.slurm import create
 from ftray.autoscaler.providers.slurm_jobs import Job, NodeOptions, Options
 from ftray.autoscaler.spec import NodeType
 from ftray.cli import main
-from ftray.scheduling.memory import MIB
+from ftray.memory.logic.victims import MIB
 from ftray.slurm import allocation, launched
 from ftray.slurm.allocation import AllocationError, Share
 from ftray.wire.domains import ENDS_LABEL, MARKET_LABEL, SPOT

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from ftray.memory.usage import process_bytes
 from ftray.raylet.base.clients import Clients
 from ftray.raylet.leasing.leases import IDLE_EXIT
-from ftray.raylet.leasing.memory_usage import process_bytes
 from ftray.raylet.workers.pool import State, WorkerPool
 from ftray.wire.messages import ExitWorker
 from ftray.wire.reactor import Reactor

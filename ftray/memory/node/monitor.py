@@ -1,7 +1,7 @@
 """The memory monitor: kills a worker before the kernel's OOM killer picks a process.
 
 Role: shell, under the reactor's lock. It polls memory usage every `memory_monitor_period_ms`: four times as often near
-the threshold, a quarter as often far from it. `scheduling/memory.py` decides whether to kill, and which worker.
+the threshold, a quarter as often far from it. `memory/logic/victims.py` decides whether to kill, and which worker.
 While hungry tasks run or wait, it polls at the highest rate, so that `heap_watch.py` sees their peaks. Where the
 kernel would kill the whole node (`memory.oom.group`), it polls a node with work before the free memory can be used up,
 and suspends its victim until the kill.
@@ -22,17 +22,17 @@ import signal
 
 from ftray import system
 from ftray.ids import short
+from ftray.memory.logic.victims import Candidate, Usage, choose, explain, is_short, safe_pause_ms
+from ftray.memory.node.heap_watch import HeapWatch
+from ftray.memory.usage import MemoryGauge
 from ftray.raylet.base.clients import Client, Clients, KillCause
 from ftray.raylet.base.events import Debounced, Event
 from ftray.raylet.leasing.actors import Actors
-from ftray.raylet.leasing.heap_watch import HeapWatch
 from ftray.raylet.leasing.leases import Leases
-from ftray.raylet.leasing.memory_usage import MemoryGauge
 from ftray.raylet.leasing.task_lease import TaskLease
 from ftray.raylet.leasing.worker_supervisor import WorkerSupervisor
 from ftray.raylet.workers.pool import State
 from ftray.raylet.workers.processes import Process, Processes
-from ftray.scheduling.memory import Candidate, Usage, choose, explain, is_short, safe_pause_ms
 from ftray.wire.messages import WorkerKillAck, WorkerKillNotice
 from ftray.wire.reactor import Reactor
 

@@ -21,8 +21,8 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from ftray import system
-from ftray.scheduling.control_groups import Group, dies_whole
-from ftray.scheduling.memory import MIB, Usage
+from ftray.memory.logic.control_groups import Group, dies_whole
+from ftray.memory.logic.victims import MIB, Usage
 from ftray.session.machine import memory_groups, memory_readings
 
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")

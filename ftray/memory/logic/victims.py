@@ -1,6 +1,6 @@
 """The out-of-memory policy: chooses the worker to kill when the node is low on memory.
 
-Role: pure. The monitor (`raylet/leasing/memory_monitor.py`) measures and kills; this module decides when and which.
+Role: pure. The monitor (`memory/node/monitor.py`) measures and kills; this module decides when and which.
 
 Rules:
 - An idle worker that holds much memory is killed first: nothing is lost with it.

@@ -21,7 +21,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from ftray.scheduling.memory import Usage
+from ftray.memory.logic.victims import Usage
 
 Read = Callable[[str], str | None]
 """Returns the text of a file; None if it is missing or unreadable."""
