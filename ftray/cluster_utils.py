@@ -292,7 +292,7 @@ class Cluster:
 
         Raises ClusterError if the node does not start, TypeError or ValueError for invalid arguments.
         """
-        from ftray.api.cluster_arguments import node_fields
+        from ftray.api.cluster.node_arguments import node_fields
 
         if num_cpus is not None:
             arguments["num_cpus"] = num_cpus

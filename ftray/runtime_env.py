@@ -1,6 +1,6 @@
 """Validates and normalizes the runtime environments of tasks and actors.
 
-Role: pure. `RuntimeEnv` validates fields on construction. `api/packaging.py` turns local paths into cluster packages.
+Role: pure. `RuntimeEnv` validates fields on construction. `api/startup/packaging.py` turns local paths into cluster packages.
 The result is plain data, sent as JSON (`encode`) and identified by its hash (`key_of`).
 
 Rules:

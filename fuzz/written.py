@@ -12,7 +12,7 @@ from chaos.checkers.exactly_once import check_counter
 from chaos.checkers.history import History, HistoryError, Operation
 from chaos.checkers.linearizability import check
 from chaos.checkers.models import CasRegister, KeyValue, Model, SetOfValues
-from ftray.api.ignoring import Rules, left_out, lines_of
+from ftray.api.startup.ignoring import Rules, left_out, lines_of
 from ftray.chaos import SHIPPED, suite
 from ftray.session.spec import SpecError, goes_on, parse_spec
 from ftray.sim import schedules as s

@@ -16,21 +16,21 @@ from typing import TYPE_CHECKING, Any, Union, overload
 import msgspec
 
 from ftray import system
-from ftray.api import actor_facts
-from ftray.api.actor_facts import ClassFacts, HandleFacts, NamedFacts
 from ftray.api.actor_handles import ActorHandle as ActorHandle
 from ftray.api.actor_handles import ActorMethod as ActorMethod
 from ftray.api.actor_handles import _load_handle as _load_handle  # pickled handles use this path
-from ftray.api.adoption import have_adopted
-from ftray.api.arguments import pack, serialize_code
+from ftray.api.calls import actor_facts
+from ftray.api.calls.actor_facts import ClassFacts, HandleFacts, NamedFacts
+from ftray.api.calls.adoption import have_adopted
+from ftray.api.calls.arguments import pack, serialize_code
+from ftray.api.calls.fallbacks import with_fallback
+from ftray.api.calls.options import ACTOR_OPTIONS, DECLARED_METHOD_OPTIONS, check_options, check_text, resource_needs
+from ftray.api.calls.placing import is_placed, placing_of
+from ftray.api.calls.typed import Makes, P, T, remote_attribute
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import OWN_THREADS, get_core, running_core
-from ftray.api.fallbacks import with_fallback
-from ftray.api.gcs_queries import ask_gcs
 from ftray.api.job_config import default_lifetime
-from ftray.api.options import ACTOR_OPTIONS, DECLARED_METHOD_OPTIONS, check_options, check_text, resource_needs
 from ftray.api.placement_groups import captured
-from ftray.api.placing import is_placed, placing_of
-from ftray.api.typed import Makes, P, T, remote_attribute
 from ftray.exceptions import ActorDiedError, ActorExit, GetTimeoutError, UsageTypeError, UsageValueError, also
 from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterActorWhere
 from ftray.gcs.state.tables import ActorRecord, ActorState
@@ -48,8 +48,8 @@ from ftray.worker.submission.actor_creation import NONE_PICKLED
 from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
+    from ftray.api.calls.typed import F
     from ftray.api.graphs import ClassNode
-    from ftray.api.typed import F
 
 HELD_WAIT_S = 1.0
 
@@ -198,7 +198,7 @@ class ActorClass(Makes[T, P]):
         known.arity.check(facts.class_name, args, kwargs)
         watched = None
         if core.checkpoints is not None:
-            from ftray.api.checkpointing import export_actor, number_actor
+            from ftray.checkpoints.api.functions import export_actor, number_actor
 
             watched = export_actor(core, definition.cls, options)
         info = self._ftray_exported(core) if watched is None else watched[0]
@@ -218,7 +218,7 @@ class ActorClass(Makes[T, P]):
                 with core.runtime.lock:
                     core.gcs.command(JobKvPut(core.runtime.job_id, HANDLES, actor_id, named), lambda result: None)
                 if watched is not None:
-                    from ftray.api.checkpoint_evidence import describe_actor
+                    from ftray.checkpoints.api.evidence import describe_actor
 
                     describe_actor(core, actor_id, watched[1], definition.cls, (args, kwargs))
             if register.detached or creation.adopted or creation.durable:  # it may start without this process
@@ -289,7 +289,7 @@ class ActorClass(Makes[T, P]):
         name = options.get("name") or ""
         environment = core.runtime.environment
         if options.get("runtime_env"):
-            from ftray.api.packaging import environment_of
+            from ftray.api.startup.packaging import environment_of
 
             environment = environment_of(core, options["runtime_env"])
         placing = placing_of(
@@ -403,7 +403,7 @@ class ActorClass(Makes[T, P]):
     def __reduce__(self) -> tuple[Any, ...]:
         options = self._ftray_options
         if options.get("runtime_env"):
-            from ftray.api.packaging import portable
+            from ftray.api.startup.packaging import portable
 
             options = portable(options, core_or_none())
         return ActorClass, (self.__wrapped__, options), self.__doc__
@@ -453,7 +453,7 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
     if found is None:
         raise ValueError(f"no live actor is named {name!r} in namespace {wanted!r}")
     if core.checkpoints is not None:
-        from ftray.api.checkpoint_evidence import on_actor_found
+        from ftray.checkpoints.api.evidence import on_actor_found
 
         on_actor_found(core, name, wanted, found._ftray_ref.binary()[: -len(INDEX0)])
     return found

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self, overload
 import msgspec
 
 from ftray import system
-from ftray.api.actor_facts import HandleFacts, MethodFacts, unknown_group
-from ftray.api.arguments import NOTHING, pack
+from ftray.api.calls.actor_facts import HandleFacts, MethodFacts, unknown_group
+from ftray.api.calls.arguments import NOTHING, pack
+from ftray.api.calls.options import METHOD_OPTIONS, backpressure_limit, check_options, exception_names, return_count
+from ftray.api.calls.signatures import arity_from, text_of
+from ftray.api.calls.typed import Method, Of, P, R, T_co, remote_attribute
 from ftray.api.generators import generator_result
-from ftray.api.options import METHOD_OPTIONS, backpressure_limit, check_options, exception_names, return_count
-from ftray.api.signatures import arity_from, text_of
-from ftray.api.typed import Method, Of, P, R, T_co, remote_attribute
 from ftray.ids import ActorID, return_ids
 from ftray.tasks.actor_calls import REFUSING, ActorCalls
 from ftray.tasks.records import FunctionInfo, TaskRecord
@@ -26,7 +26,7 @@ from ftray.worker.runtime.context import current_task
 from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
-    from ftray.api.typed import References, Several
+    from ftray.api.calls.typed import References, Several
 
 
 class _Method:

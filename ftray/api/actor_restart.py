@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from ftray import runtime_env, system
 from ftray.api.actor import ActorClass, ActorHandle
-from ftray.api.actor_facts import ClassFacts, HandleFacts, NamedFacts, check_groups
+from ftray.api.calls.actor_facts import ClassFacts, HandleFacts, NamedFacts, check_groups
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import get_core
-from ftray.api.gcs_queries import ask_gcs
 from ftray.api.local.core import LocalCore
-from ftray.api.packaging import environment_of
+from ftray.api.startup.packaging import environment_of
 from ftray.exceptions import FtrayError, GcsUnavailableError, UsageTypeError, UsageValueError
 from ftray.gcs.state.commands import NewCode, RestartActor
 from ftray.gcs.state.durable_actors import restart_refusal

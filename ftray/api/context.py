@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from ftray.api.actor import ActorHandle
 from ftray.api.actor import current_actor as current_actor_of
+from ftray.api.cluster.gcs_queries import node_rows
 from ftray.api.entry import get_core, running_core
-from ftray.api.gcs_queries import node_rows
 from ftray.exceptions import FtrayError, also
 from ftray.gcs.state.commands import KvDelete
 from ftray.ids import (

@@ -18,9 +18,9 @@ from collections.abc import Mapping, Sequence
 from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
-from ftray.api.actor_facts import ClassFacts
-from ftray.api.options import METHOD_OPTIONS, check_options
-from ftray.api.typed import Of, Runs
+from ftray.api.calls.actor_facts import ClassFacts
+from ftray.api.calls.options import METHOD_OPTIONS, check_options
+from ftray.api.calls.typed import Of, Runs
 from ftray.exceptions import UsageTypeError, UsageValueError
 from ftray.serialization.pickler import Pickler
 from ftray.worker.objects.refs import ObjectRef

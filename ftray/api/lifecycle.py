@@ -14,8 +14,8 @@ import os
 import sys
 import threading
 
-from ftray.api import init_types
 from ftray.api.importing import load
+from ftray.api.startup import init_types
 from ftray.session.launcher import STOP_TIMEOUT_S, NodeProcess, NotStartedError
 
 TYPE_CHECKING = False
@@ -32,7 +32,7 @@ START_TIMEOUT_S = 30.0
 REGISTER_TIMEOUT_S = 60.0
 """Without a leader, the node itself refuses after `job_wait_ms`. Each driver also waits for several disk commits."""
 PRELOADED = (
-    "ctypes", "ftray.api.objects", "ftray.api.remote_function", "ftray.api.settings_warnings", "ftray.session.addresses"
+    "ctypes", "ftray.api.objects", "ftray.api.remote_function", "ftray.api.startup.settings_warnings", "ftray.session.addresses"
 )  # fmt: skip
 """What a program needs for its first result, and imports while it waits for its node."""
 _registered_at_fork = False
@@ -333,12 +333,12 @@ def _prepare_for_user() -> None:
         _former_hook, sys.excepthook = sys.excepthook, _show_uncaught
     get_shell = getattr(sys.modules.get("IPython"), "get_ipython", None)
     if get_shell is not None and (shell := get_shell()) is not None:
-        load("ftray.api.notebooks").attach(shell)
+        load("ftray.api.startup.notebooks").attach(shell)
 
 
 def _show_uncaught(kind: type[BaseException], error: BaseException, tb: TracebackType | None) -> None:
     try:
-        from ftray.api.tracebacks import format_uncaught, is_shortened
+        from ftray.api.display.tracebacks import format_uncaught, is_shortened
 
         if is_shortened(error):
             sys.stderr.write(format_uncaught(error))
@@ -411,7 +411,7 @@ def _begin(
     if address is None or (address == "auto" and "FTRAY_JOB" in os.environ):  # A submitted job stays on its node.
         address = os.environ.get("FTRAY_ADDRESS") or address
         if "FTRAY_JOB" in os.environ and address not in (None, "local"):
-            load("ftray.api.settings_warnings").warn_of_node_in_job(new_node)
+            load("ftray.api.startup.settings_warnings").warn_of_node_in_job(new_node)
             new_node = {}
     if address is not None and "://" in address:
         address = _without_url(address)
@@ -425,7 +425,7 @@ def _begin(
                 f"{', '.join(given)} describe a new node, but address={address!r} joins one that runs already"
             )
     try:
-        from ftray.api.init_arguments import check_environment, check_new_node, node_spec
+        from ftray.api.startup.init_arguments import check_environment, check_new_node, node_spec
 
         if runtime_env is not None:
             runtime_env = check_environment(runtime_env)
@@ -434,16 +434,16 @@ def _begin(
             _node.begin({**node_spec(new_node, system_config), **fields})
         found = None if own_cluster else _find(str(address))
         if not own_cluster and found is None:
-            from ftray.api.driver_node import driver_node_spec
+            from ftray.api.startup.driver_node import driver_node_spec
 
             spec = driver_node_spec(str(address), os.environ)
             _node = NodeProcess(own_session=False)
             _node.begin(spec)
-        joining = load(*PRELOADED, "ftray.api.joining")
+        joining = load(*PRELOADED, "ftray.api.startup.joining")
         info = _ready(_node, None if own_cluster else address) if _node is not None else dict(found or {})
         traced = None
         if trace:
-            from ftray.api.trace_files import TraceFiles
+            from ftray.api.display.trace_files import TraceFiles
 
             usual = os.path.join(info["session_dir"], "logs", f"trace-{os.getpid()}")
             traced = TraceFiles(trace if isinstance(trace, str) else usual)
@@ -457,7 +457,7 @@ def _begin(
         raise
     _session = Session(core, info, printer, traced)
     atexit.register(shutdown)
-    load("ftray.api.settings_warnings").warn_of_settings(address, core.runtime.config, system_config)
+    load("ftray.api.startup.settings_warnings").warn_of_settings(address, core.runtime.config, system_config)
     if "include_dashboard" in fields and "dashboard_url" in info:
         print(f"The dashboard is at {info['dashboard_url']}; `ftray dashboard` prints a login link.", file=sys.stderr)
     return _session
@@ -474,8 +474,8 @@ def _start_session(
     global _session
     if address not in (None, "local"):
         raise ValueError(f"local_mode=True runs all in this process, but address={address!r} joins a session")
-    from ftray.api.init_arguments import check_environment, check_new_node
     from ftray.api.local import session as local
+    from ftray.api.startup.init_arguments import check_environment, check_new_node
 
     check_new_node(new_node)
     if runtime_env is not None:
@@ -484,7 +484,7 @@ def _start_session(
     _session = Session(core, info, None)
     atexit.register(shutdown)
     if checkpoint_dir:
-        from ftray.api.checkpointing import begin
+        from ftray.checkpoints.api.functions import begin
 
         try:
             begin(core, checkpoint_dir)
@@ -505,7 +505,7 @@ def _ready(node: NodeProcess, joins: str | None) -> dict[str, Any]:
     try:
         return node.ready(START_TIMEOUT_S)
     except NotStartedError as error:
-        from ftray.api.driver_node import join_error
+        from ftray.api.startup.driver_node import join_error
         from ftray.exceptions import FtrayError
 
         if joins is not None:
@@ -566,8 +566,8 @@ def shutdown(_exiting_interpreter: bool = False, *, wait_for_processes: bool = T
         if session is None:
             return
         atexit.unregister(shutdown)
-        from ftray.api import job_outcome
-        from ftray.api.joining import leave
+        from ftray.api.startup import job_outcome
+        from ftray.api.startup.joining import leave
 
         try:
             core, cluster_ends = session._ftray_core, _node is not None and session.address_info["head"]

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
-from ftray.api.init_types import warn_ignored
 from ftray.api.job_config import with_variable
+from ftray.api.startup.init_types import warn_ignored
 from ftray.exceptions import UsageValueError
 from ftray.runtime_env import HOOKS_VARIABLE
 from ftray.worker.core import core_or_none

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ftray.api.actor import ActorHandle
-from ftray.api.copies import check_nodes, keep_put
+from ftray.api.calls.copies import check_nodes, keep_put
+from ftray.api.calls.options import check_integer
 from ftray.api.entry import get_core
 from ftray.api.generators import DynamicObjectRefGenerator, ObjectRefGenerator, wait_mixed
-from ftray.api.options import check_integer
 from ftray.exceptions import UsageTypeError, UsageValueError
 from ftray.serialization.codec import serialize
 from ftray.wire.user_signals import deferred
@@ -22,7 +22,7 @@ from ftray.worker.objects.refs import check_current
 from ftray.worker.runtime.interrupts import deliver_after_pickling, deliver_signals
 
 if TYPE_CHECKING:
-    from ftray.api.typed import Exactly, Untyped
+    from ftray.api.calls.typed import Exactly, Untyped
 
 R = TypeVar("R")
 
@@ -105,7 +105,7 @@ def get(
         refs = object_refs
     core = get_core(refs)
     if progress or (core.shows_progress and progress is None):
-        from ftray.api.progress import tracking
+        from ftray.api.display.progress import tracking
 
         with tracking(core, "get", refs, progress):
             return get(refs, timeout=timeout, progress=False)
@@ -191,7 +191,7 @@ def wait(
         refs = ray_waitables
     session = process.core
     if progress or (session is not None and session.shows_progress and progress is None):
-        from ftray.api.progress import tracking
+        from ftray.api.display.progress import tracking
 
         with tracking(get_core(refs), "wait", refs, progress) as returned:
             returned += wait(refs, num_returns=num_returns, timeout=timeout, fetch_local=fetch_local, progress=False)

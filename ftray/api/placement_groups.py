@@ -12,9 +12,9 @@ from typing import Any
 from msgspec import structs
 
 from ftray import system
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import get_core, running_core
-from ftray.api.gcs_queries import ask_gcs
-from ftray.api.init_types import warn_ignored
+from ftray.api.startup.init_types import warn_ignored
 from ftray.api.strategies import Bundles, PlacementGroupSchedulingStrategy, rules_of_selector
 from ftray.exceptions import (
     FtrayError,

@@ -12,12 +12,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from ftray import system
-from ftray.api.arguments import NOTHING, pack, serialize_code
-from ftray.api.copies import check_nodes
-from ftray.api.entry import get_core
-from ftray.api.fallbacks import with_fallback
-from ftray.api.generators import generator_result
-from ftray.api.options import (
+from ftray.api.calls.arguments import NOTHING, pack, serialize_code
+from ftray.api.calls.copies import check_nodes
+from ftray.api.calls.fallbacks import with_fallback
+from ftray.api.calls.options import (
     TASK_OPTIONS,
     backpressure_limit,
     check_checkpoint,
@@ -28,10 +26,12 @@ from ftray.api.options import (
     return_count,
     timeout_of,
 )
+from ftray.api.calls.placing import is_placed, placing_of
+from ftray.api.calls.signatures import Arity, signature_of
+from ftray.api.calls.typed import F, Runs, remote_attribute
+from ftray.api.entry import get_core
+from ftray.api.generators import generator_result
 from ftray.api.placement_groups import captured
-from ftray.api.placing import is_placed, placing_of
-from ftray.api.signatures import Arity, signature_of
-from ftray.api.typed import F, Runs, remote_attribute
 from ftray.exceptions import UsageTypeError, also
 from ftray.ids import GROUP_ID_BYTES, return_ids
 from ftray.tasks.dispatch import ClassQueue
@@ -46,9 +46,9 @@ from ftray.worker.submission.task_submitter import INDEX0
 
 if TYPE_CHECKING:
     from ftray.api.actor import ActorClass
-    from ftray.api.checkpointing import Submitter
+    from ftray.api.calls.typed import ClassOf, Decorator, P, Plain, R, References, RemoteClass, Several, T
     from ftray.api.graphs import FunctionNode
-    from ftray.api.typed import ClassOf, Decorator, P, Plain, R, References, RemoteClass, Several, T
+    from ftray.checkpoints.api.functions import Submitter
 
 _LAZY_ATTRIBUTES = frozenset(("_function", "_ftray_info", "_ftray_class", "_arity", "_num_returns"))
 """Attributes of a remote function that are set late."""
@@ -143,7 +143,7 @@ class RemoteFunction(Runs[F]):
             exported = self._shared[core.runtime.worker_id] = {}
         checkpointing = None
         if core.checkpoints is not None or self._options.get("checkpoint"):
-            from ftray.api.checkpointing import bind
+            from ftray.checkpoints.api.functions import bind
 
             checkpointing = bind(core, self._function, self._options, exported, RemoteFunction)
         variant = checkpointing and checkpointing.variant
@@ -190,7 +190,7 @@ class RemoteFunction(Runs[F]):
         info.speculative = info.speculative and retriable
         environment = core.runtime.environment
         if self._options.get("runtime_env"):
-            from ftray.api.packaging import environment_of
+            from ftray.api.startup.packaging import environment_of
 
             environment = environment_of(core, self._options["runtime_env"])
         key: tuple[Any, ...] = (retriable, *sorted(self._needs.items()))
@@ -274,7 +274,7 @@ class RemoteFunction(Runs[F]):
     def __reduce__(self) -> tuple[Any, ...]:
         options = self._options
         if options.get("runtime_env"):
-            from ftray.api.packaging import portable
+            from ftray.api.startup.packaging import portable
 
             options = portable(options, core_or_none())
         return RemoteFunction, (self._function, options)

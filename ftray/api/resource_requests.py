@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import running_core
-from ftray.api.gcs_queries import ask_gcs
 from ftray.api.strategies import rules_of_selector
 from ftray.autoscaler.records import NAMESPACE, REQUEST_KEY, RequestedBundle, ResourceRequest, encode
 from ftray.exceptions import FtrayError

@@ -18,9 +18,9 @@ from typing import Any
 import msgspec
 
 from ftray import system
+from ftray.api.calls.progress_client import KeeperClient, KeeperError, LocalClient
+from ftray.api.calls.progress_sites import is_in_loop, place_of
 from ftray.api.entry import running_core
-from ftray.api.progress_client import KeeperClient, KeeperError, LocalClient
-from ftray.api.progress_sites import is_in_loop, place_of
 from ftray.checkpoints import class_ids
 from ftray.exceptions import ProgressError, SerializationError
 from ftray.serialization.codec import deserialize, dump_inband, serialize

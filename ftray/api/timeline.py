@@ -23,7 +23,7 @@ def timeline(filename: str | Path | None = None) -> list[dict[str, Any]] | None:
     """
     from ftray.admin.nodes import describe_unanswered
     from ftray.admin.state import ClusterState
-    from ftray.api.admin_access import session_connection
+    from ftray.api.cluster.admin_access import session_connection
 
     with session_connection(running_core()) as connection:
         answer = ClusterState(connection).timeline()

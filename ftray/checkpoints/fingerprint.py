@@ -39,7 +39,7 @@ from cloudpickle import cloudpickle
 from xxhash import xxh3_128_digest
 
 from ftray.checkpoints.bytecode import Use, summarize
-from ftray.checkpoints.essences import essence_of
+from ftray.checkpoints.canonical_forms import essence_of
 from ftray.checkpoints.modules import Sources, version_of
 from ftray.serialization.libraries import reduce_by_content
 from ftray.serialization.pickler import PROTOCOL, registered

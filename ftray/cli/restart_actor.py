@@ -97,8 +97,8 @@ def _import_class(text: str, working_dir: str | None) -> Any:
 def _replace_code(connection: ClusterConnection, record: ActorRecord, cls: Any, working_dir: str | None) -> None:
     """Joins the cluster as a job, which exports the class. Its namespace is the one in which the actor finds others."""
     import ftray
-    from ftray.api.actor_facts import HandleFacts
     from ftray.api.actor_restart import restart
+    from ftray.api.calls.actor_facts import HandleFacts
     from ftray.api.entry import get_core
     from ftray.gcs.state.tables import Table
 

@@ -46,7 +46,7 @@ def install() -> None:
             finder.install()
         os.environ.update(child_variables(os.environ))
     if "ftray.worker.core" in sys.modules:
-        from ftray.api.setup_hooks import extend_running_job
+        from ftray.api.startup.setup_hooks import extend_running_job
 
         extend_running_job()
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import running_core
-from ftray.api.gcs_queries import ask_gcs
 from ftray.exceptions import FtrayError, KeyValueStoreFullError, UsageTypeError
 from ftray.gcs.state.commands import KvDelete, KvPut
 from ftray.gcs.state.tables import Code

@@ -141,7 +141,7 @@ class JobSubmissionClient:
             raise ValueError("a job's worker_process_setup_hook must be a name such as 'module.function'")
         if env.keys() <= {"env_vars", "config"}:
             return env
-        from ftray.api.packaging import pack_files, read_requirements  # Slow to import.
+        from ftray.api.startup.packaging import pack_files, read_requirements  # Slow to import.
 
         return pack_files(_Uploader(self.transport), read_requirements(env))
 

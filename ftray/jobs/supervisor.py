@@ -29,7 +29,7 @@ from ftray.admin import job_records as records
 from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.admin.job_records import RECORDS, TAILS, Attempt, Job, LogTail, Outcome, Submission, key_of
 from ftray.admin.jobs import JobTable, now_ms
-from ftray.api.submitted import JOB_VARIABLE, JobLink
+from ftray.api.startup.submitted import JOB_VARIABLE, JobLink
 from ftray.exceptions import GcsUnavailableError
 from ftray.gcs.state.submissions import GRACE_S_MAX, check_grace
 from ftray.gcs.state.tables import ActorRecord, ActorState, Change, KvRecord, NodeRecord, Table, kv_key

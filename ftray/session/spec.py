@@ -99,7 +99,7 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     @property
     def of_driver(self) -> bool:
-        """Whether this is a driver's private node (`api/driver_node.py`)."""
+        """Whether this is a driver's private node (`api/startup/driver_node.py`)."""
         return self.lifeline and not self.head and is_driver_node(self.labels or {})
 
 

@@ -15,9 +15,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
+from ftray.api.calls.options import check_integer
 from ftray.api.entry import get_core
 from ftray.api.objects import check_refs, check_timeout
-from ftray.api.options import check_integer
 from ftray.exceptions import GetTimeoutError
 from ftray.ownership.objects import IN_STORE
 from ftray.util.arrivals import Arrivals
@@ -26,7 +26,7 @@ from ftray.worker.core import Core
 from ftray.worker.objects.refs import ObjectRef
 
 if TYPE_CHECKING:
-    from ftray.api.typed import Calls, Exactly, Runs
+    from ftray.api.calls.typed import Calls, Exactly, Runs
 
 R = TypeVar("R")
 

@@ -22,10 +22,10 @@ from itertools import chain, islice
 from typing import Any, ParamSpec, TypeVar
 
 from ftray.api.cancel import cancel
-from ftray.api.capacity import reachable_cpus
+from ftray.api.cluster.capacity import reachable_cpus
 from ftray.api.entry import get_core
-from ftray.api.packaging import portable
 from ftray.api.remote_function import RemoteFunction
+from ftray.api.startup.packaging import portable
 from ftray.util.executor_calls import call
 from ftray.util.executor_engine import BrokenFtrayExecutor, Call, CallCrashedError, Engine
 from ftray.worker.objects.futures import NotifyingFuture

@@ -24,10 +24,10 @@ from contextlib import suppress
 from typing import Any
 
 from ftray.api.actor import ActorClass, exit_actor, kill
+from ftray.api.calls.options import check_integer
 from ftray.api.context import get_runtime_context
 from ftray.api.entry import get_core
 from ftray.api.objects import check_timeout, get, wait
-from ftray.api.options import check_integer
 from ftray.exceptions import ActorDiedError, FtrayError
 from ftray.ids import TASK_ID_BYTES
 from ftray.wire.user_signals import raised_by_handler

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TextIO
 
-from ftray.api.options import check_integer
+from ftray.api.calls.options import check_integer
 from ftray.serialization.codec import attempt
 from ftray.serialization.diagnostics import culprits, describe_error
 from ftray.serialization.pickler import registered

@@ -44,7 +44,7 @@ An older peer is refused at its first message, with `too_old`:
 | a node that another head has admitted | no `NodeHello.incarnation` | `raylet/cluster/peer_server.py` |
 | a driver | no `RegisterClient.collects_garbage` | `raylet/cluster/client_server.py` |
 | a member of the cluster that this node joins | `is_older_than_previous` | `raylet/cluster/admission.py` |
-| the node that this driver joins | no `Registered.takes_reports` | `api/joining.py` |
+| the node that this driver joins | no `Registered.takes_reports` | `api/startup/joining.py` |
 | a member or node of the second release | it states no version of Python | `handshake.python_mismatch` |
 | any process of the first release | a lower `PROTOCOL_VERSION` | the handshake |
 """

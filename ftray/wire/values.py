@@ -92,6 +92,6 @@ class ActorCreation(msgspec.Struct, array_like=True):
     durable: bool = False
     checkpoint_every: int = 0
     adopted: bool = False
-    """`owner` counts its handles, but the GCS has another owner for it (`api/adoption.py`)."""
+    """`owner` counts its handles, but the GCS has another owner for it (`api/calls/adoption.py`)."""
     ends_with_node: bool = False
     """Without restarts left, it does not move off a draining node even if it is detached. The alias sets this."""

@@ -94,7 +94,7 @@ def _drive(folder: str, arguments: list[str], variables: dict[str, str], log: st
 
 
 if __name__ == "__main__":
-    for module in ("ftray.api.lifecycle", "ftray.api.joining", "ftray.api.checkpointing", "ftray.api.remote_function"):
+    for module in ("ftray.api.lifecycle", "ftray.api.startup.joining", "ftray.checkpoints.api.functions", "ftray.api.remote_function"):
         __import__(module)
     for line in sys.stdin:
         if (pid := os.fork()) == 0:

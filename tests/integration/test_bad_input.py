@@ -15,7 +15,7 @@ from integration.harness import is_running, run_driver
 
 import ftray
 from ftray import exceptions
-from ftray.api.options import ACTOR_OPTIONS, METHOD_OPTIONS, TASK_OPTIONS
+from ftray.api.calls.options import ACTOR_OPTIONS, METHOD_OPTIONS, TASK_OPTIONS
 from ftray.util.placement_group import PlacementGroup, placement_group
 from ftray.util.scheduling_strategies import In, NodeAffinitySchedulingStrategy, NodeLabelSchedulingStrategy
 

@@ -19,7 +19,7 @@ import ftray
 from ftray.admin.archive import ArchiveReader
 from ftray.admin.connection import ClusterConnection, locate
 from ftray.admin.logs import ClusterLogs, LogFile, LogNotFoundError
-from ftray.api.admin_access import session_connection
+from ftray.api.cluster.admin_access import session_connection
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
 from ftray.gcs.state.tables import Table

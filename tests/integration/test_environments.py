@@ -19,7 +19,7 @@ import pytest
 from integration.harness import Driver, run_driver, wait_for_file, wait_until
 
 import ftray
-from ftray.api import joining
+from ftray.api.startup import joining
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.packages import PACKAGES

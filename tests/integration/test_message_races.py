@@ -21,8 +21,8 @@ from integration.harness import check_drained, freeze, pushed, wait_for_file, wa
 
 import ftray
 from ftray import exceptions
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.context import ask_raylet
-from ftray.api.gcs_queries import ask_gcs
 from ftray.gcs.state.commands import ActorOutOfScope
 from ftray.gcs.state.tables import ActorState
 from ftray.wire.messages import RecallTasks

@@ -144,10 +144,10 @@ def test_a_process_imports_no_more_than_before(start: dict, process: str) -> Non
 
 
 def test_the_driver_has_all_its_modules_when_its_node_is_ready(start: dict) -> None:
-    code = "import sys, ftray.api.joining; print(*sys.modules)"
+    code = "import sys, ftray.api.startup.joining; print(*sys.modules)"
     last = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True).stdout.split()
     imports = [name for name in start["imports"]["driver"] if name.startswith("ftray")]
-    assert set(imports[imports.index("ftray.api.joining") :]) <= set(last)
+    assert set(imports[imports.index("ftray.api.startup.joining") :]) <= set(last)
 
 
 def test_a_worker_inherits_its_core(start: dict) -> None:

@@ -14,7 +14,7 @@ from libraries.harness import PROGRAMS
 from libraries.telemetry import private_home
 
 from ftray.api.absent import ABSENT, ABSENT_NAMES
-from ftray.api.options import UNSUPPORTED
+from ftray.api.calls.options import UNSUPPORTED
 
 EXPLAINED = {
     "{}:{}".format(*name.removeprefix("ftray").rpartition(".")[::2]).removeprefix(".")
@@ -103,7 +103,7 @@ def test_every_parameter_and_option_is_there_or_listed(surfaces: tuple[Surface, 
 
 def test_init_takes_all_of_rays_options(surfaces: tuple[Surface, Surface]) -> None:
     from ftray import init
-    from ftray.api.init_types import check_names
+    from ftray.api.startup.init_types import check_names
 
     rays, ours = surfaces
     check_names(dict.fromkeys(set(rays[":init"]) - set(ours[":init"])), init)

@@ -26,7 +26,7 @@ from simulated.harness import simulated
 
 import ftray
 from ftray import system
-from ftray.api import joining
+from ftray.api.startup import joining
 from ftray.chaos.programs import Shape
 from ftray.config import Config
 from ftray.gcs.state import commands

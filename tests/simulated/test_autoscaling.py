@@ -14,7 +14,7 @@ from simulated.harness import simulated
 import ftray
 from ftray.admin import autoscaling
 from ftray.admin.history import incidents, read_history
-from ftray.api.admin_access import session_connection
+from ftray.api.cluster.admin_access import session_connection
 from ftray.api.entry import running_core
 from ftray.autoscaler.launches import Launches, Store
 from ftray.autoscaler.records import TYPE_LABEL

@@ -15,7 +15,7 @@ from simulated.harness import simulated
 
 import ftray
 from ftray import system
-from ftray.api import joining
+from ftray.api.startup import joining
 from ftray.exceptions import CheckpointError, TaskCancelledError
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.worker.core import get_core

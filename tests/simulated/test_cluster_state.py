@@ -13,7 +13,7 @@ from ftray import exceptions as errors
 from ftray import system
 from ftray.admin import actions
 from ftray.admin.state import ClusterState
-from ftray.api.admin_access import session_connection
+from ftray.api.cluster.admin_access import session_connection
 from ftray.util import state
 from ftray.util.state.exception import RayStateApiException
 from ftray.worker.core import get_core

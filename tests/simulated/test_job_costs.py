@@ -14,7 +14,7 @@ from ftray import system
 from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.admin.jobs import JobTable
 from ftray.admin.state import ClusterState
-from ftray.api.job_outcome import log_cost
+from ftray.api.startup.job_outcome import log_cost
 from ftray.history.costs import describe_cost
 from ftray.sim.cluster.nodes import TOKEN
 from ftray.sim.cluster.scenario import Fault

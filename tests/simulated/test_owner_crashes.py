@@ -12,7 +12,7 @@ from simulated.harness import TIMEOUT_S, id_of, simulated
 
 import ftray
 from ftray import system
-from ftray.api import joining
+from ftray.api.startup import joining
 from ftray.exceptions import ActorDiedError, GetTimeoutError, ObjectReconstructionFailedError, OwnerDiedError
 from ftray.gcs.state.commands import KillActor
 from ftray.sim.cluster.nodes import TOKEN

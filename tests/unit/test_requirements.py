@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.api.packaging import read_requirements
+from ftray.api.startup.packaging import read_requirements
 from ftray.raylet.runtime_envs.installations import installation_key
 from ftray.raylet.runtime_envs.pip_settings import configured_options, for_uv, read_config
 from ftray.raylet.runtime_envs.requirement_files import NodeReader

@@ -72,7 +72,7 @@ def begin(
     fork_guard.install()
     core.runtime.start_loop(PlainLoop(core.runtime.reactor))
     if runtime_env:
-        from ftray.api.packaging import environment_of
+        from ftray.api.startup.packaging import environment_of
 
         core.runtime.environment = environment_of(core, runtime_env)
     return core, {"node_id": core.runtime.node_id.hex(), "session_dir": "", "gcs_endpoints": [], "pid": os.getpid()}

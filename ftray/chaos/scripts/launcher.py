@@ -51,7 +51,7 @@ class NodeWish(msgspec.Struct, frozen=True):
 
 def _end_at_init(path: str) -> None:
     from ftray.api import lifecycle
-    from ftray.api.init_arguments import check_new_node
+    from ftray.api.startup.init_arguments import check_new_node
 
     def tell(new_node: Mapping[str, Any], others: Mapping[str, Any]) -> bool:
         check_new_node(new_node)
@@ -65,7 +65,7 @@ def _end_at_init(path: str) -> None:
 
 
 def _divert_prints(paths: Mapping[int, str]) -> None:
-    from ftray.api import output
+    from ftray.api.display import output
 
     write = output.write
 

@@ -11,7 +11,7 @@ PATCHES: dict[str, tuple[str, ...]] = {
     "ftray.api.context": ("ftray.compat.patches.private_attributes:add_to_context",),
     "ftray.api.lifecycle": ("ftray.compat.patches.variables:honour_in_init",),
     "ftray.api.objects": ("ftray.compat.patches.arguments:accept_endless_timeout",),
-    "ftray.api.options": ("ftray.compat.patches.arguments:accept_empty_names_of_calls",),
+    "ftray.api.calls.options": ("ftray.compat.patches.arguments:accept_empty_names_of_calls",),
     "ftray.worker.submission.cancellation": ("ftray.compat.patches.arguments:ignore_cancelled_puts",),
     "ftray.worker.submission.task_manager": ("ftray.compat.patches.failures:raise_interruptions_as_task_errors",),
     "ftray.cluster_utils": ("ftray.compat.patches.cluster:adopt_rays_cluster",),

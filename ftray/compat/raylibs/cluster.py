@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import ftray
 from ftray import system
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import running_core
-from ftray.api.gcs_queries import ask_gcs
 from ftray.autoscaler.records import NAMESPACE, SPEC_KEY, TYPE_LABEL, StoredSpec, decode
 from ftray.autoscaler.spec import ClusterSpec
 from ftray.exceptions import GcsUnavailableError
@@ -52,7 +52,7 @@ def get_draining_nodes(timeout_s: float | None = None) -> dict[str, int]:
     draining = [node for node in _live_nodes(timeout_s) if node.draining]
     if not draining:
         return {}
-    from ftray.api.admin_access import session_connection
+    from ftray.api.cluster.admin_access import session_connection
 
     with session_connection(running_core()) as connection:
         replies = connection.query([(node.endpoint, "drain_deadline", {}) for node in draining], QUERY_TIMEOUT_S)

@@ -23,7 +23,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ftray import system
-from ftray.api import joining
+from ftray.api.startup import joining
 from ftray.chaos.faults import Fault
 from ftray.chaos.programs import Probe, Run, Shape, Violation, judge, judge_progress, judge_resumed, run_program
 from ftray.chaos.programs.records import ProgressEvent

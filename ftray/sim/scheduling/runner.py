@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from ftray.api import joining
+from ftray.api.startup import joining
 from ftray.chaos.programs import Shape
 from ftray.config import Config
 from ftray.sim.cluster.runner import Report, World, run_isolated

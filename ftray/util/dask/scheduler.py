@@ -29,8 +29,8 @@ from ftray.api.cancel import cancel
 from ftray.api.context import cluster_resources, nodes
 from ftray.api.entry import get_core
 from ftray.api.objects import get, put
-from ftray.api.packaging import portable
 from ftray.api.remote_function import RemoteFunction
+from ftray.api.startup.packaging import portable
 from ftray.exceptions import FtrayError, TaskError
 from ftray.ownership.objects import FAILED
 from ftray.util.arrivals import Arrivals

@@ -23,7 +23,7 @@ from typing import Any
 
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
 
-from ftray.api.capacity import reachable_cpus
+from ftray.api.cluster.capacity import reachable_cpus
 from ftray.api.entry import get_core
 from ftray.api.objects import put
 from ftray.serialization.pickler import is_ndarray

@@ -20,7 +20,7 @@ from itertools import islice
 from multiprocessing.pool import CLOSE, RUN, TERMINATE
 from typing import Any
 
-from ftray.api.capacity import reachable_cpus
+from ftray.api.cluster.capacity import reachable_cpus
 from ftray.api.context import cluster_resources
 from ftray.api.entry import get_core
 from ftray.api.job_config import with_variable

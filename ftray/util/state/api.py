@@ -19,7 +19,7 @@ from ftray.admin.connection import ClusterAddress, ClusterConnection, locate
 from ftray.admin.nodes import describe_unanswered
 from ftray.admin.state import LIMIT, ClusterState
 from ftray.admin.usage import ClusterUsage
-from ftray.api.admin_access import session_connection
+from ftray.api.cluster.admin_access import session_connection
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError
 from ftray.ids import TASK_ID_BYTES
 from ftray.session.spec import endpoints_of

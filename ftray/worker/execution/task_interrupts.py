@@ -29,7 +29,7 @@ from ftray.worker.runtime.threads import start_runtime_thread
 
 RETRY_S = Backoff(0.001, 0.02, factor=1.5)
 NO_THREAD_RETRY_MS = 50.0
-FTRAY_MODULES = (*RUNTIME_MODULES, "ftray.store.", "ftray.scheduling.", "ftray.api.")
+FTRAY_MODULES = (*RUNTIME_MODULES, "ftray.store.", "ftray.scheduling.", "ftray.api.", "ftray.checkpoints.api.")
 
 
 def is_importing(frame: FrameType | None, callers: Collection[CodeType] = ()) -> bool:

@@ -79,7 +79,7 @@ class ObjectRef(Generic[R_co]):
 
     __slots__ = ("__weakref__", "_id", "_objects")
     if TYPE_CHECKING:
-        _exactly: list[R_co]  # for `api/typed.py`
+        _exactly: list[R_co]  # for `api/calls/typed.py`
 
     def __init__(self, object_id: bytes, objects: RefSession) -> None:
         self._id = object_id

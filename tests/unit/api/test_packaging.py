@@ -21,8 +21,8 @@ from random import Random
 
 import pytest
 
-from ftray.api import packaging
-from ftray.api.ignoring import Rules, left_out
+from ftray.api.startup import packaging
+from ftray.api.startup.ignoring import Rules, left_out
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.ids import content_hash
 from ftray.raylet.runtime_envs.packages import DEPTH_MAX, Manifest, PackageError, package_uri, unpack

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.api.progress_views import Figures
-from ftray.api.screen import ERASE_LINE, OutputLine, Screen
+from ftray.api.display.progress_views import Figures
+from ftray.api.display.screen import ERASE_LINE, OutputLine, Screen
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftray.api.actor_facts import ClassFacts, HandleFacts, MethodFacts
-from ftray.api.signatures import Arity, arity_from, signature_of, text_of
+from ftray.api.calls.actor_facts import ClassFacts, HandleFacts, MethodFacts
+from ftray.api.calls.signatures import Arity, arity_from, signature_of, text_of
 
 
 def plain(a: Any, b: Any = 1) -> None: ...

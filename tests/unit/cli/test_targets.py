@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from ftray.admin.connection import ClusterConnection
-from ftray.api.driver_node import driver_node_spec
+from ftray.api.startup.driver_node import driver_node_spec
 from ftray.autoscaler.cluster_file import read_cluster_file
 from ftray.cli import confirmation, main, up_record
 from ftray.session import folders

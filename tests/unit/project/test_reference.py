@@ -15,7 +15,7 @@ from manual.api_names import PAGES, members_of, names_in
 from manual.introspection import docstring, fields, parameters, signature
 
 from ftray import exceptions
-from ftray.api.options import ACTOR_OPTIONS, DECLARED_METHOD_OPTIONS, TASK_OPTIONS
+from ftray.api.calls.options import ACTOR_OPTIONS, DECLARED_METHOD_OPTIONS, TASK_OPTIONS
 from ftray.cli import main
 from ftray.config import Config
 

@@ -32,7 +32,7 @@ NOT_SIMULATED = {
     "starting real processes and sessions": (
         "api/lifecycle.py", "session/launcher.py", "session/terminal.py", "worker/runtime/fork_guard.py",
     ),
-    "submitted jobs": ("api/submitted.py", "raylet/admin/job_logs.py"),
+    "submitted jobs": ("api/startup/submitted.py", "raylet/admin/job_logs.py"),
     "TLS": ("wire/tls_setting.py", "wire/tls_folder.py"),
     "the dashboard": ("session/dashboard.py",),
     "clients outside the cluster": ("session/signals.py",),
@@ -40,7 +40,7 @@ NOT_SIMULATED = {
     "copies for runs under test": ("session/checkpoint_copies.py",),
     "measuring": ("session/machine.py", "memory/usage.py", "worker/execution/usage_meter.py"),
     "runtime environments": (
-        "api/packaging.py", "raylet/runtime_envs/environments.py", "raylet/runtime_envs/packages.py",
+        "api/startup/packaging.py", "raylet/runtime_envs/environments.py", "raylet/runtime_envs/packages.py",
         "raylet/runtime_envs/installations.py", "raylet/runtime_envs/installer.py", "raylet/runtime_envs/layering.py",
         "raylet/runtime_envs/pip_settings.py", "raylet/runtime_envs/requirement_files.py",
         "raylet/workers/other_python.py",
@@ -52,7 +52,7 @@ NOT_SIMULATED = {
         "raylet/workers/library_server.py", "raylet/workers/library_servers.py", "raylet/leasing/preloading.py",
     ),
     "debugging tools": (
-        "api/trace_files.py", "session/log_folder.py", "raylet/admin/stacks.py", "worker/diagnostics/debugging.py",
+        "api/display/trace_files.py", "session/log_folder.py", "raylet/admin/stacks.py", "worker/diagnostics/debugging.py",
         "worker/diagnostics/stacks.py", "raylet/admin/spy.py",
     ),
 }  # fmt: skip
@@ -62,10 +62,10 @@ ALLOWED = {
     "checkpoints/storage.py": {"os.path.expanduser"},  # of the user's argument
     "checkpoints/fingerprint.py": {"threading.Lock", "threading.RLock", "threading.local"},  # types in users' values
     "worker/objects/parallel_copy.py": {"os.sched_getaffinity"},  # it changes no outcome
-    "api/init_types.py": {"os.path.abspath"},  # for a real node process
+    "api/startup/init_types.py": {"os.path.abspath"},  # for a real node process
     "api/job_config.py": {"os.path.abspath"},  # for the real import path
     "durable/actor/loops.py": {"selectors.EpollSelector"},  # as asyncio's own
-    "api/output.py": {"os.get_terminal_size"},  # only for a real terminal
+    "api/display/output.py": {"os.get_terminal_size"},  # only for a real terminal
     "session/addresses.py": {"os.path.abspath"},  # of a path on the command line
     "raylet/workers/fork_client.py": {"os.posix_spawn"},  # the simulator forks the fork server
     "raylet/main.py": {"resource.getrlimit", "resource.setrlimit"},  # the start of a real node

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from cloudpickle import cloudpickle
 
-from ftray.api.actor_facts import ClassFacts
-from ftray.api.signatures import Arity, signature_of
+from ftray.api.calls.actor_facts import ClassFacts
+from ftray.api.calls.signatures import Arity, signature_of
 from ftray.runtime_env import RuntimeEnv
 from ftray.serialization import deferred_names
 from ftray.serialization.codec import deserialize, serialize

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from ftray import system
-from ftray.api.output import OutputPrinter
+from ftray.api.display.output import OutputPrinter
 from ftray.wire.messages import LogLines
 from ftray.worker.execution.shutdown import Shutdown
 from ftray.worker.runtime.callbacks import Callbacks

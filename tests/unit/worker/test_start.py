@@ -24,7 +24,7 @@ WITH_TRIO = {"shutil", "ssl", "trio", "urllib.parse"}
     ("process", "modules", "absent"),
     [
         ("the program, until the node's interpreter runs", "ftray.api.lifecycle", SLOW | WITH_TRIO | LATER),
-        ("the program", ", ".join((*PRELOADED, "ftray.api.joining")), SLOW | WITH_TRIO),
+        ("the program", ", ".join((*PRELOADED, "ftray.api.startup.joining")), SLOW | WITH_TRIO),
         ("a worker", "ftray.worker.main", SLOW),
         ("the node, until it forks the fork server", "ftray.raylet.main, ftray.raylet.node", SLOW),
     ],

@@ -16,8 +16,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ftray import system
-from ftray.api import joining, lifecycle, packaging
-from ftray.api.init_arguments import check_environment, check_new_node, node_spec
+from ftray.api import lifecycle
+from ftray.api.startup import joining, packaging
+from ftray.api.startup.init_arguments import check_environment, check_new_node, node_spec
 from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.nodes import TOKEN, Host, SimCluster
 from ftray.sim.user.records import Order

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from ftray.api.checkpoint_evidence import caller_of, probe
 from ftray.api.remote_function import RemoteFunction
+from ftray.checkpoints.api.evidence import caller_of, probe
 from ftray.checkpoints.session import checkpoints_of
 from ftray.checkpoints.verdicts import obvious_verdicts
 from ftray.worker.core import Core

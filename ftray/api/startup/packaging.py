@@ -30,8 +30,8 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from ftray.api.gcs_queries import ask_gcs
-from ftray.api.ignoring import Rules, left_out, lines_of
+from ftray.api.cluster.gcs_queries import ask_gcs
+from ftray.api.startup.ignoring import Rules, left_out, lines_of
 from ftray.exceptions import GcsUnavailableError, RuntimeEnvSetupError
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.packages import PACKAGES, USERS

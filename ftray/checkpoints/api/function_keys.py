@@ -11,7 +11,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from ftray.api.checkpoint_evidence import code_hasher, substitute
+from ftray.checkpoints.api.evidence import code_hasher, substitute
 from ftray.checkpoints.calls import History, Key
 from ftray.checkpoints.fingerprint import Fingerprinter, UnstableError, combine
 from ftray.checkpoints.first_keys import FirstFingerprinter

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.context import nodes
 from ftray.api.entry import running_core
-from ftray.api.gcs_queries import ask_gcs
 from ftray.wire.placement import LAUNCH_LABEL
 
 

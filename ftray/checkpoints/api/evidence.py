@@ -18,11 +18,11 @@ import msgspec
 
 from ftray import system
 from ftray.api.actor_handles import ActorHandle, ActorMethod
-from ftray.api.gcs_queries import ask_gcs, node_rows
-from ftray.api.options import resource_needs
-from ftray.api.placing import is_placed, placing_of
+from ftray.api.calls.options import resource_needs
+from ftray.api.calls.placing import is_placed, placing_of
+from ftray.api.calls.typed import Runs
+from ftray.api.cluster.gcs_queries import ask_gcs, node_rows
 from ftray.api.strategies import Bundles, NodeAffinitySchedulingStrategy
-from ftray.api.typed import Runs
 from ftray.checkpoints.evidence import HOOK, Evidence, Surroundings, differences
 from ftray.checkpoints.fingerprint import Fingerprinter, SessionBoundError, UnstableError, combine
 from ftray.checkpoints.ledger import Site
@@ -71,7 +71,7 @@ def substitute(inputs: list[bytes] | None, value: Any, first_release: bool = Fal
         if first_release:
             return value.__wrapped__, options.get("num_returns"), environment
         if paths := {name: environment[name] for name in _PATH_FIELDS if name in environment}:
-            from ftray.api.packaging import pack_environment
+            from ftray.api.startup.packaging import pack_environment
 
             environment.update(pack_environment(get_core(), paths))  # The names of packages are their hashes.
         return value.__wrapped__, options.get("num_returns"), environment, options.get("checkpoint_version")
@@ -119,7 +119,7 @@ def _as_given(own: Mapping[str, Any]) -> dict[str, Any]:
     if "py_modules" in environment:
         environment["py_modules"] = [_path_of(x) if isinstance(x, ModuleType) else x for x in environment["py_modules"]]
     if callable(hook := environment.get("worker_process_setup_hook")):
-        from ftray.api.packaging import pack_environment
+        from ftray.api.startup.packaging import pack_environment
 
         environment.update(pack_environment(get_core(), {"worker_process_setup_hook": hook}))
     return environment

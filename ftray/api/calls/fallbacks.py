@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ftray.api.gcs_queries import node_rows
-from ftray.api.options import resource_needs
-from ftray.api.placing import fallback_selectors
+from ftray.api.calls.options import resource_needs
+from ftray.api.calls.placing import fallback_selectors
+from ftray.api.cluster.gcs_queries import node_rows
 from ftray.api.strategies import rules_of_selector
 from ftray.wire.placement import Where, is_driver_node, labels_of
 from ftray.worker.core import Core

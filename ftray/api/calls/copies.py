@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 
 from ftray import system
-from ftray.api.gcs_queries import ask_gcs
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.exceptions import CopiesUnavailableError
 from ftray.gcs.state.tables import NodeRecord, NodeState
 from ftray.wire.placement import SCALE_DOWN, is_driver_node

@@ -9,8 +9,8 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from ftray.api.init_arguments import check_new_node
-from ftray.api.init_types import folder_of, warn_ignored
+from ftray.api.startup.init_arguments import check_new_node
+from ftray.api.startup.init_types import folder_of, warn_ignored
 from ftray.config import Config
 from ftray.exceptions import did_you_mean
 from ftray.session.spec import NodeSpec

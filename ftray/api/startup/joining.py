@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from ftray import system
-from ftray.api.job_outcome import job_failed, log_cost
-from ftray.api.output import OutputPrinter
-from ftray.api.trace_files import TraceFiles
+from ftray.api.display.output import OutputPrinter
+from ftray.api.display.trace_files import TraceFiles
+from ftray.api.startup.job_outcome import job_failed, log_cost
 from ftray.config import Config
 from ftray.exceptions import ClusterNotFoundError, FtrayError, GcsUnavailableError, LocalRayletDiedError, TlsError
 from ftray.ids import driver_prefix
@@ -74,7 +74,7 @@ def join(
     token, cluster_id = bytes.fromhex(info["token"]), bytes.fromhex(info["cluster_id"])
     submitted = None
     if "FTRAY_JOB" in os.environ:
-        from ftray.api.submitted import JobLink
+        from ftray.api.startup.submitted import JobLink
 
         submitted = JobLink.load(cluster_id)
     try:
@@ -150,7 +150,7 @@ def join(
         interrupts.install(core.runtime.run_in_loop, core.runtime.inside)
         core.runtime.start_loop(PlainLoop(core.runtime.reactor))
         if checkpoint_dir:
-            from ftray.api.checkpointing import begin
+            from ftray.checkpoints.api.functions import begin
 
             begin(core, checkpoint_dir)
         if submitted is not None:
@@ -159,7 +159,7 @@ def join(
             runtime_env = _with_library_settings(runtime_env)
         runtime_env = _with_variables(runtime_env, (HOOKS_VARIABLE, FULL_VARIABLE))
         if runtime_env:
-            from ftray.api.packaging import environment_of
+            from ftray.api.startup.packaging import environment_of
 
             runtime.environment = environment_of(core, runtime_env)
             if runtime.environment and decode(runtime.environment).get("config", {}).get("eager_install", True):

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Any
 
 from ftray import system
-from ftray.api.reloading import EditedModules, use_edited_code
-from ftray.api.tracebacks import format_uncaught, is_shortened
+from ftray.api.display.tracebacks import format_uncaught, is_shortened
+from ftray.api.startup.reloading import EditedModules, use_edited_code
 from ftray.exceptions import FtrayError
 from ftray.ids import TASK_ID_BYTES
 from ftray.tasks.records import TaskRecord

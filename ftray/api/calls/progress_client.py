@@ -12,7 +12,7 @@ from zlib import crc32
 import msgspec
 
 from ftray import system
-from ftray.api.gcs_queries import ask_gcs
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.exceptions import ProgressError
 from ftray.gcs.state.tables import JobState
 from ftray.tasks.progress_values import Values, in_parts
@@ -119,7 +119,9 @@ class KeeperClient:
             data += part.data
         values = Values.decode(data)
         if data and not first.rank:  # They are from the file of an earlier run.
-            from ftray.api.progress_evidence import holds  # Only jobs with checkpoints import their modules.
+            from ftray.checkpoints.api.progress_evidence import (
+                holds,  # Only jobs with checkpoints import their modules.
+            )
 
             if turn is None or turn.checkpoint is None or not holds(self._core, turn.checkpoint[0], values.basis):
                 return Values()
@@ -155,7 +157,7 @@ class KeeperClient:
             if keeper not in self._keepers_with_calls:
                 raise KeeperError("the driver runs ftray 0.2.0, which keeps none for batched calls. Upgrade the driver")
         if turn.checkpoint is not None:
-            from ftray.api.progress_evidence import commit_basis
+            from ftray.checkpoints.api.progress_evidence import commit_basis
 
             values.basis = commit_basis(self._core, turn.checkpoint[0])
         chunks = values.encode_change(key) if base and keeper in self._keepers_with_calls else None

@@ -14,7 +14,7 @@ from ftray.wire.text import is_text
 
 def check_environment(runtime_env: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns a validated copy of the job's environment. Raises TypeError, ValueError, RuntimeEnvSetupError."""
-    from ftray.api.packaging import check_paths
+    from ftray.api.startup.packaging import check_paths
     from ftray.runtime_env import RuntimeEnv
 
     env = RuntimeEnv.of(runtime_env)

@@ -18,12 +18,12 @@ from typing import Any, Self
 import msgspec
 
 from ftray import system
-from ftray.api.arguments import serialize_code
-from ftray.api.checkpoint_evidence import caller_of, examine, probe, site_of, source_of, substitute, witness_of
-from ftray.api.checkpoint_keys import Code, first_hasher, hash_arguments
-from ftray.api.gcs_queries import ask_gcs
-from ftray.api.options import PLACING_OPTIONS, RESOURCE_OPTIONS, return_count
+from ftray.api.calls.arguments import serialize_code
+from ftray.api.calls.options import PLACING_OPTIONS, RESOURCE_OPTIONS, return_count
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.checkpoints import class_ids, results
+from ftray.checkpoints.api.evidence import caller_of, examine, probe, site_of, source_of, substitute, witness_of
+from ftray.checkpoints.api.function_keys import Code, first_hasher, hash_arguments
 from ftray.checkpoints.calls import Call, Function
 from ftray.checkpoints.fingerprint import SCALARS, Fingerprinter, UnstableError, class_name, combine, encode_plain
 from ftray.checkpoints.formats import Large

@@ -14,8 +14,8 @@ import os
 import sys
 from typing import Any, NamedTuple
 
-from ftray.api.output import OutputPrinter, columns_of
-from ftray.api.screen import OutputLine
+from ftray.api.display.output import OutputPrinter, columns_of
+from ftray.api.display.screen import OutputLine
 from ftray.wire.text import colours_wanted
 
 LINE_PERIOD_S = 10.0

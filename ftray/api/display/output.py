@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from ftray import system
-from ftray.api.screen import OutputLine, Screen
+from ftray.api.display.screen import OutputLine, Screen
 from ftray.wire.messages import LogLines
 from ftray.wire.text import colours_wanted
 from ftray.wire.threads import start_thread

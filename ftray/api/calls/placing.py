@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from ftray.api.options import check_text
+from ftray.api.calls.options import check_text
 from ftray.api.strategies import (
     NodeAffinitySchedulingStrategy,
     NodeLabelSchedulingStrategy,

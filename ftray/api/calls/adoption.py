@@ -11,7 +11,7 @@ from functools import partial
 
 import msgspec
 
-from ftray.api.gcs_queries import ask_gcs
+from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.gcs.state.commands import RegisterActor
 from ftray.gcs.state.tables import JobState, Table
 from ftray.wire.messages import ActorCreation

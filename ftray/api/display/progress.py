@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from ftray import system
-from ftray.api.output import OutputPrinter
-from ftray.api.progress_views import Figures, View, make_view
+from ftray.api.display.output import OutputPrinter
+from ftray.api.display.progress_views import Figures, View, make_view
 from ftray.ownership.objects import FAILED, PENDING
 from ftray.wire.threads import start_thread
 from ftray.worker.core import Core

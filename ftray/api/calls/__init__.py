@@ -1,0 +1,1 @@
+"""What remote functions and actors use: options, arguments, placement and saved progress."""

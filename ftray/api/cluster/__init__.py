@@ -1,0 +1,1 @@
+"""What the public functions use to query the cluster."""

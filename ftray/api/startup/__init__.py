@@ -1,0 +1,1 @@
+"""What `init` and `shutdown` use: checks of arguments, joining a node, and uploading the program's files."""
