@@ -18,7 +18,7 @@ from ftray.gcs.state import snapshot as s
 from ftray.gcs.state.errors import ClusterMismatchError, CommandError, JournalError, SnapshotError
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code
-from ftray.sim.disk import Disk, SimFiles
+from ftray.sim.kernel.disk import Disk, SimFiles
 
 CLUSTER, REPLICA = b"c" * 16, b"r" * 16
 NODE, WORKER, ACTOR, GROUP, JOB = b"n" * 16, b"w" * 16, b"a" * 16, b"g" * 16, b"job1"

@@ -15,8 +15,8 @@ from chaos.checkers.models import CasRegister, KeyValue, Model, SetOfValues
 from ftray.api.startup.ignoring import Rules, left_out, lines_of
 from ftray.chaos import SHIPPED, suite
 from ftray.session.spec import SpecError, goes_on, parse_spec
-from ftray.sim import schedules as s
-from ftray.sim.faults import Fault
+from ftray.sim.heads import schedules as s
+from ftray.sim.heads.faults import Fault
 from ftray.user_input.files import Document, UserFileError, text_of
 
 

@@ -14,7 +14,7 @@ from ftray.chaos.faults import INVOLVED, Fault
 from ftray.chaos.programs import Shape, render
 from ftray.chaos.programs.steps import Actor, Call
 from ftray.chaos.programs.strategies import programs
-from ftray.sim import scenario_files
+from ftray.sim.cluster import scenario_files
 from ftray.sim.cluster.fault_drawing import GROUPS
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Layout, Scenario

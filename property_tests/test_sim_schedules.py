@@ -13,10 +13,10 @@ from hypothesis import find, given, note, settings
 from hypothesis import strategies as st
 from planted import vote_lost_on_restart
 
-from ftray.sim import schedules, strategies
-from ftray.sim.faults import KINDS
-from ftray.sim.runner import replay, run_seed
-from ftray.sim.world import Options
+from ftray.sim.heads import schedules, strategies
+from ftray.sim.heads.faults import KINDS
+from ftray.sim.heads.runner import replay, run_seed
+from ftray.sim.heads.world import Options
 from ftray.user_input.files import Document
 
 PROFILE = settings.default

@@ -37,9 +37,9 @@ from ftray.gcs.state.tables import Change
 from ftray.gcs.watchers import WatchHub
 from ftray.raylet.leasing.actors import Actors
 from ftray.scheduling.bundles import NodeBundles
-from ftray.sim.faults import Fault
-from ftray.sim.heads import Head, Hooks
-from ftray.sim.world import Options
+from ftray.sim.heads.faults import Fault
+from ftray.sim.heads.head import Head, Hooks
+from ftray.sim.heads.world import Options
 
 Patch = pytest.MonkeyPatch
 
@@ -231,7 +231,7 @@ def votes_for_any_log(patch: Patch) -> None:
 
 def new_journals_name_not_synced(patch: Patch) -> None:
     """After a compaction the directory is not synced, so that the old journal may be back after a loss of power."""
-    from ftray.sim.disk import SimFiles
+    from ftray.sim.kernel.disk import SimFiles
 
     patch.setattr(SimFiles, "sync_directory", lambda files, path: None)
 

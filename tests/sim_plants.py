@@ -20,9 +20,10 @@ from ftray.gcs.raft.replica import RaftReplica
 from ftray.gcs.state.commands import KvDelete
 from ftray.gcs.state.handlers import HANDLERS
 from ftray.raylet.raylet import Raylet
-from ftray.sim import batch, head_search
-from ftray.sim.heads import Head
-from ftray.sim.runner import run_seed
+from ftray.sim import batch
+from ftray.sim.heads import search as head_search
+from ftray.sim.heads.head import Head
+from ftray.sim.heads.runner import run_seed
 
 
 @contextmanager

@@ -21,8 +21,8 @@ from ftray.cli.sim_scheduling import scheduling
 from ftray.cli.sim_week import week
 
 if TYPE_CHECKING:
-    from ftray.sim.faults import Fault
-    from ftray.sim.world import Options
+    from ftray.sim.heads.faults import Fault
+    from ftray.sim.heads.world import Options
 
 
 _FOR_HEADS = ("schedule_file", "heads", "clients", "seconds", "pause_ms", "small")
@@ -181,9 +181,9 @@ def run(
     batch = {name: value for name, value in batch.items() if name not in _FOR_PROGRAMS}
 
     from ftray.cli.sim_batch import run_search
-    from ftray.sim.faults import KINDS
-    from ftray.sim.head_search import HeadSearch
-    from ftray.sim.world import Options
+    from ftray.sim.heads.faults import KINDS
+    from ftray.sim.heads.search import HeadSearch
+    from ftray.sim.heads.world import Options
 
     try:
         kinds = fault_kinds(faults, KINDS)
@@ -202,7 +202,7 @@ def run(
 
 def _read(path: Path | None, heads: int, clients: int, seconds: float) -> tuple[Fault, ...] | None:
     """Reads the schedule file, if one is given."""
-    from ftray.sim import schedules
+    from ftray.sim.heads import schedules
 
     if path is None:
         return None
@@ -214,7 +214,7 @@ def _read(path: Path | None, heads: int, clients: int, seconds: float) -> tuple[
 
 def _check_numbers(options: Options, seeds: range) -> None:
     """Rejects an `--only` number that matches no fault of any seed."""
-    from ftray.sim.runner import faults_of
+    from ftray.sim.heads.runner import faults_of
 
     if not options.only:
         return

@@ -1,6 +1,6 @@
 """`ftray sim autoscaling`: a job on a simulated cluster that grows and shrinks under faults.
 
-Role: shell around `ftray/sim/autoscaling_search.py`.
+Role: shell around `ftray/sim/cluster/autoscaling_search.py`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def autoscaling(seeds: range | None, seed: int | None, **batch: Any) -> None:
     """
     require_greenlet("autoscaling")
     from ftray.cli.sim_batch import run_search
-    from ftray.sim.autoscaling_search import AutoscalingSearch
+    from ftray.sim.cluster.autoscaling_search import AutoscalingSearch
 
     chosen = chosen_seeds(seeds, seed)
     run_search(AutoscalingSearch(), chosen, show_log=seed is not None, no_shrink=True, out=Path(), **batch)

@@ -1,6 +1,6 @@
 """`ftray sim programs`: random programs on whole simulated clusters.
 
-Role: shell around `ftray/sim/program_search.py`.
+Role: shell around `ftray/sim/cluster/search.py`.
 """
 
 from __future__ import annotations
@@ -87,10 +87,10 @@ def programs(seeds: range | None, seed: int | None, scenario_file: Path | None, 
     """
     require_greenlet("programs")
     from ftray.cli.sim_batch import run_search
-    from ftray.sim import scenario_files
+    from ftray.sim.cluster import scenario_files
     from ftray.sim.cluster.fault_drawing import GROUPS
     from ftray.sim.cluster.scenario import Choices
-    from ftray.sim.program_search import ProgramSearch
+    from ftray.sim.cluster.search import ProgramSearch
 
     names = ("faults", "heads", "nodes", "calls", "durability", "transfers", "swarm", "spot")
     drawn = {name: batch.pop(name) for name in names}

@@ -1,6 +1,6 @@
 """`ftray sim scheduling`: judges the scheduler's efficiency and fairness in virtual time.
 
-Role: shell around `ftray/sim/scheduling_search.py`.
+Role: shell around `ftray/sim/scheduling/search.py`.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def scheduling(seeds: range | None, seed: int | None, kinds: tuple[str, ...], **
       130  interrupted before a run had failed
     """
     from ftray.cli.sim_batch import run_search
-    from ftray.sim.scheduling_search import SchedulingSearch
+    from ftray.sim.scheduling.search import SchedulingSearch
 
     chosen = chosen_seeds(seeds, seed)
     search = SchedulingSearch(kinds, with_timeline=seed is not None)

@@ -1,6 +1,6 @@
 """`ftray sim week`: checks the heads for unbounded growth.
 
-Role: shell around `ftray/sim/week.py`.
+Role: shell around `ftray/sim/heads/week.py`.
 
 Rules: progress goes to standard error, a line for each day; with `--json` one object is printed, and nothing else.
 """
@@ -18,7 +18,7 @@ import click
 from ftray.cli.options import Finite, json_option
 
 if TYPE_CHECKING:
-    from ftray.sim.week import Column, Report
+    from ftray.sim.heads.week import Column, Report
 
 
 @click.command("week")
@@ -53,7 +53,7 @@ def week(
       1  something does, or something else went wrong
       2  usage error
     """
-    from ftray.sim.week import Limits, Options, Week
+    from ftray.sim.heads.week import Limits, Options, Week
 
     limits = Limits.small() if small else Limits()
     options = Options(days, writes_per_second, heads, seed, day_seconds, limits)

@@ -17,7 +17,7 @@ from ftray.exceptions import CopiesUnavailableError
 from ftray.memory.logic.victims import Usage
 from ftray.raylet import node
 from ftray.scheduling import budgets
-from ftray.sim.disk import SimFiles
+from ftray.sim.kernel.disk import SimFiles
 
 pytestmark = pytest.mark.heavy
 

@@ -9,7 +9,7 @@ from ftray.raylet.leasing.fences import LeaseFences
 from ftray.scheduling.admission import Crowd
 from ftray.scheduling.leases import LeaseScheduler
 from ftray.scheduling.reservations import Reservations
-from ftray.sim.scheduling_search import EFFICIENCY, SchedulingSearch
+from ftray.sim.scheduling.search import EFFICIENCY, SchedulingSearch
 from ftray.tasks.order import TaskOrder
 from ftray.tasks.pipelines import Consumer, Consumers
 from ftray.tasks.policy import OwnerPolicy

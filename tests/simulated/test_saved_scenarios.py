@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ftray.sim import scenario_files
+from ftray.sim.cluster import scenario_files
 from ftray.sim.cluster.runner import run_scenario
 
 pytestmark = pytest.mark.heavy

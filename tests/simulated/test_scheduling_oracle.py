@@ -9,7 +9,7 @@ from ftray.cli.sim_scheduling import scheduling
 from ftray.config import Config
 from ftray.sim.scheduling.kinds import KINDS, draw_program
 from ftray.sim.scheduling.runner import DELAY_SETTINGS, run_program
-from ftray.sim.scheduling_search import SchedulingSearch
+from ftray.sim.scheduling.search import SchedulingSearch
 
 pytestmark = pytest.mark.heavy
 

@@ -11,7 +11,7 @@ from ftray.chaos.programs.steps import Actor, Arg, Backlog, Call, Drop, Pause, P
 from ftray.config import config_from
 from ftray.durable.log.likeness import Likeness
 from ftray.memory.node import monitor as memory_monitor
-from ftray.sim import scenario_files
+from ftray.sim.cluster import scenario_files
 from ftray.sim.cluster.aims import Aims
 from ftray.sim.cluster.fault_drawing import GROUPS
 from ftray.sim.cluster.runner import run_scenario

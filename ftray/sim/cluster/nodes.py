@@ -16,8 +16,8 @@ from ftray.gcs.files import Files
 from ftray.raylet.node import Node
 from ftray.session.spec import NodeSpec
 from ftray.sim.cluster.scenario import Layout
-from ftray.sim.disk import SimFiles
-from ftray.sim.engine import Simulation
+from ftray.sim.kernel.disk import SimFiles
+from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.network import Network
 from ftray.sim.kernel.processes import Machine, Process
 from ftray.sim.kernel.scheduler import Scheduler

@@ -34,7 +34,7 @@ from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.isolation import CPU_LIMIT_S, RunAbortedError, isolated
 from ftray.sim.cluster.nodes import TOKEN, Host, SimCluster
 from ftray.sim.cluster.scenario import Layout, Scenario
-from ftray.sim.engine import LogHandler, Simulation
+from ftray.sim.kernel.engine import LogHandler, Simulation
 from ftray.sim.kernel.processes import MEMORY_BYTES, Machine, Process
 from ftray.sim.kernel.scheduler import KernelThread, running
 from ftray.sim.kernel.threads import Flag

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from ftray.sim.kernel.scheduler import WaitQueue, count_spin, running, sleep, wait
 
 if TYPE_CHECKING:
-    from ftray.sim.disk import Disk
+    from ftray.sim.kernel.disk import Disk
 
 ALWAYS_REPORTED = POLLERR | POLLHUP
 CACHED_BYTES = 4096

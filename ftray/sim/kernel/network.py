@@ -18,7 +18,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from ftray.sim.engine import Simulation
+from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.processes import Machine
 from ftray.sim.kernel.sockets import RESET, Endpoint
 

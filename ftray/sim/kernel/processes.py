@@ -20,8 +20,8 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from ftray import system
-from ftray.sim.disk import Disk
 from ftray.sim.kernel.descriptors import Description, Inode, NullDevice, RawOutput, os_error
+from ftray.sim.kernel.disk import Disk
 from ftray.sim.kernel.scheduler import (
     LATE_WAKE_FACTOR,
     LATE_WAKE_SHARE,

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from greenlet import getcurrent, greenlet
 
 from ftray import system
-from ftray.sim.engine import Event, Simulation
+from ftray.sim.kernel.engine import Event, Simulation
 
 if TYPE_CHECKING:
     from ftray.sim.kernel.processes import Process

@@ -12,7 +12,7 @@ from ftray.chaos.programs import FaultSummary, Outcome, Program, Shape, judge, r
 from ftray.chaos.programs.records import Statement
 from ftray.chaos.programs.simplifying import simpler_steps
 from ftray.chaos.programs.steps import Account, Audit, Call, Inspect, Kill, Payment, Transfer
-from ftray.sim import scenario_files
+from ftray.sim.cluster import scenario_files
 from ftray.sim.cluster.scenario import Choices, Layout, Scenario, draw_scenario
 from ftray.user_input.files import Document, UserFileError
 

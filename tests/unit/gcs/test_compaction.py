@@ -27,7 +27,7 @@ from ftray.gcs.state.checksums import joined_crc
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.errors import JournalClosedError, JournalError, JournalFailedError, JournalWriteError
 from ftray.gcs.state.state import GcsState
-from ftray.sim.disk import Disk, SimFiles
+from ftray.sim.kernel.disk import Disk, SimFiles
 
 CLUSTER = b"C" * 16
 

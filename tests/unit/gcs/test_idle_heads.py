@@ -14,8 +14,8 @@ from ftray.gcs.raft.idle import ACK_EVERY
 from ftray.gcs.raft.library import Engine
 from ftray.gcs.raft_host import RaftHost
 from ftray.gcs.server import GcsServer
-from ftray.sim.heads import Head
-from ftray.sim.world import Options, World
+from ftray.sim.heads.head import Head
+from ftray.sim.heads.world import Options, World
 
 SECONDS = 10
 APPENDS = 34

@@ -18,13 +18,14 @@ from click.testing import CliRunner
 from sim_plants import deletes_do_nothing, program
 
 from ftray.cli.sim import command
-from ftray.sim import batch, schedules
+from ftray.sim import batch
 from ftray.sim.batch import run_batch
-from ftray.sim.faults import LEADER, Fault
-from ftray.sim.head_search import HeadSearch
-from ftray.sim.runner import Outcome, faults_of, run_seed
+from ftray.sim.heads import schedules
+from ftray.sim.heads.faults import LEADER, Fault
+from ftray.sim.heads.runner import Outcome, faults_of, run_seed
+from ftray.sim.heads.search import HeadSearch
+from ftray.sim.heads.world import Options
 from ftray.sim.search import CRASH, SAFETY
-from ftray.sim.world import Options
 
 pytestmark = pytest.mark.heavy
 

@@ -13,10 +13,10 @@ from sim_plants import a_set_decides, program, the_real_clock_decides
 
 from ftray.sim import batch
 from ftray.sim.batch import run_batch
-from ftray.sim.head_search import HeadSearch
-from ftray.sim.runner import Outcome, run_seed
+from ftray.sim.heads.runner import Outcome, run_seed
+from ftray.sim.heads.search import HeadSearch
+from ftray.sim.heads.world import Options
 from ftray.sim.search import NONDETERMINISM, compared
-from ftray.sim.world import Options
 
 pytestmark = pytest.mark.heavy
 

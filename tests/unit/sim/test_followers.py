@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from ftray.sim.faults import Fault
-from ftray.sim.runner import run_seed
-from ftray.sim.world import Options, World
+from ftray.sim.heads.faults import Fault
+from ftray.sim.heads.runner import run_seed
+from ftray.sim.heads.world import Options, World
 
 LENGTH_MS = 6_000.0
 

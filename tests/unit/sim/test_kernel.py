@@ -22,7 +22,7 @@ import trio
 
 from ftray import system
 from ftray.sim.cluster.isolation import isolated
-from ftray.sim.engine import Simulation
+from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.network import Network
 from ftray.sim.kernel.processes import Machine
 from ftray.sim.kernel.scheduler import Scheduler

@@ -7,9 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from ftray.gcs.state.tables import NodeState
-from ftray.sim.heads import Head
-from ftray.sim.members import Member
-from ftray.sim.world import Options, World, _log_to, _tuned
+from ftray.sim.heads.head import Head
+from ftray.sim.heads.members import Member
+from ftray.sim.heads.world import Options, World, _log_to, _tuned
 
 CALM = Options(faults=(), clients=1, schedule=())
 

@@ -19,12 +19,12 @@ from planted import (
 from ftray.gcs.raft.messages import TimeoutNow
 from ftray.gcs.state.commands import KvPut, encode_command
 from ftray.gcs.state.requests import Request
-from ftray.sim.clients import WatchClient
-from ftray.sim.heads import Head
-from ftray.sim.process import Process
-from ftray.sim.runner import Outcome, run_seed
+from ftray.sim.heads.clients import WatchClient
+from ftray.sim.heads.head import Head
+from ftray.sim.heads.process import Process
+from ftray.sim.heads.runner import Outcome, run_seed
+from ftray.sim.heads.world import Options, World, _tuned
 from ftray.sim.search import CRASH, LIVENESS, SAFETY
-from ftray.sim.world import Options, World, _tuned
 
 pytestmark = pytest.mark.heavy
 

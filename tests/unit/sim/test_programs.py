@@ -17,7 +17,9 @@ import ftray
 from ftray.chaos.programs import Program, Shape, render
 from ftray.chaos.programs.steps import Actor, Arg, Call, Drop, Group, Pause, Put, Read
 from ftray.cli.sim import command
-from ftray.sim import batch, input_files, program_search, scenario_files
+from ftray.sim import batch, input_files
+from ftray.sim.cluster import scenario_files
+from ftray.sim.cluster import search as program_search
 from ftray.sim.cluster.scenario import Choices, Fault, Layout, Scenario, draw_scenario
 from ftray.user_input.files import Document
 

@@ -15,12 +15,12 @@ from click.testing import CliRunner
 from planted import PLANTED, Planted
 
 from ftray.cli.sim import command
-from ftray.sim import schedules, shrinking
-from ftray.sim.faults import LEADER, Fault
-from ftray.sim.runner import Outcome, faults_of, replay, run_seed
+from ftray.sim.heads import schedules, shrinking
+from ftray.sim.heads.faults import LEADER, Fault
+from ftray.sim.heads.runner import Outcome, faults_of, replay, run_seed
+from ftray.sim.heads.shrinking import NOT_INSTALLED, Shrinker, alike, head_of
+from ftray.sim.heads.world import Options
 from ftray.sim.search import CRASH, SAFETY
-from ftray.sim.shrinking import NOT_INSTALLED, Shrinker, alike, head_of
-from ftray.sim.world import Options
 
 SEED = 3
 

@@ -15,7 +15,7 @@ from ftray.gcs.compaction import Compactor
 from ftray.gcs.state import job_keys
 from ftray.gcs.state.sessions import Sessions
 from ftray.gcs.state.store import Store
-from ftray.sim.week import Column, Limits, Options, Report, Week, judge
+from ftray.sim.heads.week import Column, Limits, Options, Report, Week, judge
 
 SHORT = Options(days=5, day_s=180.0, limits=Limits.small())
 Plant = Callable[[pytest.MonkeyPatch], None]

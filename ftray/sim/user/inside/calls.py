@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ftray.sim.engine import Simulation
+from ftray.sim.kernel.engine import Simulation
 from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import running, sleep
 from ftray.sim.user.records import Moment, Usage

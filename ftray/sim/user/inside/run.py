@@ -40,8 +40,8 @@ from ftray.session import checkpoint_copies
 from ftray.sim.cluster.injector import Injector
 from ftray.sim.cluster.nodes import SimCluster
 from ftray.sim.cluster.scenario import Layout
-from ftray.sim.engine import LogHandler, Simulation
 from ftray.sim.kernel.descriptors import NullDevice
+from ftray.sim.kernel.engine import LogHandler, Simulation
 from ftray.sim.kernel.processes import Machine, Process
 from ftray.sim.kernel.scheduler import KernelThread, running
 from ftray.sim.user.inside import debugger, refusals, stand_ins, threads, virtual, waiting

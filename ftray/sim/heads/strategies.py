@@ -19,8 +19,8 @@ from dataclasses import replace
 
 from hypothesis import strategies as st
 
-from ftray.sim.faults import KINDS, LEADER, Fault
-from ftray.sim.world import Options
+from ftray.sim.heads.faults import KINDS, LEADER, Fault
+from ftray.sim.heads.world import Options
 
 UNCHANGED = (1 << 16) - 1
 """The upper bound of each draw."""

@@ -24,9 +24,9 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from ftray.config import Config
-from ftray.sim.disk import CrashError
-from ftray.sim.engine import Simulation
-from ftray.sim.network import Network, SimLink
+from ftray.sim.heads.network import Network, SimLink
+from ftray.sim.kernel.disk import CrashError
+from ftray.sim.kernel.engine import Simulation
 from ftray.wire.reactor import Timer
 
 

@@ -20,10 +20,10 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from ftray.sim.faults import Fault
-from ftray.sim.heads import Hooks
-from ftray.sim.runner import Outcome, run_seed
-from ftray.sim.world import Options
+from ftray.sim.heads.faults import Fault
+from ftray.sim.heads.head import Hooks
+from ftray.sim.heads.runner import Outcome, run_seed
+from ftray.sim.heads.world import Options
 
 RUNS_MAX = 300
 CPU_S_MAX = 60.0
@@ -110,7 +110,7 @@ class Shrinker:
         except ImportError:
             self.note = NOT_INSTALLED
             return
-        from ftray.sim.strategies import simpler
+        from ftray.sim.heads.strategies import simpler
 
         before = self.best
         start = replace(before.options, schedule=tuple(before.faults), only=None)

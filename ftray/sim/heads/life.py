@@ -29,9 +29,9 @@ from ftray.gcs.state import commands as c
 from ftray.gcs.state import packages
 from ftray.gcs.state.job_keys import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState, Change, Code, Result, Table
-from ftray.sim.engine import Simulation
-from ftray.sim.network import Network
-from ftray.sim.process import Process, SimReactor
+from ftray.sim.heads.network import Network
+from ftray.sim.heads.process import Process, SimReactor
+from ftray.sim.kernel.engine import Simulation
 from ftray.wire.group_messages import BundlesHeld, CommitBundles, PrepareBundles, ReturnBundles
 from ftray.wire.messages import GcsHeartbeat, Message, NodeFenced, StartActor, StopActor
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ftray.sim.faults import KINDS, LEADER, Fault
+from ftray.sim.heads.faults import KINDS, LEADER, Fault
 from ftray.sim.input_files import read_json
 from ftray.user_input.files import Document, suggest_names
 

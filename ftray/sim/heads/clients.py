@@ -22,10 +22,10 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorRecord, Change, Code, KvRecord, Record, Result, Table, kv_key
-from ftray.sim.process import Process, SimReactor
+from ftray.sim.heads.process import Process, SimReactor
 
 if TYPE_CHECKING:
-    from ftray.sim.world import World
+    from ftray.sim.heads.world import World
 
 KEYS = (b"a", b"b", b"c", b"d")
 NAMES = ("one", "two")

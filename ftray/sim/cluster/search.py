@@ -20,7 +20,7 @@ import msgspec
 
 from ftray.chaos.faults import Fault
 from ftray.chaos.programs import Program, render, shrink
-from ftray.sim import scenario_files
+from ftray.sim.cluster import scenario_files
 from ftray.sim.cluster.fault_drawing import GROUPS
 from ftray.sim.cluster.runner import run_scenario
 from ftray.sim.cluster.scenario import Choices, Scenario, draw_scenario

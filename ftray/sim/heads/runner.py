@@ -18,10 +18,10 @@ from typing import Any
 
 import msgspec
 
-from ftray.sim.faults import LAGS, Fault
-from ftray.sim.heads import Hooks
+from ftray.sim.heads.faults import LAGS, Fault
+from ftray.sim.heads.head import Hooks
+from ftray.sim.heads.world import Options, World
 from ftray.sim.search import CRASH, LIVENESS, SAFETY, Result
-from ftray.sim.world import Options, World
 
 LAGGED_WRITE_MS = 15_000.0
 

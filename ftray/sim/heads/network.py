@@ -25,12 +25,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ftray.exceptions import ProtocolError
-from ftray.sim.engine import Simulation
+from ftray.sim.kernel.engine import Simulation
 from ftray.wire.frames import FrameDecoder
 from ftray.wire.messages import decode, encode
 
 if TYPE_CHECKING:
-    from ftray.sim.process import Process, SimReactor
+    from ftray.sim.heads.process import Process, SimReactor
 
 Direction = tuple[str, str]
 """Names of machines."""

@@ -9,11 +9,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ftray.sim import schedules
-from ftray.sim.runner import Outcome, run_seed
+from ftray.sim.heads import schedules
+from ftray.sim.heads.runner import Outcome, run_seed
+from ftray.sim.heads.shrinking import Shrinker
+from ftray.sim.heads.world import Options
 from ftray.sim.search import CRASH
-from ftray.sim.shrinking import Shrinker
-from ftray.sim.world import Options
 
 
 @dataclass(frozen=True)

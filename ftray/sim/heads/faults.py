@@ -17,12 +17,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from ftray.sim.disk import FSYNC_MS
-from ftray.sim.network import Direction
+from ftray.sim.heads.network import Direction
+from ftray.sim.kernel.disk import FSYNC_MS
 
 if TYPE_CHECKING:
-    from ftray.sim.heads import Head
-    from ftray.sim.world import World
+    from ftray.sim.heads.head import Head
+    from ftray.sim.heads.world import World
 
 KINDS: dict[str, tuple[tuple[str, int], ...]] = {
     "crash": (("kill", 6), ("power", 4), ("power_all", 2), ("stop", 2), ("kill_client", 1)),

@@ -29,15 +29,25 @@ from ftray.gcs.raft.membership import find
 from ftray.gcs.raft.shell import Timing
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.errors import JournalCorruptError, JournalFailedError, JournalOpenError, JournalWriteError
-from ftray.sim.checks import Checks
-from ftray.sim.clients import DRIVER, JOB, NODE, Client, CounterClient, Histories, NamesClient, TableClient, WatchClient
-from ftray.sim.engine import Event, LogHandler, Simulation
-from ftray.sim.faults import KINDS, LEADER, Fault, apply, schedule
-from ftray.sim.heads import Head, Hooks
-from ftray.sim.members import Member, MemberFaults
-from ftray.sim.network import Network
-from ftray.sim.process import Process, errors_of
-from ftray.sim.readers import ReaderClient
+from ftray.sim.heads.checks import Checks
+from ftray.sim.heads.clients import (
+    DRIVER,
+    JOB,
+    NODE,
+    Client,
+    CounterClient,
+    Histories,
+    NamesClient,
+    TableClient,
+    WatchClient,
+)
+from ftray.sim.heads.faults import KINDS, LEADER, Fault, apply, schedule
+from ftray.sim.heads.head import Head, Hooks
+from ftray.sim.heads.members import Member, MemberFaults
+from ftray.sim.heads.network import Network
+from ftray.sim.heads.process import Process, errors_of
+from ftray.sim.heads.readers import ReaderClient
+from ftray.sim.kernel.engine import Event, LogHandler, Simulation
 
 FORM_MS = 10_000.0
 CONVERGE_MS = 40_000.0

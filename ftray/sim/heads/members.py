@@ -15,11 +15,11 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import RegisterNode
 from ftray.gcs.state.state import GcsState
 from ftray.raylet.cluster.membership import Membership
-from ftray.sim.process import Process, SimReactor
+from ftray.sim.heads.process import Process, SimReactor
 from ftray.wire.messages import Message, NodeFenced
 
 if TYPE_CHECKING:
-    from ftray.sim.world import World
+    from ftray.sim.heads.world import World
 
 FAULT_EVERY_MS = 1_500.0
 """The mean time between two faults of nodes."""

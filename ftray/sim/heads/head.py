@@ -24,11 +24,11 @@ from ftray.gcs.raft.shell import Timing
 from ftray.gcs.raft_host import RaftHost
 from ftray.gcs.state.errors import GcsError, JournalCorruptError, JournalFailedError, JournalWriteError
 from ftray.gcs.state.tables import Result
-from ftray.sim.checks import Checks
-from ftray.sim.disk import Disk, SimFiles
-from ftray.sim.engine import Simulation
-from ftray.sim.network import Network
-from ftray.sim.process import Process, SimReactor
+from ftray.sim.heads.checks import Checks
+from ftray.sim.heads.network import Network
+from ftray.sim.heads.process import Process, SimReactor
+from ftray.sim.kernel.disk import Disk, SimFiles
+from ftray.sim.kernel.engine import Simulation
 
 CLUSTER = b"C" * 16
 OPERATOR_MS = 300.0

@@ -33,14 +33,14 @@ from ftray.gcs.replica import COMPACT_BYTES
 from ftray.gcs.state import sessions, store
 from ftray.gcs.state import state as gcs_state
 from ftray.gcs.state.tables import Change, Table
-from ftray.sim import heads as sim_heads
-from ftray.sim.checks import Checks
-from ftray.sim.engine import Simulation
-from ftray.sim.heads import Head, Hooks
-from ftray.sim.life import Life
-from ftray.sim.network import Network
-from ftray.sim.process import errors_of
-from ftray.sim.world import _log_to, _tuned
+from ftray.sim.heads import head as sim_heads
+from ftray.sim.heads.checks import Checks
+from ftray.sim.heads.head import Head, Hooks
+from ftray.sim.heads.life import Life
+from ftray.sim.heads.network import Network
+from ftray.sim.heads.process import errors_of
+from ftray.sim.heads.world import _log_to, _tuned
+from ftray.sim.kernel.engine import Simulation
 
 DAY_S = 86_400.0
 SAMPLES = 24

@@ -16,7 +16,7 @@ from ftray.gcs.client import Watch
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Change, KvRecord, Record, Result, Table, kv_key
-from ftray.sim.clients import Client
+from ftray.sim.heads.clients import Client
 
 SPACE = "seen"
 WATCHED_MAX = 4

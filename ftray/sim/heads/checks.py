@@ -24,8 +24,8 @@ from ftray.gcs.state.tables import Change, Record, Table
 
 if TYPE_CHECKING:
     from ftray.gcs.raft.log import RaftLog
-    from ftray.sim.clients import Histories
-    from ftray.sim.heads import Head
+    from ftray.sim.heads.clients import Histories
+    from ftray.sim.heads.head import Head
 
 MATCH_ENTRIES = 300
 """Log matching checks this many entries at the end of each log."""
