@@ -51,7 +51,7 @@ CONDA_TESTS ?= $(addprefix tests/integration/test_,$(addsuffix .py,jobs tasks ac
     durable_actors resumable_jobs nodes cli tls surroundings debugging)) \
     $(addprefix tests/unit/,$(addsuffix .py,project/test_released_api checkpoints/test_fingerprint \
     serialization/test_deferred_names serialization/test_chunked_load raylet/test_fork_server sim/test_kernel store/test_arena)) \
-    property_tests/test_serialization.py tests/simulated/test_node_loss.py
+    property_tests/test_serialization.py tests/simulated/lineage/test_node_loss.py
 
 .DEFAULT_GOAL := help
 .PHONY: help demo docs reference install-benchmarks benchmarks test test-heavy test-slow test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries bench-preload bench-memory bench-spot bench-pages lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
@@ -105,18 +105,18 @@ install-providers: $(DEV) $(KUBERNETES) ## only install the servers of test-prov
 	.ci/install-provider-servers $(CURDIR)/$(SERVERS)
 
 test-providers: install-providers ## tests with real Kubernetes and Slurm servers, as root (PYTEST_ARGS selects)
-	$(VENV)/bin/python -m pytest tests/providers $(PYTEST_ARGS)
+	$(VENV)/bin/python -m pytest tests/external/providers $(PYTEST_ARGS)
 
 install-libraries: $(LIBRARIES) ## only install what test-libraries needs, into LIBRARIES_VENV
 
 test-libraries: $(LIBRARIES) ## Modin, Daft, Ray Tune and other libraries that import ray, on ftray (PYTEST_ARGS selects)
-	$(LIBRARIES_VENV)/bin/python -m pytest tests/libraries $(PYTEST_ARGS)
+	$(LIBRARIES_VENV)/bin/python -m pytest tests/external/libraries $(PYTEST_ARGS)
 
 bench-libraries: $(LIBRARIES) ## time their workloads on ftray and on Ray (LIBRARIES_BENCH_ARGS='modin daft' selects)
-	PYTHONPATH=$(CURDIR):$(CURDIR)/tests $(LIBRARIES_VENV)/bin/python -m libraries.bench $(LIBRARIES_BENCH_ARGS)
+	PYTHONPATH=$(CURDIR):$(CURDIR)/tests $(LIBRARIES_VENV)/bin/python -m external.libraries.bench $(LIBRARIES_BENCH_ARGS)
 
 bench-preload: $(LIBRARIES) ## starts of workers that import pandas or torch, beside Ray (PRELOAD_BENCH_ARGS='restart actors' selects)
-	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(LIBRARIES_VENV)/bin/python -m libraries.bench_preload $(PRELOAD_BENCH_ARGS)
+	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(LIBRARIES_VENV)/bin/python -m external.libraries.bench_preload $(PRELOAD_BENCH_ARGS)
 
 bench-memory: $(MEMORY_BENCH)/.installed-bench-memory ## work larger than the store, beside Ray and Dask (MEMORY_BENCH_ARGS='sorts q3' selects)
 	PYTHONPATH=$(CURDIR):$(CURDIR)/tests .ci/loopback-only $(MEMORY_BENCH)/bin/python -m memory_bench $(MEMORY_BENCH_ARGS)
@@ -151,11 +151,11 @@ sim: $(DEV) ## longer searches in the simulator (SIM_ARGS='--heads 5' for heads,
 	$(VENV)/bin/ftray sim scheduling --seeds 0..229
 
 sim-coverage: $(DEV) ## branch coverage of recovery, ownership and pulls in the simulator (COVERAGE_ARGS='--seeds 150')
-	$(VENV)/bin/python tests/sim_coverage.py $(COVERAGE_ARGS)
+	$(VENV)/bin/python tests/support/sim_coverage.py $(COVERAGE_ARGS)
 
 chaos: $(DEV) ## break real clusters in all ways there are, and find planted defects (CHAOS_ARGS='workers nodes' selects suites)
 	$(VENV)/bin/python -m ftray.chaos.batch $(CHAOS_ARGS)
-	$(if $(CHAOS_ARGS),,FTRAY_CHAOS_PLANTED=1 $(VENV)/bin/python -m pytest -q -n0 tests/integration/test_chaos_planted.py)
+	$(if $(CHAOS_ARGS),,FTRAY_CHAOS_PLANTED=1 $(VENV)/bin/python -m pytest -q -n0 tests/integration/chaos/test_chaos_planted.py)
 
 fuzz: $(FUZZ)/.installed-fuzz ## a search for input that our parsers can't take (FUZZ_ARGS='frames journal --seconds 600')
 	$(FUZZ)/bin/python -m fuzz $(FUZZ_ARGS)

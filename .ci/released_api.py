@@ -3,7 +3,7 @@
 The record has the names in the public modules, the members and signatures of what they name, which exception classes
 catch which, the commands with their parameters, and the settings. It is read from the release's own code.
 
-Usage: python .ci/released_api.py COMMIT...    writes tests/released/COMMIT.json
+Usage: python .ci/released_api.py COMMIT...    writes tests/support/released/COMMIT.json
 """
 
 from __future__ import annotations

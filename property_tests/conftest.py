@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import hypothesis_profiles
 import pytest
-import side_by_side
+from support.plugins import hypothesis_profiles, side_by_side
 
 hypothesis_profiles.load()
 

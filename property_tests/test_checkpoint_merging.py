@@ -6,10 +6,10 @@ from functools import partial
 from unittest import mock
 
 import pytest
-from checkpoint_records import append
-from fake_bucket import EXPIRED, FakeBucket, always
 from hypothesis import given
 from hypothesis import strategies as st
+from support.checkpoint_records import append
+from support.fake_bucket import EXPIRED, FakeBucket, always
 
 from ftray import system
 from ftray.checkpoints import merging

@@ -18,7 +18,7 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from raft_world import World
+from support.gcs.raft_world import World
 
 from ftray.gcs.raft import messages as m
 from ftray.gcs.replica import SingleReplica

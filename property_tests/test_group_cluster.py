@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
-from group_checks import actor_manager, blocked_group
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from support.gcs.group_checks import actor_manager, blocked_group
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.effects import Effect, Submit, ToNode

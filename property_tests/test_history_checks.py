@@ -7,9 +7,9 @@ from dataclasses import replace
 from random import Random
 
 import pytest
-from histories import mutate, simulate
 from hypothesis import given
 from hypothesis import strategies as st
+from support.histories import mutate, simulate
 
 from ftray.chaos.checkers.exactly_once import check_counter
 from ftray.chaos.checkers.history import Value

@@ -12,9 +12,9 @@ from itertools import combinations, count, permutations
 from random import Random
 
 import pytest
-from histories import mutate, simulate
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.histories import mutate, simulate
 
 from ftray.chaos.checkers import linearizability, search
 from ftray.chaos.checkers.explanation import Explanation

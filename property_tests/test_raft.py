@@ -11,9 +11,9 @@ import os
 from collections.abc import Callable
 
 import pytest
-from planted import sessions_ignored, votes_for_any_log
-from raft_disk import MemoryJournal
-from raft_world import Client, Host, World
+from support.gcs.raft_disk import MemoryJournal
+from support.gcs.raft_world import Client, Host, World
+from support.plants.planted import sessions_ignored, votes_for_any_log
 
 from ftray.gcs.state.errors import GcsError
 

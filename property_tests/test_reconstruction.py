@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from support.models.recovery_world import World
 
 from ftray.exceptions import ObjectLostError, WorkerCrashedError
 from ftray.lineage.references import TASK_BYTES
-from property_tests.recovery_world import World
 
 picks = st.integers(0, 1_000)
 shapes = st.sampled_from([1, 2, -2, -5])

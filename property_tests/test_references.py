@@ -13,6 +13,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from support.models.reference_world import Message, Violation, World, chain, circle, empty, twice
 
 from ftray.ownership.outbox import Outbox
 from ftray.ownership.references import (
@@ -25,7 +26,6 @@ from ftray.ownership.references import (
     Token,
     is_held,
 )
-from property_tests.reference_world import Message, Violation, World, chain, circle, empty, twice
 
 PROCESSES = 4
 

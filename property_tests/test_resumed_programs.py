@@ -13,7 +13,7 @@ from collections import Counter
 import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
-from integration.projects import Project, drivers
+from support.projects import Project, drivers
 
 from ftray.cluster_utils import Cluster
 

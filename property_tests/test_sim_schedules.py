@@ -11,7 +11,7 @@ from random import Random
 import pytest
 from hypothesis import find, given, note, settings
 from hypothesis import strategies as st
-from planted import vote_lost_on_restart
+from support.plants.planted import vote_lost_on_restart
 
 from ftray.sim.heads import schedules, strategies
 from ftray.sim.heads.faults import KINDS

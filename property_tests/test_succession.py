@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
+from support.models.succession_world import ACTIONS, JOBS, World, act, busy_world, chase, explore
 
 from ftray.succession.logic import machine, owners, phases, rebuilding, replication, roll_calls, takeover
 from ftray.succession.logic.node import NodeSuccession
-from property_tests.succession_world import ACTIONS, JOBS, World, act, busy_world, chase, explore
 
 seeds = st.integers(0, 2**32)
 

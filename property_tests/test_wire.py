@@ -1,6 +1,6 @@
 """The wire layer against arbitrary streams: cut anywhere, it says the same; fed anything, it never breaks.
 
-The reactor tests run real sockets by hand (`tests/wire_hosts.py`).
+The reactor tests run real sockets by hand (`tests/support/wire_hosts.py`).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from wire_hosts import CLUSTER, TOKEN, RawPeer, Recorder, make_reactor, settle
+from support.wire_hosts import CLUSTER, TOKEN, RawPeer, Recorder, make_reactor, settle
 
 from ftray.exceptions import AuthenticationError, ProtocolError, ProtocolVersionError
 from ftray.wire.frames import FrameDecoder, encode_frame

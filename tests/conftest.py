@@ -11,10 +11,8 @@ import os
 import signal
 from collections.abc import Iterator
 
-import hypothesis_profiles
 import pytest
-import required_tests
-import side_by_side
+from support.plugins import hypothesis_profiles, required_tests, side_by_side
 
 collect_ignore = ["external", "libraries", "providers"]  # Each has a target of its own, such as `make test-external`.
 

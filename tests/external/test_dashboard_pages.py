@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
-from external.dashboard_scene import MARKUP, Cache, featurize, play
-from integration.harness import freeze, wait_until
+from support.dashboard_scene import MARKUP, Cache, featurize, play
+from support.processes import freeze, wait_until
 
 import ftray
 from ftray.admin.task_stream import read_attempts

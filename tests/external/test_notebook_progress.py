@@ -7,7 +7,7 @@ import sys
 from importlib.util import find_spec
 
 import pytest
-from integration.harness import run_driver
+from support.processes import run_driver
 
 pytestmark = pytest.mark.skipif(find_spec("IPython") is None, reason="IPython is not installed")
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(find_spec("IPython") is None, reason="IPython is
 def test_a_notebook_gets_one_display_that_is_updated(tmp_path):
     code = f"""
     from IPython.core.interactiveshell import InteractiveShell
-    from integration.harness import wait_for_file
+    from support.processes import wait_for_file
 
     def publish(data, *args, transient, update=False, **more):
         say(update, transient["display_id"], data["text/html"])

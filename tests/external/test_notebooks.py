@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from integration.harness import run_driver
+from support.processes import run_driver
 
 pytestmark = pytest.mark.skipif(find_spec("IPython") is None, reason="IPython is not installed")
 
@@ -16,7 +16,7 @@ SHELL = """
 import contextlib, io, os, signal, sys, threading, time
 from pathlib import Path
 from IPython.core.interactiveshell import InteractiveShell
-from integration.harness import once_blocked, wait_until
+from support.processes import once_blocked, wait_until
 
 shell = InteractiveShell.instance(colors="nocolor")
 shown = io.StringIO()

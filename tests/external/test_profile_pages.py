@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 from external import test_dashboard_pages as pages
-from external.dashboard_scene import MARKUP
 from external.test_dashboard_pages import LOOKS, expect, inspect, opened, visit
-from integration.harness import wait_until
+from support.dashboard_scene import MARKUP
+from support.processes import wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster

@@ -9,7 +9,7 @@ import subprocess
 
 import httpx
 import pytest
-from integration.harness import ROOT, wait_until
+from support.processes import ROOT, wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster, free_ports

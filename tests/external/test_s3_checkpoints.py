@@ -10,8 +10,8 @@ import sys
 import uuid
 
 import pytest
-from external.s3_server import BUCKET, WEED, Proxy, environment, seaweedfs, set_identity
-from integration.harness import Driver, run_driver, wait_until
+from support.processes import Driver, run_driver, wait_until
+from support.s3_server import BUCKET, WEED, Proxy, environment, seaweedfs, set_identity
 
 import ftray
 from ftray.checkpoints import merging
@@ -219,7 +219,7 @@ def test_a_program_that_ends_without_shutdown_stores_what_waits(bucket, tmp_path
     bucket.proxy.fault, bucket.proxy.only = EXPIRED, ("PUT",)
     env = {"URL": bucket.url, "COUNT": "3", "AWS_ENDPOINT_URL": f"http://localhost:{bucket.proxy.port}"}
     ending = (
-        "import atexit; from integration.harness import wait_for_file; "
+        "import atexit; from support.processes import wait_for_file; "
         f"atexit.register(lambda: say('exiting') or wait_for_file({str(tmp_path / 'over')!r}, 50))"
     )
     with Driver(PROGRAM + ending, env) as driver:

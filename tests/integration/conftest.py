@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from integration import preloading
-from integration.harness import MARK, check_drained, kill_marked, marked, session_leftovers, shm_files, wait_for_none
+from support import preloading
+from support.processes import MARK, check_drained, kill_marked, marked, session_leftovers, shm_files, wait_for_none
 
 import ftray
 from ftray.session.launcher import NodeProcess

@@ -1,4 +1,4 @@
-"""The Kubernetes provider's pods, states and errors. tests/providers/ runs it against a real API server."""
+"""The Kubernetes provider's pods, states and errors. tests/external/providers/ runs it against a real API server."""
 
 from __future__ import annotations
 

@@ -10,9 +10,9 @@ import stat
 from pathlib import Path
 
 import pytest
-from checkpoint_records import append
 from click.testing import CliRunner
-from fake_bucket import DENIED, EXPIRED, FakeBucket, always
+from support.checkpoint_records import append
+from support.fake_bucket import DENIED, EXPIRED, FakeBucket, always
 from xxhash import xxh3_128_digest
 
 from ftray import system

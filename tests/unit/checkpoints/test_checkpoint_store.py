@@ -12,8 +12,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from checkpoint_records import append
 from click.testing import CliRunner
+from support.checkpoint_records import append
 from xxhash import xxh3_128_digest
 
 from ftray import system

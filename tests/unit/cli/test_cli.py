@@ -18,7 +18,7 @@ from typing import Any
 import click
 import pytest
 from click.testing import CliRunner, Result
-from wire_hosts import CLUSTER, TOKEN, make_reactor
+from support.wire_hosts import CLUSTER, TOKEN, make_reactor
 
 from ftray.cli import COMMANDS, main, stop
 from ftray.cli.launch import explained

@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 import pytest
-from heads_world import Head, HeadsWorld
-from wire_hosts import Recorder, install_clock, make_reactor
+from support.gcs.heads_world import Head, HeadsWorld
+from support.wire_hosts import Recorder, install_clock, make_reactor
 
 from ftray.cli import heads as heads_cli
 from ftray.cli import start as start_cli

@@ -13,8 +13,8 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
-from integration.harness import wait_until
 from starlette.routing import Route, WebSocketRoute
+from support.processes import wait_until
 
 from ftray.admin.connection import ClusterAddress, ClusterConnection
 from ftray.dashboard import limits

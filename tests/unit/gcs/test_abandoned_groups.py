@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from gcs_states import DRIVER, JOB, N1, N2, A, B, Gcs, ident
+from support.gcs.gcs_states import DRIVER, JOB, N1, N2, A, B, Gcs, ident
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.abandoned_groups import AbandonedGroups

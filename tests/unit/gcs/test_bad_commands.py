@@ -15,9 +15,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from gcs_world import ACTOR, JOB, NODE, WORKER, RawClient, gcs_world, put
-from heads_world import HeadsWorld
-from wire_hosts import install_clock
+from support.gcs.gcs_world import ACTOR, JOB, NODE, WORKER, RawClient, gcs_world, put
+from support.gcs.heads_world import HeadsWorld
+from support.wire_hosts import install_clock
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import state as state_module

@@ -11,8 +11,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from heads_world import HeadsWorld
-from wire_hosts import install_clock
+from support.gcs.gcs_states import kv_keys
+from support.gcs.heads_world import HeadsWorld
+from support.wire_hosts import install_clock
 
 from ftray.gcs.files import OsFiles
 from ftray.gcs.journal import HEADS_JOURNAL_NAME, Journal
@@ -25,7 +26,6 @@ from ftray.gcs.state.errors import GcsError, JournalCorruptError, JournalOpenErr
 from ftray.gcs.state.requests import Request
 from ftray.raylet.gcs_host import GcsHost
 from ftray.session.spec import NodeSpec
-from tests.gcs_states import kv_keys
 
 CLUSTER = b"c" * 16
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from gcs_world import put
-from heads_world import HeadsWorld
-from raft_world import CLUSTER, Disk, Host, MemoryJournal, World
-from wire_hosts import Clock, RawPeer, install_clock, make_reactor
+from support.gcs.gcs_world import put
+from support.gcs.heads_world import HeadsWorld
+from support.gcs.raft_world import CLUSTER, Disk, Host, MemoryJournal, World
+from support.wire_hosts import Clock, RawPeer, install_clock, make_reactor
 
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from gcs_world import CLIENT, NODE, Events, World, gcs_world, put
-from wire_hosts import CLUSTER, make_reactor
+from support.gcs.gcs_world import CLIENT, NODE, Events, World, gcs_world, put
+from support.wire_hosts import CLUSTER, make_reactor
 
 from ftray.gcs.client import GcsClient
 from ftray.gcs.leader_search import RECONNECT_MAX_MS

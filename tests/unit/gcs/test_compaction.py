@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from journal_twin import Pieces, entry, folded, opened, small, text_of
+from support.gcs.journal_twin import Pieces, entry, folded, opened, small, text_of
 
 from ftray.gcs.compaction import Compactor
 from ftray.gcs.files import OsFiles

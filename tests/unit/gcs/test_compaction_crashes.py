@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from journal_twin import Pieces, Scene, Stopping, entry, folded, opened, small
+from support.gcs.journal_twin import Pieces, Scene, Stopping, entry, folded, opened, small
 
 from ftray.gcs.files import OsFiles
 from ftray.gcs.journal import Journal

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from gcs_world import JOB, NODE, WORKER, Events, put, register_actor
-from heads_world import Head, HeadsWorld
-from wire_hosts import Recorder, install_clock, make_reactor
+from support.gcs.gcs_world import JOB, NODE, WORKER, Events, put, register_actor
+from support.gcs.heads_world import Head, HeadsWorld
+from support.wire_hosts import Recorder, install_clock, make_reactor
 
 from ftray.gcs import deferred_requests as held_module
 from ftray.gcs.client import GcsClient

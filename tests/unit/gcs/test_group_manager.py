@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from gcs_states import CAUSE, JOB, N1, N2, A, ident
-from group_leader import G, H, Leader
+from support.gcs.gcs_states import CAUSE, JOB, N1, N2, A, ident
+from support.gcs.group_leader import G, H, Leader
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import group_manager

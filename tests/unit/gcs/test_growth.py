@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from gcs_states import JOB, N1, N2, A, B, Gcs, ident
-from gcs_world import CLIENT, World, gcs_world, put
-from group_checks import actor_manager
+from support.gcs.gcs_states import JOB, N1, N2, A, B, Gcs, ident, kv_keys
+from support.gcs.gcs_world import CLIENT, World, gcs_world, put
+from support.gcs.group_checks import actor_manager
 
 from ftray.gcs.raft.peers import REFUSALS_MAX, Peers
 from ftray.gcs.state import commands as c
@@ -18,7 +18,6 @@ from ftray.gcs.state.packages import PACKAGES, USERS
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, Change, Code, Result, Table, kv_key
-from tests.gcs_states import kv_keys
 
 OTHER, DRIVER2 = b"job2", ident("driver2")
 

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from gcs_world import CLIENT, Events, put
-from heads_world import Head, HeadsWorld
-from wire_hosts import Clock, install_clock, make_reactor, settle
+from support.gcs.gcs_world import CLIENT, Events, put
+from support.gcs.heads_world import Head, HeadsWorld
+from support.wire_hosts import Clock, install_clock, make_reactor, settle
 
 from ftray.gcs.client import GcsClient
 from ftray.gcs.codec import encode_change, encode_result, join_changes

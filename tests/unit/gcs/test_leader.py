@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from gcs_world import ACTOR, JOB, NODE, WORKER, Events, World, gcs_world, raylet, register_actor
+from support.gcs.gcs_world import ACTOR, JOB, NODE, WORKER, Events, World, gcs_world, raylet, register_actor
 
 from ftray.gcs import journal as journal_module
 from ftray.gcs.leader_search import RECONNECT_MAX_MS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from group_checks import actor_manager
+from support.gcs.group_checks import actor_manager
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.effects import Effect, ReportInfeasible, Submit, ToNode

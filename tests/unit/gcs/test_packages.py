@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gcs_states import DRIVER, JOB, N1, A, Gcs, ident
+from support.gcs.gcs_states import DRIVER, JOB, N1, A, Gcs, ident
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.packages import PACKAGES, USERS

@@ -8,7 +8,7 @@ import types
 
 import msgspec
 import pytest
-from gcs_states import CAUSE, DRIVER, JOB, N1, A, B, Gcs
+from support.gcs.gcs_states import CAUSE, DRIVER, JOB, N1, A, B, Gcs
 
 from ftray.durable.log.records import DurableLog
 from ftray.durable.pickling.actor_state import StateCodec

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from raft_steps import A, again, compact, followers, learner_of, made, raft_log, tell
-from raft_world import Disk, Host, World
+from support.gcs.raft_steps import A, again, compact, followers, learner_of, made, raft_log, tell
+from support.gcs.raft_world import Disk, Host, World
 
 from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.log import Snapshot

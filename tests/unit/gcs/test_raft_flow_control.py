@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import heads_world
 import pytest
-from gcs_world import put
-from heads_world import HeadsWorld
-from raft_steps import followers, made
-from wire_hosts import install_clock, make_reactor
+from support.gcs import heads_world
+from support.gcs.gcs_states import kv_keys
+from support.gcs.gcs_world import put
+from support.gcs.heads_world import HeadsWorld
+from support.gcs.raft_steps import followers, made
+from support.wire_hosts import install_clock, make_reactor
 
 from ftray.gcs.raft import flow_control as window_module
 from ftray.gcs.raft import library
@@ -17,7 +18,6 @@ from ftray.gcs.raft import messages as m
 from ftray.gcs.raft.flow_control import Window
 from ftray.gcs.state.tables import Result
 from ftray.wire.reactor import Reactor
-from tests.gcs_states import kv_keys
 
 
 def test_bytes_in_flight_stay_within_the_window(monkeypatch: pytest.MonkeyPatch) -> None:

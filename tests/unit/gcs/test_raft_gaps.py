@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from raft_disk import MemorySnapshot
-from raft_steps import behind, followers, link_to, made, short_logs, tell
-from raft_world import Disk, Host, World
+from support.gcs.raft_disk import MemorySnapshot
+from support.gcs.raft_steps import behind, followers, link_to, made, short_logs, tell
+from support.gcs.raft_world import Disk, Host, World
 
 from ftray.gcs.journal_format import SNAPSHOT, Record
 from ftray.gcs.raft import membership

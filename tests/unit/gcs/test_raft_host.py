@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from gcs_world import NODE, Events, put
-from heads_world import HeadsWorld
-from wire_hosts import install_clock
+from support.gcs.gcs_world import NODE, Events, put
+from support.gcs.heads_world import HeadsWorld
+from support.wire_hosts import install_clock
 
 from ftray.gcs.leader_search import NO_LEADER_MS, SILENCE_MS
 from ftray.gcs.raft import log as raft_log
@@ -314,7 +314,7 @@ def test_an_invalid_peer_message_closes_the_link(world: HeadsWorld) -> None:
 
     world.start()
     leader = world.leader()
-    from wire_hosts import Recorder, make_reactor
+    from support.wire_hosts import Recorder, make_reactor
 
     reactor = make_reactor(name="foe")
     world.client_reactors.append(reactor)

@@ -7,8 +7,8 @@ from functools import partial
 
 import msgspec
 import pytest
-from raft_steps import behind, followers, learner_of, made, short_logs, tell
-from raft_world import Disk, Host, World
+from support.gcs.raft_steps import behind, followers, learner_of, made, short_logs, tell
+from support.gcs.raft_world import Disk, Host, World
 
 from ftray.gcs.raft import leadership_transfer as hand_over_module
 from ftray.gcs.raft import membership

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pysyncobj.syncobj
 import pytest
-from raft_steps import followers, made, tell
-from raft_world import World
+from support.gcs.raft_steps import followers, made, tell
+from support.gcs.raft_world import World
 
 from ftray.gcs.raft import library
 from ftray.gcs.raft import messages as m

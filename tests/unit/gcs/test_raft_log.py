@@ -9,9 +9,22 @@ from typing import Any
 
 import msgspec
 import pytest
-from raft_disk import MemoryCompaction
-from raft_steps import NO_OP_COMMAND, A, B, C, again, behind, compact, followers, made, raft_log, short_logs, tell
-from raft_world import Disk, Host, MemoryJournal, World
+from support.gcs.raft_disk import MemoryCompaction
+from support.gcs.raft_steps import (
+    NO_OP_COMMAND,
+    A,
+    B,
+    C,
+    again,
+    behind,
+    compact,
+    followers,
+    made,
+    raft_log,
+    short_logs,
+    tell,
+)
+from support.gcs.raft_world import Disk, Host, MemoryJournal, World
 
 from ftray.gcs.journal_format import META, Record
 from ftray.gcs.raft import library, membership

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from raft_world import Disk, Host, World
+from support.gcs.raft_world import Disk, Host, World
 
 from ftray.gcs.raft import membership
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError, ReplicaRemovedError

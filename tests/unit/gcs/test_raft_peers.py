@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from raft_steps import again
-from raft_world import CLUSTER, Disk, MemoryJournal
+from support.gcs.raft_steps import again
+from support.gcs.raft_world import CLUSTER, Disk, MemoryJournal
 
 from ftray.gcs.raft.errors import MembershipMismatchError, ReplicaRefusedError
 from ftray.gcs.raft.log import RaftLog

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from raft_world import CLUSTER, Host, MemoryJournal, World
+from support.gcs.raft_world import CLUSTER, Host, MemoryJournal, World
 
 from ftray.gcs.journal import Journal
 from ftray.gcs.journal_format import ENTRY, META, Record

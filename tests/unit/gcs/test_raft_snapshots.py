@@ -5,9 +5,9 @@ from __future__ import annotations
 import zlib
 
 import pytest
-from raft_disk import MemoryJournal
-from raft_steps import made, raft_log
-from raft_world import Host, World
+from support.gcs.raft_disk import MemoryJournal
+from support.gcs.raft_steps import made, raft_log
+from support.gcs.raft_world import Host, World
 
 from ftray.gcs.compaction import BytesSource
 from ftray.gcs.raft import snapshots

@@ -35,7 +35,7 @@ import pysyncobj.syncobj
 import pytest
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
-from raft_world import Disk, MemoryJournal
+from support.gcs.raft_world import Disk, MemoryJournal
 
 from ftray.gcs.raft import library
 from ftray.gcs.raft import messages as m

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from support.gcs.gcs_states import kv_keys
 
 from ftray.gcs.journal import Journal
 from ftray.gcs.journal_format import ENTRY, SNAPSHOT, Record
@@ -26,7 +27,6 @@ from ftray.gcs.state.errors import (
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Change, Code, Result
-from tests.gcs_states import kv_keys
 
 CLUSTER = b"C" * 16
 ME, YOU = b"me", b"you"

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from gcs_world import ACTOR, NODE, Events, RawClient, World, gcs_world, put, raylet, register_actor
-from wire_hosts import RawPeer
+from support.gcs.gcs_world import ACTOR, NODE, Events, RawClient, World, gcs_world, put, raylet, register_actor
+from support.wire_hosts import RawPeer
 
 from ftray.gcs import journal as journal_module
 from ftray.gcs.client import RETRIES_MAX, RETRY_MS

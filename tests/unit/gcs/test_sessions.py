@@ -7,7 +7,7 @@ import zlib
 from typing import Any
 
 import pytest
-from gcs_states import CAUSE, CLUSTER, DRIVER, JOB, N1, N2, N3, A, B, Gcs, ident
+from support.gcs.gcs_states import CAUSE, CLUSTER, DRIVER, JOB, N1, N2, N3, A, B, Gcs, ident
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import sessions, snapshot, state, store

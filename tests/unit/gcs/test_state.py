@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from gcs_states import C3, CAUSE, DRIVER, JOB, N1, N2, N3, A, B, Gcs, ident, register_node
+from support.gcs.gcs_states import C3, CAUSE, DRIVER, JOB, N1, N2, N3, A, B, Gcs, ident, kv_keys, register_node
 
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import handlers
@@ -15,7 +15,6 @@ from ftray.gcs.state.lifecycle import PARKED, TRANSITIONS, ActorEvent
 from ftray.gcs.state.state import admit
 from ftray.gcs.state.tables import ActorState, Code, DeathKind, JobState, NodeState
 from ftray.wire.placement import EXISTS, IN, LabelRule, Where
-from tests.gcs_states import kv_keys
 
 EXAMPLES: list[Any] = [
     register_node(N1),

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from gcs_world import Events, RawClient, World, gcs_world, put
+from support.gcs.gcs_world import Events, RawClient, World, gcs_world, put
 
 from ftray.gcs.client import GcsClient
 from ftray.gcs.codec import decode_changes

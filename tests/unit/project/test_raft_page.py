@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from planted import PLANTED
+from support.plants.planted import PLANTED
 
 ROOT = Path(__file__).resolve().parents[3]
 NAME = re.compile(r"`([^`]+)`")

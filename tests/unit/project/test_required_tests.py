@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-import required_tests
+from support.plugins import required_tests
 
 
 @pytest.mark.parametrize(

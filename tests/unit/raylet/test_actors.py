@@ -7,7 +7,7 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from raylet_node import Driver, GcsPeer, NodeProcess, Tool, wait_gone
+from support.raylet_node import Driver, GcsPeer, NodeProcess, Tool, wait_gone
 
 from ftray.gcs.state.commands import ActorOutOfScope, KillActor, RegisterActor
 from ftray.gcs.state.tables import ActorRecord, ActorState, DeathKind

@@ -7,8 +7,8 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from integration.harness import freeze
-from raylet_node import Driver, GcsPeer, NodeProcess, Tool
+from support.processes import freeze
+from support.raylet_node import Driver, GcsPeer, NodeProcess, Tool
 
 from ftray.gcs.state.commands import DeathCauseRecord, MarkNodeDead
 from ftray.gcs.state.tables import Change, NodeRecord, NodeState, Table

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from raylet_node import Driver, GcsPeer, NodeProcess, Tool, wait_gone
+from support.raylet_node import Driver, GcsPeer, NodeProcess, Tool, wait_gone
 
 from ftray.gcs.state.commands import KvPut, RegisterActor
 from ftray.gcs.state.packages import PACKAGES

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from pidfds import pidfd_open
-from raylet_worker import Order
+from support.pidfds import pidfd_open
+from support.raylet_worker import Order
 
 from ftray.raylet.workers.fork_client import ForkServerSpec, start_by_exec
 from ftray.raylet.workers.fork_messages import (

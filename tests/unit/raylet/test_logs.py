@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from wire_hosts import install_clock
+from support.wire_hosts import install_clock
 
 from ftray.config import Config
 from ftray.raylet.base.log_files import RotatedFile

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from raylet_node import Driver, NodeProcess, Peer, Tool, wait_gone
+from support.raylet_node import Driver, NodeProcess, Peer, Tool, wait_gone
 
 from ftray.config import Config
 from ftray.session import folders as session

@@ -8,7 +8,7 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
-from raylet_node import Driver, NodeProcess, Peer
+from support.raylet_node import Driver, NodeProcess, Peer
 
 from ftray.raylet.cluster.peer_server import PeerServer
 from ftray.wire import messages as m

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 import trio
-from wire_hosts import make_reactor
+from support.wire_hosts import make_reactor
 
 from ftray.raylet.base import services as services_module
 from ftray.raylet.base.services import Services

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 import trio
-from service_thread import ServiceThread
-from wire_hosts import make_reactor
+from support.service_thread import ServiceThread
+from support.wire_hosts import make_reactor
 
 from ftray import system
 from ftray.raylet.base import services

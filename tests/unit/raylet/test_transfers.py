@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 import trio
-from integration.harness import wait_until
-from service_thread import ServiceThread
+from support.processes import wait_until
+from support.service_thread import ServiceThread
 from xxhash import xxh3_64_intdigest
 
 from ftray import system

@@ -15,7 +15,7 @@ from typing import Any
 import psutil
 import pytest
 from click.testing import CliRunner
-from sim_plants import deletes_do_nothing, program
+from support.plants.sim_plants import deletes_do_nothing, program
 
 from ftray.cli.sim import command
 from ftray.sim import batch

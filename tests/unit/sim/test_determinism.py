@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from sim_plants import a_set_decides, program, the_real_clock_decides
+from support.plants.sim_plants import a_set_decides, program, the_real_clock_decides
 
 from ftray.sim import batch
 from ftray.sim.batch import run_batch

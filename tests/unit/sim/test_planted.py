@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from planted import (
+from support.plants.planted import (
     PLANTED,
     Planted,
     gaps_move_a_follower_forward,

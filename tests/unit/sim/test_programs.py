@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from sim_plants import program
+from support.plants.sim_plants import program
 
 import ftray
 from ftray.chaos.programs import Program, Shape, render

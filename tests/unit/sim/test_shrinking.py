@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from planted import PLANTED, Planted
+from support.plants.planted import PLANTED, Planted
 
 from ftray.cli.sim import command
 from ftray.sim.heads import schedules, shrinking

@@ -1,4 +1,4 @@
-"""What ftray asks of Slurm, and how it reads the answers. tests/providers has the tests with a real Slurm."""
+"""What ftray asks of Slurm, and how it reads the answers. tests/external/providers has the tests with a real Slurm."""
 
 from __future__ import annotations
 

@@ -6,6 +6,7 @@ The model judges each event too: no owner has two successors, and none is report
 from __future__ import annotations
 
 import pytest
+from support.models.succession_world import World
 
 from ftray.succession.logic import effects as e
 from ftray.succession.logic import owners
@@ -16,7 +17,6 @@ from ftray.succession.logic.replication import LATE, NAMING, PART_BYTES, REPLICA
 from ftray.succession.logic.takeover import CLAIMS
 from ftray.wire.node_messages import StartSuccessor, SuccessorStarted
 from ftray.wire.owner_messages import RecordObjects
-from property_tests.succession_world import World
 
 
 class Script(World):

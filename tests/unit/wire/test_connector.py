@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 import pytest
-from wire_hosts import Recorder, make_reactor
+from support.wire_hosts import Recorder, make_reactor
 
 from ftray.wire import resolver as names_module
 from ftray.wire import tcp

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 
 import pytest
-from raylet_node import NodeProcess
+from support.raylet_node import NodeProcess
 
 from ftray.exceptions import AuthenticationError, ProtocolError
 from ftray.store.scoreboard import SCOREBOARD_BYTES, SCOREBOARDS_MAX

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from gcs_world import JOB, NODE, Events, World, gcs_world, raylet
+from support.gcs.gcs_world import JOB, NODE, Events, World, gcs_world, raylet
 
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state import commands as c

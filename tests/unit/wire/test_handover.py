@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from wire_hosts import Recorder, install_clock, make_reactor, settle
+from support.wire_hosts import Recorder, install_clock, make_reactor, settle
 
 from ftray.wire.handover import Handover
 from ftray.wire.handshake import ROLE_PEER

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 import trio
-from wire_hosts import make_reactor
+from support.wire_hosts import make_reactor
 
 from ftray import system
 from ftray.wire.background import BackgroundLoop, PlainLoop

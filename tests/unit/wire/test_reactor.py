@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from wire_hosts import CLUSTER, Clock, RawPeer, Recorder, install_clock, make_reactor, settle
+from support.wire_hosts import CLUSTER, Clock, RawPeer, Recorder, install_clock, make_reactor, settle
 
 from ftray.config import PROTOCOL_VERSION
 from ftray.exceptions import AuthenticationError, ProtocolVersionError

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from certificates import made, redated
 from click.testing import CliRunner
 from cryptography.hazmat.primitives import serialization
+from support.certificates import made, redated
 
 from ftray.cli import main
 from ftray.config import Config

@@ -1,4 +1,4 @@
-"""An actor with work in the background is not idle. tests/simulated/test_autoscaling.py moves idle ones."""
+"""An actor with work in the background is not idle. tests/simulated/deployment/test_autoscaling.py moves idle ones."""
 
 from __future__ import annotations
 

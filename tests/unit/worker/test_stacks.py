@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import trio
-from integration.harness import wait_until
+from support.processes import wait_until
 
 from ftray.worker.diagnostics.stacks import snapshot
 

@@ -6,8 +6,8 @@ import errno
 import threading
 
 import pytest
-from integration.harness import wait_until
-from wire_hosts import make_reactor
+from support.processes import wait_until
+from support.wire_hosts import make_reactor
 
 from ftray.wire.wakeup import Wakeup
 from ftray.worker.runtime.waiting import Waiter, block

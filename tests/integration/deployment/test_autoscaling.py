@@ -1,0 +1,172 @@
+"""The autoscaler with real processes and the local provider: a job under faults, `ftray up` and `ftray down`."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from integration.cli.test_cli import TIMEOUT_S, Shell
+from integration.deployment.test_local_provider import launch_of, provider_at
+from support.processes import is_running, wait_until
+from support.programs.autoscaled_job import NODE_TYPE, run_autoscaled_job
+
+import ftray
+from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.autoscaler.provider import Machine
+from ftray.cluster_utils import Cluster
+from ftray.session import scratch
+from ftray.session.folders import find_sessions
+
+pytestmark = pytest.mark.heavy
+
+FILE = """\
+name = "lab"
+[head]
+count = {heads}
+port = 0
+dashboard = false
+object_store_memory = "64MiB"
+[node_types.worker]
+resources = {{ CPU = 1 }}
+object_store_memory = "64MiB"
+min_nodes = {nodes}
+max_nodes = {nodes}
+"""
+
+
+@pytest.fixture
+def shell() -> Iterator[Shell]:
+    with scratch.folder() as root:
+        shell = Shell(root)
+        yield shell
+        if find_sessions(root):
+            shell.ask("stop", "--force")
+
+
+def write(tmp_path: Path, heads: int = 1, nodes: int = 1) -> str:
+    (tmp_path / "cluster.toml").write_text(FILE.format(heads=heads, nodes=nodes))
+    return str(tmp_path / "cluster.toml")
+
+
+def wait_for_nodes(shell: Shell, count: int) -> set[int]:
+    """The pids of the nodes that are not heads, once there are that many."""
+
+    def pids() -> set[int]:
+        return {each["pid"] for each in find_sessions(shell.root) if not each["head"]}
+
+    wait_until(lambda: len(pids()) == count, TIMEOUT_S)
+    return pids()
+
+
+def kill(pids: list[int]) -> None:
+    for pid in pids:
+        os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: not any(map(is_running, pids)), TIMEOUT_S)
+
+
+def assert_nothing_runs(shell: Shell) -> None:
+    assert find_sessions(shell.root) == []
+    assert list(Path(shell.root).glob("machines/*/*")) == []
+
+
+@pytest.mark.timeout(180)
+def test_a_job_grows_the_cluster_survives_faults_and_shrinks_it(tmp_path: Path) -> None:
+    (tmp_path / "cluster.toml").write_text(f"idle_timeout_s = 1\n{NODE_TYPE}")
+    with Cluster(heads=3, fsync=False, autoscaling_config=tmp_path / "cluster.toml") as cluster:
+        provider = cluster.provider()
+        assert provider is not None
+        driver_node = cluster.add_node(0)
+        ftray.init(address=driver_node.session_dir)
+
+        def kill_machine(machine: Machine) -> None:
+            kill([int(machine.name.split()[1])])
+
+        with ClusterConnection(ClusterAddress(tuple(cluster.endpoints), bytes.fromhex(cluster.token))) as connection:
+            run_autoscaled_job(connection, provider.machines, kill_machine, lambda: cluster.kill_head(cluster.leader()))
+
+
+@pytest.mark.timeout(180)
+def test_up_starts_and_updates_a_cluster_and_down_removes_it(shell: Shell, tmp_path: Path) -> None:
+    first = shell.ask("up", write(tmp_path, nodes=0), "-y")
+    assert (first["created"], first["heads_started"]) == (True, 1)
+    second = shell.ask("up", write(tmp_path))
+    assert (second["created"], second["changed"], second["heads"]) == (False, True, first["heads"])
+    wait_for_nodes(shell, 1)
+    shown = shell.run("status").stdout
+    assert "autoscaler of lab (local): running, machines: 1" in shown
+    assert shown.startswith("head "), "programs and commands must not attach to a launched node"
+    assert "head.count cannot change" in shell.ask("up", write(tmp_path, heads=3), code=1)["error"]
+    down = shell.ask("down", "-y")
+    assert (down["machines_removed"], [row["pid"] for row in down["stopped"]]) == (1, [first["heads"][0]["pid"]])
+    assert_nothing_runs(shell)
+    assert shell.ask("down", write(tmp_path))["found"] is False
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+def test_dead_heads_are_restarted_by_up_and_cleaned_up_by_down(shell: Shell, tmp_path: Path) -> None:
+    def launches() -> list[dict[str, Any]]:
+        return [each for each in shell.ask("status")["autoscaler"]["launches"] if each["node_id"]]
+
+    first = shell.ask("up", write(tmp_path, heads=3))
+    [before] = wait_until(launches, TIMEOUT_S)
+    kill([head["pid"] for head in first["heads"]])
+    second = shell.ask("up", write(tmp_path, heads=3))
+    assert (second["heads_started"], second["cluster_id"]) == (3, first["cluster_id"])
+    assert [each["node_id"] for each in wait_until(launches, TIMEOUT_S)] == [before["node_id"]]
+    kill([head["pid"] for head in second["heads"]])
+    assert shell.ask("down")["machines_removed"] == 1
+    assert_nothing_runs(shell)
+
+
+@pytest.mark.slow
+def test_down_leaves_the_heads_and_nodes_of_others(shell: Shell, tmp_path: Path) -> None:
+    head = shell.start_head("--include-dashboard=false")
+    own = shell.ask("start", "--address", head["address"], "--num-cpus=1")
+    assert shell.ask("up", write(tmp_path), "--address", head["address"])["heads"] == []
+    wait_for_nodes(shell, 2)
+    assert shell.ask("down", write(tmp_path))["stopped"] == []
+    assert {each["pid"] for each in find_sessions(shell.root)} == {head["pid"], own["pid"]}
+    assert shell.ask("status")["autoscaler"]["state"] == "stopped"
+
+
+@pytest.mark.slow
+def test_stop_also_ends_a_machine_whose_node_has_not_started(shell: Shell, tmp_path: Path) -> None:
+    head = shell.start_head("--include-dashboard=false", "--autoscaling-config", write(tmp_path))
+    wait_for_nodes(shell, 1)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        late = launch_of("start", f"--address=127.0.0.1:{closed.getsockname()[1]}", "--block")
+        provider_at(shell.root, head["cluster_id"]).launch(late)
+        shell.ask("stop")
+    assert_nothing_runs(shell)
+
+
+def test_a_mistake_in_the_file_starts_nothing(shell: Shell, tmp_path: Path) -> None:
+    assert "line 3" in shell.ask("up", write(tmp_path, heads=2), code=2)["error"]
+    assert os.listdir(shell.root) == ["holder"]
+
+
+@pytest.mark.slow
+def test_a_blocking_node_drains_on_sigterm(shell: Shell) -> None:
+    head = shell.start_head("--include-dashboard=false")
+    arguments = shell.command("start", "--address", head["address"], '--resources={"far": 1}', "--block", "--json")
+    with subprocess.Popen(arguments, env=shell.environ, stdout=subprocess.PIPE, text=True) as node:
+        try:
+            assert node.stdout is not None and json.loads(node.stdout.readline())["ok"]
+            ftray.init(address=head["session_dir"])
+            result = ftray.remote(resources={"far": 1}, max_retries=0)(lambda: bytes(1 << 20)).remote()
+            ftray.wait([result], fetch_local=False)
+            node.terminate()
+            assert node.wait(TIMEOUT_S) == 0
+            assert ftray.get(result) == bytes(1 << 20)
+        finally:
+            ftray.shutdown()
+            node.kill()

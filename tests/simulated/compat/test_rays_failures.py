@@ -1,0 +1,72 @@
+"""The outcomes of cancellations and drains that differ under the alias. Each test applies only its own patch."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from support.processes import wait_for_file
+from support.simulation import simulated
+
+import ftray
+from ftray.api import actor as actor_module
+from ftray.compat.patches import failures
+from ftray.exceptions import ActorDiedError, TaskCancelledError, TaskError
+from ftray.util import state
+from ftray.worker.submission import task_manager
+
+LIMIT_S = 30.0
+
+
+def get(refs):
+    return ftray.get(refs, timeout=LIMIT_S)
+
+
+@ftray.remote(num_cpus=2)
+def dawdle(path):
+    path.touch()
+    for _ in range(600):
+        time.sleep(0.1)
+
+
+@ftray.remote(num_cpus=0)
+def kinds_of(refs):
+    with pytest.raises(TaskCancelledError) as caught:
+        get(refs[0])
+    return isinstance(caught.value, TaskError)
+
+
+@pytest.mark.parametrize("as_ray", [False, True])
+@simulated()
+def test_only_a_task_that_was_running_is_cancelled_with_a_task_error(cluster, tmp_path, as_ray):
+    if as_ray:
+        failures.raise_interruptions_as_task_errors(task_manager)
+    running = dawdle.remote(tmp_path / "first")
+    wait_for_file(tmp_path / "first", LIMIT_S)
+    queued = dawdle.remote(tmp_path / "second")
+    ftray.cancel([queued, running])
+    for ref, expected in ((running, as_ray), (queued, False)):
+        with pytest.raises(TaskCancelledError, match="was cancelled") as caught:
+            get(ref)
+        assert isinstance(caught.value, TaskError) is expected is get(kinds_of.remote([ref]))
+        assert state.get_task(ref).error_type == "TASK_CANCELLED"
+
+
+@ftray.remote(resources={"scanner": 1}, lifetime="detached")
+class Scanner:
+    def hello(self):
+        return "hello"
+
+
+@simulated()
+def test_a_detached_actor_without_restarts_ends_with_its_stopped_node(cluster):
+    failures.end_actors_with_their_nodes(actor_module)
+    node = cluster.add_node(resources={"scanner": 2})
+    once, again = Scanner.options(name="once").remote(), Scanner.options(name="again", max_restarts=1).remote()
+    get([once.hello.remote(), again.hello.remote()])
+    cluster.add_node(resources={"scanner": 2})
+    assert cluster.stop_node(node) == 0
+    with pytest.raises(ActorDiedError, match="drained"):
+        get(once.hello.remote())
+    assert get(again.hello.remote()) == "hello" and ftray.util.list_named_actors() == ["again"]
+    ftray.kill(again)

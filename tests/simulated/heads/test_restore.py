@@ -1,0 +1,118 @@
+"""A backup and its restore, while the leader dies."""
+
+from __future__ import annotations
+
+import io
+import os
+import signal
+
+import pytest
+from simulated.checkpoints.test_checkpointed_tasks import warnings_logged
+from support.processes import wait_until
+from support.simulation import TIMEOUT_S, simulated
+
+import ftray
+from ftray import system
+from ftray.admin import backup_file
+from ftray.admin.backup import back_up, restore
+from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.sim.cluster.nodes import TOKEN
+from ftray.worker.core import get_core
+
+
+@pytest.fixture(autouse=True)
+def simulated_backups(monkeypatch):
+    """A backup is written to the simulated disk. Its reader uses `open`, since it also accepts pipes."""
+
+    def read(path, mode):
+        fd = system.open_fd(path, os.O_RDONLY)
+        try:
+            return io.BytesIO(system.pread(fd, system.file_size(fd), 0))
+        finally:
+            system.close(fd)
+
+    monkeypatch.setattr(backup_file, "open", read, raising=False)
+
+
+@ftray.remote(num_cpus=1)
+class Named:
+    def __init__(self, value):
+        self.value = value
+
+    def get(self):
+        return self.value
+
+
+class KillsLeader(ClusterConnection):
+    """The leader dies just before the request with the number `at`."""
+
+    def __init__(self, cluster, at):
+        super().__init__(ClusterAddress(tuple(cluster.heads[0].spec.heads), bytes.fromhex(TOKEN)))
+        self.cluster, self.left, self.victim = cluster, at, None
+
+    def _wait_for_gcs(self, outcomes):
+        self.left -= 1
+        if not self.left:
+            self.victim = self.cluster.leader()
+            self.victim.expects_exit = True
+            self.victim.process.send_signal(signal.SIGKILL)
+        super()._wait_for_gcs(outcomes)
+
+    def close(self):
+        super().close()
+        if self.victim is not None:
+            self.victim.start()
+            wait_until(lambda: self.victim.running, TIMEOUT_S)
+
+
+@pytest.mark.slow
+@simulated(heads=3, driver_on_head=False)
+def test_the_leader_dies_at_each_step(cluster, tmp_path):
+    file, world = str(tmp_path / "backup"), cluster.world.cluster
+    original = Named.options(name="a", lifetime="detached").remote("original")
+    assert ftray.get(original.get.remote()) == "original"
+    with KillsLeader(world, 2) as connection:
+        back_up(connection, file, "test")
+    for at in range(2, 11, 2):
+        ftray.kill(original)
+        later = Named.options(name="a", lifetime="detached").remote("later")
+        assert ftray.get(later.get.remote()) == "later"
+        with KillsLeader(world, at) as connection:
+            restore(connection, file)
+            assert connection.victim is not None
+        assert ftray.get(ftray.get_actor("a").get.remote()) == "original"
+        assert len(cluster.nodes[0].node.raylet.actors.hosted) == 1
+    wait_until(lambda: len({head.node.hosting.replica.state.snapshot() for head in world.heads}) == 1, TIMEOUT_S)
+    ftray.kill(original)
+
+
+@simulated(heads=3)
+def test_a_detached_actors_large_argument_is_in_its_backup(cluster, tmp_path):
+    options, file = {"lifetime": "detached", "max_restarts": -1}, str(tmp_path / "backup")
+    actor = Named.options(name="model", **options).remote(bytes(3 << 20))
+    ftray.get(actor.get.remote())
+    with KillsLeader(cluster.world.cluster, at=0) as connection:
+        back_up(connection, file, "test")
+        ftray.kill(actor)
+        wait_until(lambda: not get_core().actors.creation.holds, what="the release of the constructor's arguments")
+        restore(connection, file)
+    assert ftray.get(ftray.get_actor("model").get.remote(), timeout=TIMEOUT_S) == bytes(3 << 20)
+    ftray.kill(actor)
+
+
+@simulated()
+def test_arguments_that_are_too_large_for_the_heads_are_objects_and_give_a_warning(cluster):
+    @ftray.remote(lifetime="detached", max_restarts=-1)
+    class Model:
+        def __init__(self, *parts):
+            self.size = sum(map(len, parts))
+
+        def get(self):
+            return self.size
+
+    with warnings_logged("ftray.worker") as warnings:
+        for parts in ([bytes(5 << 20)], [bytes([n]) * (3 << 20) for n in range(2)]):
+            actor = Model.remote(*parts)
+            assert ftray.get(actor.get.remote()) == sum(map(len, parts))
+            ftray.kill(actor)
+    assert len(warnings) == 2 and "detached actor Model have more than 4,194,304 bytes" in warnings[0]

@@ -1,0 +1,98 @@
+"""Tasks that each ask for other amounts share leases, and still get exactly what they ask for."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+from support.simulation import simulated
+
+import ftray
+from ftray.exceptions import TaskCancelledError, TaskUnschedulableError
+from ftray.sim.cluster.nodes import MEMORY_BYTES
+from ftray.worker.core import get_core
+
+MB = 1 << 20
+
+
+def work(sleep_s=0.0):
+    time.sleep(sleep_s)
+    return ftray.get_runtime_context().get_assigned_resources() if sleep_s else None
+
+
+def warm(function):
+    """Leaves a large idle lease, and a function that counts as short."""
+    for memory in (*range(MB, 8 * MB, MB), MEMORY_BYTES * 0.9):
+        ftray.get(function.options(memory=memory).remote())
+
+
+@pytest.mark.parametrize("remote", [False, True])
+def test_a_slow_guest_holds_only_its_own_amounts(remote):
+    @simulated(nodes=int(remote), driver_cpus=0 if remote else 2)
+    def run(cluster):
+        function = ftray.remote(work)
+        warm(function)
+        total = ftray.cluster_resources()["memory"]
+        slow = function.options(memory=9 * MB).remote(5.0)
+        [lease] = [lease for lease in get_core().submitter.dispatcher.leases.values() if lease.inflight]
+        assert lease.cls.resources["memory"] > 9 * MB
+        ftray.get(function.options(memory=MEMORY_BYTES - 9 * MB).remote(), timeout=2)
+        time.sleep(2)
+        assert ftray.available_resources()["memory"] == total - 9 * MB
+        assert ftray.get(slow) == {"CPU": 1.0, "memory": 9 * MB}
+
+    run()
+
+
+@simulated(nodes=0, driver_cpus=2)
+def test_a_guest_knows_its_own_amounts(cluster):
+    function = ftray.remote(work)
+    warm(function)
+    assert ftray.get(function.options(memory=9 * MB).remote(1e-6)) == {"CPU": 1.0, "memory": 9 * MB}
+
+
+@simulated(nodes=0, driver_cpus=2)
+def test_tasks_that_cannot_run_do_not_hold_back_the_others(cluster):
+    function = ftray.remote(work)
+    warm(function)
+    too_large = [function.options(memory=2 * MEMORY_BYTES + number).remote() for number in range(30)]
+    cancelled = function.options(memory=3 * MEMORY_BYTES).remote()
+    ftray.cancel(cancelled)
+    ftray.get([function.options(memory=MB + number).remote() for number in range(1, 30)], timeout=1)
+    with pytest.raises(TaskCancelledError):
+        ftray.get(cancelled)
+    for ref in too_large:
+        with pytest.raises(TaskUnschedulableError):
+            ftray.get(ref)
+
+
+@simulated(nodes=4, cpus=4)
+def test_long_tasks_fill_the_cluster(cluster):
+    function = ftray.remote(work)
+    refs = [function.options(memory=MB + number).remote(5.0) for number in range(16)]
+    assert [each["memory"] for each in ftray.get(refs, timeout=7)] == [MB + number for number in range(16)]
+
+
+@simulated(nodes=0, driver_cpus=2, settings={"lease_want_max": 1})
+def test_a_driver_follows_the_settings_for_leases(cluster):
+    started = time.monotonic()
+    ftray.get([ftray.remote(lambda: time.sleep(1)).remote() for _ in range(2)])
+    assert time.monotonic() - started >= 2
+
+
+@simulated(nodes=0, driver_cpus=2, settings={"lease_want_max": 2})
+def test_a_barrier_of_more_tasks_than_the_limit_on_leases_opens(cluster):
+    @ftray.remote(num_cpus=0)
+    class Barrier:
+        def __init__(self):
+            self.arrived = 0
+
+        async def meet(self):
+            self.arrived += 1
+            while self.arrived < 6:
+                await asyncio.sleep(0.1)
+
+    barrier = Barrier.remote()
+    meet = ftray.remote(lambda barrier: ftray.get(barrier.meet.remote()))
+    assert ftray.get([meet.remote(barrier) for _ in range(6)], timeout=30) == [None] * 6
