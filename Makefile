@@ -47,8 +47,9 @@ MODEL := sentence-transformers/all-MiniLM-L6-v2
 SEAWEEDFS := seaweedfs=4.18
 # What differs most between builds and versions of Python: starting processes, signals, shared memory, TLS, pickling and
 # bytecode.
-CONDA_TESTS ?= $(addprefix tests/integration/test_,$(addsuffix .py,jobs tasks actors objects generators errors \
-    durable_actors resumable_jobs nodes cli tls surroundings debugging)) \
+CONDA_TESTS ?= $(addprefix tests/integration/,$(addsuffix .py,jobs/test_jobs tasks/test_tasks actors/test_actors \
+    objects/test_objects tasks/test_generators tasks/test_errors durable/test_durable_actors nodes/test_nodes \
+    checkpoints/test_resumable_jobs cli/test_cli network/test_tls sessions/test_surroundings diagnostics/test_debugging)) \
     $(addprefix tests/unit/,$(addsuffix .py,project/test_released_api checkpoints/test_fingerprint \
     serialization/test_deferred_names serialization/test_chunked_load raylet/test_fork_server sim/test_kernel store/test_arena)) \
     property_tests/test_serialization.py tests/simulated/lineage/test_node_loss.py

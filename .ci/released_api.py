@@ -24,7 +24,7 @@ from typing import Any
 import click
 
 ROOT = Path(__file__).resolve().parents[1]
-RECORDS = ROOT / "tests" / "released"
+RECORDS = ROOT / "tests" / "support" / "released"
 
 MODULES = """
     ftray ftray.actor ftray.autoscaler.sdk ftray.cloudpickle ftray.cluster_utils ftray.compat ftray.dag ftray.exceptions

@@ -1,7 +1,7 @@
 """Validates and normalizes the runtime environments of tasks and actors.
 
-Role: pure. `RuntimeEnv` validates fields on construction. `api/startup/packaging.py` turns local paths into cluster packages.
-The result is plain data, sent as JSON (`encode`) and identified by its hash (`key_of`).
+Role: pure. `RuntimeEnv` validates fields on construction. `api/startup/packaging.py` turns local paths into cluster
+packages. The result is plain data, sent as JSON (`encode`) and identified by its hash (`key_of`).
 
 Rules:
 - A child's fields override its parent's; only `env_vars` are merged, variable by variable. `pip` and `uv` count

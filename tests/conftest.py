@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import pytest
 from support.plugins import hypothesis_profiles, required_tests, side_by_side
 
-collect_ignore = ["external", "libraries", "providers"]  # Each has a target of its own, such as `make test-external`.
+collect_ignore = ["external"]  # Its tests have targets of their own, such as `make test-external`.
 
 hypothesis_profiles.load()
 signal.signal(signal.SIGINT, signal.default_int_handler)

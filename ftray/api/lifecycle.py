@@ -32,7 +32,8 @@ START_TIMEOUT_S = 30.0
 REGISTER_TIMEOUT_S = 60.0
 """Without a leader, the node itself refuses after `job_wait_ms`. Each driver also waits for several disk commits."""
 PRELOADED = (
-    "ctypes", "ftray.api.objects", "ftray.api.remote_function", "ftray.api.startup.settings_warnings", "ftray.session.addresses"
+    "ctypes", "ftray.api.objects", "ftray.api.remote_function", "ftray.api.startup.settings_warnings",
+    "ftray.session.addresses",
 )  # fmt: skip
 """What a program needs for its first result, and imports while it waits for its node."""
 _registered_at_fork = False

@@ -1,6 +1,7 @@
 """The hashes of the first release with checkpoints, by which its records are still found.
 
-Role: shell. These must never change; `tests/integration/checkpoints/test_first_checkpoints.py` has files of that release.
+Role: shell. These must never change; `tests/integration/checkpoints/test_first_checkpoints.py` has files of that
+release.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The libraries that are vetted for an import before a fork.
 
 Role: pure data. A vetted library reads no configuration file when it is imported, and computes the same in forked
-workers. `tests/external/libraries/test_preloading.py` checks both. `loading.py` checks that each import is safe to fork, since
-versions and builds differ.
+workers. `tests/external/libraries/test_preloading.py` checks both. `loading.py` checks that each import is safe to
+fork, since versions and builds differ.
 """
 
 from __future__ import annotations

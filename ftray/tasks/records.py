@@ -53,7 +53,8 @@ class FunctionInfo:
         self.export: Any = None
         """Keeps its code in the GCS (`function_table.Export`); None if that stays until the job ends."""
         self.holds: tuple[bytes, ...] = ()
-        """What each task holds besides its arguments: the bundle of captured objects (`api/calls/arguments.py`), if any."""
+        """What each task holds besides its arguments: the bundle of captured objects (`api/calls/arguments.py`), if
+        any."""
         self.mean_us = -1.0
         """Running mean of its measured time; negative until it has been measured."""
         self.output_bytes = 0

@@ -93,8 +93,15 @@ def _drive(folder: str, arguments: list[str], variables: dict[str, str], log: st
         sys.stdout.flush()
 
 
+PRELOADED = (
+    "ftray.api.lifecycle",
+    "ftray.api.startup.joining",
+    "ftray.checkpoints.api.functions",
+    "ftray.api.remote_function",
+)
+
 if __name__ == "__main__":
-    for module in ("ftray.api.lifecycle", "ftray.api.startup.joining", "ftray.checkpoints.api.functions", "ftray.api.remote_function"):
+    for module in PRELOADED:
         __import__(module)
     for line in sys.stdin:
         if (pid := os.fork()) == 0:

@@ -60,7 +60,7 @@ class NodeProcess:
         )  # fmt: skip
         complete = {
             "num_cpus": 2, "memory": 1 << 30, "object_store_bytes": 16 << 20, "session_root": self.root,
-            "worker_entry": "raylet_worker:work", "worker_start": "raylet_worker:Start", **spec,
+            "worker_entry": "support.raylet_worker:work", "worker_start": "support.raylet_worker:Start", **spec,
         }  # fmt: skip
         assert self.process.stdin is not None and self.process.stdout is not None
         self.process.stdin.write(json.dumps(complete).encode() + b"\n")

@@ -16,9 +16,9 @@ ROOT = Path(__file__).resolve().parents[2]
 AREAS = {
     "recovery": (
         "worker/submission/recovery.py", "worker/submission/resubmission.py", "lineage/reconstruction.py",
-        "ownership/lineage*.py", "ownership/objects.py",
+        "lineage/table.py", "lineage/references.py", "ownership/objects.py",
     ),
-    "ownership": ("ownership/*.py",),
+    "ownership": ("ownership/*.py", "lineage/*.py", "tasks/*.py"),
     "pulls": (
         "raylet/objects/pull_manager.py", "raylet/objects/transfers.py", "raylet/objects/copy_search.py",
         "raylet/objects/partial_object.py", "store/pull_queue.py",

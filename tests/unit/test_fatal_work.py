@@ -1,4 +1,5 @@
 """The evidence that tells fatal work from unlucky work."""
+
 from __future__ import annotations
 
 import random

@@ -25,7 +25,7 @@ RELOADS_VARIABLE = "FTRAY_RELOADS"
 NAMES_MAX = 5
 _INSTALLED = (
     *(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib")),
-    os.path.dirname(os.path.dirname(__file__)) + os.sep,
+    os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep,
 )
 
 

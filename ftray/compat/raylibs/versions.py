@@ -1,7 +1,8 @@
 """Decides whether one of Ray's libraries may be loaded.
 
 Role: pure. The libraries use private names of Ray's core, which change between releases. A version that
-`tests/external/libraries` has passed with loads at once. Any other loads, with a warning, if `used_names.py` finds none missing.
+`tests/external/libraries` has passed with loads at once. Any other loads, with a warning, if `used_names.py` finds none
+missing.
 """
 
 from __future__ import annotations

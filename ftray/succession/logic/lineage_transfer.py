@@ -1,7 +1,8 @@
 """Serializes an owner's lineage for its successor.
 
 Role: pure. Task records point to scheduling classes, functions and actors of their process, so these are sent as plain
-data and recreated. The references that the lineage holds are sent with the reference table (`succession/logic/snapshot.py`).
+data and recreated. The references that the lineage holds are sent with the reference table
+(`succession/logic/snapshot.py`).
 
 Consecutive releases share a cluster, and durable actors store their unfinished calls in this form: the structures here
 may only grow by trailing fields with defaults.

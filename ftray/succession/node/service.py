@@ -1,7 +1,7 @@
 """Feeds a node's events to its succession logic, and carries out the effects.
 
-Role: shell around `succession/logic/node.py`, under the reactor's lock. Effects never nest: an event that arrives while one
-is carried out only queues its own.
+Role: shell around `succession/logic/node.py`, under the reactor's lock. Effects never nest: an event that arrives while
+one is carried out only queues its own.
 """
 
 from __future__ import annotations

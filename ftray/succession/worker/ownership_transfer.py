@@ -1,7 +1,7 @@
 """Makes the snapshot of an owner that exits while others hold its objects, and restores an owner in its successor.
 
-Role: shell around `succession/logic/snapshot.py`. The successor is a new worker with the same id. It restores exited and
-crashed owners in the same way, and stays until none of its objects is held (`worker/execution/owned_state.py`).
+Role: shell around `succession/logic/snapshot.py`. The successor is a new worker with the same id. It restores exited
+and crashed owners in the same way, and stays until none of its objects is held (`worker/execution/owned_state.py`).
 
 Rules:
 - Unfinished tasks are not transferred. Workers wait for them first. Actors wait for those that others hold, unless

@@ -4,8 +4,8 @@ Role: shell, under the runtime's lock. The process drops its links to the crashe
 borrows again, and tells the successor what it has lent. It answers when the registrations are acknowledged.
 
 Rule: the crashed process covered references in flight (`ownership/references.py`). So its replies are read to the end
-first, and an actor borrows the references in the calls that it has yet to answer (`succession/worker/crashed_callers.py`).
-The answer waits for no user code and no timer.
+first, and an actor borrows the references in the calls that it has yet to answer
+(`succession/worker/crashed_callers.py`). The answer waits for no user code and no timer.
 """
 
 from __future__ import annotations

@@ -86,7 +86,8 @@ class ActorCreator:
         self.owned: set[bytes] = set()
         """Non-detached actors created here."""
         self.adopted: dict[bytes, bool] = {}
-        """Those of them that have another owner in the GCS (`api/calls/adoption.py`) -> whether they are detached there."""
+        """Those of them that have another owner in the GCS (`api/calls/adoption.py`) -> whether they are detached
+        there."""
         self.holds: dict[bytes, tuple[bytes, ...]] = {}
         """Actors created here -> the object ids in their constructor arguments."""
         self.recipes: dict[bytes, Recipe] = {}

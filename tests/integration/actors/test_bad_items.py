@@ -1,4 +1,5 @@
 """A call that crashes its actor and a task that kills its node fail alone, with real processes."""
+
 from __future__ import annotations
 
 import os

@@ -12,11 +12,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.processes import ROOT
 
 from ftray.cluster_utils import Cluster
 from ftray.job_submission import JobSubmissionClient
 
-PROGRAM = str(Path(__file__).with_name("aliased_program.py"))
+PROGRAM = str(ROOT / "tests" / "support" / "programs" / "aliased_program.py")
 RUN = (sys.executable, "-m", "ftray.cli", "run")
 STORE_BYTES = 64 << 20
 IMPORTS_IN_A_TASK = "ftray.remote(lambda: __import__('ray').__name__)"

@@ -1,4 +1,4 @@
-"""The faults of `tests/support/machines.py` really happen. Otherwise the tests that survive them would prove nothing."""
+"""The faults of `tests/support/machines.py` really happen, so the tests that survive them prove something."""
 
 from __future__ import annotations
 

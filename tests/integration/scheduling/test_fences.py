@@ -1,5 +1,5 @@
-"""Real workers that hold the GIL or crash, and a real driver that is stopped. `simulated/scheduling/test_fences.py` has the
-variants."""
+"""Real workers that hold the GIL or crash, and a real driver that is stopped. `simulated/scheduling/test_fences.py` has
+the variants."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Type checkers know `.remote`: mypy and pyright on users' programs, those in `tests/support/typed` and those of the manual.
+"""Type checkers know `.remote`: mypy and pyright on the programs in `tests/support/typed` and in the manual.
 
 A comment at the end of a line says what is reported for it, and for no other line may anything be:
 
@@ -56,7 +56,8 @@ def page_as_program(page: str) -> str:
     return "\n".join(lines)
 
 
-PROGRAMS = {path.name: path.read_text(encoding="utf-8") for path in sorted((ROOT / "tests" / "typed").glob("*.py"))}
+TYPED = ROOT / "tests" / "support" / "typed"
+PROGRAMS = {path.name: path.read_text(encoding="utf-8") for path in sorted(TYPED.glob("*.py"))}
 PROGRAMS |= {re.sub(r"\W", "_", page.lower()) + ".py": page_as_program(page) for page in PAGES}
 RUNS = [
     (checker, program)

@@ -1,4 +1,5 @@
 """A call that crashes a restartable actor fails alone."""
+
 from __future__ import annotations
 
 import asyncio

@@ -1,4 +1,5 @@
 """Work that kills its nodes fails after a few of them, and work that only loses nodes goes on."""
+
 from __future__ import annotations
 
 import signal

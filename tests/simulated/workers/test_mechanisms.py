@@ -32,9 +32,12 @@ BLOCK = 200_000
 MIB = 1 << 20
 PROGRAMS = {}
 ELSEWHERE = {
-    "preload_libraries": "integration/workers/test_mechanisms.py::test_a_program_does_the_same_with_all_mechanisms_on_and_off",
+    "preload_libraries": (
+        "integration/workers/test_mechanisms.py::test_a_program_does_the_same_with_all_mechanisms_on_and_off"
+    ),
     "move_idle_actors": (
-        "simulated/deployment/test_autoscaling.py::test_a_program_has_the_same_results_and_effects_with_moves_on_and_off"
+        "simulated/deployment/test_autoscaling.py"
+        "::test_a_program_has_the_same_results_and_effects_with_moves_on_and_off"
     ),
     "follow_edited_modules": "external/test_notebooks.py::test_following_edits_changes_only_the_edited_code",
 }

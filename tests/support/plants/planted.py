@@ -382,7 +382,7 @@ PLANTED = (
 )
 
 
-# --- defects that only production raylets show: see tests/simulated/scheduling/test_groups_and_actors.py -------------------------
+# --- defects that only production raylets show: see tests/simulated/scheduling/test_groups_and_actors.py --------------
 
 
 def half_done_work_forgotten(patch: Patch) -> None:

@@ -1,7 +1,8 @@
 """Ten bugs that were once fixed, planted again, and the CPU time that each generator of scenarios needs to find them.
 
-`python tests/support/plants/replanted_bugs.py [CPU seconds for each generator]` repeats the measurement in docs/internals/searches.md.
-`simulated/sim/test_replanted_bugs.py` shows that each plant is the bug that its commit fixed.
+`python tests/support/plants/replanted_bugs.py [CPU seconds for each generator]` repeats the measurement in
+docs/internals/searches.md. `simulated/sim/test_replanted_bugs.py` shows that each plant is the bug that its commit
+fixed.
 
 Rejected: a search for each bug (ten times the cost, since nearly all seeds pass).
 """

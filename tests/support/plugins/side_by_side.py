@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__)
-TURN, PLACE = HERE, HERE.with_name("conftest.py")
+TURN, PLACE = HERE, HERE.with_name("required_tests.py")
 """Files that are there anyway, to be locked."""
 
 

@@ -83,7 +83,8 @@ def state_writes(source):
 
 def test_no_other_module_writes_the_state_of_an_entry():
     root = Path(ftray.__file__).parent
-    paths = [path for package in ("api", "ownership", "util", "worker") for path in (root / package).rglob("*.py")]
+    packages = ("api", "durable", "lineage", "ownership", "succession", "tasks", "util", "worker")
+    paths = [path for package in packages for path in (root / package).rglob("*.py")]
     sources = {str(path.relative_to(root)): path.read_text(encoding="utf-8") for path in paths}
     writers = [name for name, source in sources.items() if "entr" in source and state_writes(source)]
     assert writers == ["ownership/objects.py"]

@@ -30,7 +30,11 @@ IMPURE = frozenset(
 # role as logic or pure is held to the same, but that it may log, and name types of shells.
 LOGIC = (
     "ftray.ownership",
-    "ftray.succession",
+    "ftray.tasks",
+    "ftray.lineage",
+    "ftray.succession.logic",
+    "ftray.memory.logic",
+    "ftray.durable.log",
     "ftray.scheduling",
     "ftray.store",
     "ftray.gcs.state",
@@ -84,22 +88,49 @@ SYSTEM, ATOMIC_FILES = "ftray.system", "ftray.atomic_files"
 CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
     "ftray.store", "ftray.gcs", "ftray.history", "ftray.durable.replication", ATOMIC_FILES, "ftray.user_input",
-    "ftray.succession", "ftray.preload", "ftray.waits",
+    "ftray.succession.logic", "ftray.preload", "ftray.waits", "ftray.tasks", "ftray.lineage", "ftray.memory.logic",
+    "ftray.durable.log",
 )  # fmt: skip
 BELOW_API = (
     *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
-    "ftray.checkpoints",
+    "ftray.checkpoints", "ftray.durable", "ftray.succession", "ftray.memory",
 )  # fmt: skip
-WORKER_LAYERS = ("runtime", "rpc", "objects", "submission", "execution", "actor_host", "diagnostics")
+WORKER_LAYERS = (
+    "ftray.worker.runtime",
+    "ftray.worker.rpc",
+    "ftray.worker.objects",
+    "ftray.durable.caller",
+    "ftray.worker.submission",
+    "ftray.worker.execution",
+    "ftray.succession.worker",
+    "ftray.worker.actor_host",
+    "ftray.durable.actor",
+    "ftray.worker.diagnostics",
+    "ftray.worker",
+)
 RAYLET_LAYERS = (
-    "base", "workers", "cluster", "objects", "holding", "runtime_envs", "leasing", "drain", "autoscaling", "admin",
-)  # fmt: skip
+    "ftray.raylet.base",
+    "ftray.raylet.workers",
+    "ftray.raylet.cluster",
+    "ftray.raylet.objects",
+    "ftray.durable.node",
+    "ftray.raylet.runtime_envs",
+    "ftray.raylet.leasing",
+    "ftray.memory.node",
+    "ftray.raylet.drain",
+    "ftray.succession.node",
+    "ftray.raylet.autoscaling",
+    "ftray.raylet.admin",
+    "ftray.raylet",
+)
+FEATURES = ("ftray.durable", "ftray.succession", "ftray.memory")
+"""Packages whose parts lie in different layers."""
+OWNER_LOGIC = (*LEAVES, "ftray.wire.messages", "ftray.wire.placement", "ftray.wire.store_messages")
 
 
-def layered(parent: str, layers: tuple[str, ...], below: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
-    """Each sub-package may import the ones before it. The parent's own modules wire all of them together."""
-    names = [f"{parent}.{layer}" for layer in layers]
-    return {parent: below, **{name: (*below, *names[:index]) for index, name in enumerate(names)}}
+def layered(layers: tuple[str, ...], below: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
+    """Each layer may import the ones before it. The last one is the process's own package, which wires the others."""
+    return {name: (*below, *layers[:index]) for index, name in enumerate(layers)}
 
 
 SHARED_WITH_SIM = tuple(
@@ -126,8 +157,21 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.user_input": (),
     "ftray.preload": (*LEAVES, "ftray.runtime_env"),
     "ftray.wire": (*LEAVES, SYSTEM, ATOMIC_FILES, "ftray.user_input"),
-    "ftray.ownership": (*LEAVES, "ftray.wire.messages", "ftray.wire.placement", "ftray.wire.store_messages"),
-    "ftray.scheduling": (*LEAVES, "ftray.gcs.state.commands", "ftray.wire.domains", "ftray.wire.placement"),
+    **dict.fromkeys(FEATURES, ()),
+    "ftray.memory.logic": LEAVES,
+    "ftray.memory.usage": (*LEAVES, SYSTEM, "ftray.memory.logic", "ftray.session"),
+    "ftray.ownership": OWNER_LOGIC,
+    "ftray.tasks": (*OWNER_LOGIC, "ftray.ownership", "ftray.memory.logic"),
+    "ftray.lineage": (*OWNER_LOGIC, "ftray.ownership", "ftray.tasks"),
+    "ftray.durable.log": (*OWNER_LOGIC, "ftray.ownership", "ftray.tasks"),
+    "ftray.durable.pickling": (*LEAVES, SYSTEM, "ftray.wire", "ftray.serialization"),
+    "ftray.scheduling": (
+        *LEAVES,
+        "ftray.gcs.state.commands",
+        "ftray.memory.logic",
+        "ftray.wire.domains",
+        "ftray.wire.placement",
+    ),
     "ftray.store": (
         *LEAVES,
         "ftray.wire.domains",
@@ -145,20 +189,28 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "ftray.wire.domains",
     ),
     "ftray.gcs": (*LEAVES, SYSTEM, "ftray.gcs.state", "ftray.wire"),
-    "ftray.succession": (*LEAVES, "ftray.ownership", "ftray.gcs.state.commands", "ftray.wire"),
+    "ftray.succession.logic": (
+        *LEAVES,
+        "ftray.ownership",
+        "ftray.tasks",
+        "ftray.lineage",
+        "ftray.gcs.state.commands",
+        "ftray.wire",
+    ),
     "ftray.history": (*LEAVES, "ftray.gcs.state", "ftray.wire.domains", "ftray.wire.placement"),
     "ftray.waits": (*LEAVES, "ftray.gcs.state", "ftray.wire"),
     "ftray.durable.replication": (*LEAVES, "ftray.gcs", "ftray.wire"),
     "ftray.serialization": (*LEAVES, SYSTEM, "ftray.wire"),
     "ftray.session": CORE,
-    **layered("ftray.raylet", RAYLET_LAYERS, (*CORE, "ftray.session", "ftray.autoscaler")),
-    **layered("ftray.worker", WORKER_LAYERS, (*CORE, "ftray.serialization")),
+    **layered(RAYLET_LAYERS, (*CORE, "ftray.session", "ftray.autoscaler", "ftray.memory.usage")),
+    **layered(WORKER_LAYERS, (*CORE, "ftray.serialization", "ftray.durable.pickling")),
     "ftray.checkpoints": (*CORE, "ftray.serialization", "ftray.worker"),
     "ftray.admin": (*CORE, "ftray.session", "ftray.autoscaler"),
     "ftray.slurm": (*CORE, "ftray.session"),
     "ftray.autoscaler": (*CORE, "ftray.session", "ftray.slurm"),
     "ftray.autoscaler.sdk": ("ftray.api",),
     "ftray.api": BELOW_API,
+    "ftray.checkpoints.api": ("ftray.api", *BELOW_API),
     "ftray.util": ("ftray", "ftray.api", *BELOW_API),
     "ftray.dag": ("ftray.api",),
     "ftray.experimental": ("ftray.api", *BELOW_API),
@@ -321,6 +373,11 @@ def test_no_package_is_part_of_an_import_cycle() -> None:
     located = {
         name: name.removeprefix("ftray.") if ROOT / "chaos" in path.parents else name for name, path in MODULES.items()
     }
+    for name in located:
+        if any(name.startswith(f"{feature}.") for feature in FEATURES):
+            located[name] = "ftray." + name.removeprefix("ftray.").replace(".", "_", 1)
+        elif is_within(name, "ftray.checkpoints.api"):
+            located[name] = f"ftray.api.{name.replace('.', '_')}"
     located["ftray.autoscaler.sdk"] = "ftray.sdk"  # Public names, which are in that package only to match Ray's.
     edges = {
         (located[module], located[item.target])

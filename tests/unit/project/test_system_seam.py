@@ -15,8 +15,10 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[3] / "ftray"
 CHECKED = (
-    "worker/**/*.py", "raylet/**/*.py", "wire/**/*.py", "api/*.py", "serialization/*.py", "session/*.py",
-    "store/spill_io.py", "checkpoints/*.py", "atomic_files.py",
+    "worker/**/*.py", "raylet/**/*.py", "wire/**/*.py", "api/*.py", "api/calls/*.py", "api/cluster/*.py",
+    "api/display/*.py", "api/startup/*.py", "serialization/*.py", "session/*.py", "store/spill_io.py",
+    "checkpoints/**/*.py", "atomic_files.py", "durable/actor/*.py", "durable/caller/*.py", "durable/node/*.py",
+    "durable/pickling/actor_state.py", "succession/**/*.py", "memory/**/*.py",
 )  # fmt: skip
 SYSTEM_MODULES = {
     "_thread", "atexit", "fcntl", "multiprocessing", "os", "psutil", "queue", "resource", "secrets", "select",
@@ -52,8 +54,8 @@ NOT_SIMULATED = {
         "raylet/workers/library_server.py", "raylet/workers/library_servers.py", "raylet/leasing/preloading.py",
     ),
     "debugging tools": (
-        "api/display/trace_files.py", "session/log_folder.py", "raylet/admin/stacks.py", "worker/diagnostics/debugging.py",
-        "worker/diagnostics/stacks.py", "raylet/admin/spy.py",
+        "api/display/trace_files.py", "session/log_folder.py", "raylet/admin/stacks.py",
+        "worker/diagnostics/debugging.py", "worker/diagnostics/stacks.py", "raylet/admin/spy.py",
     ),
 }  # fmt: skip
 """Whole modules, by what they do. The simulator does not run these parts."""

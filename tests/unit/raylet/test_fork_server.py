@@ -40,7 +40,7 @@ class Harness:
 
     def __init__(self, log: Path) -> None:
         self.arena_fd = memory_file("arena")
-        spec = ForkServerSpec(self.arena_fd, str(log), "raylet_worker:obey", "raylet_worker:Order")
+        spec = ForkServerSpec(self.arena_fd, str(log), "support.raylet_worker:obey", "support.raylet_worker:Order")
         self.process = start_by_exec(spec)
         self.process.sock.settimeout(20)
         self.log = log
@@ -233,7 +233,7 @@ def test_workers_exit_when_the_fork_server_is_killed(harness: Harness) -> None:
 
 def test_a_fork_that_fails_is_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    template = ForkServer(theirs, "raylet_worker:obey", "raylet_worker:Order", ())
+    template = ForkServer(theirs, "support.raylet_worker:obey", "support.raylet_worker:Order", ())
 
     def no_fork() -> int:
         raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
@@ -252,7 +252,7 @@ def test_a_fork_that_fails_is_an_answer(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_a_worker_that_is_killed_before_it_is_forked(monkeypatch: pytest.MonkeyPatch) -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    template = ForkServer(theirs, "raylet_worker:obey", "raylet_worker:Order", ())
+    template = ForkServer(theirs, "support.raylet_worker:obey", "support.raylet_worker:Order", ())
     read_end, write_end = os.pipe()
     socket.send_fds(ours, [encode(Fork(b"w1", b""))], [write_end])
     os.close(write_end)

@@ -414,7 +414,7 @@ def test_a_worker_that_floods_its_output_does_not_stop_the_node(connect: Connect
 
 
 def test_workers_that_cannot_start_are_explained() -> None:
-    node = NodeProcess(worker_entry="raylet_worker:fail_to_start")
+    node = NodeProcess(worker_entry="support.raylet_worker:fail_to_start")
     for _ in range(2):  # the second driver comes when all has been said
         driver = Driver(node)
         driver.say(m.LeaseDemand(1, 1, {"CPU": 1.0}, "f"))

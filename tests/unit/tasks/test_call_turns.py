@@ -1,4 +1,5 @@
 """When an actor gives a turn, and how long it waits."""
+
 from __future__ import annotations
 
 from ftray.tasks.call_turns import WAIT_MS, WAIT_TOTAL_MS, CallTurns, Load, Phase, Turn
