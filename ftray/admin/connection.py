@@ -28,8 +28,8 @@ from ftray.exceptions import (
 from ftray.gcs.client import GcsClient, leaderless_note
 from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut
 from ftray.gcs.state.tables import Code, Result, Table, kv_key
-from ftray.session.addresses import AUTO, describe_local_clusters, is_url, sessions_at
-from ftray.session.folders import default_root, find_sessions
+from ftray.session.addresses import AUTO, describe_local_clusters, sessions_at
+from ftray.session.folders import find_sessions
 from ftray.session.spec import endpoints_of
 from ftray.wire.handshake import ANY_CLUSTER
 from ftray.wire.reactor import CANNOT_CONNECT, Reactor
@@ -58,19 +58,8 @@ class ClusterAddress:
     """The folder of certificates, or '' for no TLS. None: FTRAY_TLS_DIR, or else that of `session`."""
 
 
-def locate(address: str | None = None, session_root: str | None = None) -> ClusterAddress:
-    """Resolves an address, by default `FTRAY_ADDRESS` or else the newest session on this machine.
-
-    A local node of the cluster supplies the token. Without one, `FTRAY_TOKEN` does. A dashboard's URL stands for its
-    cluster. Raises ValueError for a malformed address or token, ClusterNotFoundError, and AuthenticationError if a
-    dashboard refuses the token.
-    """
-    address = (address or os.environ.get("FTRAY_ADDRESS", "")).strip().removeprefix("ftray://")
-    root = session_root or os.environ.get("FTRAY_SESSION_ROOT") or default_root()
-    if is_url(address):
-        from ftray.admin.dashboard_client import cluster_behind  # Slow to import.
-
-        return cluster_behind(address, root)
+def locate_heads(address: str, root: str) -> ClusterAddress:
+    """Resolves the address of heads or of a session, like `locating.locate`. `root` has this machine's sessions."""
     newest = address in ("", "local")  # In FTRAY_ADDRESS, "local" means a new node for each program.
     if sessions := find_sessions(root) if newest else sessions_at(address, root):
         return ClusterAddress(tuple(sessions[0]["gcs_endpoints"]), bytes.fromhex(sessions[0]["token"]), sessions[0])

@@ -111,10 +111,10 @@ def _url(part: str) -> str:
 
 
 def _of_cluster(address: str, root: str) -> list[Server]:
-    from ftray.admin.connection import ClusterConnection, locate
+    from ftray.admin.connection import ClusterConnection, locate_heads
     from ftray.admin.dashboards import find_dashboards
 
-    cluster = locate(address, root)
+    cluster = locate_heads(address.removeprefix("ftray://"), root)
     tls_dir = tls_dir_of(cluster.session)
     if cluster.session is not None and (url := cluster.session.get("dashboard_url")):
         return [Server(_secured(_url(url), tls_dir), cluster.token.hex(), tls_dir)]  # It names the other heads.

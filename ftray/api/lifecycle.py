@@ -520,7 +520,7 @@ def _without_url(address: str) -> str:
 
     if not is_url(address):
         return address
-    from ftray.admin.connection import locate
+    from ftray.admin.locating import locate
 
     cluster = locate(address)
     return address_of(cluster.session or {"gcs_endpoints": cluster.heads})

@@ -34,6 +34,7 @@ from ftray.chaos.control import GcsProbe
 from ftray.chaos.layered import LayeredCluster
 from ftray.chaos.machines import Machines
 from ftray.chaos.network import BETWEEN_MACHINES
+from ftray.chaos.polling import waited
 from ftray.chaos.program import Driver, DriverSpec, Program
 from ftray.chaos.record import INTERNAL_ERROR, OVER, Check, Death, Event, Kind, Phase, Run, Sample, Watcher, verdict_of
 from ftray.chaos.suite import Suite, plan
@@ -353,7 +354,7 @@ class Engine:
 
     def _clean(self) -> None:
         """Checks for leftover processes after shutdown, and kills them."""
-        left = node_leaks.waited(lambda: list(node_leaks.processes(self._mark).values()), GONE_S)
+        left = waited(lambda: list(node_leaks.processes(self._mark).values()), GONE_S)
         for pid in node_leaks.processes(self._mark):
             signals.kill(pid)
         if self.run.phases and self.run.phases[-1].name == "check":

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from ftray.chaos import judging, node_leaks
 from ftray.chaos.control import connect
+from ftray.chaos.polling import waited
 from ftray.chaos.program import Driver
 from ftray.chaos.record import EXACTLY_ONCE, LINEARIZABLE, NOT_CHECKED, RESULTS, UNSEARCHED, Check
 from ftray.chaos.target import FaultContext
@@ -87,6 +88,6 @@ def leaks(context: FaultContext, in_nodes: bool) -> Check:
         return Check("leaks", "undecided", "not checked: the cluster is shared, and the program has exited")
     held = [f"driver {driver.number}: {line}" for driver in context.drivers for line in driver.left or ()]
     if in_nodes:
-        held += node_leaks.waited(lambda: node_leaks.in_nodes(context), LEFT_S)
+        held += waited(lambda: node_leaks.in_nodes(context), LEFT_S)
     good = "no references, pins, leases, actors or objects remain" if in_nodes else "nothing remains in the drivers"
     return judging.checked("leaks", good, "leaks were found", held)

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 from ftray.chaos.judging import Usage
@@ -18,15 +16,6 @@ from ftray.session import dir_lock
 
 MARK = CHAOS_VARIABLE
 """An environment variable that all processes of a run have."""
-POLL_S = 0.02
-
-
-def waited(look: Callable[[], list[str]], timeout_s: float) -> list[str]:
-    """Polls `look` until it finds nothing or the timeout expires, and returns its last result."""
-    deadline = time.monotonic() + timeout_s
-    while (found := look()) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-    return found
 
 
 def in_nodes(context: FaultContext) -> list[str]:

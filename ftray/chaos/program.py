@@ -242,7 +242,7 @@ def main() -> None:
             report("wrong", number, str(error), list(error.details), check=error.check)
         del workload
         from ftray.chaos.driver_leaks import held
-        from ftray.chaos.node_leaks import waited
+        from ftray.chaos.polling import waited
 
         report("left", details=waited(held, HELD_S))
         while commands.get():

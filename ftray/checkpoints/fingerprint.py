@@ -42,7 +42,8 @@ from ftray.checkpoints.bytecode import Use, summarize
 from ftray.checkpoints.canonical_forms import essence_of
 from ftray.checkpoints.modules import Sources, version_of
 from ftray.serialization.libraries import reduce_by_content
-from ftray.serialization.pickler import PROTOCOL, registered
+from ftray.serialization.pickler import registered
+from ftray.serialization.reductions import PROTOCOL
 
 SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes))
 MARSHAL_VERSION = 2

@@ -24,10 +24,11 @@ from ftray.checkpoints.class_ids import replace_ids
 from ftray.checkpoints.deadlines import BoundedStorage
 from ftray.checkpoints.directory import cause_of
 from ftray.checkpoints.formats import FormatError, Large
+from ftray.checkpoints.locations import open_storage
 from ftray.checkpoints.outages import Activity, Outages
 from ftray.checkpoints.requests import Job, Requests
 from ftray.checkpoints.spares import Spares
-from ftray.checkpoints.storage import Chunks, open_storage
+from ftray.checkpoints.storage import Chunks
 from ftray.checkpoints.store import CHUNK_BYTES, CheckpointStore, read_value
 from ftray.checkpoints.stubs import Stub, stub_in
 from ftray.exceptions import CheckpointError

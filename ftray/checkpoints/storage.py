@@ -7,7 +7,6 @@ and `append` have written is durable when they return. A `write` that fails leav
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol
@@ -18,7 +17,6 @@ from ftray.checkpoints.formats import temporary_name
 from ftray.requirements import hide_credentials
 
 Chunks = Sequence[bytes | bytearray | memoryview]
-_URL = re.compile(r"[A-Za-z][A-Za-z0-9+._-]*(://|::)")
 
 
 class Stat(NamedTuple):
@@ -54,22 +52,6 @@ class Storage(Protocol):
 
     def discard(self, names: Sequence[str]) -> None:
         """Deletes files with few requests. The refusal of one may go unnoticed. After an error, try `delete`."""
-
-
-def is_url(location: str) -> bool:
-    return _URL.match(location) is not None
-
-
-def open_storage(location: str) -> Storage:
-    """Raises CheckpointError for a URL that cannot be used."""
-    if location.startswith("file:///"):
-        location = location.removeprefix("file://")
-    if is_url(location):
-        from ftray.checkpoints.url_storage import Url
-
-        return Url(location)
-    location = os.path.expanduser(location)
-    return Folder(location if os.path.isabs(location) else os.path.join(system.getcwd(), location))
 
 
 def shown(storage: Storage) -> str:

@@ -16,7 +16,7 @@ import msgspec
 
 from ftray.checkpoints.formats import Large
 from ftray.checkpoints.requests import Address, Job
-from ftray.serialization.pickler import PROTOCOL
+from ftray.serialization.reductions import PROTOCOL
 
 LOADER = "ftray.checkpoints.session", "load_stub"
 LOADER_NAME = LOADER[1].encode()

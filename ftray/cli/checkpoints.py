@@ -86,7 +86,7 @@ def list_command(directory: str) -> dict[str, Any]:
       2  usage error
     """
     from ftray.checkpoints.catalog import list_checkpoints
-    from ftray.checkpoints.storage import open_storage
+    from ftray.checkpoints.locations import open_storage
 
     return list_checkpoints(open_storage(directory))
 
@@ -113,7 +113,7 @@ def delete_command(directory: str, functions: tuple[str, ...]) -> dict[str, Any]
       2  usage error
     """
     from ftray.checkpoints.catalog import delete_checkpoints
-    from ftray.checkpoints.storage import open_storage
+    from ftray.checkpoints.locations import open_storage
 
     names = [name.encode(errors="replace").decode() for name in functions]
     return delete_checkpoints(open_storage(directory), names, _confirm)

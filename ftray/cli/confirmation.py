@@ -11,17 +11,20 @@ from __future__ import annotations
 import os
 import select
 import sys
-from typing import TextIO
+from collections.abc import Callable
+from typing import Any, TextIO, TypeVar
 
 import click
 
-from ftray.cli.options import F
 from ftray.cli.output import Failure
 from ftray.wire.text import visible
 
 INTERRUPTED = 130
 _YES = "ftray.yes"
 _SIGNAL_CHECK_S = 0.1
+
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 def yes_option(function: F) -> F:

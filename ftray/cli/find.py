@@ -18,7 +18,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection, locate
+from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.admin.locating import locate
 from ftray.cli.confirmation import confirm
 from ftray.cli.output import NOT_FOUND, USAGE, Failure, no_cluster, warn
 from ftray.exceptions import ClusterNotFoundError, FtrayError

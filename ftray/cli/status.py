@@ -72,7 +72,7 @@ def command(address: str | None, watch: bool, interval: float | None, session_ro
     if watch:
         from ftray.cli.status_watch import watch as go_on
 
-        go_on(as_json, body, interval or INTERVAL_S)
+        go_on(as_json, body, interval or INTERVAL_S, parts)
     if interval is not None:
         raise click.UsageError("--interval requires --watch")
     finish(as_json, body, _show)

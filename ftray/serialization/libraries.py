@@ -55,15 +55,3 @@ def reduce_by_content(value: Any, protocol: int) -> Any:
 def _reducer(home: str, name: str) -> Callable[[Any, bool], Any]:
     reducer: Callable[[Any, bool], Any] = getattr(import_module(f"ftray.serialization.{home}"), name)
     return reducer
-
-
-class Call:
-    """Loads as the result of `function(*args)`."""
-
-    __slots__ = ("_reduced",)
-
-    def __init__(self, function: Callable[..., Any], *args: Any) -> None:
-        self._reduced = function, args
-
-    def __reduce__(self) -> Any:
-        return self._reduced

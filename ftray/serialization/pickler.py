@@ -28,9 +28,8 @@ from ftray.serialization import by_value, deferred_names
 from ftray.serialization.libraries import data_classes, reduce_data
 from ftray.serialization.package_versions import module_name_of
 from ftray.serialization.pickled_names import stable_name
+from ftray.serialization.reductions import PROTOCOL
 from ftray.serialization.sources import file_of
-
-PROTOCOL = 5
 
 # --- references inside values ----------------------------------------------------------------------------------------
 

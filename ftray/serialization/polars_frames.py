@@ -18,9 +18,9 @@ from typing import Any
 
 import polars
 
-from ftray.serialization.libraries import Call
 from ftray.serialization.pickled_names import stable_name
 from ftray.serialization.polars_buffers import Chunk, UnsupportedLayoutError, chunks_of, picklable, series_of
+from ftray.serialization.reductions import Call
 
 LARGE_BYTES = 128 << 10
 """For less in a column or chunk, copying is faster."""

@@ -26,10 +26,9 @@ import torch
 from torch._tensor import _rebuild_from_type_v2
 from torch._utils import _rebuild_tensor_v2
 
-from ftray.serialization.libraries import Call
 from ftray.serialization.memory import pickle_buffer, private_view, view_at
 from ftray.serialization.pickled_names import PICKLED_AS
-from ftray.serialization.pickler import PROTOCOL, load_storage
+from ftray.serialization.reductions import PROTOCOL, Call
 
 BUFFER_BYTES_MIN = 4 << 10
 """Fewer bytes go into the pickle itself."""
@@ -39,7 +38,7 @@ _rebuild_tensor_v3 = getattr(import_module("torch._utils"), "_rebuild_tensor_v3"
 _CARRIERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64, 16: torch.complex128}
 """A dtype of each size that torch can copy."""
 _COPY = partial(torch.UntypedStorage.from_buffer, dtype=torch.uint8)
-_LOAD = Call(getattr, Call(import_module, PICKLED_AS["ftray.serialization.pickler"]), load_storage.__name__, _COPY)
+_LOAD = Call(getattr, Call(import_module, PICKLED_AS["ftray.serialization.pickler"]), "load_storage", _COPY)
 
 Sizes = tuple[int, ...]
 

@@ -20,7 +20,8 @@ import psutil
 from playwright.sync_api import sync_playwright
 
 import ftray
-from ftray.admin.connection import ClusterConnection, locate
+from ftray.admin.connection import ClusterConnection
+from ftray.admin.locating import locate
 from ftray.cluster_utils import Cluster
 from ftray.dashboard.credentials import Credentials
 from ftray.gcs.state.commands import RegisterNode

@@ -13,8 +13,9 @@ from support.processes import wait_until
 
 import ftray
 from ftray.admin.archive import ArchiveReader
-from ftray.admin.connection import ClusterConnection, locate
+from ftray.admin.connection import ClusterConnection
 from ftray.admin.history import incidents, read_history
+from ftray.admin.locating import locate
 from ftray.cluster_utils import Cluster
 from ftray.gcs.state.tables import Table
 from ftray.job_submission import JobSubmissionClient

@@ -19,6 +19,7 @@ from ftray.chaos.control import GcsProbe
 from ftray.chaos.driver_leaks import held
 from ftray.chaos.faults import Fault
 from ftray.chaos.faults import FaultKind as Kind
+from ftray.chaos.polling import waited
 from ftray.chaos.programs.probe import Probe
 from ftray.chaos.programs.records import FaultSummary
 from ftray.chaos.programs.steps import Program, Shape
@@ -96,7 +97,7 @@ class Trials:
         while self._threads:
             self._threads.pop().join()
         if finished:
-            problems = node_leaks.waited(lambda: held() or node_leaks.in_nodes(self._context), LEFT_S)
+            problems = waited(lambda: held() or node_leaks.in_nodes(self._context), LEFT_S)
             problems = [f"leaked: {line}" for line in problems]
         else:
             problems = [f"not finished after {hang_s:g} s, {probe.where()}"]

@@ -29,9 +29,9 @@ from ftray.checkpoints.fingerprint import SCALARS, Fingerprinter, UnstableError,
 from ftray.checkpoints.formats import Large
 from ftray.checkpoints.identities import Identity
 from ftray.checkpoints.keys import NO_SCOPE, Scope, name_in, placeholders, sketch, ticket_of
+from ftray.checkpoints.locations import is_url, open_storage
 from ftray.checkpoints.requests import Address, Job
 from ftray.checkpoints.session import Checkpoints, checkpoints_of
-from ftray.checkpoints.storage import is_url, open_storage
 from ftray.checkpoints.store import CheckpointStore
 from ftray.checkpoints.stubs import Stub
 from ftray.checkpoints.tally import decode_profile
@@ -41,7 +41,7 @@ from ftray.checkpoints.witness import Source, Witness
 from ftray.exceptions import SerializationError
 from ftray.gcs.state.commands import JobKvPut
 from ftray.serialization.codec import Serialized, serialize
-from ftray.serialization.libraries import Call as LoadsAs
+from ftray.serialization.reductions import Call as LoadsAs
 from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.worker.core import Core, core_or_none, get_core
 from ftray.worker.objects.refs import ObjectRef

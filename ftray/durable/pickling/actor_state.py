@@ -28,7 +28,8 @@ from ftray.exceptions import FtrayError, SerializationError
 from ftray.serialization.codec import attempt
 from ftray.serialization.diagnostics import explain
 from ftray.serialization.pickled_names import stable_name
-from ftray.serialization.pickler import PROTOCOL, context, loading_refs, registered
+from ftray.serialization.pickler import context, loading_refs, registered
+from ftray.serialization.reductions import PROTOCOL
 
 _FORMER_REMEDY = " Leave it out"
 _ATTRIBUTES = b"\x02"

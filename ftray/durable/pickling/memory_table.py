@@ -27,7 +27,7 @@ from math import prod
 from typing import Any, NamedTuple
 
 from ftray.durable.pickling.reductions import Reduced, method
-from ftray.serialization.libraries import Call
+from ftray.serialization.reductions import Call
 
 TABLE = object()
 """Stands for the table. The pickler's memo has it from the start."""

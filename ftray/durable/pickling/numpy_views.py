@@ -27,8 +27,7 @@ from numpy.lib.stride_tricks import as_strided
 
 from ftray.durable.pickling.memory_table import ONE_HOLDER, TABLE, Block, Loss, MemoryTable, View, root_of
 from ftray.durable.pickling.reductions import Reduced, followed_by, loaded_by, method
-from ftray.serialization.libraries import Call
-from ftray.serialization.pickler import PROTOCOL
+from ftray.serialization.reductions import PROTOCOL, Call
 
 log = logging.getLogger("ftray.durable")
 

@@ -15,8 +15,7 @@ from typing import Any
 
 from ftray.durable.pickling.memory_table import MemoryTable
 from ftray.durable.pickling.reductions import followed_by, method
-from ftray.serialization.libraries import Call
-from ftray.serialization.pickler import PROTOCOL
+from ftray.serialization.reductions import PROTOCOL, Call
 
 
 class Reducers:

@@ -9,8 +9,8 @@ import operator
 from importlib import import_module
 from typing import Any
 
-from ftray.serialization.libraries import Call
 from ftray.serialization.pickled_names import PICKLED_AS
+from ftray.serialization.reductions import Call
 
 _LOADERS = Call(import_module, PICKLED_AS["ftray.durable.pickling.actor_state"])
 _SECOND_ARGUMENT = Call(getattr, {}, "get")

@@ -14,7 +14,7 @@ from typing import Any
 
 from ftray.durable.pickling.reductions import loaded_by
 from ftray.durable.pickling.variables import MISSING, Reach, UserCode, Variable, attribute_of, global_of
-from ftray.serialization.libraries import Call
+from ftray.serialization.reductions import Call
 
 _ACTOR, _MODULE = "actor", "module"
 _HOOKS = frozenset((

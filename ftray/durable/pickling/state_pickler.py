@@ -24,8 +24,9 @@ from typing import Any
 from ftray.durable.pickling.memory_table import TABLE, Loss, MemoryTable
 from ftray.durable.pickling.sentinels import Sentinels
 from ftray.exceptions import SerializationError
-from ftray.serialization.libraries import Call, data_classes
-from ftray.serialization.pickler import PROTOCOL, ValuePickler, context
+from ftray.serialization.libraries import data_classes
+from ftray.serialization.pickler import ValuePickler, context
+from ftray.serialization.reductions import PROTOCOL, Call
 
 Reducer = Callable[[Any], Any]
 

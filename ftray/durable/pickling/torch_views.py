@@ -15,7 +15,7 @@ from torch._utils import _rebuild_tensor_v2
 
 from ftray.durable.pickling.memory_table import Block, Loss, MemoryTable, View
 from ftray.durable.pickling.reductions import Reduced, followed_by, method
-from ftray.serialization.libraries import Call
+from ftray.serialization.reductions import Call
 from ftray.serialization.tensors import (
     Dense,
     dense_parts,

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from ftray.raylet.admin.job_logs import JobLogFiles, Ranges
+from ftray.raylet.admin.job_log_files import JobLogFiles, Ranges
 from ftray.raylet.admin.query_relay import NodeQuery, Request
 from ftray.raylet.base.services import Services
 from ftray.wire.reactor import Reactor

@@ -15,7 +15,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection, locate
+from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.admin.locating import locate
 from ftray.admin.nodes import describe_unanswered
 from ftray.admin.state import LIMIT, ClusterState
 from ftray.admin.usage import ClusterUsage

@@ -17,7 +17,7 @@ from ftray.exceptions import ActorExit, SerializationError, TaskError, UsageValu
 from ftray.ids import return_id
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.errors import readable, task_error_payload
-from ftray.serialization.pickler import PROTOCOL
+from ftray.serialization.reductions import PROTOCOL
 from ftray.wire.messages import IN_STORE, INLINE, PushTask, Ref, TaskDone, TaskFailed, TaskReturns, Value
 from ftray.wire.reactor import Link
 from ftray.wire.task_messages import MAY_SLICE, SLICED

@@ -30,7 +30,8 @@ import os, sys
 import ftray
 from autoscaled_job import run_autoscaled_job
 from ftray.admin.autoscaling import read_spec
-from ftray.admin.connection import ClusterConnection, locate
+from ftray.admin.connection import ClusterConnection
+from ftray.admin.locating import locate
 from ftray.autoscaler.provider import ClusterAccess
 from ftray.autoscaler.providers import create_provider
 from ftray.wire.handshake import cluster_id_of

@@ -181,7 +181,8 @@ def test_under_salloc_on_a_machine_without_a_node(slurm: Slurm, tmp_path: Path) 
 
 
 SURVIVE = """
-from ftray.admin.connection import ClusterConnection, locate
+from ftray.admin.connection import ClusterConnection
+from ftray.admin.locating import locate
 
 @ftray.remote(scheduling_strategy="SPREAD")
 def square(number):

@@ -21,6 +21,7 @@ from support.processes import is_running, run_driver, wait_for_none, wait_for_te
 import ftray
 from ftray.admin import connection as connections
 from ftray.admin.kinds import ID_KINDS, KINDS, impossible_value
+from ftray.admin.locating import locate
 from ftray.admin.task_stream import read_stream
 from ftray.cli import listing, main
 from ftray.cluster_utils import Cluster, free_ports
@@ -181,7 +182,7 @@ def test_the_stream_keeps_the_waits_of_a_job_that_has_ended(cluster):
     done = subprocess.run([sys.executable, "-c", WAITS], stdout=subprocess.PIPE, text=True, check=True)
     pid, task_id = done.stdout.split()
     wait_until(lambda: not rows(f"list workers --filter pid={pid}"))
-    with connections.ClusterConnection(connections.locate()) as connection:
+    with connections.ClusterConnection(locate()) as connection:
         (lane,) = (each for each in read_stream(connection, 3600, "", 1000)["lanes"] if each["pid"] == int(pid))
     assert [(span.task_id, span.count) for span in lane["spans"]["waiting"]] == [(task_id, 1)]
 

@@ -15,8 +15,9 @@ import pytest
 from support.processes import freeze, is_running, wait_until
 
 import ftray
-from ftray.admin.connection import ClusterConnection, locate
+from ftray.admin.connection import ClusterConnection
 from ftray.admin.dashboards import find_dashboards
+from ftray.admin.locating import locate
 from ftray.cluster_utils import Cluster
 from ftray.session.dashboard import NAMESPACE
 

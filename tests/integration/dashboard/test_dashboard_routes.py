@@ -15,7 +15,8 @@ from starlette.routing import WebSocketRoute
 from support.processes import wait_until
 
 import ftray
-from ftray.admin.connection import ClusterConnection, locate
+from ftray.admin.connection import ClusterConnection
+from ftray.admin.locating import locate
 from ftray.dashboard.routes import ROUTE_MODULES
 
 SESSION = {"num_cpus": 2, "include_dashboard": True, "dashboard_port": 0}

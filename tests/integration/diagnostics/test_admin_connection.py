@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from support.processes import freeze
 
-from ftray.admin.connection import ClusterAddress, ClusterConnection, locate
+from ftray.admin.connection import ClusterAddress, ClusterConnection
+from ftray.admin.locating import locate
 from ftray.admin.node_queries import KEPT_QUERIES_MIN, KeptLinks
 from ftray.cluster_utils import Cluster, free_ports
 from ftray.exceptions import AuthenticationError, ClusterNotFoundError

@@ -17,7 +17,8 @@ from support.processes import freeze, run_driver, wait_until
 
 import ftray
 from ftray.admin.archive import ArchiveReader
-from ftray.admin.connection import ClusterConnection, locate
+from ftray.admin.connection import ClusterConnection
+from ftray.admin.locating import locate
 from ftray.admin.logs import ClusterLogs, LogFile, LogNotFoundError
 from ftray.api.cluster.admin_access import session_connection
 from ftray.cli import main

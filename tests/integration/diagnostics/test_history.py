@@ -127,7 +127,8 @@ def test_a_worker_killed_for_memory_is_an_incident_in_an_embedded_session(empty_
     code = """
         import ftray, time
         from support.processes import wait_until
-        from ftray.admin.connection import ClusterConnection, locate
+        from ftray.admin.connection import ClusterConnection
+        from ftray.admin.locating import locate
         from ftray.admin.history import incidents, read_history
 
         @ftray.remote(max_retries=0)

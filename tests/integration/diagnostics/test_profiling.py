@@ -23,7 +23,8 @@ from support import refusals
 from support.processes import is_running, run_driver, wait_for_file, wait_for_none, wait_until
 
 import ftray
-from ftray.admin.connection import ClusterConnection, locate
+from ftray.admin.connection import ClusterConnection
+from ftray.admin.locating import locate
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
 from ftray.job_submission import JobSubmissionClient

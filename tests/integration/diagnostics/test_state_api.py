@@ -12,7 +12,8 @@ from support.processes import Driver, wait_for_file, wait_until
 
 import ftray
 from ftray.admin.actions import kill_node
-from ftray.admin.connection import ClusterConnection, locate
+from ftray.admin.connection import ClusterConnection
+from ftray.admin.locating import locate
 from ftray.cli import main
 from ftray.cluster_utils import Cluster
 from ftray.job_submission import JobSubmissionClient

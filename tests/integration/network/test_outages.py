@@ -32,7 +32,7 @@ def members():
 
 FRAGILE = """
 from ftray.chaos.driver_leaks import held
-from ftray.chaos.node_leaks import waited
+from ftray.chaos.polling import waited
 from ftray.chaos.workloads import base, fragile
 
 before = members()

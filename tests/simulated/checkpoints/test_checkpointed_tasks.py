@@ -63,7 +63,7 @@ def damage(cluster):
 
 def delete(function):
     from ftray.checkpoints.catalog import delete_checkpoints
-    from ftray.checkpoints.storage import open_storage
+    from ftray.checkpoints.locations import open_storage
 
     delete_checkpoints(open_storage(FOLDER), [function])
 

@@ -19,8 +19,8 @@ from ftray import system
 from ftray.checkpoints import backlog, deadlines, formats, log_index, merging
 from ftray.checkpoints.catalog import delete_checkpoints, list_checkpoints
 from ftray.checkpoints.formats import Large, Record
+from ftray.checkpoints.locations import open_storage
 from ftray.checkpoints.outages import REPORTS_MAX, Activity, Outages
-from ftray.checkpoints.storage import open_storage
 from ftray.checkpoints.store import CheckpointStore
 from ftray.cli import confirmation, main
 from ftray.exceptions import CheckpointError

@@ -19,7 +19,7 @@ from xxhash import xxh3_128_digest
 from ftray import system
 from ftray.checkpoints import formats
 from ftray.checkpoints.formats import Large, Record
-from ftray.checkpoints.storage import open_storage
+from ftray.checkpoints.locations import open_storage
 from ftray.checkpoints.store import CheckpointStore, read_value
 from ftray.cli import main
 from ftray.exceptions import CheckpointError

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from ftray.api.task_progress import _unpack
+from ftray.checkpoints.locations import open_storage
 from ftray.checkpoints.progress_files import ProgressFiles
-from ftray.checkpoints.storage import open_storage
 from ftray.checkpoints.store import CheckpointStore
 from ftray.tasks.progress_values import NO_KEY, Values
 

@@ -9,6 +9,7 @@ import pytest
 from rich.console import Console
 
 from ftray.cli.output import Failure
+from ftray.cli.status import parts
 from ftray.cli.status_watch import watch
 from ftray.cli.tables import Rows
 
@@ -40,7 +41,7 @@ def test_a_cluster_that_is_gone_for_a_while(capsys: pytest.CaptureFixture[str]) 
         return answer
 
     with pytest.raises(SystemExit) as end:
-        watch(False, body, 0.0)
+        watch(False, body, 0.0, parts)
     assert end.value.code == 0
     shown = capsys.readouterr().out
     first, gone, again = shown.rstrip().split("\n\n")
@@ -53,5 +54,5 @@ def test_without_a_cluster_at_the_beginning_it_fails(capsys: pytest.CaptureFixtu
         raise Failure("none runs", "start one", 3)
 
     with pytest.raises(SystemExit) as end:
-        watch(True, body, 0.0)
+        watch(True, body, 0.0, parts)
     assert end.value.code == 3 and '"ok": false' in capsys.readouterr().out

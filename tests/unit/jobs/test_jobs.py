@@ -21,7 +21,7 @@ from ftray.jobs.entrypoint import variables_for
 from ftray.jobs.output import choose_copies
 from ftray.jobs.requests import environment_of, parse_request
 from ftray.jobs.supervisor import was_killed
-from ftray.raylet.admin.job_logs import JobLogFiles
+from ftray.raylet.admin.job_log_files import JobLogFiles
 
 
 @pytest.mark.parametrize(

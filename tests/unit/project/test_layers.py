@@ -3,8 +3,8 @@
 - *Purity*: a logic module imports nothing that can do I/O, read a clock or draw randomness, and none of our shells.
 - *Layers*: each package imports only the packages that the table allows. This includes imports inside functions and
   under `if TYPE_CHECKING:`.
-- *No cycles*: the imports between packages and sub-packages form no cycle. Neither do those between the modules of
-  `ftray.api`, apart from imports for types: its public classes name each other in their signatures.
+- *No cycles*: the imports between packages and sub-packages form no cycle. Neither do those between modules, also
+  if they are inside functions. Only imports for types may: public classes name each other in their signatures.
 
 Rejected: checking `sys.modules` after an import. It blames a package for the imports of its libraries, and misses
 imports inside functions.
@@ -25,6 +25,8 @@ ROOT = Path(__file__).resolve().parents[3]
 IMPURE = frozenset(
     ("trio", "socket", "time", "random", "os", "threading", "select", "subprocess", "signal", "asyncio", "logging")
 )
+IMPORTERS = ("import_module", "importlib.import_module", "load")
+"""Functions that import the modules that their arguments name."""
 
 # Packages and single modules whose code is logic, and shells inside them. Elsewhere, a module whose docstring gives its
 # role as logic or pure is held to the same, but that it may log, and name types of shells.
@@ -282,6 +284,9 @@ def imports(module: str, source: str, *, is_package: bool, known: frozenset[str]
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield Import(alias.name, node.lineno, node in guarded)
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) in IMPORTERS:
+            for name in (each.value for each in node.args if isinstance(each, ast.Constant) and each.value in known):
+                yield Import(name, node.lineno, False)
         elif isinstance(node, ast.ImportFrom):
             base = node.module or ""
             if node.level:
@@ -390,7 +395,7 @@ def test_no_package_is_part_of_an_import_cycle() -> None:
     assert packages_in_cycles(edges, {name for name, path in MODULES.items() if path.name == "__init__.py"}) == []
 
 
-def test_no_module_of_the_api_is_part_of_an_import_cycle() -> None:
+def test_no_module_is_part_of_an_import_cycle() -> None:
     known = frozenset(MODULES)
     graph = {
         module: {
@@ -398,10 +403,9 @@ def test_no_module_of_the_api_is_part_of_an_import_cycle() -> None:
             for item in imports(
                 module, path.read_text(encoding="utf-8"), is_package=path.name == "__init__.py", known=known
             )
-            if not item.for_types_only
+            if not item.for_types_only and item.target != module
         }
         for module, path in MODULES.items()
-        if is_within(module, "ftray.api")
     }
     assert in_cycles(graph) == []
 

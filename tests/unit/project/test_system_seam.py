@@ -34,7 +34,7 @@ NOT_SIMULATED = {
     "starting real processes and sessions": (
         "api/lifecycle.py", "session/launcher.py", "session/terminal.py", "worker/runtime/fork_guard.py",
     ),
-    "submitted jobs": ("api/startup/submitted.py", "raylet/admin/job_logs.py"),
+    "submitted jobs": ("api/startup/submitted.py", "raylet/admin/job_log_files.py"),
     "TLS": ("wire/tls_setting.py", "wire/tls_folder.py"),
     "the dashboard": ("session/dashboard.py",),
     "clients outside the cluster": ("session/signals.py",),
@@ -61,7 +61,7 @@ NOT_SIMULATED = {
 """Whole modules, by what they do. The simulator does not run these parts."""
 
 ALLOWED = {
-    "checkpoints/storage.py": {"os.path.expanduser"},  # of the user's argument
+    "checkpoints/locations.py": {"os.path.expanduser"},  # of the user's argument
     "checkpoints/fingerprint.py": {"threading.Lock", "threading.RLock", "threading.local"},  # types in users' values
     "worker/objects/parallel_copy.py": {"os.sched_getaffinity"},  # it changes no outcome
     "api/startup/init_types.py": {"os.path.abspath"},  # for a real node process
