@@ -12,7 +12,9 @@ class Backoff:
     __slots__ = ("factor", "first", "longest")
 
     def __init__(self, first: float, longest: float, factor: float = 2.0) -> None:
-        self.first, self.longest, self.factor = first, longest, factor
+        self.first = first
+        self.longest = longest
+        self.factor = factor
 
     def pause(self, earlier: int) -> float:
         """The pause that follows so many earlier ones."""

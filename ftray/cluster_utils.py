@@ -159,9 +159,11 @@ class Cluster:
             heads, initialize_head = None, heads
         ours = {"heads": heads, "nodes": nodes, "num_cpus": num_cpus, "head_num_cpus": head_num_cpus}
         rays = {
-            "initialize_head": initialize_head, "connect": connect, "head_node_args": head_node_args,
+            "initialize_head": initialize_head,
+            "connect": connect,
+            "head_node_args": head_node_args,
             "shutdown_at_exit": shutdown_at_exit,
-        }  # fmt: skip
+        }
         given = [[name for name, value in each.items() if value is not None] for each in (ours, rays)]
         if all(given):
             raise TypeError(
@@ -185,10 +187,15 @@ class Cluster:
         self.tls_dir = tls_dir_of(environ=os.environ if tls_dir is None else {TLS_DIR_VARIABLE: os.fspath(tls_dir)})
         self.session_root = scratch.make()
         self._common: dict[str, Any] = {
-            "token": self.token, "session_root": self.session_root, "lifeline": True, "memory": 1 << 30,
+            "token": self.token,
+            "session_root": self.session_root,
+            "lifeline": True,
+            "memory": 1 << 30,
             "object_store_bytes": object_store_bytes or (RAY_STORE_BYTES if self._ray_style else 64 << 20),
-            "config": config or {}, "fsync": fsync, "tls_dir": self.tls_dir,
-        }  # fmt: skip
+            "config": config or {},
+            "fsync": fsync,
+            "tls_dir": self.tls_dir,
+        }
         self._head_num_cpus = head_num_cpus or 0.0
         cpus = num_cpus if num_cpus is not None else RAY_NUM_CPUS if self._ray_style else NUM_CPUS
         self._hooks = hooks
@@ -303,8 +310,11 @@ class Cluster:
             name = f"node {self._nodes_started}"
             self._nodes_started += 1
             own = {
-                "head": False, "address": self._heads_address, "host": self.host_of(name), "hooks": self.hooks_of(name),
-            }  # fmt: skip
+                "head": False,
+                "address": self._heads_address,
+                "host": self.host_of(name),
+                "hooks": self.hooks_of(name),
+            }
             with self.inside(name):
                 node = NodeProcess({**self._common, **own, **fields}, name)
             self.nodes.append(node)
@@ -345,7 +355,8 @@ class Cluster:
         # A node that has just died may still be reported as alive.
         while (alive := self._alive() - {node.pid for node in nodes if node.process.poll() is not None}) != expected:
             if time.monotonic() > deadline:
-                missing, left = sorted(expected - alive), sorted(alive - expected)
+                missing = sorted(expected - alive)
+                left = sorted(alive - expected)
                 raise TimeoutError(
                     f"the cluster did not reach its expected nodes within {timeout:g} s: processes {missing or 'none'} "
                     f"have not joined, and {left or 'none'} have not left"
@@ -379,7 +390,8 @@ class Cluster:
 
     def stop_head(self, index: int, signum: int = signal.SIGTERM) -> None:
         """Asks a head to stop, and waits until it has."""
-        head, self.heads[index] = self.heads[index], None
+        head = self.heads[index]
+        self.heads[index] = None
         if head is None:
             raise ValueError(f"head {index} is not running")
         self._cluster_id = head.ready.get("cluster_id", self._cluster_id)
@@ -403,9 +415,13 @@ class Cluster:
             raise ValueError(f"head {index} is already running")
         endpoint = self.endpoints[index]
         own = {
-            "head": True, "heads": self.endpoints, "head_endpoint": endpoint, "num_cpus": self._head_num_cpus,
-            "port": int(endpoint.rpartition(":")[2]), "gcs_dir": self.gcs_dir(index),
-        }  # fmt: skip
+            "head": True,
+            "heads": self.endpoints,
+            "head_endpoint": endpoint,
+            "num_cpus": self._head_num_cpus,
+            "port": int(endpoint.rpartition(":")[2]),
+            "gcs_dir": self.gcs_dir(index),
+        }
         name = f"head {index}"
         own |= {"host": self.host_of(name), "hooks": self.hooks_of(name)}
         if spec.get("include_dashboard", self._include_dashboard):
@@ -471,7 +487,8 @@ class Cluster:
         from ftray.autoscaler.provider import ClusterAccess
         from ftray.autoscaler.providers import create_provider
 
-        name, root = self._autoscaling.name, self.session_root
+        name = self._autoscaling.name
+        root = self.session_root
         access = ClusterAccess(
             name=name, cluster_id=cluster_id, token=self.token, session_root=root, tls_dir=self.tls_dir or None
         )
@@ -524,9 +541,12 @@ class AutoscalingCluster:
     """
 
     def __init__(
-        self, head_resources: Mapping[str, float], worker_node_types: Mapping[str, Mapping[str, Any]],
-        autoscaler_v2: bool = False, **config_kwargs: Any,
-    ) -> None:  # fmt: skip
+        self,
+        head_resources: Mapping[str, float],
+        worker_node_types: Mapping[str, Mapping[str, Any]],
+        autoscaler_v2: bool = False,
+        **config_kwargs: Any,
+    ) -> None:
         from ftray.autoscaler.spec import ClusterSpec, NodeType
         from ftray.scheduling.resources import parse_resources
 
@@ -536,10 +556,13 @@ class AutoscalingCluster:
             arguments = _node_arguments(given["resources"])
             store_bytes = int(arguments.pop("object_store_memory") or RAY_STORE_BYTES)
             node_type = NodeType(
-                name=name, resources=parse_resources(**arguments), labels=dict(given.get("labels", {})),
-                min_nodes=given.get("min_workers", 0), max_nodes=given.get("max_workers", limit),
+                name=name,
+                resources=parse_resources(**arguments),
+                labels=dict(given.get("labels", {})),
+                min_nodes=given.get("min_workers", 0),
+                max_nodes=given.get("max_workers", limit),
                 object_store_bytes=store_bytes,
-            )  # fmt: skip
+            )
             if not 0 <= node_type.min_nodes <= node_type.max_nodes:
                 raise ValueError(f"node type {name!r}: min_workers must be from 0 to max_workers")
             types.append(node_type)
@@ -582,9 +605,12 @@ def _node_arguments(resources: Mapping[str, float]) -> dict[str, Any]:
     """Splits the resources of Ray's node types into the arguments of `add_node`."""
     custom = dict(resources)
     return {
-        "num_cpus": custom.pop("CPU", 0), "num_gpus": custom.pop("GPU", 0), "memory": custom.pop("memory", None),
-        "object_store_memory": custom.pop("object_store_memory", None), "resources": custom,
-    }  # fmt: skip
+        "num_cpus": custom.pop("CPU", 0),
+        "num_gpus": custom.pop("GPU", 0),
+        "memory": custom.pop("memory", None),
+        "object_store_memory": custom.pop("object_store_memory", None),
+        "resources": custom,
+    }
 
 
 def _restore_environment(former: Mapping[str, str | None]) -> None:

@@ -186,7 +186,8 @@ class UserCodeException(FtrayError):
         super().__init__(message, error_message=error_message)
         if details or fields:
             error = TaskError(fields.pop("function_name", message), *details, **fields)
-            self.args, self.__cause__ = (str(error),), error.cause
+            self.args = (str(error),)
+            self.__cause__ = error.cause
             vars(self).update(vars(error))
 
 
@@ -213,13 +214,17 @@ class TaskError(UserCodeException):
     ) -> None:
         """The keyword-only arguments are Ray's, and are not kept."""
         super().__init__(f"{function_name or 'a task'} failed")
-        self.function_name, self.traceback_str, self.cause = function_name, traceback_str, cause
-        self.pid, self.node_id = pid, node_id
+        self.function_name = function_name
+        self.traceback_str = traceback_str
+        self.cause = cause
+        self.pid = pid
+        self.node_id = node_id
         self.__cause__ = cause
 
     def __str__(self) -> str:
         own = TaskError._fields(self)
-        name, text = own.get("function_name"), own.get("traceback_str", "")
+        name = own.get("function_name")
+        text = own.get("traceback_str", "")
         places = [f"pid {own['pid']}"] if own.get("pid") else []
         places += [f"node {_short(own['node_id'])}"] if own.get("node_id") else []
         head = f"{name or 'a task'} failed" + (f" ({', '.join(places)})" if places else "")
@@ -396,7 +401,10 @@ class UnserializableException(FtrayError):
     """
 
     def __init__(self, type_name: str = "Exception", message: str = "", traceback_str: str = "", why: str = "") -> None:
-        self.type_name, self.message, self.traceback_str, self.why = type_name, message, traceback_str, why
+        self.type_name = type_name
+        self.message = message
+        self.traceback_str = traceback_str
+        self.why = why
         text = type_name + (f": {message}" if message else "")
         super().__init__(text + (f" (shown by name, since it could not be serialized: {why})" if why else ""))
 
@@ -408,7 +416,8 @@ class TaskCancelledError(FtrayError):
     """
 
     def __init__(self, task_id: str = "", name: str = "", *, error_message: str | None = None) -> None:
-        self.task_id, self.name = task_id, name
+        self.task_id = task_id
+        self.name = name
         what = f"task {name} " if name else "the task "
         what += (f"({_short_task(task_id)}) " if task_id else "") + "was cancelled"
         super().__init__(f"{what}: {error_message}" if error_message else what)
@@ -424,7 +433,10 @@ class TaskTimeoutError(FtrayError, TimeoutError):
     def __init__(
         self, task_id: str = "", name: str = "", timeout_s: float = 0.0, attempts: int = 1, where: str = ""
     ) -> None:
-        self.task_id, self.name, self.timeout_s, self.attempts = task_id, name, timeout_s, attempts
+        self.task_id = task_id
+        self.name = name
+        self.timeout_s = timeout_s
+        self.attempts = attempts
         what = f"Attempt {attempts} of {name} was killed after {timeout_s:g} s" + (f", in {where}" if where else "")
         super().__init__(f"{what}.\n{self.says}" if name else "")
 
@@ -462,12 +474,21 @@ class ActorError(FtrayError):
     preempted = False
 
     def __init__(
-        self, reason: str = "", actor_id: str | bytes | None = "", class_name: str = "", *, error_msg: str = "",
-        error_message: str = "", preempted: bool = False,
-    ) -> None:  # fmt: skip
-        reason, self.preempted = reason or error_msg or error_message, preempted
+        self,
+        reason: str = "",
+        actor_id: str | bytes | None = "",
+        class_name: str = "",
+        *,
+        error_msg: str = "",
+        error_message: str = "",
+        preempted: bool = False,
+    ) -> None:
+        reason = reason or error_msg or error_message
+        self.preempted = preempted
         actor_id = actor_id.hex() if isinstance(actor_id, bytes) else actor_id or ""
-        self.reason, self.actor_id, self.class_name = reason, actor_id, class_name
+        self.reason = reason
+        self.actor_id = actor_id
+        self.class_name = class_name
         text = ": ".join(part for part in (self.who() if actor_id or class_name else "", reason) if part)
         super().__init__(f"{_sentence(text)} {self.says}" if text else "")
 
@@ -576,7 +597,11 @@ class ObjectLostError(FtrayError):
         node_id: str = "",
         death: DeathCause | None = None,
     ) -> None:
-        self.object_id, self.reason, self.owner, self.node_id, self.death = object_id, reason, owner, node_id, death
+        self.object_id = object_id
+        self.reason = reason
+        self.owner = owner
+        self.node_id = node_id
+        self.death = death
         places = [f"owner {_short(owner)}"] if owner else []
         places += [f"created at {call_site}"] if call_site else []
         places += [f"node {_short(node_id)}"] if node_id else []

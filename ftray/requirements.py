@@ -175,7 +175,9 @@ def hide_credentials(text: str, secrets: Iterable[str] = ()) -> str:
 def normal_form(tool: str, value: Any) -> dict[str, Any] | None:
     """Validates the field `pip` or `uv`. None if it names no package. Raises TypeError or ValueError."""
     given = dict(value) if isinstance(value, Mapping) else {"packages": value}
-    check, version, options = f"{tool}_check", f"{tool}_version", INSTALL_OPTIONS[tool]
+    check = f"{tool}_check"
+    version = f"{tool}_version"
+    options = INSTALL_OPTIONS[tool]
     public = ("packages", check, version, options)
     for name in given:
         if name not in (*public, "constraints", "variables"):

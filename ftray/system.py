@@ -191,7 +191,9 @@ cancel_at_exit = atexit.unregister
 run_exit_functions = atexit._run_exitfuncs
 collect_garbage = gc.collect
 
-_PR_SET_PDEATHSIG, _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 1, 15, 36
+_PR_SET_PDEATHSIG = 1
+_PR_SET_NAME = 15
+_PR_SET_CHILD_SUBREAPER = 36
 
 
 def set_signal_handler(signum: int, handler: Any) -> Any:

@@ -20,8 +20,13 @@ from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code
 from ftray.sim.kernel.disk import Disk, SimFiles
 
-CLUSTER, REPLICA = b"c" * 16, b"r" * 16
-NODE, WORKER, ACTOR, GROUP, JOB = b"n" * 16, b"w" * 16, b"a" * 16, b"g" * 16, b"job1"
+CLUSTER = b"c" * 16
+REPLICA = b"r" * 16
+NODE = b"n" * 16
+WORKER = b"w" * 16
+ACTOR = b"a" * 16
+GROUP = b"g" * 16
+JOB = b"job1"
 SALT = b"s" * 16
 PATH = Path("/journal")
 
@@ -55,12 +60,14 @@ def _read(files: SimFiles) -> list[jf.Record]:
 
 def _journal_of(data: bytes) -> tuple[list[list[jf.Record]], bytes]:
     """A file, and the records of its frames. Each part of the input is a kind, a size and so many bytes."""
-    born, at = data[0] if data else 0, 1
+    born = data[0] if data else 0
+    at = 1
     salt_crc = zlib.crc32(SALT)
     content = bytearray(jf.encode_header(CLUSTER, REPLICA, SALT, jf.HEADER_BYTES if born < 128 else born))
     frames: list[list[jf.Record]] = []
     while at + 2 <= len(data):
-        kind, size = data[at] % 8, data[at + 1]
+        kind = data[at] % 8
+        size = data[at + 1]
         part = data[at + 2 : at + 2 + size]
         at += 2 + size
         place = jf.place_crc(salt_crc, len(content))
@@ -70,7 +77,8 @@ def _journal_of(data: bytes) -> tuple[list[list[jf.Record]], bytes]:
             for record in records:
                 jf.encode_record(record, body)
             if kind == 3:
-                body, records = [part], []
+                body = [part]
+                records = []
                 try:
                     records = list(jf.decode_records(part))
                 except ValueError:
@@ -102,7 +110,8 @@ def journal_seeds() -> list[bytes]:
 
 def snapshot(data: bytes) -> None:
     """A state that is read back is the same when it is written again, and keeps its invariants."""
-    version, body = 1 + data[0] % 3 if data else 1, data[1:]
+    version = 1 + data[0] % 3 if data else 1
+    body = data[1:]
     summed = s._SUMMED.pack(version, len(body))
     made = s._HEAD.pack(s.MAGIC, version, zlib.crc32(body, zlib.crc32(summed)), len(body)) + body
     try:
@@ -140,7 +149,9 @@ COMMANDS: tuple[c.AnyCommand, ...] = (
 
 def commands(data: bytes) -> None:
     """A command is refused, or answered; never does it break a state. Each has its length in front."""
-    state, at, sequence = GcsState(CLUSTER), 0, 0
+    state = GcsState(CLUSTER)
+    at = 0
+    sequence = 0
     while at + 2 <= len(data):
         size = int.from_bytes(data[at : at + 2], "little")
         try:

@@ -74,7 +74,9 @@ def frames_seeds() -> list[bytes]:
 
 # --- handshake --------------------------------------------------------------------------------------------------------
 
-TOKEN, CLUSTER, PROCESS = b"token", b"c" * 16, b"p" * 16
+TOKEN = b"token"
+CLUSTER = b"c" * 16
+PROCESS = b"p" * 16
 
 
 def _told(side: h.ClientHandshake | h.ServerHandshake, data: bytes, sizes: bytes) -> bytes | None:
@@ -87,7 +89,9 @@ def _told(side: h.ClientHandshake | h.ServerHandshake, data: bytes, sizes: bytes
 
 def handshake(data: bytes) -> None:
     """Whoever does not say the right thing does not get in. The input changes a true conversation, and cuts it."""
-    asked, sizes, change = data[:1] == b"\1", data[1:3], data[3:]
+    asked = data[:1] == b"\1"
+    sizes = data[1:3]
+    change = data[3:]
     said = [0]
 
     def changed(true: bytes) -> bytes:
@@ -126,7 +130,8 @@ def handshake_seeds() -> list[bytes]:
 
 def messages(data: bytes) -> None:
     """What is a message is the same one when it is said again; the first byte says to whom."""
-    kind, body = data[:1], data[1:]
+    kind = data[:1]
+    body = data[1:]
     if kind == b"\0":
         _again(m.decode, m.encode, body)
     elif kind == b"\1":
@@ -232,7 +237,8 @@ class _Stream:
     def __init__(self, data: bytes) -> None:
         self.sock = self
         self.closed = False
-        self._data, self._at = data, 0
+        self._data = data
+        self._at = 0
 
     async def receive_into(self, view: memoryview) -> None:
         part = self._data[self._at : self._at + view.nbytes]
@@ -257,7 +263,9 @@ class _Transfers(t.Transfers):
     """Without a reactor, and without access to the memory of other processes."""
 
     def __init__(self, arena: Any, copies: bool) -> None:
-        self._arena, self._copies, self._idle = arena, copies, {}
+        self._arena = arena
+        self._copies = copies
+        self._idle = {}
 
     async def _copy(self, place: Any, address: str, arriving: PartialObject) -> bool:
         return self._copies
@@ -269,7 +277,8 @@ SIZE = 24
 def transfers(data: bytes) -> None:
     """What has come of an object is what the pieces had in them, undamaged. Where a checksum is nearly right it is made
     so."""
-    arena, stream = _Arena(SIZE + 8), _Stream(_summed(data[1:]))
+    arena = _Arena(SIZE + 8)
+    stream = _Stream(_summed(data[1:]))
     moving: Any = _Transfers(arena, data[:1] == b"\1")
     arriving = PartialObject(t.Fetch(1, "tcp:h:1", b"o" * 20, SIZE, 4, node_id=b"h" * 16), arena, None)  # type: ignore[arg-type]
     asking = moving._fetch_over(stream, "tcp:h:1", arriving)
@@ -293,7 +302,8 @@ def transfers(data: bytes) -> None:
 
 def _summed(data: bytes) -> bytes:
     """The answer with right checksums, where there are pieces with a checksum of zeros."""
-    out, at = bytearray(data), p.ANSWER.size
+    out = bytearray(data)
+    at = p.ANSWER.size
     if data[:1] == bytes([p.SHARED]):
         at += PLACE.size
     while at + p.CHUNK.size <= len(data):
@@ -307,7 +317,8 @@ def _summed(data: bytes) -> bytes:
 
 def _body(data: bytes) -> bytes:
     """What the pieces of an answer have in them, together."""
-    at, body = p.ANSWER.size + (PLACE.size if data[0] == p.SHARED else 0), b""
+    at = p.ANSWER.size + (PLACE.size if data[0] == p.SHARED else 0)
+    body = b""
     while at + p.CHUNK.size <= len(data) and len(body) < SIZE:
         length, _ = p.CHUNK.unpack_from(data, at)
         at += p.CHUNK.size
@@ -318,7 +329,8 @@ def _body(data: bytes) -> bytes:
 
 def transfers_seeds() -> list[bytes]:
     chunks = b"".join(p.CHUNK.pack(length, 0) + b"x" * length for length in (10, 14))
-    present, shared = p.ANSWER.pack(p.PRESENT, SIZE, 1), p.ANSWER.pack(p.SHARED, SIZE, 1) + bytes(PLACE.size)
+    present = p.ANSWER.pack(p.PRESENT, SIZE, 1)
+    shared = p.ANSWER.pack(p.SHARED, SIZE, 1) + bytes(PLACE.size)
     return [
         b"\0" + present + chunks + b"\1", b"\0" + present + chunks + b"\0", b"\0" + present + chunks[:-1],
         b"\0" + p.ANSWER.pack(p.ABSENT, 0, 0), b"\0" + p.ANSWER.pack(p.OTHER, SIZE, 0),

@@ -212,7 +212,8 @@ class ActorCallsMachine(RuleBasedStateMachine):
 
     @invariant()
     def both_know_the_same(self) -> None:
-        twin, calls = self.twin, self.calls
+        twin = self.twin
+        calls = self.calls
         assert list(calls.inflight) == [call.task.task_id for call in twin.flight]
         assert calls.unfinished == len(twin.flight) + len(twin.queued) + len(twin.aside)
         assert calls.grouped == sum(bool(call.group) for call in twin.flight)

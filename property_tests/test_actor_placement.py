@@ -13,7 +13,8 @@ IDS = [bytes([number]) for number in range(1, 5)]
 ASKED = [to_units(each) for each in ({}, {"CPU": 1}, {"CPU": 1, "disk": 1})]
 WHERE = [None, Where(IDS[0]), Where(IDS[1], soft=True)]
 
-nodes, holders = st.sampled_from(IDS), st.integers(0, 3)
+nodes = st.sampled_from(IDS)
+holders = st.integers(0, 3)
 amounts = st.fixed_dictionaries({"CPU": st.integers(0, 3), "disk": st.integers(0, 1)})
 steps = st.one_of(
     st.tuples(st.just("set_node"), nodes, amounts),
@@ -48,7 +49,10 @@ def test_a_choice_is_that_of_a_full_scan(history):
 
 
 def test_an_actor_for_each_node_ranks_each_node_a_few_times(monkeypatch):
-    placement, asked, ranked, rank = Placement(), ASKED[1], [], module._Node.rank
+    placement = Placement()
+    asked = ASKED[1]
+    ranked = []
+    rank = module._Node.rank
     monkeypatch.setattr(module._Node, "rank", lambda *arguments: ranked.append(1) or rank(*arguments))
     for number in range(500):
         placement.set_node(number.to_bytes(2, "big"), {"CPU": 2})

@@ -30,7 +30,10 @@ class Owner:
         self.function = FunctionInfo(b"f", "f")
         self.ids = itertools.count(1)
         self.suspects = set()
-        self.limits, self.attempts, self.outcomes, self.crashes = {}, {}, {}, {}
+        self.limits = {}
+        self.attempts = {}
+        self.outcomes = {}
+        self.crashes = {}
 
     def submit(self, max_retries=None, num_returns=1):
         budgets = (3, 100) if max_retries is None else (max_retries, None)
@@ -38,7 +41,9 @@ class Owner:
             b"%d" % next(self.ids), self.function, num_returns, budgets[0], holds=(b"x",), cls=self.cls,
             solo=max_retries == 0, node_retries_left=budgets[1],
         )  # fmt: skip
-        self.limits[task], self.attempts[task], self.crashes[task] = max_retries, [], 0
+        self.limits[task] = max_retries
+        self.attempts[task] = []
+        self.crashes[task] = 0
         self.dispatcher.enqueue(task)
         self.push()
         return task

@@ -44,7 +44,8 @@ def test_a_new_job_finds_the_newest_record_of_each_key(steps, keeps_files, rando
         store, _ = start()
         return {key: record.values[0] for key in KEYS if (record := store.lookup("f", key))}
 
-    files, newest = {}, {}
+    files = {}
+    newest = {}
     with (
         mock.patch.multiple(merging, FAN_IN=2, FAN_IN_AT_END=2),
         mock.patch.object(system, "wall_time", partial(random.randrange, 3)),

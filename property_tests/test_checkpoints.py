@@ -21,7 +21,8 @@ logs = st.lists(st.tuples(keys, st.binary(max_size=40)), min_size=1, max_size=6)
 
 def build(records):
     """The log, and the start and end of each frame."""
-    log, spans = formats.header(formats.LOG_MAGIC), []
+    log = formats.header(formats.LOG_MAGIC)
+    spans = []
     for key, content in records:
         spans.append((len(log), len(log := log + formats.frame(key, content))))
     return log, spans
@@ -90,14 +91,16 @@ def test_fingerprints_are_equal_exactly_for_indistinguishable_values(found):
 
 @given(keys, keys)
 def test_a_ticket_is_replaced_in_pickled_arguments(placeholder, name):
-    old, new = ticket_of(placeholder, stores=False), ticket_of(name, stores=True)
+    old = ticket_of(placeholder, stores=False)
+    new = ticket_of(name, stores=True)
     assert pickle.loads(replace_ticket(pickle.dumps(("a", 7, old), 5), old, new)) == ("a", 7, new)
     assert (name_in(old), name_in(new)) == (placeholder, name)
 
 
 @given(st.lists(st.tuples(st.binary(max_size=1), st.binary(max_size=3)), max_size=20), st.integers(0, 1_000))
 def test_a_spilling_map_is_a_dict(pairs, bytes_max):
-    spilling, plain = SpillingMap(bytes_max), {}
+    spilling = SpillingMap(bytes_max)
+    plain = {}
     for key, value in pairs:
         assert spilling.get(key) == plain.get(key)
         spilling.set(key, value)

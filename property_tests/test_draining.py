@@ -43,7 +43,8 @@ class DrainMachine(RuleBasedStateMachine):
         self, tasks: set[int], actors: dict[int, bool], bundles: dict[int, bool], objects: dict[int, int],
         owners: set[int],
     ) -> None:  # fmt: skip
-        self.tasks, self.actors = tasks, {**actors}
+        self.tasks = tasks
+        self.actors = {**actors}
         self.bundles = {d.Bundles(b"%d" % number, 1): busy for number, busy in bundles.items()}
         self.objects = {b"%d" % number: d.Primary(size) for number, size in objects.items()}
         self.owners = {b"w%d" % number: b"of w%d" % number for number in owners}

@@ -35,7 +35,8 @@ def content(log):
 
 @given(st.lists(steps, max_size=40))
 def test_the_records_restore_the_content_of_the_last_commit(steps):
-    log, held = DurableLog(), []
+    log = DurableLog()
+    held = []
     model = {"state": b"", "calls": [], "replies": {}, "callers": {}, "suspects": {}}
     committed = copy.deepcopy(model)
     for kind, *args in steps:
@@ -69,14 +70,16 @@ def test_the_records_restore_the_content_of_the_last_commit(steps):
             assert len(held[0]) <= log.size_bytes + 1_000 or not snapshot
             assert sum(map(len, held[1:])) <= log.size_bytes + durable_log.LOG_BYTES_MIN
         elif kind == "crash":
-            log, model = DurableLog.restore(held), copy.deepcopy(committed)
+            log = DurableLog.restore(held)
+            model = copy.deepcopy(committed)
         assert content(log) == model
         assert content(DurableLog.restore(held)) == committed
         assert log.replies_bytes == sum(durable_log.size_of(reply) for _, reply in model["replies"].values())
 
 
 def test_what_is_held_stays_flat_over_many_calls():
-    log, held_bytes = DurableLog(), 0
+    log = DurableLog()
+    held_bytes = 0
     for number in range(20_000):
         log.set_state(b"%d" % number)
         log.add_reply(b"caller", b"%16d" % number, b"reply")
@@ -97,7 +100,8 @@ def test_a_foreign_record_is_refused(record, text):
 
 @given(st.lists(st.tuples(st.booleans(), ids, st.sampled_from("gp"), st.none() | st.integers(0, 3)), max_size=200))
 def test_blocked_calls_keep_their_order_and_deadlines(steps):
-    blocked, model = BlockedCalls(), {}
+    blocked = BlockedCalls()
+    model = {}
     for adds, task_id, method, deadline in steps:
         if adds:
             blocked.add(task_id, method, task_id, deadline)

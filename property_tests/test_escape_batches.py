@@ -32,8 +32,11 @@ class Escapes(RuleBasedStateMachine):
         self.numbers = itertools.count(1)
         self.contents = {}
         """By object: itself, and all that is inside it."""
-        self.large, self.copying, self.copied = set(), [], set()
-        self.in_flight, self.held = deque(), Records(b"", 0)
+        self.large = set()
+        self.copying = []
+        self.copied = set()
+        self.in_flight = deque()
+        self.held = Records(b"", 0)
         self.waiting = {}
 
     @initialize(has_peers=st.sampled_from((True, True, False)))
@@ -80,7 +83,8 @@ class Escapes(RuleBasedStateMachine):
 
     @rule(inner=picks, large=st.booleans())
     def put(self, inner, large):
-        object_id, inner = next(self.numbers).to_bytes(16, "big") + PUT_INDEX, self.some(inner)
+        object_id = next(self.numbers).to_bytes(16, "big") + PUT_INDEX
+        inner = self.some(inner)
         self.states.resolve(object_id, self.table.add_owned(object_id), Location(b"n", 9) if large else b"value")
         self.table.set_contains(object_id, inner)
         self.contents[object_id] = {object_id}.union(*(self.contents[x] for x in inner))
@@ -89,7 +93,8 @@ class Escapes(RuleBasedStateMachine):
 
     @rule(first=st.integers(0, 50), more=picks)
     def escape(self, first, more):
-        object_ids, number = self.some([first, *more]), next(self.numbers)
+        object_ids = self.some([first, *more])
+        number = next(self.numbers)
         self.waiting[number] = set().union(*(self.contents[x] for x in object_ids))
         self.log.add(object_ids)
         self.batches.flush()

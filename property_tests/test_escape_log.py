@@ -19,7 +19,9 @@ from ftray.tasks.dispatch import TaskDispatcher
 from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.tasks.table import TaskTable
 
-OWNER, LENDER, NODE = b"o" * 16, b"l" * 16, b"n" * 16
+OWNER = b"o" * 16
+LENDER = b"l" * 16
+NODE = b"n" * 16
 SKIPPED = 1000
 picks = st.lists(st.integers(0, 50), max_size=3)
 
@@ -97,7 +99,8 @@ class Records(RuleBasedStateMachine):
     @rule(arguments=picks, retries=st.sampled_from((0, 3)))
     def submit(self, arguments, retries):
         task = TaskRecord(self.new_id(), FunctionInfo(b"f", "f"), 1, retries, holds=tuple(self.some(arguments)))
-        task.cls, self.tasks[task.task_id] = self.cls, task
+        task.cls = self.cls
+        self.tasks[task.task_id] = task
         self.table.add_submitted(task.holds)
         self.table.add_owned(object_id := return_id(task.task_id, 0))
         self.held.append(object_id)
@@ -154,7 +157,9 @@ class Records(RuleBasedStateMachine):
                 check_task(object_id[:16])
 
         def check(object_id):
-            old, new, task_id = self.table.entries[object_id], table.entries[object_id], object_id[:16]
+            old = self.table.entries[object_id]
+            new = table.entries[object_id]
+            task_id = object_id[:16]
             assert (new.owner, new.state, new.value, new.contains) == (old.owner, old.state, old.value, old.contains)
             for inner in old.contains or ():
                 check(inner)

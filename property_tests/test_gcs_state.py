@@ -27,7 +27,10 @@ def pool(letter: str, count: int) -> list[bytes]:
     return [f"{letter}{i}".encode().ljust(16, b".") for i in range(count)]
 
 
-NODES, WORKERS, ACTORS, JOBS = pool("n", 3), pool("w", 8), pool("a", 5), [b"job1", b"job2"]
+NODES = pool("n", 3)
+WORKERS = pool("w", 8)
+ACTORS = pool("a", 5)
+JOBS = [b"job1", b"job2"]
 CLIENTS = [b"x", b"y", *WORKERS[:2]]
 
 
@@ -101,7 +104,9 @@ class Twin:
         return False
 
     def _next(self, actor: TwinActor, state: ActorState) -> None:
-        actor.state, actor.node, actor.worker = state, b"", b""
+        actor.state = state
+        actor.node = b""
+        actor.worker = b""
         actor.incarnation += 1
 
     def _fail(self, actor: TwinActor, may_run: bool = False) -> None:
@@ -230,7 +235,8 @@ class Twin:
         new = TwinActor(m.job_id, m.owner_worker_id, m.owner_node_id, m.name, m.max_restarts)
         if known:
             self._end(known)
-            new.incarnation, new.left = known.incarnation, known.left
+            new.incarnation = known.incarnation
+            new.left = known.left
         self.actors[m.actor_id] = new
         return True
 
@@ -246,7 +252,8 @@ class Twin:
             return True
         if actor.placed() or actor.left or not self._alive(m.node_id) or self._drains(m.node_id):
             return False
-        actor.state, actor.node = ActorState.PLACING, m.node_id
+        actor.state = ActorState.PLACING
+        actor.node = m.node_id
         return True
 
     def ActorAlive(self, m: c.ActorAlive) -> bool:
@@ -257,7 +264,8 @@ class Twin:
             return actor.worker == m.worker_id
         if any(a.worker == m.worker_id and a.state is ActorState.ALIVE for a in self.actors.values()):
             return False
-        actor.state, actor.worker = ActorState.ALIVE, m.worker_id
+        actor.state = ActorState.ALIVE
+        actor.worker = m.worker_id
         return True
 
     def ActorDied(self, m: c.ActorDied) -> bool:
@@ -276,7 +284,8 @@ class Twin:
         return True
 
     def ActorMoved(self, m: c.ActorMoved) -> bool:
-        known, actor = self.actors.get(m.actor_id), self._at(m.actor_id, m.incarnation)
+        known = self.actors.get(m.actor_id)
+        actor = self._at(m.actor_id, m.incarnation)
         if actor is None or not actor.placed() or (known and known.left and known.left[0] == m.incarnation):
             return self.ActorDied(c.ActorDied(m.actor_id, m.incarnation, CAUSE))
         worker = actor.worker if actor.state is ActorState.ALIVE else b"nobody"
@@ -339,8 +348,11 @@ class Twin:
         return True
 
 
-node_ids, worker_ids, actor_ids = st.sampled_from(NODES), st.sampled_from(WORKERS), st.sampled_from(ACTORS)
-job_ids, near = st.sampled_from(JOBS), st.sampled_from([0, 0, 0, 0, -1, 1])
+node_ids = st.sampled_from(NODES)
+worker_ids = st.sampled_from(WORKERS)
+actor_ids = st.sampled_from(ACTORS)
+job_ids = st.sampled_from(JOBS)
+near = st.sampled_from([0, 0, 0, 0, -1, 1])
 
 
 class GcsMachine(RuleBasedStateMachine):
@@ -507,7 +519,9 @@ class GcsMachine(RuleBasedStateMachine):
     ) -> None:
         creator = self.twin.actors.get(by) if by else None
         if creator and creator.state is ActorState.ALIVE and by != actor and owner is not None:
-            owner, node, job = creator.worker, creator.node, creator.job
+            owner = creator.worker
+            node = creator.node
+            job = creator.job
         self.send(
             client,
             c.RegisterActor(actor, job, owner, node, "X", name, "", restarts, owner is None, get_if_exists=get),
@@ -585,7 +599,8 @@ class GcsMachine(RuleBasedStateMachine):
 
     @invariant()
     def as_the_twin_has_it(self) -> None:
-        store, twin = self.state.store, self.twin
+        store = self.state.store
+        twin = self.twin
         assert {(r.namespace, r.key): r.value for r in store.kv.values()} == twin.kv
         assert {k: (r.incarnation, r.state is NodeState.ALIVE) for k, r in store.nodes.items()} == twin.nodes
         alive = {k for k, r in store.nodes.items() if r.state is NodeState.ALIVE}

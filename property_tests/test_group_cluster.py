@@ -26,7 +26,9 @@ from ftray.scheduling.bundles import PREPARE_WAIT_MS, BundleEffect, BundleToken,
 from ftray.scheduling.leases import DedicatedGrant, DedicatedInfeasible, Grant, LeaseScheduler
 from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 
-CLUSTER, JOB, DRIVER = b"C" * 16, b"job1", b"D" * 16
+CLUSTER = b"C" * 16
+JOB = b"job1"
+DRIVER = b"D" * 16
 CAUSE = c.DeathCauseRecord(reason="crashed")
 CPUS = (4.0, 4.0, 2.0, 1.0)
 TASKS = b"tasks"
@@ -209,7 +211,8 @@ class Cluster(RuleBasedStateMachine):
     def tell_gcs(self, node: Node, count: int, reply_lost: bool) -> bool:
         did = False
         while node.connected and node.outbox and count:
-            count, did = count - 1, True
+            count = count - 1
+            did = True
             command, effect = node.outbox[0]
             result = self.apply(b"%d" % node.life, node.sequence, command)
             if reply_lost:
@@ -226,7 +229,8 @@ class Cluster(RuleBasedStateMachine):
     def hear(self, node: Node, count: int) -> bool:
         did = False
         while node.inbox and count:
-            count, did = count - 1, True
+            count = count - 1
+            did = True
             node.ask(node.inbox.popleft(), self.now_ms)
         before = len(node.outbox)
         node.settle(self.now_ms)
@@ -234,7 +238,8 @@ class Cluster(RuleBasedStateMachine):
 
     # --- rules --------------------------------------------------------------------------------------------------------
 
-    node_ids, numbers = st.sampled_from(NODES), st.integers(0, 3)
+    node_ids = st.sampled_from(NODES)
+    numbers = st.integers(0, 3)
     few = st.integers(1, 4)
 
     @rule(

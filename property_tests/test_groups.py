@@ -26,7 +26,9 @@ def pool(letter: str, count: int) -> list[bytes]:
     return [f"{letter}{i}".encode().ljust(16, b".") for i in range(count)]
 
 
-NODES, WORKERS, JOBS = pool("n", 4), pool("w", 4), [b"job1", b"job2"]
+NODES = pool("n", 4)
+WORKERS = pool("w", 4)
+JOBS = [b"job1", b"job2"]
 ACTOR, HOST = b"a" * 16, b"h" * 16
 """A detached actor, and the worker that it lives in."""
 NONE, PREPARING, PREPARED, COMMITTING, COMMITTED = BundleState
@@ -83,7 +85,9 @@ class Twin:
             if bundle in lost or undecided:
                 if not any(bundle is each for each in lost) and self.alive(bundle.node):
                     group.left.add((bundle.node, bundle.attempt))
-                bundle.state, bundle.node, bundle.attempt = NONE, b"", 0
+                bundle.state = NONE
+                bundle.node = b""
+                bundle.attempt = 0
         group.attempt += 1
 
     def end(self, group: TwinGroup) -> None:
@@ -92,7 +96,9 @@ class Twin:
         for bundle in group.bundles:
             if bundle.state != NONE and self.alive(bundle.node):
                 group.left.add((bundle.node, bundle.attempt))
-            bundle.state, bundle.node, bundle.attempt = NONE, b"", 0
+            bundle.state = NONE
+            bundle.node = b""
+            bundle.attempt = 0
         group.removed = True
         group.attempt += 1
 
@@ -239,7 +245,9 @@ class Twin:
         )
 
 
-node_ids, numbers, job_ids = st.sampled_from(NODES), st.integers(0, 3), st.sampled_from(JOBS)
+node_ids = st.sampled_from(NODES)
+numbers = st.integers(0, 3)
+job_ids = st.sampled_from(JOBS)
 near = st.sampled_from([0, 0, 0, 0, 0, -1, 1])
 
 
@@ -366,7 +374,8 @@ class GroupMachine(RuleBasedStateMachine):
         if fresh and known is not None and known.removed:
             self.ids[number] = (b"g%d-%d" % (number, self.state.revision)).ljust(16, b".")
         if owner == HOST:  # an actor's groups belong to its job
-            node, job = NODES[0], JOBS[0]
+            node = NODES[0]
+            job = JOBS[0]
         detached = owner is None
         bundles = [{"CPU": 1.0}] * size
         self.send(c.CreateGroup(self.ids[number], job, owner, node, bundles, strategy, name, "", detached))
@@ -412,7 +421,8 @@ class GroupMachine(RuleBasedStateMachine):
         for group_id in self.ids:
             if group_id not in records:
                 continue
-            record, twin = records[group_id], self.twin.groups[group_id]
+            record = records[group_id]
+            twin = self.twin.groups[group_id]
             assert record.state is twin.state(), (record, twin)
             assert (record.attempt, record.made) == (twin.attempt, twin.made)
             found = [TwinBundle(each.state, each.node_id, each.attempt) for each in record.bundles]

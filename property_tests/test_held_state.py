@@ -15,7 +15,8 @@ from ftray.durable.replication.parts import PART_BYTES, join, split
 from ftray.gcs.state.replica_records import VERSION, Member, ReplicaSet, repair_rank, worker_rank
 from ftray.wire.state_replica_messages import ReplicaHello
 
-ACTOR, TAG = b"a" * 16, (worker_rank(3, 0), 2)
+ACTOR = b"a" * 16
+TAG = (worker_rank(3, 0), 2)
 SIZES = st.one_of(st.integers(1, 40), st.sampled_from((PART_BYTES - 1, PART_BYTES, PART_BYTES + 1, 2 * PART_BYTES)))
 HISTORIES = st.lists(st.tuples(SIZES, st.booleans()), min_size=1, max_size=5)
 
@@ -24,7 +25,8 @@ def commits_of(history):
     """Each commit's parts and number, and the state after it."""
     state = []
     for number, (size, is_snapshot) in enumerate(history, 1):
-        data, is_snapshot = bytes([number]) * size, is_snapshot or number == 1
+        data = bytes([number]) * size
+        is_snapshot = is_snapshot or number == 1
         state = [data] if is_snapshot else [*state, data]
         yield (split(data, is_snapshot), number), state
 

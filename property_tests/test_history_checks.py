@@ -25,7 +25,8 @@ ROUNDS = 20
 @pytest.mark.slow
 @given(seed=seeds)
 def test_a_counter_is_blamed_only_for_what_is_wrong(seed: int) -> None:
-    rng, model = Random(seed), ExactlyOnceCounter()
+    rng = Random(seed)
+    model = ExactlyOnceCounter()
     for _ in range(ROUNDS):
         history = simulate(rng, model, rng.randint(1, 20), clients=rng.randint(1, 4), lose=rng.choice((0, 0.2)))
         assert check_counter(history).ok, "\n".join(map(str, history))
@@ -38,7 +39,8 @@ def test_a_counter_is_blamed_only_for_what_is_wrong(seed: int) -> None:
 def test_most_wrong_totals_are_found() -> None:
     found = 0
     for seed in range(100):
-        rng, model = Random(seed), ExactlyOnceCounter()
+        rng = Random(seed)
+        model = ExactlyOnceCounter()
         history = simulate(rng, model, 60, clients=3, lose=0, eager=0.4)
         answered = [each for each in history if not each.unknown and isinstance(each.result, int)]
         wrong = rng.choice(answered)
@@ -56,7 +58,8 @@ def as_of(log: Sequence[Change], revision: int) -> dict[Value, Value]:
 def is_right(log: Sequence[Change], stream: Sequence[Told], keys: set[str], until: int) -> bool:
     """The twin: what is still to come is a list that is made anew each time."""
     log = [each for each in log if each.key in keys]
-    told, coming = 0, list(log)
+    told = 0
+    coming = list(log)
     for each in stream:
         if isinstance(each, Change):
             if not coming or coming.pop(0) != each:
@@ -69,7 +72,8 @@ def is_right(log: Sequence[Change], stream: Sequence[Told], keys: set[str], unti
         else:
             if each.revision < told or dict(each.items) != as_of(log, each.revision):
                 return False
-            told, coming = each.revision, [one for one in log if one.revision > each.revision]
+            told = each.revision
+            coming = [one for one in log if one.revision > each.revision]
     return all(one.revision > until for one in coming)
 
 
@@ -113,7 +117,8 @@ def spoiled(rng: Random, stream: list[Told]) -> list[Told]:
     if kind == "swap":
         other = rng.randrange(len(stream))
         stream = list(stream)
-        stream[place], stream[other] = stream[other], each
+        stream[place] = stream[other]
+        stream[other] = each
         return stream
     if isinstance(each, Change):
         each = replace(each, revision=each.revision + rng.choice((-1, 0, 1)), value=rng.choice((None, 1, 2)))

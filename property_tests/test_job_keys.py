@@ -18,7 +18,9 @@ ACTORS = [bytes([number]) * 16 for number in range(1, 5)]
 KEYS = [b"f", b"g", b"h"]
 CAUSE = c.DeathCauseRecord(reason="crashed")
 
-jobs, actors, names = st.sampled_from(JOBS), st.sampled_from(ACTORS), st.sampled_from(KEYS)
+jobs = st.sampled_from(JOBS)
+actors = st.sampled_from(ACTORS)
+names = st.sampled_from(KEYS)
 
 
 def driver(job: bytes) -> bytes:

@@ -43,7 +43,8 @@ def test_loans_keep_the_table_consistent(steps: list[tuple]) -> None:
                 loans[client] = loan
         elif kind == "adopt" and client in loans:
             (object_id, size), loan = rest, loans[client]
-            offset, before = loan.next, current(table, object_id)
+            offset = loan.next
+            before = current(table, object_id)
             try:
                 table.adopt(loan, object_id, size, b"owner")
             except StoreError:
@@ -83,13 +84,15 @@ records = st.builds(Record, st.integers(1, 1 << 40), names, names, names)
 @given(st.lists(records, min_size=1, max_size=RECORDS_MAX), st.integers(0, SLOT_BYTES), st.booleans())
 def test_a_ledger_gives_only_complete_records(written: list[Record], cut: int, from_the_end: bool) -> None:
     page = memoryview(bytearray(b"\x01" * LEDGER_BYTES))
-    client, raylet = Ledger(page, 7), Ledger(page, 7)
+    client = Ledger(page, 7)
+    raylet = Ledger(page, 7)
     raylet.open()
     for record in written:
         assert client.has_room()
         client.append(*record)
     assert client.has_room() == (len(written) < RECORDS_MAX)
-    whole, last = page.tobytes(), len(written) * SLOT_BYTES
+    whole = page.tobytes()
+    last = len(written) * SLOT_BYTES
     unwritten = slice(last, last + cut) if from_the_end else slice(last + cut, last + SLOT_BYTES)
     page[unwritten] = bytes(unwritten.stop - unwritten.start)
     taken = list(iter(raylet.take, None))

@@ -36,8 +36,11 @@ events = st.one_of(
 
 class Generation:
     def __init__(self, object_id: bytes, offset: int, size: int, creator: bytes, primary: bool) -> None:
-        self.object_id, self.offset, self.size = object_id, offset, size
-        self.creator, self.primary = creator, primary
+        self.object_id = object_id
+        self.offset = offset
+        self.size = size
+        self.creator = creator
+        self.primary = primary
         self.sealed = False
         self.current = True
         self.pins = Counter[bytes]({creator: 1})

@@ -28,13 +28,17 @@ class Transfers(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.ids = (b"%16d" % number for number in itertools.count())
-        self.records, self.in_flight = [], None
-        self.stored, self.applied = set(), []
+        self.records = []
+        self.in_flight = None
+        self.stored = set()
+        self.applied = []
         self.start(DurableLog())
 
     def start(self, log):
         self.log, self.logic, self.steps, self.sent = log, OutgoingCalls(log, 1 << 30), [], []
-        self.count, self.in_flight, self.confirmed = int(log.state or b"0"), None, False
+        self.count = int(log.state or b"0")
+        self.in_flight = None
+        self.confirmed = False
         restored = [self.call(record.task, record.key) for record in log.outgoing.items.values()]
         for call in restored:
             self.logic.add_restored(call)
@@ -50,7 +54,8 @@ class Transfers(RuleBasedStateMachine):
 
     @rule()
     def make_call(self):
-        deposit, self.count = b"%d" % self.count, self.count + 1
+        deposit = b"%d" % self.count
+        self.count = self.count + 1
         earlier = [key for key, early in self.logic.candidates(CALLEE, "deposit", deposit) if early.args == deposit]
         self.logic.add(self.call(deposit, earlier[0] if earlier and self.logic.claim(earlier[0]) else b""))
 
@@ -71,7 +76,8 @@ class Transfers(RuleBasedStateMachine):
     @precondition(lambda self: self.in_flight is None)
     @rule(room=st.sampled_from([0, 1 << 30]))
     def send_commit(self, room):
-        self.in_flight, self.steps = (*self.log.take_record(room), self.steps), []
+        self.in_flight = (*self.log.take_record(room), self.steps)
+        self.steps = []
 
     def hold(self):
         record, snapshot, _ = self.in_flight
@@ -85,7 +91,8 @@ class Transfers(RuleBasedStateMachine):
             self.sent += step.release
             for call in step.finished:
                 self.logic.on_finished(CALLEE, call.key)
-        self.in_flight, self.confirmed = None, True
+        self.in_flight = None
+        self.confirmed = True
 
     @precondition(lambda self: self.sent)
     @rule()

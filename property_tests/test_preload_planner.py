@@ -7,7 +7,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from ftray.preload.planner import DEFER_MS, PAUSE_MS, Load, Phase, Planner, Profile, Work
 
-SERVERS_MAX, IDLE_MS, BYTES_MAX = 2, 60_000, 100
+SERVERS_MAX = 2
+IDLE_MS = 60_000
+BYTES_MAX = 100
 profiles = st.builds(Profile, st.sampled_from(["", "other"]), st.just(()), st.sampled_from([b"a", b"b"]))
 modules = st.lists(st.sampled_from(["numpy", "numpy.random", "torch", "polars", "named"]), max_size=3).map(tuple)
 works = st.builds(Work, st.sampled_from([b"a", b"b"]), st.sampled_from("fg"), st.booleans(), st.just(()) | modules)
@@ -16,11 +18,17 @@ works = st.builds(Work, st.sampled_from([b"a", b"b"]), st.sampled_from("fg"), st
 class Servers(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
-        self.planner, self.now_ms = Planner(SERVERS_MAX, IDLE_MS), 0.0
-        self.profiles, self.modules, self.sizes = {}, {}, {}
+        self.planner = Planner(SERVERS_MAX, IDLE_MS)
+        self.now_ms = 0.0
+        self.profiles = {}
+        self.modules = {}
+        self.sizes = {}
         self.latest = {}
         self.learned = set()
-        self.loading, self.started, self.barred, self.unsafe = set(), set(), set(), set()
+        self.loading = set()
+        self.started = set()
+        self.barred = set()
+        self.unsafe = set()
 
     @invariant()
     def run_effects(self):
@@ -108,7 +116,8 @@ class Servers(RuleBasedStateMachine):
 
 
 TestServers = Servers.TestCase
-PROFILE, ACTOR = Profile("", (), b""), Work(b"a", "f", True)
+PROFILE = Profile("", (), b"")
+ACTOR = Work(b"a", "f", True)
 
 
 def test_an_import_waits_for_a_free_cpu_but_not_for_ever():

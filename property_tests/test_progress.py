@@ -12,7 +12,9 @@ from ftray.tasks.progress_values import NO_KEY, Values, in_parts
 
 @given(st.lists(st.integers(1, 3), min_size=1, max_size=4), st.data())
 def test_a_value_is_whole_and_never_replaced_by_an_earlier_one(counts, data):
-    saved, sent, ranks = Saved(), [0] * len(counts), [()]
+    saved = Saved()
+    sent = [0] * len(counts)
+    ranks = [()]
     while unfinished := [x for x, count in enumerate(counts) if sent[x] < count]:
         rank = data.draw(st.sampled_from(unfinished))
         for _ in range(data.draw(st.integers(1, 2))):

@@ -10,15 +10,21 @@ from ftray.store.intake import Intake
 from ftray.store.replication import PAUSE_MS, Clear, Replication, Report, Search, Take
 from ftray.wire.domains import Domain
 
-OBJECT, OWNER = b"object", b"owner"
+OBJECT = b"object"
+OWNER = b"owner"
 NODES = [bytes([number]) for number in range(5)]
 WAIT_MS = 1_000.0
 
 
 class World:
     def __init__(self, count: int, stable: bytes = b"") -> None:
-        self.count, self.now_ms, self.stable, self.domains = count, 0.0, stable, Domains()
-        self.alive, self.silent, self.full = set(NODES[:3]), set[bytes](), set[bytes]()
+        self.count = count
+        self.now_ms = 0.0
+        self.stable = stable
+        self.domains = Domains()
+        self.alive = set(NODES[:3])
+        self.silent = set[bytes]()
+        self.full = set[bytes]()
         self.dead: set[bytes] = set()
         self.stored = {NODES[0]}
         self.takes: list[Take] = []

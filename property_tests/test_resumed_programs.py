@@ -20,7 +20,8 @@ from ftray.cluster_utils import Cluster
 pytestmark = pytest.mark.heavy
 
 PROGRAMS = int(os.environ.get("RESUMED_PROGRAMS", "5"))
-SCRIPT, MODULES = "job", ("one", "two")
+SCRIPT = "job"
+MODULES = ("one", "two")
 # The definitions of a cell, and the body of a function that returns its number. `$` is its name and `<N>` its number.
 ANYWHERE = {
     "constant": ("$ = <N>", "return $"),
@@ -66,12 +67,14 @@ programs = st.tuples(
 
 def render(cells, stages, edits):
     lines = {SCRIPT: [IMPORTS, "import one, two"], **{module: [IMPORTS] for module in MODULES}}
-    files, variables = {}, {}
+    files = {}
+    variables = {}
     for number, edit in enumerate(edits):
         if isinstance(edit, tuple):
             lines[edit[1]].append(edit[0].format(number))
     for index, (way, place) in enumerate(cells):
-        name, number = f"cell{index}", str(1 + edits.count(index))
+        name = f"cell{index}"
+        number = str(1 + edits.count(index))
         definitions, body = (text.replace("$", name).replace("<N>", number) for text in WAYS[way])
         lines[place] += [definitions, f"def get_{name}(): {body}"]
         if way.startswith("variable"):
@@ -99,7 +102,8 @@ def test_a_resumed_run_equals_a_fresh_one(tmp_path_factory):
         before = project.run().values
         for count in range(1, len(edits) + 1):
             project.write(render(cells, stages, edits[:count]))
-            resumed, fresh = project.run(), project.run(fresh=True)
+            resumed = project.run()
+            fresh = project.run(fresh=True)
             assert resumed.values == fresh.values
             unchanged = {name for name, value in fresh.values.items() if value == before[name]}
             needless = unchanged & resumed.ran

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 
 from ftray.store.scoreboard import IDLE, Scoreboard
 
-FORMER_LEASE, LEASE = 1, 2
+FORMER_LEASE = 1
+LEASE = 2
 REPLIES = 4
 """The address of the replies, behind the words. Each reply is one byte: the number of its push."""
 
@@ -54,8 +55,12 @@ class Processor:
 def violations(schedule, flushes, has_barriers=True):
     """`flushes` says for each task whether the worker writes its replies to the socket afterwards."""
     memory = {0: LEASE, 1: FORMER_LEASE, 2: 1 << 20 | 3, 3: 32}
-    worker, raylet = Processor(memory, has_barriers), Processor(memory, has_barriers)
-    started, ended, sent, reports = [], [], [], []
+    worker = Processor(memory, has_barriers)
+    raylet = Processor(memory, has_barriers)
+    started = []
+    ended = []
+    sent = []
+    reports = []
 
     def work():
         unsent = []

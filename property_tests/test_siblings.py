@@ -18,7 +18,8 @@ TOTAL = {"CPU": 3.0, "memory": 1000.0}
 
 class World:
     def __init__(self) -> None:
-        self.owner, self.node = TaskDispatcher(TaskTable(), 64, 256, 4000.0), LeaseScheduler(TOTAL)
+        self.owner = TaskDispatcher(TaskTable(), 64, 256, 4000.0)
+        self.node = LeaseScheduler(TOTAL)
         self.function = FunctionInfo(b"f", "f")
         self.function.mean_us = 10.0
         self.tasks: dict[bytes, TaskRecord] = {}
@@ -33,7 +34,8 @@ class World:
         self.owner.enqueue_new(task)
 
     def talk(self) -> None:
-        owner, node = self.owner, self.node
+        owner = self.owner
+        node = self.node
         for cls in {**owner.lagging, **owner.demands}.values():
             node.set_demand(b"o", cls.class_id, cls.want, cls.resources)
         for lease_id in owner.returns:

@@ -100,7 +100,8 @@ class Twin:
         """Whether a client has failed to write a file."""
         self.files: list[int] = []
         """Bytes in files at each refusal: others may be served before the refusal is seen."""
-        refuse, table = self.store._refuse, self.store.table
+        refuse = self.store._refuse
+        table = self.store.table
 
         def note(full: Full) -> Refused:
             self.files.append(table.file_bytes)

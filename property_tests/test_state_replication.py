@@ -39,7 +39,8 @@ def state_of(parts):
 
 class Node:
     def __init__(self, world, number):
-        self.node_id, self.address = bytes([number]) * 8, f"tcp:{number}:1"
+        self.node_id = bytes([number]) * 8
+        self.address = f"tcp:{number}:1"
         self.alive = self.listed = True
         """The GCS lists a node for a while after its death."""
         self.status = NodeStatus()
@@ -61,9 +62,14 @@ class Connection:
     """To its replica, it is a link of the reactor."""
 
     def __init__(self, process, link, node):
-        self.process, self.link, self.node = process, link, node
-        self.peer, self.closed, self.out = None, False, b""
-        self.to_replica, self.to_client = deque([partial(node.replica.accept, self)]), deque()
+        self.process = process
+        self.link = link
+        self.node = node
+        self.peer = None
+        self.closed = False
+        self.out = b""
+        self.to_replica = deque([partial(node.replica.accept, self)])
+        self.to_client = deque()
         if not node.alive:
             self.cut()
 
@@ -92,10 +98,16 @@ class Process:
     """The shell of a reader, and then of the writer with its rank. Without a rank it only reads."""
 
     def __init__(self, world, node, rank, repairs):
-        self.world, self.node, self.rank, self.repairs = world, node, rank, repairs
-        self.connections, self.requests, self.answers = {}, deque(), deque()
+        self.world = world
+        self.node = node
+        self.rank = rank
+        self.repairs = repairs
+        self.connections = {}
+        self.requests = deque()
+        self.answers = deque()
         self.timer_ms = self.record = self.found = None
-        self.state, self.unfinished = b"", deque()
+        self.state = b""
+        self.unfinished = deque()
         self.done_at_start = list(world.done)
         self._start(StateReader(ACTOR, node.address, rank, node.node_id))
 
@@ -106,11 +118,14 @@ class Process:
     def stop(self):
         for connection in self.connections.values():
             connection.hang_up()
-        self.client, self.connections, self.timer_ms = None, {}, None
+        self.client = None
+        self.connections = {}
+        self.timer_ms = None
 
     def commit(self, is_snapshot):
         entry = next(self.world.ids).to_bytes(2)
-        is_snapshot, self.state = is_snapshot or not self.state, self.state + entry
+        is_snapshot = is_snapshot or not self.state
+        self.state = self.state + entry
         self.unfinished.append(self.state)
         self.client.commit(self.state if is_snapshot else entry, is_snapshot)
         self.run()
@@ -146,7 +161,8 @@ class Process:
         self.requests.append(serve)
 
     def run(self):
-        client, world = self.client, self.world
+        client = self.client
+        world = self.world
         client.check()
         effects, client.effects = client.effects, []
         for effect in effects:
@@ -201,10 +217,14 @@ class Process:
 class Replication(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
-        self.ids, self.now_ms, self.incarnation = itertools.count(1), 0.0, 0
+        self.ids = itertools.count(1)
+        self.now_ms = 0.0
+        self.incarnation = 0
         self.nodes = [Node(self, number) for number in range(4)]
-        self.processes, self.connections = [], []
-        self.records, self.newest_records = {}, [None]
+        self.processes = []
+        self.connections = []
+        self.records = {}
+        self.newest_records = [None]
         self.done = []
         """The writer's rank and the state after each commit that is done."""
 

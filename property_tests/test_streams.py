@@ -17,7 +17,8 @@ from hypothesis import strategies as st
 
 from ftray.tasks.streams import DISCARD, DROPPED, FREE, GAP, SKIP, TAKE, Stream, Window
 
-FREE_MAX, BYTES_MAX = 12, 60
+FREE_MAX = 12
+BYTES_MAX = 60
 
 several = st.integers(1, 8)
 events = st.one_of(
@@ -131,12 +132,16 @@ class World:
     # --- invariants --------------------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        stream, window = self.stream, self.window
+        stream = self.stream
+        window = self.window
         if stream.free:
-            ahead, unread = window.sent - len(self.first), self.sizes[len(self.first) :]
+            ahead = window.sent - len(self.first)
+            unread = self.sizes[len(self.first) :]
             most = max(self.items_max, FREE_MAX)
         else:
-            ahead, unread, most = window.sent - len(self.taken), self.sizes[len(self.taken) :], self.items_max
+            ahead = window.sent - len(self.taken)
+            unread = self.sizes[len(self.taken) :]
+            most = self.items_max
         if not stream.left and not stream.over and not (stream.free and self.items_max):
             # (A stream that became free has what was unread then, and the larger window, on top of each other.)
             assert ahead <= most, "further ahead than the window"
@@ -186,7 +191,8 @@ def test_streams(items_max: int, script: list[tuple[list[tuple[Any, ...]], tuple
 
 
 def test_a_window_of_a_thousand_needs_few_progress_messages() -> None:
-    stream, said = Stream(1_000, 1_000, 1 << 24), []
+    stream = Stream(1_000, 1_000, 1 << 24)
+    said = []
     for index in range(10_000):
         assert stream.item(0, index, 10) is TAKE
         assert stream.take() == index

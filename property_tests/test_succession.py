@@ -67,7 +67,8 @@ def test_a_roll_call_ends_while_other_nodes_keep_dying_and_other_owners_keep_cra
     """Each fault is over sooner than a message gets from one of the two slow nodes to the other."""
     world = World(3, seed)
     caller, slow, third = world.members()
-    owner, borrower = world.start(caller), world.start(slow)
+    owner = world.start(caller)
+    borrower = world.start(slow)
     others = [world.start(node, JOBS[1]) for node in (caller, slow, third)]
     for process in (owner, *others):
         process.record()
@@ -80,7 +81,8 @@ def test_a_roll_call_ends_while_other_nodes_keep_dying_and_other_owners_keep_cra
     world.crash(owner)
     world.run()
     for dies in node_dies:
-        replies, requests = len(link.back), len(link.out)
+        replies = len(link.back)
+        requests = len(link.out)
         if dies:
             spare = world.join()
             world.run()

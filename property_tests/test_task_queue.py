@@ -56,7 +56,8 @@ class Queue(RuleBasedStateMachine):
     @precondition(lambda self: self.places)
     @rule(number=st.integers(0, 20))
     def promote(self, number):
-        task, self.wave = self.pick(number), self.wave + 1
+        task = self.pick(number)
+        self.wave = self.wave + 1
         self.places[task] = task.priority, self.wave, -next(self.numbers)
         self.queue.promote(task, (task.priority, self.wave))
 

@@ -21,7 +21,8 @@ filters = st.lists(st.tuples(st.sampled_from(CONDITIONS), st.sampled_from(["=", 
 
 @given(batches, filters, st.integers(0, 12), st.sampled_from(["", "01", "0002"]))
 def test_selection_equals_filtering_every_row(batches, filters, limit, prefix):
-    store, rows = TaskStore(100, ()), []
+    store = TaskStore(100, ())
+    rows = []
     for number, batch in enumerate(batches):
         count = len(batch)
         finished = FinishedTasks(

@@ -77,7 +77,8 @@ def test_any_bytes_are_frames_or_a_protocol_error(chunks: list[bytes]) -> None:
 
 def values(kind: Any) -> st.SearchStrategy[Any]:
     """Values of a field's type."""
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    arguments = typing.get_args(kind)
     if origin is typing.Annotated:
         number, limits = arguments
         if number is int:
@@ -136,7 +137,8 @@ def test_a_newer_peer_may_append_fields(message: Any, data: st.DataObject) -> No
 def test_a_handshake_cut_anywhere_succeeds(sizes: list[int]) -> None:
     client = ClientHandshake(TOKEN, ROLE_CLIENT, CLUSTER, b"1" * 32)
     server = ServerHandshake(TOKEN, CLUSTER, b"2" * 32)
-    to_server, to_client = client.hello, b""
+    to_server = client.hello
+    to_client = b""
     for size in sizes + [1000] * 6:
         to_client += server.receive(to_server[:size]) if to_server else b""
         to_server = to_server[size:]
@@ -187,7 +189,8 @@ def test_any_bytes_to_either_side_are_refused_or_waited_for(chunks: list[bytes])
 def bystander() -> Iterator[tuple[Reactor, str, Any]]:
     """A server with one good link; the function given with it checks that the link and the server are well."""
     with tempfile.TemporaryDirectory() as folder:
-        server, client = make_reactor(), make_reactor()
+        server = make_reactor()
+        client = make_reactor()
         try:
             endpoint = server.listen(f"unix:{folder}/s", Recorder(answer=True).accept)
             user = Recorder()

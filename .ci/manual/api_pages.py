@@ -109,7 +109,8 @@ class Writer:
             yield f"## Module `{source}`"
         if source in SHARED_DOCSTRINGS:
             yield _description(import_module(source))
-        entries, others = [], []
+        entries = []
+        others = []
         for name, value in names_in(source):
             if name == "__version__":
                 others.append((name, "the installed version"))
@@ -149,7 +150,8 @@ class Writer:
             for each in fields(cls)
             if not each.annotation.startswith("ClassVar")
         )
-        shared, own = [], []
+        shared = []
+        own = []
         for member, value in members_of(cls):
             if place := self._place_of_member(cls, member):
                 shared.append(f"[`{member}`]({place})")

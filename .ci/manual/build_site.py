@@ -29,7 +29,8 @@ BLOCK_START = re.compile(r"- |\d+\. |\| ")
 
 def with_empty_lines(text: str) -> str:
     """Python-Markdown needs an empty line between a paragraph and a list or table, unlike CommonMark."""
-    lines, in_block = [""], False
+    lines = [""]
+    in_block = False
     for line in text.split("\n"):
         starts = bool(BLOCK_START.match(line))
         if starts and not in_block and lines[-1]:

@@ -118,8 +118,10 @@ class Durable:
         self._faults = FaultLog(context.folder)
 
     def round(self, number: int) -> None:
-        kind, name = ("counter", "register", "queue")[number % 3], f"durable/{self._context.driver}/{number}"
-        caller, clients = self._start(kind, logged=number % 2 == 1), Clients(self._context, name)
+        kind = ("counter", "register", "queue")[number % 3]
+        name = f"durable/{self._context.driver}/{number}"
+        caller = self._start(kind, logged=number % 2 == 1)
+        clients = Clients(self._context, name)
         answered_ms = clock_ms()
 
         def call(who: str, label: str, action: str, *arguments: Value) -> Value:

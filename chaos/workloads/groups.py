@@ -49,7 +49,8 @@ class Groups:
         self._context = context
 
     def round(self, number: int) -> None:
-        trace, name = self._context.trace, f"groups/{self._context.driver}/{number}"
+        trace = self._context.trace
+        name = f"groups/{self._context.driver}/{number}"
         group = placement_group([{"CPU": 2 * CPUS}] * BUNDLES, strategy="SPREAD")
         bundles = [PlacementGroupSchedulingStrategy(group, index) for index in range(-1, BUNDLES)]  # -1: any
         adder = Adder.options(scheduling_strategy=self._context.rng.choice(bundles)).remote(trace, name)  # type: ignore[attr-defined]
@@ -57,7 +58,8 @@ class Groups:
             square.options(scheduling_strategy=bundles[index % len(bundles)]).remote(trace, f"{name}/{index}", index)
             for index in range(TASKS)
         ]
-        found, expected = ftray.get(adder.add.remote(*squares)), (sum(each * each for each in range(TASKS)), {group})
+        found = ftray.get(adder.add.remote(*squares))
+        expected = (sum(each * each for each in range(TASKS)), {group})
         remove_placement_group(group)
         if found != expected:
             raise WrongResultError(

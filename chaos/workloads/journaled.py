@@ -61,9 +61,14 @@ class Journaled:
 
 
 def use(
-    context: WorkloadContext, title: str, model: str, draw: Callable[[Random, str, int], Call], calls: int,
-    find: Callable[[Any], Any] = lambda actor: actor, **options: Any,
-) -> None:  # fmt: skip
+    context: WorkloadContext,
+    title: str,
+    model: str,
+    draw: Callable[[Random, str, int], Call],
+    calls: int,
+    find: Callable[[Any], Any] = lambda actor: actor,
+    **options: Any,
+) -> None:
     """Runs a round. `draw` chooses each call from the client's name and sequence number. `find` returns the actor
     handle before each call. Raises WrongError if the history is not linearizable."""
     path = context.file_of(title)

@@ -20,7 +20,8 @@ from ftray.exceptions import ObjectLostError
 STEPS = 15
 KEPT = 4
 PAUSE_S = 0.03
-SMALL_BYTES, LARGE_BYTES = 100, 200_000
+SMALL_BYTES = 100
+LARGE_BYTES = 200_000
 
 
 def value(name: str, step: int, index: int) -> bytes:
@@ -60,7 +61,8 @@ class Owners:
         self._faults = FaultLog(context.folder)
 
     def round(self, number: int) -> None:
-        trace, name = self._context.trace, f"owners/{self._context.driver}/{number}"
+        trace = self._context.trace
+        name = f"owners/{self._context.driver}/{number}"
         keeper = Keeper.remote(trace, name)  # type: ignore[attr-defined]
         for step in range(STEPS):
             begun_ms = clock_ms()

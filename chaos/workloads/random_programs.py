@@ -72,12 +72,19 @@ class RandomPrograms:
         self._suspicions = Suspicions(os.environ["FTRAY_ADDRESS"])
         cpus = [int(count) for node in ftray.nodes() if node["Alive"] and (count := node["Resources"].get("CPU"))]
         self._shape = Shape(
-            nodes=max(1, len(cpus) - 1), cpus=min(cpus), driver_cpus=min(cpus), remote="", scarce="",
-            inline_bytes=self._config.inline_bytes_max, calls=CALLS, durable=True,
-        )  # fmt: skip
+            nodes=max(1, len(cpus) - 1),
+            cpus=min(cpus),
+            driver_cpus=min(cpus),
+            remote="",
+            scarce="",
+            inline_bytes=self._config.inline_bytes_max,
+            calls=CALLS,
+            durable=True,
+        )
 
     def round(self, number: int) -> None:
-        name, seed = f"random/{self._context.driver}/{number}", self._context.rng.getrandbits(32)
+        name = f"random/{self._context.driver}/{number}"
+        seed = self._context.rng.getrandbits(32)
         transfers = transfers_stream(random.Random(f"{seed}/transfers"))
         program = draw_program(random.Random(seed), self._shape, transfers)
         runs = Path(self._context.file_of(name))

@@ -37,13 +37,15 @@ class Registry:
 
     def round(self, number: int) -> None:
         name = f"registry/{self._context.driver}/{number}"
-        clients, keys = Clients(self._context, name), [f"{name}/{index}" for index in range(KEYS)]
+        clients = Clients(self._context, name)
+        keys = [f"{name}/{index}" for index in range(KEYS)]
 
         def client(who: str, rng: random.Random) -> None:
             with self._service() as service:
                 for call in range(CALLS):
                     time.sleep(PAUSE_S)
-                    key, action = rng.choice(keys), rng.choice(("get", "get", "put", "put", "put_new", "delete"))
+                    key = rng.choice(keys)
+                    action = rng.choice(("get", "get", "put", "put", "put_new", "delete"))
                     arguments = (key, f"{who}-{call}") if action.startswith("put") else (key,)
                     with traced(self._context.trace, f"{name}/{who}/{call}"):
                         clients.do(who, partial(ask, service), action, *arguments)

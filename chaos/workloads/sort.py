@@ -95,8 +95,10 @@ class Sort:
             raise OSError(f"sorting {size:,} MB takes twice as much disk, and {context.folder} has {free_mb:,} MB free")
 
     def round(self, number: int) -> None:
-        trace, name = self._context.trace, f"sort/{self._context.driver}/{number}"
-        count, parts = self._count, self._parts
+        trace = self._context.trace
+        name = f"sort/{self._context.driver}/{number}"
+        count = self._count
+        parts = self._parts
         borders = [count * index // parts for index in range(parts + 1)]
         rows = [
             split.options(num_returns=parts).remote(trace, f"{name}/split/{index}", *borders[index : index + 2], parts)
@@ -125,7 +127,8 @@ def differences(found: list[Range], count: int) -> list[str]:
         for index, (before, after) in enumerate(itertools.pairwise(found))
         if before.last > after.first
     ]
-    keys, total = sum(each.size for each in found), sum(each.total for each in found) % ALL
+    keys = sum(each.size for each in found)
+    total = sum(each.total for each in found) % ALL
     if keys != count:
         wrong.append(f"there are {keys:,} keys instead of {count:,}")
     expected = count * (count - 1) // 2 * FACTOR % ALL

@@ -14,7 +14,8 @@ import ftray
 from ftray.chaos.trace import traced
 from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultError
 
-STEPS, WIDTH = 8, 4
+STEPS = 8
+WIDTH = 4
 STEP_S = 0.05
 VALUE_BYTES = 200_000
 
@@ -66,7 +67,8 @@ class Spot:
         self._context = context
 
     def round(self, number: int) -> None:
-        trace, name = self._context.trace, f"spot/{self._context.driver}/{number}"
+        trace = self._context.trace
+        name = f"spot/{self._context.driver}/{number}"
         counter = Counter.remote()  # type: ignore[attr-defined]
         escaped, copied = ftray.get(put_values.remote(name))
         counted = count_up.remote(trace, f"{name}/progress", self._context.file_of(name))

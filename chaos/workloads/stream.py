@@ -17,7 +17,8 @@ from ftray.chaos.workloads.base import Workload, WorkloadContext, WrongResultErr
 STREAMS = 3
 ITEMS = 12
 ITEM_S = 0.03
-SMALL_BYTES, LARGE_BYTES = 100, 200_000
+SMALL_BYTES = 100
+LARGE_BYTES = 200_000
 
 
 def item(name: str, index: int) -> bytes:

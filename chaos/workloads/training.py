@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 STEPS = 5
 SHARDS = 3
-ROWS, FEATURES = 200, 2_000
+ROWS = 200
+FEATURES = 2_000
 RATE = 0.01
 WORK_S = 0.02
 
@@ -57,11 +58,15 @@ class Server:
         import numpy
 
         with traced(trace, f"{name}/constructor"):
-            self.trace, self.name, self.path = trace, name, path
-            self.step, self.weights = 0, numpy.zeros(FEATURES)
+            self.trace = trace
+            self.name = name
+            self.path = path
+            self.step = 0
+            self.weights = numpy.zeros(FEATURES)
             if os.path.exists(path):
                 with open(path, "rb") as file:
-                    self.step, self.weights = int(numpy.load(file)), numpy.load(file)
+                    self.step = int(numpy.load(file))
+                    self.weights = numpy.load(file)
 
     def read(self) -> Array:
         return self.weights
@@ -97,7 +102,8 @@ class Training:
     def round(self, number: int) -> None:
         import numpy
 
-        trace, name = self._context.trace, f"training/{self._context.driver}/{number}"
+        trace = self._context.trace
+        name = f"training/{self._context.driver}/{number}"
         server = Server.remote(trace, name, self._context.file_of(name))  # type: ignore[attr-defined]
         expected = numpy.zeros(FEATURES)
         for step in range(STEPS):

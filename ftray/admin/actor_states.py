@@ -77,7 +77,8 @@ def _read_together(connection: ClusterConnection, actor_ids: Sequence[bytes]) ->
     found: dict[bytes, Outcome] = {}
     shells: list[ClientShell[StateReader]] = []
     connection.read(Table.ACTORS, actor_ids[0])  # The connection knows its head after a request.
-    began_s, together = system.monotonic(), len(actor_ids) > 1
+    began_s = system.monotonic()
+    together = len(actor_ids) > 1
     try:
         with connection.locked() as gcs:
             node_id, endpoint = _entry_node(connection, gcs)

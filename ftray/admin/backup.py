@@ -60,7 +60,8 @@ def _read_snapshot(connection: ClusterConnection) -> bytes | None:
 def back_up(connection: ClusterConnection, path: str, release: str) -> dict[str, Any]:
     """Writes a backup, and describes it. Raises FtrayError."""
     snapshot, state = read_state(connection)
-    store, taken_s = state.store, time.time()
+    store = state.store
+    taken_s = time.time()
     states, warnings = _read_actor_states(connection, store, path)
     backup = Backup(taken_s, release, snapshot, states)
     return {
@@ -90,7 +91,8 @@ def _read_actor_states(
             break
     states = {key: entries for key, entries in read.entries.items() if entries}
     missing = [store.actors[key] for key in wanted if key not in states]
-    former, warnings = _states_in(path) if missing else set(), []
+    former = _states_in(path) if missing else set()
+    warnings = []
     for actor in missing:
         why = read.errors.get(actor.actor_id, "it has no saved state")
         warnings.append(f"the state of the durable actor {actor.name or actor.class_name!r} is not backed up: {why}")

@@ -58,7 +58,8 @@ def create(folder: str, hosts: Sequence[str] = (), days: int = DAYS, ca_key: str
             f"{existing[-1]} exists already, and a new CA would lock out the nodes that use it: choose another folder, "
             "or run `ftray certs renew`"
         )
-    signer, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
+    signer = ec.generate_private_key(ec.SECP256R1())
+    key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(f"ftray CA {os.urandom(4).hex()}")
     authority = (
         _builder(subject, subject, signer, signer, datetime.now(UTC) + timedelta(days=max(CA_DAYS, days + 1)))
@@ -82,11 +83,14 @@ def renew(folder: str, hosts: Sequence[str] = (), days: int = DAYS, ca_key: str 
     Raises ValueError for an invalid host, TlsError and OSError.
     """
     added = [host_name(each) for each in hosts]
-    ca_key, path = ca_key or ca_key_path(folder), os.path.join(folder, CERTIFICATE_FILE)
-    former, authorities = _certificates(path)[0], _certificates(os.path.join(folder, CA_FILE))
+    ca_key = ca_key or ca_key_path(folder)
+    path = os.path.join(folder, CERTIFICATE_FILE)
+    former = _certificates(path)[0]
+    authorities = _certificates(os.path.join(folder, CA_FILE))
     if not os.path.exists(ca_key):
         raise TlsError(f"the CA's key is not at {ca_key}: renew where the folder was created, or give --ca-key")
-    signer, key = _key(ca_key), _key(os.path.join(folder, KEY_FILE))
+    signer = _key(ca_key)
+    key = _key(os.path.join(folder, KEY_FILE))
     authority = next((each for each in authorities if each.public_key() == signer.public_key()), None)
     if authority is None:
         raise TlsError(f"{ca_key} is not the key of the CA in {folder}: give that key with --ca-key")

@@ -267,9 +267,11 @@ class ClusterConnection:
     # --- raylets ------------------------------------------------------------------------------------------------------
 
     def query(
-        self, queries: Sequence[tuple[str, str, dict[str, Any]]], timeout_s: float,
+        self,
+        queries: Sequence[tuple[str, str, dict[str, Any]]],
+        timeout_s: float,
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
-    ) -> list[NodeReply]:  # fmt: skip
+    ) -> list[NodeReply]:
         """Sends each `(endpoint, query, arguments)` to its raylet, and returns the replies in order.
 
         Up to `QUERIES_AT_ONCE` run at a time, each with its own timeouts. A raylet that is not reached at once is also
@@ -287,7 +289,8 @@ class ClusterConnection:
 
     def wait(self, done: Callable[[], bool], timeout_s: float) -> None:
         """Returns when `done()`, which runs under the lock, or after the timeout."""
-        reactor, deadline = self._reactor, system.monotonic() + timeout_s
+        reactor = self._reactor
+        deadline = system.monotonic() + timeout_s
         while True:
             with reactor.lock:
                 if reactor.closed:

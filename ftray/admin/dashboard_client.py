@@ -43,7 +43,8 @@ class JobRequestError(FtrayError, RuntimeError):
 
 def refused(status_code: int, reason: str) -> JobRequestError:
     error = JobRequestError(f"Request failed with status code {status_code}: {reason}")
-    error.status_code, error.reason = status_code, reason
+    error.status_code = status_code
+    error.reason = reason
     return error
 
 
@@ -56,10 +57,12 @@ class Transport:
         self._servers = servers
         self._authorized = any(name.lower() == "authorization" for name in headers)
         self._http = httpx.Client(
-            headers=dict(headers), cookies=cookies, verify=_tls(verify, servers),
+            headers=dict(headers),
+            cookies=cookies,
+            verify=_tls(verify, servers),
             trust_env=not any(is_on_loopback(each.url) for each in servers),  # A proxy would see the token.
             limits=httpx.Limits(max_keepalive_connections=0),  # Users of Ray's client never close it.
-        )  # fmt: skip
+        )
         self._patience_s = 0.0
         version = self.json("GET", "/api/version", params={"dashboards": "1"}, timeout_s=GREETING_TIMEOUT_S)
         if not isinstance(version, dict) or "version" not in version:
@@ -99,9 +102,11 @@ class Transport:
         """Raises AuthenticationError, ClusterNotFoundError if no head responds, and JobRequestError for a status other
         than 200 and `allowed`."""
         timeout = httpx.Timeout(timeout_s, connect=CONNECT_TIMEOUT_S)
-        deadline, unavailable = None, ""
+        deadline = None
+        unavailable = ""
         while True:
-            failures, servers = [], self._servers
+            failures = []
+            servers = self._servers
             refusal: AuthenticationError | None = None
             for index, server in enumerate(servers):
                 headers = {"Authorization": f"Bearer {server.token}"} if server.token and not self._authorized else {}
@@ -152,11 +157,13 @@ class Transport:
 
 def cluster_behind(address: str, root: str) -> ClusterAddress:
     """How to reach the heads of the dashboards at these URLs. Raises as `find_servers` and `Transport` do."""
-    servers, sessions = find_servers(address, root), find_sessions(root)
+    servers = find_servers(address, root)
+    sessions = find_sessions(root)
     heads: list[str] = []
     if (session := next(filter(None, (session_serving(each.url, sessions) for each in servers)), None)) is None:
         transport = Transport(servers, {}, {}, True)
-        server, heads = transport.server, transport.heads
+        server = transport.server
+        heads = transport.heads
         # By token, not by address: behind a tunnel, the heads' ports may be those of another cluster here.
         session = next((each for each in sessions if each["token"] == server.token and not each.get("private")), None)
     if session is not None:

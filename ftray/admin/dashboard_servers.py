@@ -77,7 +77,8 @@ def is_on_loopback(url: str) -> bool:
 
 def further_servers(known: list[Server], asked: Server, published: Iterable[str]) -> list[Server]:
     """The other heads that a server has named. Its loopback URLs count only if we reach it without a tunnel."""
-    urls, have = list(published), {canonical(each.url) for each in known}
+    urls = list(published)
+    have = {canonical(each.url) for each in known}
     direct = canonical(asked.url) in urls
     if asked.url.startswith("https:"):  # Maybe behind a proxy: the token must not travel in the clear.
         urls = [url for url in urls if asked.tls_dir and url.startswith("https:")]

@@ -62,7 +62,8 @@ class FlameGraph:
                 node.is_shown = True
                 for child in node.children.values():
                     heapq.heappush(widest, (-child.samples, next(order), child))
-        boxes, ahead = [], [(("", ""), self._root, -1, 0)]
+        boxes = []
+        ahead = [(("", ""), self._root, -1, 0)]
         while ahead:
             (function, file), node, depth, start = ahead.pop()
             if depth >= 0:

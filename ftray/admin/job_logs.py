@@ -60,11 +60,13 @@ class JobLogs:
         job = self._table.get(job_id)
         incarnation, offset = (int(match[1]), int(match[2])) if match else (0, 0)
         if cursor == TAIL and job.attempts:
-            incarnation, offset = job.attempts[-1].incarnation, -TAIL_BYTES
+            incarnation = job.attempts[-1].incarnation
+            offset = -TAIL_BYTES
         ahead = [each for each in job.attempts if each.incarnation >= incarnation]
         if not ahead:
             return JobLogChunk("", f"{incarnation}-{offset}", job.outcome is not None, False)
-        attempt, ended = ahead[0], len(ahead) > 1 or job.outcome is not None
+        attempt = ahead[0]
+        ended = len(ahead) > 1 or job.outcome is not None
         offset = offset if attempt.incarnation == incarnation else 0
         piece = self._fetch(job, attempt, offset, ended, follow)
         if piece is None:
@@ -77,7 +79,8 @@ class JobLogs:
         end = piece.offset + len(piece.data)
         text, used = codecs.utf_8_decode(piece.data, "replace", end < piece.size_bytes and len(piece.data) < 4)
         if ended and not used:  # The output ends inside a character.
-            text, used = piece.data.decode("utf-8", "replace"), len(piece.data)
+            text = piece.data.decode("utf-8", "replace")
+            used = len(piece.data)
         if 0 <= offset < piece.offset:
             text = f"[ftray: {piece.offset - offset:,} bytes of output are no longer available]\n{text}"
         return JobLogChunk(text, f"{attempt.incarnation}-{piece.offset + used}", False, ended or end < piece.size_bytes)

@@ -35,8 +35,11 @@ def status_of(record: JobRecord | None, recorded: Row) -> str:
 
 def driver_row(record: JobRecord, node: NodeRecord | None, recorded: Row) -> Row:
     """Ray's `JobDetails` of a driver, with the fields of the GCS's record."""
-    row, status = gcs.job_row(record), status_of(record, recorded)
-    error, start_s, end_s = recorded.get("error"), recorded.get("start_s"), recorded.get("end_s")
+    row = gcs.job_row(record)
+    status = status_of(record, recorded)
+    error = recorded.get("error")
+    start_s = recorded.get("start_s")
+    end_s = recorded.get("end_s")
     reason = recorded.get("reason") or row["reason"]
     return row | {
         "type": "DRIVER",
@@ -61,9 +64,11 @@ def driver_row(record: JobRecord, node: NodeRecord | None, recorded: Row) -> Row
 
 
 def job_rows(
-    records: Iterable[JobRecord], nodes: Mapping[bytes, NodeRecord], history: Mapping[str, Row],
+    records: Iterable[JobRecord],
+    nodes: Mapping[bytes, NodeRecord],
+    history: Mapping[str, Row],
     submissions: Sequence[Row],
-) -> list[Row]:  # fmt: skip
+) -> list[Row]:
     """A row per driver, and per submission that has none. A submission shares the row of its latest driver."""
     submitted = {job_id: each["submission_id"] for each in submissions for job_id in each["job_ids"]}
     rows: dict[str, Row] = {}

@@ -30,8 +30,15 @@ from ftray.runtime_env import SETUP, redacted
 TAILS = "job-log-tails-v1"
 """The `LogTail` of each finished job, by supervisor. Lists do not read this namespace."""
 
-SUBMISSION, ATTEMPT, DRIVER, OUTCOME = b"s", b"a", b"d", b"o"
-PENDING, RUNNING, STOPPED, SUCCEEDED, FAILED = "PENDING", "RUNNING", "STOPPED", "SUCCEEDED", "FAILED"
+SUBMISSION = b"s"
+ATTEMPT = b"a"
+DRIVER = b"d"
+OUTCOME = b"o"
+PENDING = "PENDING"
+RUNNING = "RUNNING"
+STOPPED = "STOPPED"
+SUCCEEDED = "SUCCEEDED"
+FAILED = "FAILED"
 STOPPED_MESSAGE = "The job was stopped by request."
 
 
@@ -142,7 +149,8 @@ def jobs_in(rows: Mapping[bytes, bytes]) -> tuple[list[Job], list[bytes]]:
     jobs = {name: Job(decode(value, type=Submission)) for _, name, rest, value in parts if rest == SUBMISSION}
     strays = []
     for key, name, rest, value in parts:
-        job, kind = jobs.get(name), rest[:1]
+        job = jobs.get(name)
+        kind = rest[:1]
         if job is None or (kind != SUBMISSION and not rest.startswith(job.submission.supervisor, 1)):
             strays.append(key)
             continue
@@ -200,18 +208,23 @@ def outcome_without(job: Job, supervisor: ActorRecord | None, now_ms: int) -> Ou
 
 def details_of(job: Job, supervisor: ActorRecord | None) -> dict[str, Any]:
     """The job as Ray's `JobDetails`, with our additions. An unfinished job needs its supervisor's record."""
-    submission, outcome, request = job.submission, job.outcome, job.submission.request
+    submission = job.submission
+    outcome = job.outcome
+    request = job.submission.request
     attempt = job.attempts[-1] if job.attempts else None
     if outcome is not None:
-        status, message = outcome.status, outcome.message
+        status = outcome.status
+        message = outcome.message
     elif attempt is None:
         placed = supervisor is not None and supervisor.node_id
         status = PENDING
         message = f"The job waits for {'its runtime_env and a worker' if placed else 'a node with free resources'}."
     elif supervisor is not None and supervisor.incarnation != attempt.incarnation:
-        status, message = RUNNING, f"The job is restarting because {loss_of(supervisor)}."
+        status = RUNNING
+        message = f"The job is restarting because {loss_of(supervisor)}."
     else:
-        status, message = RUNNING, "The job is being stopped." if job.stop_requested else "The job is running."
+        status = RUNNING
+        message = "The job is being stopped." if job.stop_requested else "The job is running."
     driver = job.drivers[-1] if job.drivers else None
     hosts = {each.incarnation: each.host for each in job.attempts}
     return {

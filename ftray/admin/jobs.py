@@ -105,7 +105,8 @@ class JobTable:
     def _drivers(self, jobs: list[JobRecord]) -> list[dict[str, Any]]:
         if not jobs:
             return []
-        nodes, outcomes = self._connection.read_all(Table.NODES), job_outcomes(self._connection)
+        nodes = self._connection.read_all(Table.NODES)
+        outcomes = job_outcomes(self._connection)
         return [driver_row(job, nodes.get(job.node_id), outcomes.get(job.job_id.hex(), {})) for job in jobs]
 
     def _settled(self, job: Job) -> tuple[Job, ActorRecord | None]:
@@ -133,7 +134,8 @@ class JobTable:
 
     def claim(self, submission: Submission) -> Job | None:
         """Stores the submission unless its id is taken. Returns the job that has the id."""
-        key, value = key_of(submission, records.SUBMISSION), msgspec.msgpack.encode(submission)
+        key = key_of(submission, records.SUBMISSION)
+        value = msgspec.msgpack.encode(submission)
         if self._connection.kv_put(RECORDS, key, value, overwrite=False):
             return Job(submission)
         return self.stored(submission.submission_id)

@@ -85,7 +85,8 @@ _VALUES = {
 
 def impossible_value(kind: str, key: str, value: str) -> str:
     """A hint if the key has a fixed set of values, and this is none of them; else empty."""
-    key, value = key.lower(), value.upper()
+    key = key.lower()
+    value = value.upper()
     values = ["TRUE", "FALSE"] if key in _FLAGS else _VALUES.get((kind, key), "").split()
     if not values or value in values:
         return ""

@@ -94,7 +94,8 @@ class ClusterLogs:
     """
 
     def __init__(self, connection: ClusterConnection, timeout_s: float = TIMEOUT_S) -> None:
-        self._connection, self._timeout_s = connection, timeout_s
+        self._connection = connection
+        self._timeout_s = timeout_s
         session = connection.address.session or {}
         self._local_id: str = session.get("node_id", "") if session.get("session_dir") else ""
         self._local_folder = os.path.join(session.get("session_dir", ""), "logs")
@@ -113,7 +114,8 @@ class ClusterLogs:
         replies = dict(zip((each.node_id for each in remote), self._connection.query(queries, self._timeout_s)))
         listing = LogListing([], [], {})
         for record in nodes:
-            where, reply = {"node_id": record.node_id.hex(), "hostname": record.hostname}, replies.get(record.node_id)
+            where = {"node_id": record.node_id.hex(), "hostname": record.hostname}
+            reply = replies.get(record.node_id)
             if reply is not None and reply.error:
                 listing.unanswered.append({**where, "error": reply.error})
                 continue
@@ -129,17 +131,27 @@ class ClusterLogs:
             raise _no_copy(matches[-1])
         listing.files.extend(
             {
-                "file": copy.name, "size_bytes": copy.size_bytes, "changed": copy.changed_s, "node_id": copy.node_id,
-                "hostname": dead[copy.node_id].hostname, "copied_s": copy.copied_s,
+                "file": copy.name,
+                "size_bytes": copy.size_bytes,
+                "changed": copy.changed_s,
+                "node_id": copy.node_id,
+                "hostname": dead[copy.node_id].hostname,
+                "copied_s": copy.copied_s,
             }
             for copy in sorted(copies, key=lambda each: each.node_id)
-        )  # fmt: skip
+        )
         return listing
 
     def find(
-        self, *, node: str | None = None, file: str | None = None, pid: int | None = None, actor_id: str | None = None,
-        task_id: str | None = None, suffix: str | None = None,
-    ) -> builtins.list[LogFile]:  # fmt: skip
+        self,
+        *,
+        node: str | None = None,
+        file: str | None = None,
+        pid: int | None = None,
+        actor_id: str | None = None,
+        task_id: str | None = None,
+        suffix: str | None = None,
+    ) -> builtins.list[LogFile]:
         """The files with this name or of this worker, on each node that has any, or those of the latest worker of an
         actor or task; never none. `suffix` selects "out" or "err". Raises FtrayError if none is found while a node does
         not answer."""
@@ -149,7 +161,8 @@ class ClusterLogs:
             raise ValueError(f"suffix must be 'out' or 'err', not {suffix!r}")
         if file is not None:
             check_request(file, None, 0, None, CHUNK_BYTES)
-            listing, missing = self.list(node, escape(file)), f"there is no log file {file}"
+            listing = self.list(node, escape(file))
+            missing = f"there is no log file {file}"
             found = [LogFile(row["node_id"], file) for row in listing.files]
         elif pid is not None:
             listing = self.list(node, f"worker-{int(pid)}.*")
@@ -224,7 +237,8 @@ class ClusterLogs:
         row = answer["row"]
         if row is None:
             raise _not_found(f"no {kind} {identifier!r:.80} is known", answer["unanswered"])
-        node_id, pid = row["node_id"], row["worker_pid" if kind == "task" else "pid"]
+        node_id = row["node_id"]
+        pid = row["worker_pid" if kind == "task" else "pid"]
         if kind == "actor" and not pid:  # It has lost its process, and got no other. Its calls know where it ran.
             calls = state.list("tasks", [("actor_id", "=", row["actor_id"]), ("worker_pid", "!=", None)], 1)["rows"]
             node_id, pid = (calls[0]["node_id"], calls[0]["worker_pid"]) if calls else ("", 0)

@@ -52,7 +52,9 @@ def build(answer: Mapping[str, Any], *others: Mapping[str, Any], complete: bool 
     in_store: set[str] = set()
     copies: Counter[str] = Counter()
     for row in [row for each in answers for row in each["objects"]]:
-        object_id, owner, state = row["object_id"], row["owner"], row["state"]
+        object_id = row["object_id"]
+        owner = row["owner"]
+        state = row["state"]
         where = "disk" if state in ("spilled", "lost") else "store"
         if row["primary"] or object_id not in in_store:
             sizes[object_id] = {"object_id": object_id, "size_bytes": row["size"], "where": where, "owner": owner}
@@ -84,10 +86,14 @@ def build(answer: Mapping[str, Any], *others: Mapping[str, Any], complete: bool 
             text = f"{name_of(processes[worker_id])} references it, but it is not in the store of any node"
             problems.append(_problem("lost", row, text))
     objects = [
-        {**each, "owner": name_of(processes[each["owner"]]) if each["owner"] in processes else each["owner"][:12],
-         "copies": copies[object_id], "holders": list(holders.get(object_id, {}).values())}
+        {
+            **each,
+            "owner": name_of(processes[each["owner"]]) if each["owner"] in processes else each["owner"][:12],
+            "copies": copies[object_id],
+            "holders": list(holders.get(object_id, {}).values()),
+        }
         for object_id, each in sizes.items()
-    ]  # fmt: skip
+    ]
     objects.sort(key=lambda each: -each["size_bytes"])
     return {
         "node_id": answer["node_id"],
@@ -98,15 +104,20 @@ def build(answer: Mapping[str, Any], *others: Mapping[str, Any], complete: bool 
         "reachable_bytes": reachable_bytes,
         "processes": [
             {
-                "process": name_of(row), "pid": row["pid"], "kind": row["kind"], "running": row["running"],
-                "node_id": row["node_id"], "error": row["error"], **(row["answer"] or {}).get("totals", {}),
+                "process": name_of(row),
+                "pid": row["pid"],
+                "kind": row["kind"],
+                "running": row["running"],
+                "node_id": row["node_id"],
+                "error": row["error"],
+                **(row["answer"] or {}).get("totals", {}),
             }
             for row in processes.values()
         ],
         "objects": objects,
         "objects_total": max(len(objects), sum(reply["totals"]["owned"] for reply in known.values())),
         "problems": problems,
-    }  # fmt: skip
+    }
 
 
 def confirmed(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any]:

@@ -105,10 +105,12 @@ class Families:
 
 
 def build(
-    tables: Mapping[Table, Sequence[Any]] | None, heads: Mapping[str, Mapping[str, Any] | None],
-    nodes: Mapping[str, Mapping[str, Any] | None], tasks: Mapping[str, task_rows.NodeTasks],
+    tables: Mapping[Table, Sequence[Any]] | None,
+    heads: Mapping[str, Mapping[str, Any] | None],
+    nodes: Mapping[str, Mapping[str, Any] | None],
+    tasks: Mapping[str, task_rows.NodeTasks],
     autoscaler: Mapping[str, Any] | None = None,
-) -> list[Family]:  # fmt: skip
+) -> list[Family]:
     """`tables` has the records of the GCS. `heads` (by endpoint), `nodes` and `tasks` (by node id) have the replies.
     None stands for one that did not answer."""
     families = Families()
@@ -146,9 +148,10 @@ def _add_tables(families: Families, tables: Mapping[Table, Sequence[Any]]) -> No
     nodes = [node for node in tables[Table.NODES] if node.condition != "DEAD" or not is_driver_node(node.labels)]
     by_state("nodes", "Nodes", ("ALIVE", "DRAINING", "DEAD"), (node.condition for node in nodes))
     for table, what, states in (
-        (Table.JOBS, "Jobs", [*JobState.__members__]), (Table.ACTORS, "Actors", [*ActorState.__members__, PARKED]),
+        (Table.JOBS, "Jobs", [*JobState.__members__]),
+        (Table.ACTORS, "Actors", [*ActorState.__members__, PARKED]),
         (Table.PLACEMENT_GROUPS, "Placement groups", [*GroupState.__members__]),
-    ):  # fmt: skip
+    ):
         listed = (record for record in tables[table] if record.namespace != submissions.NAMESPACE)
         by_state(table.value, what, states, (x.condition if table is Table.ACTORS else x.state.name for x in listed))
     for node in tables[Table.NODES]:

@@ -82,7 +82,8 @@ def utilization(connection: ClusterConnection, window_s: float = math.inf, node_
     live = _live(nodes.values())
     window_s = min(window_s, SAMPLES_KEPT * SAMPLE_INTERVAL_S * 1.25)  # A tick may come late for each sample.
     points = max(POINTS_MIN, SAMPLES_SUMMED_MAX // max(len(live), 1))
-    stride, now_s = math.ceil(window_s / SAMPLE_INTERVAL_S / points) or 1, time.time()
+    stride = math.ceil(window_s / SAMPLE_INTERVAL_S / points) or 1
+    now_s = time.time()
     arguments = {"window_s": window_s, "stride": stride}
     series: dict[str, NodeSamples] = {}
     unanswered = []
@@ -112,7 +113,8 @@ def sum_samples(nodes: Sequence[NodeSamples], now_s: float, step_s: float, windo
     parts: list[list[Sequence[float]]] = [[] for _ in grid]
     machines: list[dict[tuple[str, float], Sequence[float]]] = [{} for _ in grid]
     for hostname, samples, last_s in sorted(nodes, key=itemgetter(2)):
-        skew_s, last = samples[-1][0] - last_s, len(samples) - 1
+        skew_s = samples[-1][0] - last_s
+        last = len(samples) - 1
         times = [sample[0] - skew_s for sample in samples]
         machine = hostname, Sample(*samples[-1]).memory_total_bytes
         end = len(grid) if last_s >= now_s else min(bisect_left(grid, last_s + step_s), len(grid) - 1)

@@ -55,7 +55,8 @@ class NodeReply:
 
     def fail(self, error: str) -> None:
         if not self.done:
-            self.error, self.done = error, True
+            self.error = error
+            self.done = True
 
 
 class _Channel:
@@ -63,7 +64,9 @@ class _Channel:
 
     def __init__(self, reactor: Reactor, endpoint: str, kept: bool) -> None:
         """Raises OSError or ValueError."""
-        self.kept, self.opened, self.used_s = kept, False, system.monotonic()
+        self.kept = kept
+        self.opened = False
+        self.used_s = system.monotonic()
         self._routes: dict[int, _Route] = {}
         self._requests = 0
         self.link = reactor.connect(endpoint, ROLE_TOOL, self, self._on_open)
@@ -120,7 +123,8 @@ class _Route:
     def __init__(
         self, connect: Callable[[], _Channel], what: str, arguments: dict[str, Any], on_done: Callable[[], None]
     ) -> None:
-        self.reply, self._on_done = NodeReply(), on_done
+        self.reply = NodeReply()
+        self._on_done = on_done
         self.answered = False
         self._channel: _Channel | None = None
         try:
@@ -143,7 +147,8 @@ class _Route:
 
     def finish(self, error: str, payload: bytes | None = None) -> None:
         if not self.reply.done:
-            self.reply.payload, self.answered = payload or b"", payload is not None
+            self.reply.payload = payload or b""
+            self.answered = payload is not None
             self.reply.fail(error)
             self._on_done()
 
@@ -157,12 +162,24 @@ class _Query:
     """One query to a raylet: the direct route, and a relay through a head if that does not open at once."""
 
     def __init__(
-        self, reactor: Reactor, endpoint: str, what: str, arguments: dict[str, Any], timeout_s: float,
-        connect_timeout_s: float, kept: KeptLinks | None, on_news: Callable[[], None],
-    ) -> None:  # fmt: skip
-        self._reactor, self._began_s, self._on_news = reactor, system.monotonic(), on_news
-        self._endpoint, self._what, self._arguments = endpoint, what, arguments
-        self._timeout_s, self._connect_timeout_s = timeout_s, connect_timeout_s
+        self,
+        reactor: Reactor,
+        endpoint: str,
+        what: str,
+        arguments: dict[str, Any],
+        timeout_s: float,
+        connect_timeout_s: float,
+        kept: KeptLinks | None,
+        on_news: Callable[[], None],
+    ) -> None:
+        self._reactor = reactor
+        self._began_s = system.monotonic()
+        self._on_news = on_news
+        self._endpoint = endpoint
+        self._what = what
+        self._arguments = arguments
+        self._timeout_s = timeout_s
+        self._connect_timeout_s = connect_timeout_s
         self._connect = partial(_Channel, reactor, endpoint, False)
         first = partial(kept.channel, reactor, endpoint) if kept is not None and what in KEPT_FOR else self._connect
         self._routes = [_Route(first, what, arguments, on_news)]
@@ -170,7 +187,8 @@ class _Query:
 
     def advance(self, now_s: float, head: str) -> NodeReply | None:
         """The reply, or None while a route may still succeed. `head` would relay the query."""
-        direct, age_s = self._routes[0], now_s - self._began_s
+        direct = self._routes[0]
+        age_s = now_s - self._began_s
         if direct.lost_kept_link and age_s < self._timeout_s:
             direct = self._routes[0] = _Route(self._connect, self._what, self._arguments, self._on_news)
             self._relay_decided = False
@@ -180,9 +198,12 @@ class _Query:
             self._relay_decided = True
             if not direct.opened and head and self._endpoint != head and self._endpoint.startswith("tcp:"):
                 relayed = {
-                    "endpoint": self._endpoint, "what": self._what, "arguments": self._arguments,
-                    "timeout_s": self._timeout_s, "connect_timeout_s": self._connect_timeout_s,
-                }  # fmt: skip
+                    "endpoint": self._endpoint,
+                    "what": self._what,
+                    "arguments": self._arguments,
+                    "timeout_s": self._timeout_s,
+                    "connect_timeout_s": self._connect_timeout_s,
+                }
                 connect = partial(_Channel, self._reactor, head, False)
                 self._routes.append(_Route(connect, "relay", relayed, self._on_news))
         for route in self._routes:
@@ -191,7 +212,8 @@ class _Query:
         return self._outcome()
 
     def _outcome(self) -> NodeReply | None:
-        direct, last = self._routes[0], self._routes[-1]
+        direct = self._routes[0]
+        last = self._routes[-1]
         if direct.answered or (direct.opened and direct.reply.done):
             return direct.reply
         if last.answered and not last.reply.error:
@@ -206,10 +228,14 @@ class _Query:
 
 
 def query_nodes(
-    reactor: Reactor, gcs: GcsClient, drive: Callable[[Callable[[], bool], float], None],
-    queries: Sequence[tuple[str, str, dict[str, Any]]], timeout_s: float, connect_timeout_s: float,
+    reactor: Reactor,
+    gcs: GcsClient,
+    drive: Callable[[Callable[[], bool], float], None],
+    queries: Sequence[tuple[str, str, dict[str, Any]]],
+    timeout_s: float,
+    connect_timeout_s: float,
     kept: KeptLinks | None = None,
-) -> list[NodeReply]:  # fmt: skip
+) -> list[NodeReply]:
     """See `ClusterConnection.query`. `drive(done, timeout_s)` runs the reactor until `done()` or the timeout."""
     limits_s = timeout_s, min(connect_timeout_s, timeout_s)
     waiting = deque(enumerate(queries))

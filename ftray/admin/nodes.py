@@ -20,7 +20,8 @@ from ftray.gcs.state.tables import NodeRecord, NodeState, Table
 HEADS_WAIT_S = 3.0
 """How long to wait for a head before settling for the local node."""
 START_TIMES_TIMEOUT_S = 0.5
-SHARING_NODES_MIN, SHARE_MIN = 32, 4
+SHARING_NODES_MIN = 32
+SHARE_MIN = 4
 
 
 @dataclass(slots=True)
@@ -72,9 +73,12 @@ class Nodes:
         return str(self._session["raylet_endpoint"]) if node.node_id == self._local_id else node.endpoint
 
     def ask(
-        self, view: ClusterView, what: str, arguments: dict[str, Any] | Callable[[NodeRecord], dict[str, Any]],
+        self,
+        view: ClusterView,
+        what: str,
+        arguments: dict[str, Any] | Callable[[NodeRecord], dict[str, Any]],
         decode: Callable[[bytes], Any] = msgspec.json.decode,
-    ) -> list[tuple[NodeRecord, Any]]:  # fmt: skip
+    ) -> list[tuple[NodeRecord, Any]]:
         """The answers of the view's nodes. A node without one moves to `view.unanswered`."""
         nodes = list(view.nodes)
         queries = [(self.endpoint(x), what, arguments(x) if callable(arguments) else arguments) for x in nodes]
@@ -92,9 +96,14 @@ class Nodes:
         return answers
 
     def ask_first(
-        self, view: ClusterView, what: str, arguments: dict[str, Any], limit: int,
-        keys_of: Callable[[Any], Iterable[Sequence[Any]]], decode: Callable[[bytes], Any] = msgspec.json.decode,
-    ) -> list[tuple[NodeRecord, Any]]:  # fmt: skip
+        self,
+        view: ClusterView,
+        what: str,
+        arguments: dict[str, Any],
+        limit: int,
+        keys_of: Callable[[Any], Iterable[Sequence[Any]]],
+        decode: Callable[[bytes], Any] = msgspec.json.decode,
+    ) -> list[tuple[NodeRecord, Any]]:
         """Like `ask`, for a caller that keeps the first `limit` rows of all answers.
 
         Each of many nodes is asked for a small share, and again for `arguments["limit"]` if it may have further rows

@@ -83,7 +83,8 @@ def find_target(connection: ClusterConnection, text: str) -> Target:
     if problems:
         raise ValueError(problems[0])
     if not found:
-        what, why = " or ".join(kinds), "".join(f"; {each}" for each in missing)
+        what = " or ".join(kinds)
+        why = "".join(f"; {each}" for each in missing)
         raise NotFoundError(f"no {what} matches {identifier!r:.100}{why}: see `ftray usage` or `ftray list`")
     return _target(connection, *found.popitem()[1])
 
@@ -122,7 +123,8 @@ def _job_target(connection: ClusterConnection, row: Row) -> Target:
 def stacks(connection: ClusterConnection, target: Target, node_id: str = "") -> Row:
     """Like `ClusterState.stacks`, for a target."""
     nodes = Nodes(connection, connection.timeout_s)
-    view, hosts = nodes.view(), {each["node_id"] for each in target.processes.values()}
+    view = nodes.view()
+    hosts = {each["node_id"] for each in target.processes.values()}
     view.nodes[:] = [
         node
         for node in view.nodes
@@ -151,9 +153,13 @@ def check_duration(duration_s: int) -> None:
 
 
 def profile(
-    connection: ClusterConnection, target: Target, duration_s: int, cpu_only: bool = False, everything: bool = False,
+    connection: ClusterConnection,
+    target: Target,
+    duration_s: int,
+    cpu_only: bool = False,
+    everything: bool = False,
     is_abandoned: Callable[[], bool] = lambda: False,
-) -> Row:  # fmt: skip
+) -> Row:
     """Samples a target. The answer has the `boxes` of a flame graph, and the innermost `lines`.
 
     `everything` keeps the runtime's frames. Once `is_abandoned()`, the nodes stop and this raises FtrayError.
@@ -165,10 +171,12 @@ def profile(
         by_node.setdefault(process["node_id"], []).append(worker_id)
     rate_hz = max(RATE_MIN_HZ, min(RATE_MAX_HZ, NODE_RATE_HZ // max(map(len, by_node.values()), default=1)))
     nodes = Nodes(connection, connection.timeout_s)
-    view, arguments = nodes.view(), {"duration_s": duration_s, "rate_hz": rate_hz, "idle": not cpu_only}
+    view = nodes.view()
+    arguments = {"duration_s": duration_s, "rate_hz": rate_hz, "idle": not cpu_only}
     asked = [node for node in view.nodes if node.node_id.hex() in by_node]
     queries = [(nodes.endpoint(x), "profile", arguments | {"ids": by_node[x.node_id.hex()]}) for x in asked]
-    graph, sampled = FlameGraph(), []
+    graph = FlameGraph()
+    sampled = []
     view.unanswered += unanswered
     for node, reply in zip(asked, _query(connection, queries, duration_s + FINISH_S, is_abandoned)):
         if reply.error:
@@ -179,7 +187,8 @@ def profile(
         results = list(zip(answer["processes"], answer["results"]))
         results += [({"worker_id": x, "pid": 0}, {"error": why}) for x, why in answer["refused"].items()]
         for about, result in results:
-            process, before = processes[about["worker_id"]] | about, graph.samples
+            process = processes[about["worker_id"]] | about
+            before = graph.samples
             if "error" not in result:
                 _add_samples(graph, process, result, pids, cpu_only, everything)
             counts = {"samples": graph.samples - before, "dropped": result.get("dropped", 0)}
@@ -206,9 +215,11 @@ def _choose_processes(connection: ClusterConnection, target: Target) -> tuple[di
 
 
 def _query(
-    connection: ClusterConnection, queries: Sequence[tuple[str, str, Row]], timeout_s: float,
+    connection: ClusterConnection,
+    queries: Sequence[tuple[str, str, Row]],
+    timeout_s: float,
     is_abandoned: Callable[[], bool],
-) -> list[NodeReply]:  # fmt: skip
+) -> list[NodeReply]:
     def drive(done: Callable[[], bool], wait_s: float) -> None:
         connection.wait(lambda: is_abandoned() or done(), wait_s)
         if is_abandoned():
@@ -225,7 +236,8 @@ def _add_samples(
     """`pids` are the processes that have a result of their own."""
     kind = process["kind"]
     for pid, thread, numbers, samples in result["stacks"]:
-        frames, is_own = [result["frames"][number] for number in numbers], pid == process["pid"]
+        frames = [result["frames"][number] for number in numbers]
+        is_own = pid == process["pid"]
         if not is_own and pid in pids:
             continue
         if not everything:

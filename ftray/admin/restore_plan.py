@@ -109,7 +109,10 @@ def _first_id(original: bytes, usable: Callable[[bytes], bool]) -> bytes:
 
 class _Planner:
     def __init__(self, backup: Store, cluster: GcsState, states: Container[bytes]) -> None:
-        self._backup, self._cluster, self._now, self._states = backup, cluster, cluster.store, states
+        self._backup = backup
+        self._cluster = cluster
+        self._now = cluster.store
+        self._states = states
         self._plan = RestorePlan()
         self._jobs: dict[bytes, JobRecord] = {}
         """The backup's job -> its restore job."""
@@ -150,9 +153,11 @@ class _Planner:
     # --- stopping ----------------------------------------------------------------------------------------------------
 
     def _stop_unknown(self) -> None:
-        now, known = self._now, {actor.actor_id for actor in _live_actors(self._backup)}
+        now = self._now
+        known = {actor.actor_id for actor in _live_actors(self._backup)}
         group_ids = set(self._group_ids.values())
-        actors, groups = _live_actors(now), _live_groups(now)
+        actors = _live_actors(now)
+        groups = _live_groups(now)
         # The constructors of restored actors create anew what those actors had owned.
         restored = {x.job_id for x in actors if x.actor_id in known and _is_restore_job(now.jobs.get(x.job_id))}
         for actor in actors:
@@ -242,9 +247,16 @@ class _Planner:
                 self._plan.stopped.append(namesake)
             job = self._job(group.job_id)
             create = c.CreateGroup(
-                group_id, job.job_id, None, job.node_id, [each.resources for each in group.bundles],
-                group.strategy.value, group.name, group.namespace, True,
-            )  # fmt: skip
+                group_id,
+                job.job_id,
+                None,
+                job.node_id,
+                [each.resources for each in group.bundles],
+                group.strategy.value,
+                group.name,
+                group.namespace,
+                True,
+            )
             if any(where := [each.where for each in group.bundles]):
                 create = c.CreateGroupWhere(**msgspec.structs.asdict(create), where=where)
             self._do(create)
@@ -255,7 +267,8 @@ class _Planner:
         return group is not None and group.state is not GroupState.REMOVED
 
     def _restore_actor(self, actor: ActorRecord) -> None:
-        present, group_id = self._now.actors.get(actor.actor_id), group_among(actor.resources)
+        present = self._now.actors.get(actor.actor_id)
+        group_id = group_among(actor.resources)
         if present is not None and present.state is not ActorState.DEAD and present.detached == actor.detached:
             self._add_handle(actor, present.job_id)
             self._keep_actor(present)
@@ -284,20 +297,34 @@ class _Planner:
         if actor.name and (namesake := self._now.named_actor(actor.namespace, actor.name)) is not None:
             self._do(c.KillActor(namesake.actor_id, True, REASON))
             self._plan.stopped.append(namesake)
-        job, present = self._job(actor.job_id), self._now.actors.get(actor.actor_id)
+        job = self._job(actor.job_id)
+        present = self._now.actors.get(actor.actor_id)
         if present is not None and present.detached:
             # The GCS reuses the id of a dead actor only for another owner. This placeholder never runs.
             self._do(
                 c.RegisterActor(
-                    actor.actor_id, job.job_id, job.driver_worker_id, job.node_id, actor.class_name,
+                    actor.actor_id,
+                    job.job_id,
+                    job.driver_worker_id,
+                    job.node_id,
+                    actor.class_name,
                     resources=NO_NODE_FITS,
                 )
-            )  # fmt: skip
+            )
         self._add_handle(actor, job.job_id)
         register = c.RegisterActor(
-            actor.actor_id, job.job_id, None, job.node_id, actor.class_name, actor.name, actor.namespace,
-            actor.max_restarts, True, actor.resources, actor.creation,
-        )  # fmt: skip
+            actor.actor_id,
+            job.job_id,
+            None,
+            job.node_id,
+            actor.class_name,
+            actor.name,
+            actor.namespace,
+            actor.max_restarts,
+            True,
+            actor.resources,
+            actor.creation,
+        )
         if actor.actor_id in self._states:
             register = c.RegisterRestoredActor(**msgspec.structs.asdict(register), where=actor.where)
         elif actor.where is not None:

@@ -31,7 +31,8 @@ _TASK_STATES = {"pending": "PENDING_NODE_ASSIGNMENT", "error": "FAILED"}
 
 
 def actor(record: ActorRecord, nodes: NodeTable) -> Row:
-    row, site = gcs.actor_row(record, nodes), site_of(record.resources)
+    row = gcs.actor_row(record, nodes)
+    site = site_of(record.resources)
     state = _ACTOR_STATES.get(row["state"], row["state"])
     if record.state is ActorState.PLACING and (record.restarts or record.failed_loads):
         state = "RESTARTING"
@@ -113,15 +114,23 @@ def workers(statuses: Iterable[tuple[NodeRecord, Row]], failures: Iterable[Worke
             driver = {"worker_type": "DRIVER", "state": "BUSY", "running": row["entrypoint"], "actor_id": ""}
             rows[row["worker_id"]] = row | shared | driver
     for failure in reversed(list(failures)):
-        cause, worker_id = failure.cause, failure.worker_id.hex()
+        cause = failure.cause
+        worker_id = failure.worker_id.hex()
         intended = cause.exit_code == 0 or (cause.exit_code is None and cause.signal is None)
         rows[worker_id] = {
-            "worker_id": worker_id, "pid": cause.pid, "state": "DEAD", "job_id": "", "running": "", "actor_id": "",
-            "is_alive": False, "node_id": failure.node_id.hex(), "ip": "",
+            "worker_id": worker_id,
+            "pid": cause.pid,
+            "state": "DEAD",
+            "job_id": "",
+            "running": "",
+            "actor_id": "",
+            "is_alive": False,
+            "node_id": failure.node_id.hex(),
+            "ip": "",
             "worker_type": "DRIVER" if cause.what == "driver" else "WORKER",
             "exit_type": "INTENDED_SYSTEM_EXIT" if intended else "SYSTEM_ERROR",
             "exit_detail": gcs.describe_cause(cause),
-        }  # fmt: skip
+        }
     return list(rows.values())
 
 

@@ -81,7 +81,8 @@ class ClusterState:
         An id in a filter may be shortened as in tables. `silent` names the drivers and workers that did not answer.
         """
         kind = kind.replace("-", "_")
-        parsed, limit = parse_filters(filters, kind_of(kind).keys), check_limit(limit)
+        parsed = parse_filters(filters, kind_of(kind).keys)
+        limit = check_limit(limit)
         return self._list(kind, [self._with_full_id(each) for each in parsed], limit, "")
 
     def _with_full_id(self, condition: Filter) -> Filter:
@@ -182,7 +183,8 @@ class ClusterState:
     def _add_times(self, kind: str, view: ClusterView, found: Rows) -> None:
         hosts = {row["node_id"] for row in found}
         view.nodes[:] = [node for node in view.nodes if node.node_id.hex() in hosts]
-        key, starts = kind_of(kind).id_key, self._nodes.start_times(view)
+        key = kind_of(kind).id_key
+        starts = self._nodes.start_times(view)
         ended = {row[key] for row in found if row["state"] == "DEAD"}
         events = read_history(self._connection) if ended else []
         ends = {x[key]: round(x["time_s"] * 1000) for x in events if x["kind"] in _END_EVENTS[kind] and x[key] in ended}
@@ -280,7 +282,8 @@ class ClusterState:
         for node, answer in answers:
             for process in answer["processes"]:
                 if (said := process["answer"]) is not None:
-                    name, node_id = f"{process['kind']} {process['pid']}", node.node_id.hex()
+                    name = f"{process['kind']} {process['pid']}"
+                    node_id = node.node_id.hex()
                     total += said["total"]
                     found += [{"owner": name, "owner_node_id": node_id, **row} for row in said["rows"]]
                     blocked += [{"process": name, "node_id": node_id, **row} for row in said["blocked"]]

@@ -66,7 +66,8 @@ def _sent(nodes: Sequence[NodeTasks]) -> Iterable[TaskRow]:
                 if row.start_time_ms is not None:
                     row.state = RUNNING
                 elif row.state == RUNNING:
-                    row.state, row.reason = SUBMITTED_TO_WORKER, f"on its way to or from worker pid {row.worker_pid}"
+                    row.state = SUBMITTED_TO_WORKER
+                    row.reason = f"on its way to or from worker pid {row.worker_pid}"
                 elif row.type == ACTOR_TASK:
                     row.reason = QUEUED_IN_ACTOR
             if row.state == RUNNING:
@@ -155,17 +156,34 @@ def creation_row(actor: ActorRecord, reason: str) -> TaskRow:
     site = site_of(actor.resources, actor.actor_id, actor.node_id, actor.worker_id, actor.pid)
     name = f"{actor.class_name}.__init__"
     row = TaskRow(
-        actor.actor_id.hex(), name, name, ACTOR_CREATION_TASK, FINISHED, actor.restarts, actor.job_id.hex(), None,
-        site.actor_id, site.node_id, site.worker_id, site.pid, site.resources, site.group_id, actor.owner_node_id.hex(),
-    )  # fmt: skip
+        actor.actor_id.hex(),
+        name,
+        name,
+        ACTOR_CREATION_TASK,
+        FINISHED,
+        actor.restarts,
+        actor.job_id.hex(),
+        None,
+        site.actor_id,
+        site.node_id,
+        site.worker_id,
+        site.pid,
+        site.resources,
+        site.group_id,
+        actor.owner_node_id.hex(),
+    )
     if actor.state is ActorState.PLACING:
         row.state = RUNNING
     elif actor.parked:
-        row.state, row.error_message, row.error_type = FAILED, reason, "ACTOR_DIED"
+        row.state = FAILED
+        row.error_message = reason
+        row.error_type = "ACTOR_DIED"
     elif actor.state in (ActorState.PENDING, ActorState.RESTARTING):
-        row.state, row.reason = PENDING_NODE_ASSIGNMENT, reason
+        row.state = PENDING_NODE_ASSIGNMENT
+        row.reason = reason
     elif actor.state is ActorState.DEAD and (actor.kind is DeathKind.CREATION_FAILED or not actor.worker_id):
-        row.state, row.error_message = FAILED, reason
+        row.state = FAILED
+        row.error_message = reason
         row.error_type = RAISED if actor.kind is DeathKind.CREATION_FAILED else "ACTOR_DIED"
     return row
 
@@ -173,11 +191,24 @@ def creation_row(actor: ActorRecord, reason: str) -> TaskRow:
 def remembered_rows(failed: Iterable[dict[str, Any]]) -> Iterator[TaskRow]:
     """The failed tasks of the cluster's history, which outlive their owners' nodes."""
     for task in failed:
-        error, start_s = task["error"], task["start_s"]
+        error = task["error"]
+        start_s = task["start_s"]
         yield TaskRow(
-            task["task_id"], task["name"], task["name"], ACTOR_TASK if task["actor_id"] else NORMAL_TASK, FAILED,
-            task["attempts"] - 1, task["job_id"], None, task["actor_id"] or None, task["node_id"] or None,
-            task["worker_id"] or None, task["pid"] or None, start_time_ms=start_s and int(start_s * 1e3),
-            end_time_ms=int(task["end_s"] * 1e3), error_type=error_type_of(error["type"]), exception_type=error["type"],
+            task["task_id"],
+            task["name"],
+            task["name"],
+            ACTOR_TASK if task["actor_id"] else NORMAL_TASK,
+            FAILED,
+            task["attempts"] - 1,
+            task["job_id"],
+            None,
+            task["actor_id"] or None,
+            task["node_id"] or None,
+            task["worker_id"] or None,
+            task["pid"] or None,
+            start_time_ms=start_s and int(start_s * 1e3),
+            end_time_ms=int(task["end_s"] * 1e3),
+            error_type=error_type_of(error["type"]),
+            exception_type=error["type"],
             error_message=error["traceback"] or error["message"],
-        )  # fmt: skip
+        )

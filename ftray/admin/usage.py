@@ -30,7 +30,8 @@ class ClusterUsage:
     """Thread-safe. Methods raise ValueError for bad arguments, and FtrayError if no head answers."""
 
     def __init__(self, connection: ClusterConnection, timeout_s: float = TIMEOUT_S) -> None:
-        self._nodes, self._state = Nodes(connection, timeout_s), ClusterState(connection, timeout_s)
+        self._nodes = Nodes(connection, timeout_s)
+        self._state = ClusterState(connection, timeout_s)
 
     def top(
         self, limit: int, sort: str = "memory", job_ids: Sequence[str] = (), kind: str = "", functions: bool = True
@@ -102,7 +103,8 @@ class ClusterUsage:
 
     def _view_without(self, unanswered: Collection[Row]) -> ClusterView:
         """Nodes that have just failed to answer are not waited for again."""
-        view, silent = self._nodes.view(), {row["node_id"] for row in unanswered}
+        view = self._nodes.view()
+        silent = {row["node_id"] for row in unanswered}
         view.nodes[:] = [node for node in view.nodes if node.node_id.hex() not in silent]
         return view
 
@@ -129,7 +131,8 @@ def _processes(answers: Sequence[tuple[NodeRecord, Row]]) -> list[Row]:
     for node, answer in answers:
         node_id = node.node_id.hex()
         for row in answer["processes"]:
-            row["node_id"], row["hostname"] = node_id, node.hostname
+            row["node_id"] = node_id
+            row["hostname"] = node.hostname
         rows += answer["processes"]
     return rows
 

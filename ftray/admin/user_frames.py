@@ -32,7 +32,8 @@ def user_part(files: Sequence[str], worker: bool) -> slice:
     In a worker, drops the calling frames of the runtime, event loops and threads. Of the frames in which user code
     blocks, keeps only the call that it made.
     """
-    origins, end = list(map(_origin, files)), len(files)
+    origins = list(map(_origin, files))
+    end = len(files)
     if "user" not in origins:
         return slice(0)
     if worker:
@@ -77,11 +78,13 @@ def _threads_of_dump(dump: str, worker: bool, everything: bool) -> list[Row]:
 
 def shown_threads(process: Row, everything: bool) -> list[Row]:
     """The `thread` names and `frames` to show for a row of the query `stack`, and for its subprocesses."""
-    worker, threads = process["kind"] != "driver", []
+    worker = process["kind"] != "driver"
+    threads = []
     if everything or not is_supervisor(process):
         threads = _threads_of_dump(process.get("dump", ""), worker, everything)
         for each in (process["answer"] or {}).get("threads", ()):
-            name, frames = each["thread"], each["frames"]
+            name = each["thread"]
+            frames = each["frames"]
             if frames := frames if everything else of_user(frames, worker or name.startswith("ftray-")):
                 threads.append({"thread": name, "frames": frames})
     for child in process.get("subprocesses", ()):

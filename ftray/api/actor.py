@@ -238,9 +238,15 @@ class ActorClass(Makes[T, P]):
             # The actor with that name has died in the meantime. Retry: creation may now succeed.
         if core.runtime.outbox is not None:
             constructor = TaskRecord(
-                actor_id, FunctionInfo(b"", f"{facts.class_name} {register.name}"), 1, 0, holds=holds, deps=deps,
-                parent_id=context.task_id, method="__init__",
-            )  # fmt: skip
+                actor_id,
+                FunctionInfo(b"", f"{facts.class_name} {register.name}"),
+                1,
+                0,
+                holds=holds,
+                deps=deps,
+                parent_id=context.task_id,
+                method="__init__",
+            )
             observable = ActorOptions(register.resources, getattr(register, "where", None), creation.environment)
             core.runtime.outbox.on_created(constructor, packed, observable)
         if kept:
@@ -492,7 +498,8 @@ def _handle_owner(creation: ActorCreation) -> bytes:
 def _new_handle(
     core: Core, record: ActorRecord, handle_owner: bytes, owner_endpoint: str, facts: HandleFacts
 ) -> ActorHandle:
-    object_id, owner = record.actor_id + INDEX0, handle_owner or record.owner_worker_id
+    object_id = record.actor_id + INDEX0
+    owner = handle_owner or record.owner_worker_id
     with core.runtime.lock:
         if owner is None or owner == core.runtime.worker_id:
             entry = core.runtime.table.add_owned(object_id)
@@ -512,9 +519,13 @@ def current_actor(core: Core) -> ActorHandle:
     if worker is None or creation is None:
         raise RuntimeError("current_actor is for methods of actors")
     facts = HandleFacts(
-        creation.class_name, ClassFacts(worker.actor_class).methods, creation.max_task_retries,
-        groups=tuple(creation.concurrency_groups), out_of_order=creation.out_of_order, durable=creation.durable,
-    )  # fmt: skip
+        creation.class_name,
+        ClassFacts(worker.actor_class).methods,
+        creation.max_task_retries,
+        groups=tuple(creation.concurrency_groups),
+        out_of_order=creation.out_of_order,
+        durable=creation.durable,
+    )
     record = ask_gcs(core, "current_actor", core.gcs.actor, worker.actor_id)
     if record is None:
         raise RuntimeError("the GCS does not know this actor any more")

@@ -242,9 +242,21 @@ class ActorMethod(Method[P, R]):
         count = method.num_returns
         task_id = context.prefix + context.counter().to_bytes(4, "little")
         task = TaskRecord(
-            task_id, method.info, count, method.retries, method.retry_exceptions, (*holds, handle._ftray_ref._id),
-            b"", deps, None, False, None, 0, context.task_id, system.wall_time(),
-        )  # fmt: skip
+            task_id,
+            method.info,
+            count,
+            method.retries,
+            method.retry_exceptions,
+            (*holds, handle._ftray_ref._id),
+            b"",
+            deps,
+            None,
+            False,
+            None,
+            0,
+            context.task_id,
+            system.wall_time(),
+        )
         task.method = method.name
         if method.group:
             task.group = method.group

@@ -49,7 +49,9 @@ def restart_actor(actor: ActorHandle, cls: ActorClass[Any, Any] | type | None = 
     if cls is not None and not isinstance(cls, ActorClass | type):
         raise UsageTypeError(f"ftray.restart_actor takes a class as the new code, not a {type(cls).__name__} object")
     check_current(actor._ftray_ref)
-    core, facts, calls = get_core(), actor._ftray_facts, actor._ftray_calls
+    core = get_core()
+    facts = actor._ftray_facts
+    calls = actor._ftray_calls
     if isinstance(core, LocalCore):
         raise FtrayError("ftray.restart_actor needs a saved state, and local mode saves none")
     if not facts.durable:
@@ -89,7 +91,9 @@ def restart(
 def _new_code(
     core: Core, old: ActorCreation, cls: ActorClass[Any, Any], facts: HandleFacts
 ) -> tuple[NewCode, HandleFacts]:
-    known, name, options = ClassFacts(cls.__wrapped__), cls.__wrapped__.__name__, cls._ftray_options
+    known = ClassFacts(cls.__wrapped__)
+    name = cls.__wrapped__.__name__
+    options = cls._ftray_options
     facts = replace(facts, class_name=name, methods=known.methods)
     check_groups(facts)
     class_id = cls._ftray_exported(core).function_id

@@ -97,7 +97,8 @@ class RuntimeContext:
 
         Raises RuntimeError in a driver, where there is nothing to cancel.
         """
-        context, worker = self._context, self._core.worker_state
+        context = self._context
+        worker = self._core.worker_state
         if worker is None or not context.task_id:
             raise RuntimeError("is_canceled is for tasks and methods of actors: a program is not cancelled")
         return context.cancelled or context.task_id in worker.cancelled
@@ -146,10 +147,12 @@ class RuntimeContext:
             )
         if own := core.execution and getattr(core.execution.state.running, "resources", None):
             return dict(own)
-        worker_id, actor_id = core.runtime.worker_id.hex(), core.worker_state.actor_id.hex()
+        worker_id = core.runtime.worker_id.hex()
+        actor_id = core.worker_state.actor_id.hex()
         for lease in ask_raylet("node")["leases"]:
             if lease["worker_id"] == worker_id or (actor_id and lease["actor"] == actor_id):
-                held, places = lease["resources"].items(), group_resource(BUNDLE, b"")
+                held = lease["resources"].items()
+                places = group_resource(BUNDLE, b"")
                 return {plain_resource(name): float(amount) for name, amount in held if not name.startswith(places)}
         return {}
 

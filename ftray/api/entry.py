@@ -67,5 +67,6 @@ def _is_ending() -> bool:
     """Whether the interpreter is shutting down. Non-daemon threads may continue after the main thread ends."""
     if sys.is_finalizing():
         return True
-    main, thread = system.main_thread(), system.current_thread()
+    main = system.main_thread()
+    thread = system.current_thread()
     return not main.is_alive() and (thread is main or thread.daemon)

@@ -39,7 +39,8 @@ class DAGNode:
     """A step of a graph. As an argument of `bind`, also inside another value, it stands for its result."""
 
     def __init__(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None, *after: DAGNode) -> None:
-        self._args, self._kwargs = tuple(args), dict(kwargs or {})
+        self._args = tuple(args)
+        self._kwargs = dict(kwargs or {})
         self._templates: dict[int | str, _Template] = {}
         """The arguments that have nodes inside, by position or name."""
         needs = list(after)
@@ -187,7 +188,9 @@ class UnboundMethod:
     """A method of a `ClassNode`."""
 
     def __init__(self, actor: ClassNode, name: str, options: dict[str, Any]) -> None:
-        self._actor, self._name, self._options = actor, name, options
+        self._actor = actor
+        self._name = name
+        self._options = options
 
     def options(self, **options: Any) -> UnboundMethod:
         """Raises TypeError or ValueError."""
@@ -209,10 +212,17 @@ class ClassMethodNode(DAGNode):
     """An actor call: `handle.method.bind(...)` or `class_node.method.bind(...)`."""
 
     def __init__(
-        self, target: ClassNode | ActorMethod[..., Any], name: str, options: dict[str, Any], args: Sequence[Any],
-        kwargs: Mapping[str, Any], *after: DAGNode,
-    ) -> None:  # fmt: skip
-        self._target, self._name, self._options = target, name, options
+        self,
+        target: ClassNode | ActorMethod[..., Any],
+        name: str,
+        options: dict[str, Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        *after: DAGNode,
+    ) -> None:
+        self._target = target
+        self._name = name
+        self._options = options
         super().__init__(args, kwargs, *after)
 
     def get_method_name(self) -> str:
@@ -266,7 +276,8 @@ class DAGInputData:
     """The arguments of `execute`, by position or name: the value of an `InputNode` unless there is exactly one."""
 
     def __init__(self, /, *args: Any, **kwargs: Any) -> None:
-        self._args, self._kwargs = args, kwargs
+        self._args = args
+        self._kwargs = kwargs
 
     def __getitem__(self, key: int | str) -> Any:
         return self._args[key] if isinstance(key, int) else self._kwargs[key]
@@ -313,7 +324,8 @@ class InputAttributeNode(_Input):
     """An item or attribute of an input."""
 
     def __init__(self, whole: _Input, key: int | str, *, attribute: bool) -> None:
-        self._key, self._attribute = key, attribute
+        self._key = key
+        self._attribute = attribute
         super().__init__((whole,))
 
     def _submit(self, results: Results, given: DAGInputData) -> Any:

@@ -82,9 +82,12 @@ def _rays_addresses(core: Core) -> dict[str, str | None]:
     socket = core.runtime.raylet_endpoint.removeprefix("unix:") or None
     return {
         "node_ip_address": host_of(parse_process_endpoint(core.runtime.endpoint).address),
-        "raylet_socket_name": socket, "object_store_address": socket,
-        "redis_address": None, "metrics_export_port": None, "dashboard_agent_listen_port": None,
-    }  # fmt: skip
+        "raylet_socket_name": socket,
+        "object_store_address": socket,
+        "redis_address": None,
+        "metrics_export_port": None,
+        "dashboard_agent_listen_port": None,
+    }
 
 
 class Session:
@@ -284,9 +287,13 @@ def init(
     if log_to_driver is None:  # Ray's default
         log_to_driver = True
     new_node = {
-        "num_cpus": num_cpus, "num_gpus": num_gpus, "memory": memory, "resources": resources, "labels": labels,
+        "num_cpus": num_cpus,
+        "num_gpus": num_gpus,
+        "memory": memory,
+        "resources": resources,
+        "labels": labels,
         "object_store_memory": object_store_memory,
-    }  # fmt: skip
+    }
     global _starting
     with _session_lock:
         if _starting:  # re-entered on this thread
@@ -313,9 +320,16 @@ def init(
                 session = _start_session(address, new_node, namespace or "", runtime_env, _system_config, checkpoints)
             else:
                 session = _begin(
-                    address, new_node, namespace or "", bool(log_to_driver), runtime_env, _system_config, trace,
-                    {**dashboard, **folders}, checkpoints,
-                )  # fmt: skip
+                    address,
+                    new_node,
+                    namespace or "",
+                    bool(log_to_driver),
+                    runtime_env,
+                    _system_config,
+                    trace,
+                    {**dashboard, **folders},
+                    checkpoints,
+                )
                 session._ftray_core.shows_progress = bool(progress)
         finally:
             _starting = False
@@ -408,7 +422,8 @@ def _begin(
         _registered_at_fork = True
         os.register_at_fork(after_in_child=_in_child)
     if os.environ.get("FTRAY_FORCED_ADDRESS"):
-        address, new_node = os.environ["FTRAY_FORCED_ADDRESS"], {}
+        address = os.environ["FTRAY_FORCED_ADDRESS"]
+        new_node = {}
     if address is None or (address == "auto" and "FTRAY_JOB" in os.environ):  # A submitted job stays on its node.
         address = os.environ.get("FTRAY_ADDRESS") or address
         if "FTRAY_JOB" in os.environ and address not in (None, "local"):
@@ -498,7 +513,8 @@ def _start_session(
 def _in_child() -> None:
     """Clears the session and the node in a child of `os.fork`."""
     global _session, _node, _session_lock, _starting
-    _session_lock, _starting = threading.RLock(), False
+    _session_lock = threading.RLock()
+    _starting = False
     _session = _node = None
 
 

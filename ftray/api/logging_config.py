@@ -80,19 +80,24 @@ def _ids() -> dict[str, str]:
     core = core_or_none()
     if core is None:
         return {}
-    runtime, worker = core.runtime, core.worker_state
+    runtime = core.runtime
+    worker = core.worker_state
     context = runtime.context()
     ids = {
-        "job_id": runtime.job_id.hex(), "worker_id": runtime.worker_id.hex(), "node_id": runtime.node_id.hex(),
-        "actor_id": worker.actor_id.hex() if worker is not None else "", "task_id": context.task_id.hex(),
+        "job_id": runtime.job_id.hex(),
+        "worker_id": runtime.worker_id.hex(),
+        "node_id": runtime.node_id.hex(),
+        "actor_id": worker.actor_id.hex() if worker is not None else "",
+        "task_id": context.task_id.hex(),
         "task_name": context.function_name,
-    }  # fmt: skip
+    }
     return {name: value for name, value in ids.items() if value}
 
 
 def configure(config: LoggingConfig) -> None:
     """Sets up the root logger of this process, replacing an earlier `LoggingConfig`."""
-    root, handler = logging.getLogger(), logging.StreamHandler()
+    root = logging.getLogger()
+    handler = logging.StreamHandler()
     for former in [each for each in root.handlers if isinstance(each.formatter, _Formatter)]:
         root.removeHandler(former)
     handler.setFormatter(_Formatter(config))

@@ -168,10 +168,16 @@ def placement_group(
     if not detached and worker is not None and worker.actor_id:
         group_id = actor_group_id(group_id, worker.actor_id, worker.incarnation)
     command = CreateGroup(
-        group_id, core.runtime.job_id, None if detached else core.runtime.worker_id, core.runtime.node_id,
-        specs, chosen, name, core.runtime.namespace,
+        group_id,
+        core.runtime.job_id,
+        None if detached else core.runtime.worker_id,
+        core.runtime.node_id,
+        specs,
+        chosen,
+        name,
+        core.runtime.namespace,
         detached,
-    )  # fmt: skip
+    )
     if any(where):
         command = CreateGroupWhere(**structs.asdict(command), where=where)
     result = ask_gcs(core, "the placement group", core.gcs.command, command)
@@ -188,7 +194,8 @@ def remove_placement_group(placement_group: PlacementGroup) -> None:
             f"remove_placement_group takes a PlacementGroup, not {placement_group!r}"
         )
     if not placement_group.is_empty:
-        core, command = running_core(), RemoveGroup(placement_group.binary(), "removed by request")
+        core = running_core()
+        command = RemoveGroup(placement_group.binary(), "removed by request")
         ask_gcs(core, "the removal of the group", core.gcs.command, command)
 
 
@@ -291,5 +298,6 @@ def _conditions(selectors: Any, bundles: int) -> list[tuple[LabelRule, ...]]:
 
 def captured(place: bytes, options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the further options of a call that a placement group captures."""
-    group, index = PlacementGroup(place[:GROUP_ID_BYTES]), options.get("placement_group_bundle_index")
+    group = PlacementGroup(place[:GROUP_ID_BYTES])
+    index = options.get("placement_group_bundle_index")
     return {"scheduling_strategy": PlacementGroupSchedulingStrategy(group, -1 if index is None else index, True)}

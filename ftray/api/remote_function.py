@@ -168,9 +168,14 @@ class RemoteFunction(Runs[F]):
             # Not shared with the function's other option sets: the name in errors, and the call limit.
             info = FunctionInfo(info.function_id, info.name, name or "")
             info.first_site = exported[variant].first_site
-            info.export, info.holds = exported[variant].export, exported[variant].holds
-            info.max_calls, info.place, info.speculative = self._max_calls, placing.group, bool(speculative)
-            info.copies, info.timeout_s, info.labels = self._copies, timeout_s, labels
+            info.export = exported[variant].export
+            info.holds = exported[variant].holds
+            info.max_calls = self._max_calls
+            info.place = placing.group
+            info.speculative = bool(speculative)
+            info.copies = self._copies
+            info.timeout_s = timeout_s
+            info.labels = labels
         self._ftray_info = info
         self._arity = Arity(signature_of(self._function))
         self._num_returns = return_count(self._options, self._function)
@@ -201,7 +206,8 @@ class RemoteFunction(Runs[F]):
         with core.runtime.lock:
             self._ftray_class = core.submitter.dispatcher.class_for(key, self._needs, info.name, retriable)
             self._ftray_class.environment = environment
-            self._ftray_class.spread, self._ftray_class.where = placing.spread, placing.where
+            self._ftray_class.spread = placing.spread
+            self._ftray_class.where = placing.where
             if placing.group and not self._ftray_class.group:
                 self._ftray_class.group = placing.group[:GROUP_ID_BYTES]
                 core.groups.use(self._ftray_class)
@@ -209,7 +215,8 @@ class RemoteFunction(Runs[F]):
                 core.submitter.dispatcher.join_siblings(self._ftray_class)
         if checkpointing is not None:
             checkpointing.set_environment(environment)
-        self._checkpointing, self._core = checkpointing, core
+        self._checkpointing = checkpointing
+        self._core = core
 
     @remote_attribute
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -239,17 +246,31 @@ class RemoteFunction(Runs[F]):
         if self._checkpointing is not None:
             args, submit = self._checkpointing.prepare(context, args, kwargs)
         data, deps, holds, kept = pack(core, args, kwargs) if args or kwargs else NOTHING
-        count, info = self._num_returns, self._ftray_info
+        count = self._num_returns
+        info = self._ftray_info
         if info.holds:
             holds += info.holds
         task_id = context.prefix + context.counter().to_bytes(4, "little")
         task = TaskRecord(
-            task_id, info, count, self._max_retries, self._retry_exceptions, holds, b"", deps,
+            task_id,
+            info,
+            count,
+            self._max_retries,
+            self._retry_exceptions,
+            holds,
+            b"",
+            deps,
             self._ftray_class,
-            self._solo, self._node_retries, 0, context.task_id, system.wall_time(), self._priority,
-        )  # fmt: skip
+            self._solo,
+            self._node_retries,
+            0,
+            context.task_id,
+            system.wall_time(),
+            self._priority,
+        )
         if count != 1:
-            task.ahead_max, task.slices = self._ahead_max, self._slices
+            task.ahead_max = self._ahead_max
+            task.slices = self._slices
         if submit is None:
             core.submitter.submit(task, data)
         else:

@@ -46,7 +46,8 @@ def _request_of(num_cpus: object, bundles: object, selectors: object) -> Resourc
         if not 0 <= num_cpus <= COUNT_MAX:
             raise ValueError(f"num_cpus must be from 0 to {COUNT_MAX}")
         counts[(("CPU", 1.0),), ()] = num_cpus
-    bundles, selectors = _list_of("bundles", bundles), _list_of("bundle_label_selectors", selectors)
+    bundles = _list_of("bundles", bundles)
+    selectors = _list_of("bundle_label_selectors", selectors)
     if selectors and len(selectors) != len(bundles):
         raise ValueError(
             f"bundle_label_selectors has {len(selectors)} entries for {len(bundles)} bundles: give one each"

@@ -65,16 +65,26 @@ def _node_trace(answer: dict[str, Any], node_pid: int) -> list[dict[str, Any]]:
     for row in sorted(rows, key=lambda row: row["start_us"]):
         found.append(
             {
-                "name": row["name"], "cat": row["kind"] + (",failed" if row["failed"] else ""), "ph": "X",
-                "ts": row["start_us"], "dur": max(1, row["duration_us"]), "pid": node_pid, "tid": row["pid"],
+                "name": row["name"],
+                "cat": row["kind"] + (",failed" if row["failed"] else ""),
+                "ph": "X",
+                "ts": row["start_us"],
+                "dur": max(1, row["duration_us"]),
+                "pid": node_pid,
+                "tid": row["pid"],
                 "args": {"task_id": row["task_id"], "attempt": row["attempt"], "failed": row["failed"]},
             }
-        )  # fmt: skip
+        )
     for ended in answer["ended"]:
         found.append(
             {
                 "name": f"process {ended['pid']} ended" + (f" ({ended['what']})" if ended["what"] else ""),
-                "cat": "fault", "ph": "i", "s": "p", "ts": ended["time_us"], "pid": node_pid, "tid": ended["pid"],
+                "cat": "fault",
+                "ph": "i",
+                "s": "p",
+                "ts": ended["time_us"],
+                "pid": node_pid,
+                "tid": ended["pid"],
             }
-        )  # fmt: skip
+        )
     return found

@@ -128,7 +128,8 @@ def parse_cluster_file(data: bytes, folder: str) -> ClusterFile:
 
 class _Reader:
     def __init__(self, document: TomlDocument, folder: str) -> None:
-        self._document, self._folder = document, folder
+        self._document = document
+        self._folder = folder
 
     def read(self) -> ClusterFile:
         self._check_plain((), self._document.value)
@@ -158,10 +159,14 @@ class _Reader:
             raise self._error(("max_nodes",), f"{top.max_nodes} is below the sum of all min_nodes, {needed}")
         timeouts = {"idle_timeout_s": top.idle_timeout_s, "join_timeout_s": top.join_timeout_s}
         spec = ClusterSpec(
-            name=top.name, node_types=types, provider=provider, provider_options=options, max_nodes=top.max_nodes,
+            name=top.name,
+            node_types=types,
+            provider=provider,
+            provider_options=options,
+            max_nodes=top.max_nodes,
             move_idle_actors=top.move_idle_actors,
             **{key: value for key, value in timeouts.items() if value is not None},
-        )  # fmt: skip
+        )
         return ClusterFile(spec, self._head(top.head))
 
     def _node_type(self, name: str, table: dict[str, Any], limit: int | None, options: type[T]) -> NodeType:
@@ -191,10 +196,14 @@ class _Reader:
         if not resources:
             raise self._error((*path, "resources"), "a node needs a resource to offer, such as { CPU = 4 }")
         return NodeType(
-            name=name, resources=resources, labels=given.labels, min_nodes=given.min_nodes, max_nodes=maximum,
+            name=name,
+            resources=resources,
+            labels=given.labels,
+            min_nodes=given.min_nodes,
+            max_nodes=maximum,
             object_store_bytes=self._store_size(path, table),
             options=self._options((*path, "provider"), given.provider, options),
-        )  # fmt: skip
+        )
 
     def _resource(self, path: Path, name: str, amount: Any) -> dict[str, float]:
         if _BUILT_IN.get(name.lower(), name) != name:

@@ -37,9 +37,12 @@ ATTEMPTS_MAX = 3
 VISIBLE_MS = 15_000.0
 INHERITED_MS = 3_000.0
 """How long a new leader leaves an unlisted launch to its predecessor's call."""
-LIST_MIN_MS, LIST_CHANGING_MS, LIST_STEADY_MS = 200.0, 10_000.0, 30_000.0
+LIST_MIN_MS = 200.0
+LIST_CHANGING_MS = 10_000.0
+LIST_STEADY_MS = 30_000.0
 DRAIN_RETRY_MS = 2_000.0
-PROVIDER_BACKOFF_MS, TYPE_BACKOFF_MS = Backoff(1_000.0, 30_000.0), Backoff(1_000.0, 120_000.0)
+PROVIDER_BACKOFF_MS = Backoff(1_000.0, 30_000.0)
+TYPE_BACKOFF_MS = Backoff(1_000.0, 120_000.0)
 RETRY_AFTER_MAX_MS = 600_000.0
 SHORT_LIFE_MS, SHORT_LIVES_FREE, SHORT_LIVES_FORGOTTEN_MS = 10_000.0, 5, 300_000.0
 """Nodes that keep dying right after they join are replaced with backoff."""
@@ -144,7 +147,8 @@ class Launches:
             )
             for each in records
         }
-        self.listing, self.calls = FailureStreak(PROVIDER_BACKOFF_MS), FailureStreak(PROVIDER_BACKOFF_MS)
+        self.listing = FailureStreak(PROVIDER_BACKOFF_MS)
+        self.calls = FailureStreak(PROVIDER_BACKOFF_MS)
         self.failures: dict[str, FailureStreak] = defaultdict(lambda: FailureStreak(TYPE_BACKOFF_MS))
         self.short_lives = defaultdict[str, FailureStreak](lambda: FailureStreak(PROVIDER_BACKOFF_MS, SHORT_LIVES_FREE))
         self.totals = Counter(launched=0, failed=0, removed=0)
@@ -197,14 +201,16 @@ class Launches:
 
     def on_stored(self, launch_id: str, now_ms: float) -> None:
         launch = self.tracked[launch_id]
-        launch.storing, launch.changed_ms = False, now_ms
+        launch.storing = False
+        launch.changed_ms = now_ms
         if launch.deleted:
             del self.tracked[launch_id]
 
     def on_started(self, launch_id: str, error: ProviderError | None, now_ms: float) -> None:
         launch = self._end_call(launch_id, error, now_ms)
         if error is None or error.failure is Failure.UNAVAILABLE:
-            launch.accepted, launch.attempts = error is None, launch.attempts + 1
+            launch.accepted = error is None
+            launch.attempts = launch.attempts + 1
             if launch.listed_ms is None:
                 launch.visible_ms = now_ms + VISIBLE_MS
         elif error.failure is not Failure.RATE_LIMIT:
@@ -220,8 +226,11 @@ class Launches:
             launch.machines = [each for each in launch.machines if each.name != machine.name]
 
     def _end_call(self, launch_id: str, error: ProviderError | None, now_ms: float) -> Tracked:
-        launch, began_ms = self.tracked[launch_id], self._call_began_ms.pop(launch_id)
-        launch.calling, launch.changed_ms, launch.error = False, now_ms, str(error or "")
+        launch = self.tracked[launch_id]
+        began_ms = self._call_began_ms.pop(launch_id)
+        launch.calling = False
+        launch.changed_ms = now_ms
+        launch.error = str(error or "")
         if error is not None and error.failure in (Failure.RATE_LIMIT, Failure.UNAVAILABLE):
             self.calls.fail(now_ms, began_ms, str(error), _retry_after_ms(error))
         elif began_ms >= self.calls.failed_ms:
@@ -250,7 +259,9 @@ class Launches:
             was_pending = launch.pending
             launch.machines = sorted(found.get(launch_id, ()), key=lambda each: each.state is MachineState.ENDED)
             if launch.machines:
-                launch.accepted, launch.listed_ms, launch.visible_ms = True, now_ms, -inf
+                launch.accepted = True
+                launch.listed_ms = now_ms
+                launch.visible_ms = -inf
                 if launch.queued:
                     launch.running_ms = None
                 elif launch.running_ms is None or (was_pending and not launch.pending):
@@ -263,7 +274,8 @@ class Launches:
         self.wake_ms = inf
         for launch_id, launch in self.tracked.items():
             node = launch.node = nodes.get(launch_id)
-            phase, type_name = launch.record.phase, launch.record.node_type.name
+            phase = launch.record.phase
+            type_name = launch.record.node_type.name
             if launch.storing or phase is Phase.TERMINATING:
                 continue
             if sum(each.state is not MachineState.ENDED for each in launch.machines) > 1:
@@ -275,7 +287,8 @@ class Launches:
             elif node is None or node.state is NodeState.DEAD:
                 self._on_node_gone(launch, now_ms)
             elif phase is Phase.REQUESTED:
-                launch.joined_ms, launch.error = now_ms, ""
+                launch.joined_ms = now_ms
+                launch.error = ""
                 self.failures[type_name].reset()
                 self._move(launch, Phase.JOINED, launch.record.reason)
             elif node.draining and phase is Phase.JOINED:
@@ -338,7 +351,8 @@ class Launches:
                     launch.storing = launch.deleted = True
                     self.effects.append(Store(launch.record.launch_id, None))
         if self._listing_since_ms is None and self.is_due(self._next_list_ms(), now_ms):
-            self._listing_since_ms, self._list_now = now_ms, False
+            self._listing_since_ms = now_ms
+            self._list_now = False
             self.effects.append(ListMachines())
 
     def _next_list_ms(self) -> float:
@@ -364,8 +378,11 @@ class Launches:
         return launch
 
     def _move(self, launch: Tracked, phase: Phase, reason: str) -> None:
-        launch.record, launch.storing = replace(launch.record, phase=phase, reason=reason), True
-        launch.attempts, launch.retry_ms, launch.error = 0, -inf, ""
+        launch.record = replace(launch.record, phase=phase, reason=reason)
+        launch.storing = True
+        launch.attempts = 0
+        launch.retry_ms = -inf
+        launch.error = ""
         self.effects.append(Store(launch.record.launch_id, launch.record))
 
     def _end(self, launch: Tracked, reason: str, kind: str = "removed") -> None:

@@ -21,7 +21,10 @@ from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.gcs.state.placement import UNITS, to_units
 from ftray.wire.placement import TYPE_LABEL, Where, labels_of
 
-TASK, ACTOR, GROUP, REQUEST = "task", "actor", "placement group", "request"
+TASK = "task"
+ACTOR = "actor"
+GROUP = "placement group"
+REQUEST = "request"
 COMMON_RESOURCES = frozenset(("CPU", "GPU", "memory"))
 
 
@@ -111,10 +114,12 @@ def launchable_types(spec: ClusterSpec) -> list[NodeType]:
 def cpus_max(spec: ClusterSpec) -> float:
     """The most CPUs that are launched for work without GPUs."""
     types = [each for each in launchable_types(spec) if each.resources.get("CPU")]
-    cpus, left = 0.0, sum(each.max_nodes for each in types) if spec.max_nodes is None else spec.max_nodes
+    cpus = 0.0
+    left = sum(each.max_nodes for each in types) if spec.max_nodes is None else spec.max_nodes
     for each in sorted(_without_gpus(types), key=lambda each: -each.resources["CPU"]):
         count = min(each.max_nodes, left)
-        cpus, left = cpus + count * each.resources["CPU"], left - count
+        cpus = cpus + count * each.resources["CPU"]
+        left = left - count
     return cpus
 
 
@@ -124,9 +129,13 @@ def _without_gpus(types: list[NodeType]) -> list[NodeType]:
 
 
 def plan(
-    spec: ClusterSpec, bins: Sequence[Bin], demands: Mapping[Demand, int], machines: Mapping[str, int],
-    staying: Mapping[str, int], allowed: Mapping[str, int],
-) -> Plan:  # fmt: skip
+    spec: ClusterSpec,
+    bins: Sequence[Bin],
+    demands: Mapping[Demand, int],
+    machines: Mapping[str, int],
+    staying: Mapping[str, int],
+    allowed: Mapping[str, int],
+) -> Plan:
     """`bins` are filled in order. By type: `machines` counts against the maximum, `staying` towards the minimum, and
     `allowed` limits the launches of types that have failed."""
     packing = _Packing(spec, bins, machines, allowed)
@@ -165,7 +174,9 @@ class _Packing:
     ) -> None:
         self.plan = Plan()
         self.types = launchable_types(spec)
-        self._spec, self._machines, self._allowed = spec, machines, allowed
+        self._spec = spec
+        self._machines = machines
+        self._allowed = allowed
         self._models = {each.name: Bin.of(each) for each in self.types}
         self._bins = [each for each in bins if not each.stalled]
         self._stalled = [each for each in bins if each.stalled]
@@ -233,7 +244,9 @@ class _Packing:
                 self.plan.infeasible.append(Unmet(demand, count, f"no node and no node type ({names}) has {need}"))
                 return
         reason = f"for {count} x {demand.kind}: {demand}"
-        placed, on_new, obstacle = 0, 0, ""
+        placed = 0
+        on_new = 0
+        obstacle = ""
         if demand.kind == GROUP:
             while placed < count and not obstacle:
                 used, obstacle = self._place_group(demand, reason)
@@ -243,7 +256,8 @@ class _Packing:
         else:
             need = demand.needs[0][0]
             shares = self._place(need, count, reason, None)
-            placed, on_new = sum(shares.values()), sum(n for each, n in shares.items() if not each.node_id)
+            placed = sum(shares.values())
+            on_new = sum(n for each, n in shares.items() if not each.node_id)
             obstacle = self._obstacle(need) if placed < count else ""
             self._keep(shares)
         if on_new:
@@ -291,7 +305,8 @@ class _Packing:
                     if closed is not None:
                         closed.add(each)
 
-        bins, first = self._bins, self._full.get(need, 0)
+        bins = self._bins
+        first = self._full.get(need, 0)
         while first < len(bins) and not bins[first].room(need, self._free[bins[first]], 1):
             first += 1
         self._full[need] = first

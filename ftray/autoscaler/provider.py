@@ -76,7 +76,8 @@ class ProviderError(FtrayError):
 
     def __init__(self, message: str, failure: Failure = Failure.UNAVAILABLE, retry_after_s: float = 0.0) -> None:
         super().__init__(message)
-        self.failure, self.retry_after_s = failure, retry_after_s
+        self.failure = failure
+        self.retry_after_s = retry_after_s
 
 
 class Provider(Protocol):

@@ -20,7 +20,10 @@ from ftray.wire.placement import TYPE_LABEL as TYPE_LABEL
 from ftray.wire.placement import LabelRule
 
 NAMESPACE = "autoscaler"
-SPEC_KEY, REQUEST_KEY, ORIGIN_KEY, LAUNCH_PREFIX = b"spec", b"request", b"origin", b"launch/"
+SPEC_KEY = b"spec"
+REQUEST_KEY = b"request"
+ORIGIN_KEY = b"origin"
+LAUNCH_PREFIX = b"launch/"
 VERSION = 1
 
 T = TypeVar("T")

@@ -31,7 +31,8 @@ from ftray.wire.usage import Launchable
 CONFIRM_MS = 100.0
 MAKE_WAY_MS = 1_000.0
 """How long a node is idle before it yields its place at `max_nodes` to another type."""
-LAUNCHES_SHOWN, DEMANDS_SHOWN = 2_000, 50
+LAUNCHES_SHOWN = 2_000
+DEMANDS_SHOWN = 50
 STAYING = (Phase.REQUESTED, Phase.JOINED)
 
 
@@ -43,7 +44,8 @@ def launchable(stored: StoredSpec) -> tuple[Launchable, ...]:
 
 def launch_of(record: LaunchRecord, heads: Sequence[str]) -> Launch:
     """The provider's request for a record. `heads` are the endpoints of all heads."""
-    node_type, custom = record.node_type, dict(record.node_type.resources)
+    node_type = record.node_type
+    custom = dict(record.node_type.resources)
     arguments = ["start", f"--address={','.join(each.removeprefix('tcp:') for each in heads)}", "--block"]
     arguments += [f"--num-cpus={custom.pop('CPU', 0):.12g}", f"--num-gpus={custom.pop('GPU', 0):.12g}"]
     if "memory" in custom:
@@ -60,7 +62,9 @@ class Scaler:
     """`draw` returns the random end of a new launch id."""
 
     def __init__(self, stored: StoredSpec, launches: Launches, draw: Callable[[], str]) -> None:
-        self.stored, self.launches, self._draw = stored, launches, draw
+        self.stored = stored
+        self.launches = launches
+        self._draw = draw
         self._plan = Plan()
         self._short_since_ms = inf
         self._unused_since_ms: dict[str, float] = {}
@@ -96,14 +100,16 @@ class Scaler:
         """The launches that count towards a minimum. Those of a changed type are replaced once they are idle."""
         types = {each.name: each for each in self.stored.spec.node_types}
         return [
-            each for each in self._staying()
+            each
+            for each in self._staying()
             if (now := types.get((old := each.record.node_type).name)) is not None
             and (old.resources, old.labels, old.object_store_bytes, old.options)
             == (now.resources, now.labels, now.object_store_bytes, now.options)
-        ]  # fmt: skip
+        ]
 
     def _make_plan(self, survey: Survey, now_ms: float, limit: int | None = None) -> Plan:
-        launches, spec = self.launches, self.stored.spec
+        launches = self.launches
+        spec = self.stored.spec
         if limit is not None:
             spec = replace(spec, max_nodes=limit)
         staying = {each.record.launch_id: each for each in self._staying()}
@@ -150,14 +156,17 @@ class Scaler:
                 in_cluster -= 1
 
     def _remove_unused(self, survey: Survey, now_ms: float) -> None:
-        spec, needed, before = self.stored.spec, self._plan.needed, self._unused_since_ms
+        spec = self.stored.spec
+        needed = self._plan.needed
+        before = self._unused_since_ms
         counted = {each.record.launch_id: each for each in self._up_to_date()}
         spare = _count(counted.values())
         spare.subtract({each.name: each.min_nodes for each in spec.node_types})
         self._unused_since_ms = {}
         yielding: list[Tracked] = []
         for launch in sorted(self._staying(), key=lambda each: each.node is not None):
-            launch_id, name = launch.record.launch_id, launch.record.node_type.name
+            launch_id = launch.record.launch_id
+            name = launch.record.node_type.name
             if launch.storing or (
                 launch_id in needed if launch.node is None else launch.node.node_id not in survey.idle
             ):
@@ -194,7 +203,8 @@ class Scaler:
 
     def _remove_resting(self, survey: Survey, now_ms: float) -> None:
         """Drains the nodes whose idle actors fit on other nodes, those with the fewest first."""
-        spec, launches = self.stored.spec, self.launches
+        spec = self.stored.spec
+        launches = self.launches
         due = self._rested(survey, now_ms)
         if not due or self._is_unsettled(survey):
             return
@@ -202,12 +212,14 @@ class Scaler:
         counted = {each.record.launch_id: each for each in self._up_to_date()}
         spare = _count(counted.values())
         spare.subtract({each.name: each.min_nodes for each in spec.node_types})
-        kept, memory = set(self._plan.needed), dict(survey.spare_bytes)
+        kept = set(self._plan.needed)
+        memory = dict(survey.spare_bytes)
         free = {
-            each: dict(each.free) for each in survey.bins.values()
+            each: dict(each.free)
+            for each in survey.bins.values()
             if not launches.is_ours(each.launch_id)
             or (each.launch_id in staying and (each.launch_id in kept or each.node_id not in survey.idle))
-        }  # fmt: skip
+        }
         for node_id in sorted(due, key=lambda each: survey.resting[each][1].total()):
             source, (report, needs) = survey.bins.get(node_id), survey.resting[node_id]
             if source is None or source.launch_id in kept:
@@ -231,11 +243,13 @@ class Scaler:
 
     def _rested(self, survey: Survey, now_ms: float) -> list[bytes]:
         """The nodes whose actors may all be moved, and have been idle for long enough."""
-        spec, before = self.stored.spec, self._resting_since_ms
+        spec = self.stored.spec
+        before = self._resting_since_ms
         self._resting_since_ms = {
-            node_id: before.get(node_id, now_ms) for node_id, (report, _) in survey.resting.items()
+            node_id: before.get(node_id, now_ms)
+            for node_id, (report, _) in survey.resting.items()
             if spec.move_idle_actors == "restartable" or (spec.move_idle_actors == "lossless" and report.lossless)
-        }  # fmt: skip
+        }
         timeout_ms = spec.idle_timeout_s * 1000.0
         return [x for x, since in self._resting_since_ms.items() if self.launches.is_due(since + timeout_ms, now_ms)]
 
@@ -250,7 +264,8 @@ class Scaler:
     # --- status -------------------------------------------------------------------------------------------------------
 
     def status(self, now_ms: float, wall_s: float, decisions: Iterable[Decision]) -> Status:
-        spec, launches = self.stored.spec, self.launches
+        spec = self.stored.spec
+        launches = self.launches
         rows = [self._launch_status(each, wall_s) for each in launches.tracked.values()]
         states = Counter((row.node_type, row.state) for row in rows)
         types = []
@@ -259,36 +274,57 @@ class Scaler:
             backoff = max(launches.failures[name], launches.short_lives[name], key=lambda x: x.left_s(now_ms))
             types.append(
                 TypeStatus(
-                    name=name, resources=each.resources, min_nodes=each.min_nodes, max_nodes=each.max_nodes,
+                    name=name,
+                    resources=each.resources,
+                    min_nodes=each.min_nodes,
+                    max_nodes=each.max_nodes,
                     launching=sum(states[name, state] for state in ("requested", "pending", "joining")),
-                    running=states[name, "running"] + states[name, "idle"], idle=states[name, "idle"],
+                    running=states[name, "running"] + states[name, "idle"],
+                    idle=states[name, "idle"],
                     removing=states[name, "draining"] + states[name, "terminating"],
-                    backoff_s=backoff.left_s(now_ms), backoff_reason=backoff.reason,
+                    backoff_s=backoff.left_s(now_ms),
+                    backoff_reason=backoff.reason,
                 )
-            )  # fmt: skip
+            )
         trouble = launches.listing if launches.listing.failures else launches.calls
         listed = launches.listed_ms > -inf
         state = "running" if not self.stored.stopped else "removing" if rows else "stopped"
         return Status(
-            name=spec.name, provider=spec.provider, state=state, error=trouble.reason, backoff_s=trouble.left_s(now_ms),
-            age_s=round((now_ms - launches.listed_ms) / 1000.0, 3) if listed else None, max_nodes=spec.max_nodes,
-            machines=len(rows), node_types=types, launches=rows[:LAUNCHES_SHOWN], decisions=list(decisions),
+            name=spec.name,
+            provider=spec.provider,
+            state=state,
+            error=trouble.reason,
+            backoff_s=trouble.left_s(now_ms),
+            age_s=round((now_ms - launches.listed_ms) / 1000.0, 3) if listed else None,
+            max_nodes=spec.max_nodes,
+            machines=len(rows),
+            node_types=types,
+            launches=rows[:LAUNCHES_SHOWN],
+            decisions=list(decisions),
             waiting=_demand_status(self._plan.waiting, launches.listing.reason),
-            infeasible=_demand_status(self._plan.infeasible), totals=dict(launches.totals),
-        )  # fmt: skip
+            infeasible=_demand_status(self._plan.infeasible),
+            totals=dict(launches.totals),
+        )
 
     def _launch_status(self, launch: Tracked, wall_s: float) -> LaunchStatus:
-        record, machine = launch.record, launch.machines[0] if launch.machines else None
-        state, reason = record.phase.value, launch.error or record.reason
+        record = launch.record
+        machine = launch.machines[0] if launch.machines else None
+        state = record.phase.value
+        reason = launch.error or record.reason
         if record.phase is Phase.JOINED:
             state = "idle" if record.launch_id in self._unused_since_ms else "running"
         elif record.phase is Phase.REQUESTED and machine is not None:
-            state, reason = "pending" if launch.pending else "joining", machine.reason or record.reason
+            state = "pending" if launch.pending else "joining"
+            reason = machine.reason or record.reason
         return LaunchStatus(
-            launch_id=record.launch_id, node_type=record.node_type.name, state=state, reason=reason,
-            age_s=round(max(0.0, wall_s - record.created_s), 3), machine=machine.name if machine is not None else "",
+            launch_id=record.launch_id,
+            node_type=record.node_type.name,
+            state=state,
+            reason=reason,
+            age_s=round(max(0.0, wall_s - record.created_s), 3),
+            machine=machine.name if machine is not None else "",
             node_id=launch.node.node_id.hex() if launch.node is not None else "",
-        )  # fmt: skip
+        )
 
 
 def _count(launches: Iterable[Tracked]) -> Counter[str]:
@@ -298,8 +334,10 @@ def _count(launches: Iterable[Tracked]) -> Counter[str]:
 def _demand_status(unmet: Iterable[Unmet], provider_error: str = "") -> list[DemandStatus]:
     return [
         DemandStatus(
-            kind=each.demand.kind, shape=str(each.demand), count=each.number,
+            kind=each.demand.kind,
+            shape=str(each.demand),
+            count=each.number,
             reason=f"the provider fails: {provider_error}" if provider_error else each.reason,
         )
         for each in islice(unmet, DEMANDS_SHOWN)
-    ]  # fmt: skip
+    ]

@@ -45,9 +45,13 @@ class Survey:
 
 
 def survey(
-    nodes: Iterable[NodeRecord], actors: Iterable[ActorRecord], groups: Iterable[GroupRecord],
-    usage: Mapping[bytes, NodeUsage], request: ResourceRequest, types: Sequence[Launchable] = (),
-) -> Survey:  # fmt: skip
+    nodes: Iterable[NodeRecord],
+    actors: Iterable[ActorRecord],
+    groups: Iterable[GroupRecord],
+    usage: Mapping[bytes, NodeUsage],
+    request: ResourceRequest,
+    types: Sequence[Launchable] = (),
+) -> Survey:
     found = Survey(idle={node_id for node_id, report in usage.items() if not report.busy})
     found.resting = {node_id: (x.resting, Counter()) for node_id, x in usage.items() if x.resting is not None}
     found.spare_bytes = {node_id: x.spare_bytes for node_id, x in usage.items() if x.spare_bytes is not None}
@@ -55,13 +59,15 @@ def survey(
     draining: set[bytes] = set()
     heads = bare_heads(nodes := list(nodes))
     for node in nodes:
-        alive, launch_id = node.state is NodeState.ALIVE, node.labels.get(LAUNCH_LABEL, "")
+        alive = node.state is NodeState.ALIVE
+        launch_id = node.labels.get(LAUNCH_LABEL, "")
         if launch_id and (alive or launch_id not in found.launched):
             found.launched[launch_id] = node
         if alive and node.draining:
             draining.add(node.node_id)
         elif alive and not is_driver_node(node.labels):
-            total, labels = to_units(node.resources), labels_of(node.node_id, node.labels)
+            total = to_units(node.resources)
+            labels = labels_of(node.node_id, node.labels)
             free[node.node_id] = dict(total)
             found.bins[node.node_id] = Bin(total, free[node.node_id], labels, node.node_id, launch_id)
 

@@ -67,7 +67,8 @@ class ExistingCluster(Cluster):
         _check_allowed(address, self.endpoints, self.token, self.tls_dir)
         for fault in suite.fault:
             if fault.fault_kind not in SUPPORTED:
-                what, able = fault.fault_kind.words, ", ".join(sorted(each.words for each in SUPPORTED))
+                what = fault.fault_kind.words
+                able = ", ".join(sorted(each.words for each in SUPPORTED))
                 raise RefusedError(f"{what!r} needs a cluster that ftray chaos has started; supported here: {able}")
         # Heads are spared, and so is the driver's node, which comes first.
         sessions.sort(key=lambda session: not session["head"])

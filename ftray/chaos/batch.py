@@ -46,9 +46,13 @@ def start(name: str, seed: int, reports: Path | None) -> SuiteProcess:
     if reports is not None:
         command += ["--report", os.fspath(reports / f"{name}.json")]
     process = subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, preexec_fn=signals.tied(signal.SIGINT),
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=output,
+        preexec_fn=signals.tied(signal.SIGINT),
         process_group=0,  # we forward Ctrl-C once: a second signal would interrupt the cleanup
-    )  # fmt: skip
+    )
     return SuiteProcess(name, process, output, time.monotonic())
 
 
@@ -68,9 +72,11 @@ def report(run: SuiteProcess) -> None:
 @click.option("--seed", type=click.IntRange(0), help="Seed for all runs.  [default: random]")
 @click.option("--jobs", type=click.IntRange(1), help="Number of parallel runs.  [default: one per CPU]")
 @click.option(
-    "--reports", type=click.Path(file_okay=False, path_type=Path), metavar="FOLDER",
+    "--reports",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="FOLDER",
     help="Write each suite's report to this folder.",
-)  # fmt: skip
+)
 def main(suites: tuple[str, ...], seed: int | None, jobs: int | None, reports: Path | None) -> None:
     """Run the named suites, or all shipped suites except the long ones."""
     known = names()
@@ -83,7 +89,9 @@ def main(suites: tuple[str, ...], seed: int | None, jobs: int | None, reports: P
     chosen = suites or sorted(
         (name for name in known if not read_named(name).long), key=lambda name: -read_named(name).duration_s
     )
-    waiting, running, worst = deque(chosen), list[SuiteProcess](), 0
+    waiting = deque(chosen)
+    running = list[SuiteProcess]()
+    worst = 0
     number = secrets.randbits(32) if seed is None else seed
     try:
         while waiting or running:

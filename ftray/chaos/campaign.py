@@ -44,9 +44,13 @@ class Campaign:
     on injection and on recovery. `zero_ms` is the start of the run, `begin_ms` that of the fault phase."""
 
     def __init__(
-        self, context: FaultContext, schedule: Sequence[tuple[int, Fault]], zero_ms: float, begin_ms: float,
+        self,
+        context: FaultContext,
+        schedule: Sequence[tuple[int, Fault]],
+        zero_ms: float,
+        begin_ms: float,
         notify: Callable[[record.Kind, int], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._context = context
         self._log = FaultLog(context.folder)
         self._zero_ms = zero_ms
@@ -121,7 +125,8 @@ class Campaign:
 
     def inject(self, number: int, nemesis: Nemesis) -> None:
         """Injects a fault now, or records why that is impossible."""
-        fault, kind = self.faults[number], self._kinds[number]
+        fault = self.faults[number]
+        kind = self._kinds[number]
         try:
             with self._log.locked():
                 made = nemesis(self._context, kind)
@@ -137,7 +142,9 @@ class Campaign:
         following = next((each for each in self._waiting if self.faults[each].line == fault.line), number)
         self._retry_ms[fault.line] = made.at_ms + (self._due[following] - self._due[number]) / 2
         fault.at_ms = made.at_ms - self._zero_ms
-        fault.victim, fault.pids, fault.why_not = made.victim, made.pids, ""
+        fault.victim = made.victim
+        fault.pids = made.pids
+        fault.why_not = ""
         self._notify("fault", number)
 
     def _skip(self, made: Injection) -> bool:
@@ -161,7 +168,8 @@ class Campaign:
             if fault.recovery_ms is None and made.recovered is not None:
                 found = made.recovered()
                 if found is not None:
-                    fault.recovery_ms, fault.recovery = found[0] - made.at_ms, found[1]
+                    fault.recovery_ms = found[0] - made.at_ms
+                    fault.recovery = found[1]
                     fault.load = round(self._load.mean(made.at_ms, found[0]), 2)
                     self._notify("recovery", number)
             felt = made.recovered is None or fault.recovery_ms is not None or self._skip(made) or made.is_moot()

@@ -60,8 +60,9 @@ def read(
     """The regular files that the patterns match, by their names for display. Raises OSError."""
     return {
         _shown(path, folder): _content(path, 0, ignore, aliases)
-        for path in filter(os.path.isfile, paths(patterns, folder)) if not _is_part_of_database(path)
-    }  # fmt: skip
+        for path in filter(os.path.isfile, paths(patterns, folder))
+        if not _is_part_of_database(path)
+    }
 
 
 def _shown(path: str, folder: str) -> str:
@@ -108,7 +109,8 @@ class Written:
 
     def _scan(self) -> dict[str, tuple[int, int]]:
         found: dict[str, tuple[int, int]] = {}
-        folders, left = [self._folder], SCANNED_MAX
+        folders = [self._folder]
+        left = SCANNED_MAX
         for folder in folders:
             with suppress(OSError), os.scandir(folder) as entries:
                 for entry in entries:
@@ -130,7 +132,8 @@ class Written:
             offsets[fact.what] = min(fact.offset, offsets.get(fact.what, fact.offset))
         offsets = {path: 0 for path, version in self._scan().items() if self._before.get(path) != version} | offsets
         found: dict[str, Content | None] = {}
-        room, own = WRITTEN_BYTES_MAX, _own_streams()
+        room = WRITTEN_BYTES_MAX
+        own = _own_streams()
         for path in sorted(offsets.keys() - set(paths(named, self._folder))):
             if (path.startswith(self._others) and not path.startswith(self._folder)) or _is_part_of_database(path):
                 continue
@@ -160,7 +163,8 @@ class Snapshot:
     """The matching files as they are now, with copies in the directory `store`. Raises OSError."""
 
     def __init__(self, patterns: Sequence[str], folder: str, store: str) -> None:
-        self._patterns, self._folder = patterns, folder
+        self._patterns = patterns
+        self._folder = folder
         self._paths = set(paths(patterns, folder))
         self._copies = {
             path: shutil.copy2(path, os.path.join(store, f"compared-{number}"))

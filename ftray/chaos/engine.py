@@ -90,9 +90,15 @@ class Engine:
     tests plant defects with them. `against` is the address of an existing cluster to use."""
 
     def __init__(
-        self, suite: Suite, name: str, seed: int, command: str, watchers: Sequence[Watcher] = (),
-        hooks: Sequence[tuple[str, str]] = (), against: str = "",
-    ) -> None:  # fmt: skip
+        self,
+        suite: Suite,
+        name: str,
+        seed: int,
+        command: str,
+        watchers: Sequence[Watcher] = (),
+        hooks: Sequence[tuple[str, str]] = (),
+        against: str = "",
+    ) -> None:
         self.suite = suite
         self.run = Run(
             suite=name,
@@ -151,7 +157,8 @@ class Engine:
         except (InvalidRunError, FtrayError, OSError) as error:
             run.outcome, run.error = "broken", f"the harness has failed: {error}" if _is_system(error) else str(error)
         except harness_errors.HarnessError as error:
-            run.outcome, run.error = "broken", f"{INTERNAL_ERROR}\n{error}"
+            run.outcome = "broken"
+            run.error = f"{INTERNAL_ERROR}\n{error}"
         except Exception:  # must not look like a failed check
             run.outcome, run.error = "broken", f"{INTERNAL_ERROR}\n{traceback.format_exc()}"
         if run.phases:
@@ -193,9 +200,11 @@ class Engine:
             self._note(EMULATED[kind])
         spec = self.suite.cluster
         more: dict[str, Any] = {
-            "num_cpus": spec.cpus, "config": dict(spec.config), "object_store_bytes": spec.object_store_mb << 20,
+            "num_cpus": spec.cpus,
+            "config": dict(spec.config),
+            "object_store_bytes": spec.object_store_mb << 20,
             "node_args": {"num_gpus": spec.gpus or None, "resources": spec.resources},
-        }  # fmt: skip
+        }
         hooks = functools.partial(self._hooks_of, trace=trace)
         make: Callable[..., Cluster] = Cluster
         if any(fault.fault_kind.layered for fault in self.suite.fault):
@@ -211,7 +220,8 @@ class Engine:
 
     def _hooks_of(self, name: str, trace: str) -> list[tuple[str, str]]:
         """Of the node or head with that name."""
-        workload, hooks = self.suite.workload, list(self._hooks)
+        workload = self.suite.workload
+        hooks = list(self._hooks)
         if not workload.traced:
             hooks.append((task_marks.HOOK, trace))
         if not workload.is_users and not name.startswith("head"):
@@ -234,10 +244,15 @@ class Engine:
     def _driver(self, context: FaultContext, number: int) -> Driver:
         spec = self.suite.workload
         driver_spec = DriverSpec(
-            spec.name, number, self.run.seed, context.trace.path, context.folder,
-            context.cluster.endpoints, spec.size_mb,
+            spec.name,
+            number,
+            self.run.seed,
+            context.trace.path,
+            context.folder,
+            context.cluster.endpoints,
+            spec.size_mb,
             [hook for hook in context.cluster.hooks_of(context.home.name) if hook[0] != task_marks.HOOK],
-        )  # fmt: skip
+        )
         log = os.path.join(context.folder, f"driver-{number}.log")
         return Program(driver_spec, self._environ(context), log, context.cluster.inside(context.home.name))
 
@@ -249,7 +264,8 @@ class Engine:
     def _calibrate(self, context: FaultContext) -> None:
         """Each driver runs one round without faults."""
         self._phase("calibrate")
-        begun, limit_s = time.monotonic(), self.suite.workload.round_s + self._more_s
+        begun = time.monotonic()
+        limit_s = self.suite.workload.round_s + self._more_s
         while not all(driver.rounds for driver in self._drivers):
             self._step(context)
             for driver in self._drivers:
@@ -267,7 +283,8 @@ class Engine:
         self._phase("faults")
         begin_ms = clock_ms()
         campaign = Campaign(context, plan(self.suite, self._rng), self._zero_ms, begin_ms, self._notify)
-        self._campaign, self.run.faults = campaign, campaign.faults
+        self._campaign = campaign
+        self.run.faults = campaign.faults
         end_ms = begin_ms + self.suite.duration_s * 1000
         least = self.suite.workload.rounds
         rounds = [driver.rounds + least for driver in self._drivers]
@@ -311,7 +328,8 @@ class Engine:
         self._step(context)
 
     def _check(self, context: FaultContext) -> None:
-        suite, run = self.suite, self.run
+        suite = self.suite
+        run = self.run
         self._add(self._hits())
         for check in self._results(context):
             self._add(check)
@@ -349,8 +367,9 @@ class Engine:
         """The start and end of each round."""
         return [
             (begin - self._zero_ms, end - self._zero_ms)
-            for driver in (*self._drivers, *self._killed) for begin, end in itertools.pairwise(driver.ends_ms)
-        ]  # fmt: skip
+            for driver in (*self._drivers, *self._killed)
+            for begin, end in itertools.pairwise(driver.ends_ms)
+        ]
 
     def _clean(self) -> None:
         """Checks for leftover processes after shutdown, and kills them."""
@@ -398,7 +417,8 @@ class Engine:
 
     def _measure(self, context: FaultContext) -> None:
         """Samples the processes that existed before the first fault. Later ones start empty and may grow."""
-        first, self._used_ms = not self._used, clock_ms()
+        first = not self._used
+        self._used_ms = clock_ms()
         for pid, name in self._measured(context).items():
             key = f"{name} (process {pid})"
             if (first or key in self._used) and (usage := node_leaks.usage(pid)) is not None:

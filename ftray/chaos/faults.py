@@ -36,7 +36,9 @@ class FaultKind(StrEnum):
     def __new__(cls, words: str, about: str = "", budget_ms: float | None = None, name: str = "") -> FaultKind:
         name = name or words.replace(" ", "_").replace("-", "_")
         kind = str.__new__(cls, name)
-        kind._value_, kind.about, kind.budget_ms = name, about, budget_ms
+        kind._value_ = name
+        kind.about = about
+        kind.budget_ms = budget_ms
         kind.action, kind.target = words.split()
         return kind
 
@@ -170,11 +172,16 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
     def __str__(self) -> str:
         message = f"message {self.count} of {self.message or f'new type {self.step}'}"
         events = {
-            "start": "the start", "pause": f"pause {self.step}", "run": f"step {self.step} starts to run",
-            "rerun": "a call starts to run again", "fault": "the previous fault",
-            "transfer": f"{self.step} KiB have been transferred", "send": f"a process sends {message}",
-            "receive": f"a process receives {message}", "save": f"step {self.step} starts to save its progress",
-        }  # fmt: skip
+            "start": "the start",
+            "pause": f"pause {self.step}",
+            "run": f"step {self.step} starts to run",
+            "rerun": "a call starts to run again",
+            "fault": "the previous fault",
+            "transfer": f"{self.step} KiB have been transferred",
+            "send": f"a process sends {message}",
+            "receive": f"a process receives {message}",
+            "save": f"step {self.step} starts to save its progress",
+        }
         target = "" if self.target == INVOLVED else f" of number {self.target}"
         lasts = "for good" if self.permanent else f"for {self.duration_ms:g} ms"
         return f"{self.kind}{target}, {self.delay_ms:g} ms after {events[self.after]}, {lasts}"

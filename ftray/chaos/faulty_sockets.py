@@ -87,7 +87,9 @@ class FaultyEpoll:
     def __init__(self, network: FaultyNetwork) -> None:
         self._network = network
         self._epoll = epoll = select.epoll()
-        self.fileno, self.poll, self.close = epoll.fileno, epoll.poll, epoll.close
+        self.fileno = epoll.fileno
+        self.poll = epoll.poll
+        self.close = epoll.close
 
     def register(self, file: Any, events: int) -> None:
         if self._update(file, events):
@@ -144,7 +146,8 @@ class FaultySocket(socket.socket):
 
     def connect_ex(self, address: Any) -> int:
         if self._tcp:
-            self._peer, self._unpublished = self.network.board.member_at(address[:2]), True
+            self._peer = self.network.board.member_at(address[:2])
+            self._unpublished = True
             if any(path.cut for path in self._paths()):
                 self._syn_lost = self._muted = True
                 return errno.EINPROGRESS
@@ -167,7 +170,8 @@ class FaultySocket(socket.socket):
                 self._publish()
             if not self.is_delayed():
                 return super().send(data, flags)
-            path, copy = self._paths()[0], memoryview(bytes(data))
+            path = self._paths()[0]
+            copy = memoryview(bytes(data))
             delay_ms = path.delay_ms + (RETRANSMIT_MS if self.network.rng.random() < path.lost else 0.0)
             self._buffer.append((clock_ms() + delay_ms, copy))
             return len(copy)
@@ -232,7 +236,8 @@ class FaultySocket(socket.socket):
 
     def _paths(self) -> tuple[PathState, PathState]:
         """The effects on outgoing and on incoming data."""
-        board, member = self.network.board, self.network.member
+        board = self.network.board
+        member = self.network.member
         if not self._tcp or not (conditions := board.conditions()):
             return CLEAR, CLEAR
         if not self._peer:

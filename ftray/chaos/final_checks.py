@@ -35,7 +35,8 @@ def results(drivers: Sequence[Driver], limit_s: float) -> Iterator[Check]:
     counts = Counter({RESULTS: sum(driver.rounds for driver in drivers)})
     problems: dict[str, list[str]] = {}
     for driver in drivers:
-        name, problem = f"driver {driver.number}", driver.problem
+        name = f"driver {driver.number}"
+        problem = driver.problem
         counts.update(driver.judged)
         if problem is not None:
             lines = [f"{name}, round {problem.number}: {problem.text}", *problem.details]

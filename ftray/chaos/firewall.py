@@ -24,7 +24,16 @@ def ruleset(rules: Iterable[tuple[str, str]]) -> str:
         f"{'ip6' if ':' in sender else 'ip'} saddr {sender} meta l4proto {{ tcp, udp }} {action}"
         for sender, action in rules
     ]
-    return "\n".join([
-        "add table inet faults", "flush table inet faults",
-        "table inet faults {", "chain input {", "type filter hook input priority 0", *lines, "}", "}", "",
-    ])  # fmt: skip
+    return "\n".join(
+        [
+            "add table inet faults",
+            "flush table inet faults",
+            "table inet faults {",
+            "chain input {",
+            "type filter hook input priority 0",
+            *lines,
+            "}",
+            "}",
+            "",
+        ]
+    )

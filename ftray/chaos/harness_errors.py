@@ -62,8 +62,10 @@ def collecting(folder: str) -> Iterator[Callable[[], None]]:
         if details.exc_value is not None and not isinstance(details.exc_value, SystemExit):
             report(f"the thread {getattr(details.thread, 'name', '')}", details.exc_value)
 
-    former_path, former_hook = os.environ.get(VARIABLE), threading.excepthook
-    os.environ[VARIABLE], threading.excepthook = str(path), on_thread_error
+    former_path = os.environ.get(VARIABLE)
+    former_hook = threading.excepthook
+    os.environ[VARIABLE] = str(path)
+    threading.excepthook = on_thread_error
     try:
         yield check
     except Exception:

@@ -64,9 +64,12 @@ class Victim:
     """Those whose recovery is timed."""
 
     def hit(
-        self, context: FaultContext, at_ms: float, end: Callable[[], None] | None = None,
+        self,
+        context: FaultContext,
+        at_ms: float,
+        end: Callable[[], None] | None = None,
         restore: Callable[[], object] | None = None,
-    ) -> Injection:  # fmt: skip
+    ) -> Injection:
         """Describes a fault that has hit it. `restore` is started in a thread."""
         name = f"node {self.process.node_id[:6]}" if self.head is None else f"head {self.head}"
         made = Injection(f"{name} (process {self.process.pid})", [self.process.pid], at_ms, end, workers=self.workers)

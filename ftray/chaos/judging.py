@@ -84,9 +84,11 @@ def recoveries(suite: Suite, run: Run) -> Check:
             return Check("recovery", "undecided", "not measured: no interrupted work was seen to resume")
         return Check("recovery", "held", "no fault interrupted any work")
     times = [fault.recovery_ms for fault in run.faults if fault.recovery_ms is not None]
-    median, details = statistics.median(times), [_describe_recoveries(name, each) for name, each in felt.items()]
+    median = statistics.median(times)
+    details = [_describe_recoveries(name, each) for name, each in felt.items()]
     text = f"median {median:.0f} ms, max {max(times):.0f} ms, n={len(times)}"
-    limit, factor = suite.checks.recovery_ms, suite.checks.budget_factor
+    limit = suite.checks.recovery_ms
+    factor = suite.checks.budget_factor
     if limit is not None and median > limit:
         return Check("recovery", "failed", f"{text}: the median should be at most {limit:g} ms", details)
     shares = {name: [fault.budget_share for fault in each] for name, each in felt.items()}
@@ -102,19 +104,23 @@ def _describe_recoveries(name: str, faults: Sequence[Fault]) -> str:
     text = f"{name}: median {statistics.median(fault.recovery_ms or 0.0 for fault in faults):.0f} ms, n={len(faults)}"
     if not faults[0].budget_ms:
         return text
-    share, load = statistics.median(x.budget_share for x in faults), statistics.median(x.load for x in faults)
+    share = statistics.median(x.budget_share for x in faults)
+    load = statistics.median(x.load for x in faults)
     return f"{text}; {share:.0%} of its budget of {faults[0].budget_ms:g} ms at a load of {load:.1f}"
 
 
 def _is_beyond_chance(shares: Sequence[float]) -> bool:
     """A sign test: whether so many would rarely be over budget if their median were within it."""
-    count, over = len(shares), sum(share > 1 for share in shares)
+    count = len(shares)
+    over = sum(share > 1 for share in shares)
     return bool(sum(math.comb(count, more) for more in range(over, count + 1)) / 2**count < CHANCE)
 
 
 def deaths(suite: Suite, run: Run) -> Check:
     """Checks that only fault victims were declared dead, and as many as the suite expects."""
-    least, most, count = suite.checks.given_up_min, suite.checks.given_up_max, len(run.deaths)
+    least = suite.checks.given_up_min
+    most = suite.checks.given_up_max
+    count = len(run.deaths)
     lines = [f"{death.what} (process {death.pid}): {death.cause}" for death in run.deaths]
     if count + _survivable_cuts(suite, run) < least:
         return Check("deaths", "failed", f"{count} nodes were declared dead; expected at least {least}")

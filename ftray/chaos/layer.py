@@ -37,7 +37,8 @@ def argument(folder: str, member: str) -> str:
 def install(text: str) -> None:
     """Makes this process emulate faults. Call it only once until `uninstall`."""
     folder, member = json.loads(text)
-    board, real_memory = Reader(folder), system.machine_memory
+    board = Reader(folder)
+    real_memory = system.machine_memory
     network = FaultyNetwork(board, member)
 
     def write_unless_full(write: Callable[..., Any], *arguments: Any) -> Any:

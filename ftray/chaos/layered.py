@@ -50,9 +50,14 @@ class LayeredCluster(Cluster):
     closes, this thread stays in the switch's namespace until shutdown."""
 
     def __init__(
-        self, heads: int = 3, nodes: int = 0, *, hooks: Callable[[str], list[tuple[str, str]]] = lambda name: [],
-        machines: Machines | None = None, **more: Any,
-    ) -> None:  # fmt: skip
+        self,
+        heads: int = 3,
+        nodes: int = 0,
+        *,
+        hooks: Callable[[str], list[tuple[str, str]]] = lambda name: [],
+        machines: Machines | None = None,
+        **more: Any,
+    ) -> None:
         self._machines = machines
         folder = scratch.make()
         self.board = NamespaceBoard(folder, machines) if machines is not None else Board(folder)

@@ -40,7 +40,8 @@ class LoadSamples:
         later: tuple[float, float] | None = None
         for at_ms, load in reversed(self._samples):
             if later is not None and (span_ms := min(later[0], end_ms) - max(at_ms, begin_ms)) > 0:
-                total, covered_ms = total + span_ms * later[1], covered_ms + span_ms
+                total = total + span_ms * later[1]
+                covered_ms = covered_ms + span_ms
             if at_ms <= begin_ms:
                 break
             later = at_ms, load

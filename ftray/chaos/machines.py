@@ -84,9 +84,11 @@ class Machines:
             _call("unshare", CLONE_NEWNET)
             self._switch = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
             _ip(
-                "link set lo up", f"link add switch address {SWITCH} type bridge",
-                f"address add {SUBNET}.{OWN}/24 dev switch", "link set switch up",
-            )  # fmt: skip
+                "link set lo up",
+                f"link add switch address {SWITCH} type bridge",
+                f"address add {SUBNET}.{OWN}/24 dev switch",
+                "link set switch up",
+            )
         except BaseException:
             self.close()
             raise
@@ -124,8 +126,10 @@ class Machines:
         thread.join()
         if not made:
             raise MachinesError("the system cannot create more namespaces")
-        self._spaces[name], self._numbers[name] = made[0], number
-        there, port = f"/proc/{os.getpid()}/fd/{made[0]}", f"port{number}"
+        self._spaces[name] = made[0]
+        self._numbers[name] = number
+        there = f"/proc/{os.getpid()}/fd/{made[0]}"
+        port = f"port{number}"
         with self._in(self._switch):
             _ip(f"link add {port} type veth peer name eth0 netns {there}", f"link set {port} master switch up")
         with self._in(made[0]):

@@ -108,7 +108,8 @@ class Chaos:
             if words not in REAL or REAL[words].lasts:
                 raise ValueError(f"{words!r} is not a repeatable fault: use, for example, 'kill worker'")
             kinds.append(self._checked(*words.split()))
-        before, stop = len(self.made), threading.Event()
+        before = len(self.made)
+        stop = threading.Event()
 
         def run() -> None:
             number = 0

@@ -74,13 +74,15 @@ def _kill(context: FaultContext, kind: FaultKind) -> Injection:
 
 def kill_worker(context: FaultContext, node: NodeProcess, row: dict[str, Any]) -> Injection:
     """`row` has the worker's `pid` and `actor_id`."""
-    pid, actor_id = row["pid"], row["actor_id"]
+    pid = row["pid"]
+    actor_id = row["actor_id"]
     made = Injection(name_of(pid, row, node), [pid], injector.send(context.kill, pid))
     if actor_id:
         made.recovered = _actor_restarted(context, actor_id, pid, made.at_ms)
         made.is_moot = lambda: _is_dead(context, actor_id)
     else:
-        made.recovered, made.workers = injector.tasks_retried(context, [pid], made.at_ms), [pid]
+        made.recovered = injector.tasks_retried(context, [pid], made.at_ms)
+        made.workers = [pid]
     return made
 
 
@@ -102,7 +104,8 @@ def _take_nodes(context: FaultContext, kind: FaultKind) -> Injection:
     if kind.target == "group":
         nodes = context.rng.sample(nodes, min(len(nodes), context.rng.randint(2, max(2, len(nodes) - 1))))
     workers = [row["pid"] for node, row in context.workers() if node in nodes]
-    has_notice, at_ms = kind.action == "preempt", clock_ms()
+    has_notice = kind.action == "preempt"
+    at_ms = clock_ms()
     for node in nodes:
         node.process.send_signal(signal.SIGTERM if has_notice else signal.SIGKILL)
 
@@ -136,7 +139,8 @@ def _kill_owner(context: FaultContext) -> Injection:
     if not owners:
         raise NoVictimError("no task of the workload 'owners' was reading")
     node, row = context.rng.choice(owners)
-    pid, rounds = row["pid"], [(driver, driver.rounds) for driver in context.drivers]
+    pid = row["pid"]
+    rounds = [(driver, driver.rounds) for driver in context.drivers]
     at_ms = injector.send(context.kill, pid)
 
     def look() -> tuple[float, str] | None:
@@ -207,7 +211,8 @@ def _power(context: FaultContext, kind: FaultKind) -> Injection:
 
 
 def _restart(context: FaultContext, kind: FaultKind) -> Injection:
-    cluster, of_heads = context.cluster, kind.target == "heads"
+    cluster = context.cluster
+    of_heads = kind.target == "heads"
     listed = cluster.heads if of_heads else injector.require_other_nodes(context)
     victims = {index: each for index, each in enumerate(listed) if each is not None}
 

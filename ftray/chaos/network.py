@@ -57,12 +57,16 @@ def disturb(context: FaultContext, kind: FaultKind) -> Injection:
     icmp = context.rng.choice(sorted(ICMP_ERRORS)) if kind.action == "reject" else ""
     condition = CONDITIONS[kind.action]
     if kind.target in GROUPS:
-        members, at_ms, hold = GROUPS[kind.target](context), clock_ms(), partial(board.hold, object())
+        members = GROUPS[kind.target](context)
+        at_ms = clock_ms()
+        hold = partial(board.hold, object())
         hold([condition(member.name, "", icmp) for member in members])
         made = Injection(", ".join(x.name for x in members), [x.pid for x in members], at_ms, partial(hold, []))
     else:
         victim = victim_of(context, kind)
-        nearest, at_ms, hold = _nearest(context, victim), clock_ms(), partial(board.hold, victim.process.name)
+        nearest = _nearest(context, victim)
+        at_ms = clock_ms()
+        hold = partial(board.hold, victim.process.name)
         hold(held := [condition(victim.process.name, nearest.name, icmp)])
         end = _flapping(context, hold, held) if kind.action == "flap" else partial(hold, [])
         made = victim.hit(context, at_ms, end)
@@ -104,8 +108,11 @@ def _flapping(
 
 def vanish(context: FaultContext, kind: FaultKind) -> Injection:
     """Kills a node or the leader silently: no connection is closed, and its address does not respond."""
-    board, victim = board_of(context), victim_of(context, kind, busy=True)
-    node, workers, at_ms = victim.process, victim.workers, clock_ms()
+    board = board_of(context)
+    victim = victim_of(context, kind, busy=True)
+    node = victim.process
+    workers = victim.workers
+    at_ms = clock_ms()
     board.hold(node.name, [Condition("cut", node.name)])
     context.kill(node.pid)
     if victim.leads:  # it was reachable until now

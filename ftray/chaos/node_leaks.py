@@ -23,7 +23,8 @@ def in_nodes(context: FaultContext) -> list[str]:
     found = []
     for node in list(context.cluster.nodes):
         name = f"node {node.node_id[:6]}"
-        status, memory = context.ask(node), context.ask(node, "memory")
+        status = context.ask(node)
+        memory = context.ask(node, "memory")
         if status is None or memory is None:
             found.append(f"{name} does not answer")
             continue

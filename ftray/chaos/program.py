@@ -203,7 +203,8 @@ class Program(Driver):
 
 def main() -> None:
     """Runs the workload's rounds and reports them to the engine."""
-    out, spec = int(sys.argv[1]), msgspec.json.decode(sys.argv[2], type=DriverSpec)
+    out = int(sys.argv[1])
+    spec = msgspec.json.decode(sys.argv[2], type=DriverSpec)
     os.set_inheritable(out, False)
     commands: queue.SimpleQueue[float] = queue.SimpleQueue()
 
@@ -229,7 +230,8 @@ def main() -> None:
         ftray.init(log_to_driver=False)
         workload = import_module(WORKLOADS[spec.workload].module).make(context)
         report("ready")
-        begun_ms, last_ms = 0.0, math.inf
+        begun_ms = 0.0
+        last_ms = math.inf
         try:
             while begun_ms <= last_ms:
                 begun_ms = clock_ms()

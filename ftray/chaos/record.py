@@ -232,10 +232,11 @@ class Run(msgspec.Struct, kw_only=True):
         """Whether a current or recent fault hit that process or its node."""
         return any(
             (death.pid in fault.pids or death.node_pid in fault.pids)
-            and fault.at_ms is not None and fault.at_ms <= death.at_ms
+            and fault.at_ms is not None
+            and fault.at_ms <= death.at_ms
             and (fault.until_ms is None or death.at_ms <= fault.until_ms + AFTERMATH_MS)
             for fault in reversed(self.faults)
-        )  # fmt: skip
+        )
 
 
 Kind = Literal["phase", "fault", "recovery", "sample", "check", "death", "lost", "note", "end"]

@@ -33,7 +33,9 @@ def _any_node(context: FaultContext) -> NodeProcess:
 
 
 def _exhaust(context: FaultContext, what: ConditionKind, victim: Victim) -> Injection:
-    board, key, at_ms = board_of(context), (what, victim.process.name), clock_ms()
+    board = board_of(context)
+    key = (what, victim.process.name)
+    at_ms = clock_ms()
     board.hold(key, [Condition(what, victim.process.name)])
     return victim.hit(context, at_ms, lambda: board.hold(key, []))
 
@@ -54,9 +56,12 @@ def fill_store(context: FaultContext, kind: FaultKind) -> Injection:
     at_ms = clock_ms()
     filler = subprocess.Popen(
         [sys.executable, "-m", "ftray.chaos.filler", str(size)],
-        stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, process_group=0,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        process_group=0,
         env={**os.environ, **context.cluster.environ, "FTRAY_ADDRESS": node.session_dir},
-    )  # fmt: skip
+    )
     context.helpers.append(filler)
 
     def end() -> None:

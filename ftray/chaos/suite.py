@@ -57,7 +57,8 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     def described(self) -> str:
         """For display."""
-        heads, nodes = f"{self.heads} head{'s' * (self.heads > 1)}", f"{self.nodes} node{'s' * (self.nodes > 1)}"
+        heads = f"{self.heads} head{'s' * (self.heads > 1)}"
+        nodes = f"{self.nodes} node{'s' * (self.nodes > 1)}"
         nodes = nodes.replace("node", "spot node") if self.spot else nodes
         return f"{heads}, {nodes} with {self.cpus:g} CPU{'s' * (self.cpus != 1)}{' each' * (self.nodes > 1)}"
 

@@ -33,8 +33,11 @@ class Bookkeeper:
         self._noticed = False
         self._said = ""
         self._notices: dict[str, Any] = {
-            "report": ledger.on_report, "reused": ledger.on_reused, "call": ledger.on_call, "count": self.count,
-        }  # fmt: skip
+            "report": ledger.on_report,
+            "reused": ledger.on_reused,
+            "call": ledger.on_call,
+            "count": self.count,
+        }
 
     def request(self, operation: str, arguments: Sequence[Any], reply: Reply) -> None:
         if operation in self._notices:

@@ -115,10 +115,15 @@ def _summarize(code: CodeType) -> Summary:
     of_variables += [use for inner in inners for use in inner.variables]
     imported = [*_imported(steps, of_variables), *(each for inner in inners for each in inner.imported)]
     return Summary(
-        digest, tuple(sorted(reads)), tuple(sorted(imports)), frozenset(strings),
+        digest,
+        tuple(sorted(reads)),
+        tuple(sorted(imports)),
+        frozenset(strings),
         frozenset(code.co_names).union(*(inner.names for inner in inners)),
-        tuple(dict.fromkeys(of_globals)), tuple(dict.fromkeys(of_variables)), tuple(dict.fromkeys(imported)),
-    )  # fmt: skip
+        tuple(dict.fromkeys(of_globals)),
+        tuple(dict.fromkeys(of_variables)),
+        tuple(dict.fromkeys(imported)),
+    )
 
 
 def _uses(steps: list[dis.Instruction]) -> tuple[list[Use], list[Use]]:
@@ -134,7 +139,8 @@ def _uses(steps: list[dis.Instruction]) -> tuple[list[Use], list[Use]]:
         *before, name = step.argval if type(step.argval) is tuple else (step.argval,)  # some steps do two things
         if not step.opname.startswith("STORE"):
             of_variables += [Use((each,), False) for each in before]
-        chain, end = [name], index + 1
+        chain = [name]
+        end = index + 1
         while True:
             if steps[end].opname in _ATTRIBUTE_READS:
                 chain.append(steps[end].argval)
@@ -166,10 +172,14 @@ def _subscribes(step: dis.Instruction) -> bool:
 
 
 def _imported(steps: list[dis.Instruction], variables: list[Use]) -> Iterator[tuple[int, Use]]:
-    level, module, names = 0, "", ()
+    level = 0
+    module = ""
+    names = ()
     for index, step in enumerate(steps):
         if step.opname == "IMPORT_NAME":
-            level, module, names = steps[index - 2].argval, step.argval, steps[index - 1].argval
+            level = steps[index - 2].argval
+            module = step.argval
+            names = steps[index - 1].argval
             yield level, Use((module, "__name__"), False)  # It is loaded, even if nothing is taken from it.
             origin: tuple[str, ...] = (module.partition(".")[0],)
         elif step.opname == "IMPORT_FROM":

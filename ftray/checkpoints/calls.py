@@ -110,10 +110,20 @@ class CheckpointedCalls:
     `on_large_result` receives a call before it releases its arguments, its large results, and whether it has run."""
 
     def __init__(
-        self, runtime: Runtime, job: Job, store: CheckpointStore | None, requests: Requests, identities: Identities,
-        tasks: TaskManager, submitter: TaskSubmitter, handoff: Handoff, spares: Spares, first_identities: Identities,
-        bookkeeper: Bookkeeper | None, on_large_result: Callable[[Call, list[bytes], bool], None],
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        job: Job,
+        store: CheckpointStore | None,
+        requests: Requests,
+        identities: Identities,
+        tasks: TaskManager,
+        submitter: TaskSubmitter,
+        handoff: Handoff,
+        spares: Spares,
+        first_identities: Identities,
+        bookkeeper: Bookkeeper | None,
+        on_large_result: Callable[[Call, list[bytes], bool], None],
+    ) -> None:
         self._runtime = runtime
         self._job = job
         self._store = store
@@ -260,7 +270,8 @@ class CheckpointedCalls:
         self._tasks.release(call.task)
 
     def _count(self, call: Call, outcome: str) -> None:
-        name, earlier = call.function.name, call.function.history.earlier
+        name = call.function.name
+        earlier = call.function.history.earlier
         if not call.key:
             outcome = NO_KEY
         if self._bookkeeper is not None:
@@ -282,12 +293,15 @@ class CheckpointedCalls:
         return call.function.name, call.key
 
     def _resolve(self, call: Call, record: Record, ran: bool) -> None:
-        task_id, count = call.task.task_id, call.task.num_returns
+        task_id = call.task.task_id
+        count = call.task.num_returns
         object_ids = [task_id + INDEX0] if count == 1 else return_ids(task_id, count)
         classes = (*call.function.classes, *call.classes) if record.classes else ()
         payloads = results.payloads_of(record, classes, self._job, call.function.name, self._address, object_ids)
-        entries, states = self._runtime.entries, self._runtime.states
-        wanted, large = [], []
+        entries = self._runtime.entries
+        states = self._runtime.states
+        wanted = []
+        large = []
         self._identities.used.update(call.inputs)
         for object_id, value, payload, identity in zip(
             object_ids, record.values, payloads, results.identities_of(call.key, record)
@@ -337,7 +351,8 @@ class CheckpointedCalls:
             return None
         if any(value.kind != kinds.INLINE for value in message.returns):
             return None  # its worker could not store it, and has warned
-        payloads, offset = [], 0
+        payloads = []
+        offset = 0
         for size in message.sizes or [value.size for value in message.returns]:
             payloads.append(payload[offset : offset + size])
             offset += size
@@ -356,7 +371,8 @@ class CheckpointedCalls:
             holds.release()
 
     def _send_commit(self, call: Call, record: Record, reply: Callable[[bytes | None], None]) -> None:
-        function, driver = call.function, self._job.driver
+        function = call.function
+        driver = self._job.driver
         self._send_profile(function)
         if self._bookkeeper is not None:
             self._bookkeeper.commit(function.name, call.key, record, function.source, reply)
@@ -375,7 +391,8 @@ class CheckpointedCalls:
     def run_locally(self, call: Call) -> None:
         """All steps, where submitting a task runs it. The inputs must be ready. Not under the lock."""
         assert self._store is not None
-        runtime, task = self._runtime, call.task
+        runtime = self._runtime
+        task = call.task
         self._identities.hash_ready(call.inputs)
         with runtime.lock:
             self._name(call, self._identities.get_all(call.inputs) or [""] * len(call.inputs))

@@ -103,12 +103,14 @@ def _column(arrow: Any, kind: Any, chunks: list[Any]) -> list[Any]:
     if not (is_list or is_large or types.is_string(kind) or types.is_binary(kind)):
         return [*parts, *(_serialized(arrow, chunk) for chunk in chunks)]
     subtract = import_module("pyarrow.compute").subtract
-    lengths, contents = [], []
+    lengths = []
+    contents = []
     for chunk in chunks:
         buffers = chunk.buffers()
         number = arrow.int64() if is_large else arrow.int32()
         offsets = arrow.Array.from_buffers(number, len(chunk) + 1, [None, buffers[1]], offset=chunk.offset)
-        first, last = offsets[0].as_py(), offsets[-1].as_py()
+        first = offsets[0].as_py()
+        last = offsets[-1].as_py()
         lengths.append(subtract(offsets[1:], offsets[:-1]))
         if is_list or last > first:
             contents.append((chunk.values if is_list else buffers[2]).slice(first, last - first))
@@ -132,7 +134,8 @@ def _bits(arrow: Any, chunks: list[Any]) -> bytes:
 
 def _serialized(arrow: Any, chunk: Any) -> bytes:
     """Of a rare layout, such as a union."""
-    batch, sink = arrow.record_batch([chunk], names=[""]), arrow.BufferOutputStream()
+    batch = arrow.record_batch([chunk], names=[""])
+    sink = arrow.BufferOutputStream()
     with arrow.ipc.new_stream(sink, batch.schema) as writer:
         writer.write_batch(batch)
     return xxh3_128_digest(sink.getvalue())

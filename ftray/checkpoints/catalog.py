@@ -57,7 +57,8 @@ def _groups(storage: BoundedStorage, may_be_gone: bool = False) -> dict[str, Fil
 
 
 def _summarize(storage: BoundedStorage, files: Files) -> Summary:
-    summary, seen = Summary(""), SpillingMap()
+    summary = Summary("")
+    seen = SpillingMap()
     replaced: set[bytes] = set()
 
     def fetch(name: str) -> tuple[Stat, bytes | None]:

@@ -50,7 +50,8 @@ def current_ids(names: Mapping[str, str], used: Iterable[type]) -> dict[str, str
 
 def replace_ids(payload: bytearray | mmap, ids: Mapping[str, str]) -> None:
     for old, new in ids.items():
-        before, after = _TEXT_OF_32 + old.encode(), _TEXT_OF_32 + new.encode()
+        before = _TEXT_OF_32 + old.encode()
+        after = _TEXT_OF_32 + new.encode()
         at = payload.find(before, 0) if len(before) == len(after) else -1
         while at >= 0:
             payload[at : at + len(before)] = after

@@ -38,7 +38,8 @@ class Commits:
         self._reactor = reactor
         self._handoff = handoff
         self._store = store
-        self._writer, self._outages = store.writer, store.directory.outages
+        self._writer = store.writer
+        self._outages = store.directory.outages
         self._held: deque[tuple[int, Callable[[bytes], None]]] = deque()
         """The unanswered commits, with their numbers."""
         self._count = 0
@@ -80,7 +81,8 @@ class Commits:
         while True:
             with suppress(Empty):
                 self._wakes.get(timeout=RETRY_S if self._writer.backlog.records else None)
-            is_last, last = self._is_closing, self._count
+            is_last = self._is_closing
+            last = self._count
             self._writing_since_s = system.monotonic()
             try:
                 self._store.finish() if is_last else self._writer.flush()

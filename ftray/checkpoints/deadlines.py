@@ -116,7 +116,8 @@ class BoundedStorage:
                     turns.put(None)
                     work()
                 name, outcome = self._next(outcomes, size_bytes / BYTES_PER_S_MIN)
-                running, window = running - 1, min(window + 1, WINDOW)
+                running = running - 1
+                window = min(window + 1, WINDOW)
                 yield name, outcome
                 failed = isinstance(outcome, OSError) and not isinstance(outcome, FileNotFoundError)
                 failures = failures + 1 if failed else 0

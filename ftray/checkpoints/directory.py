@@ -73,13 +73,19 @@ class Directory:
         if not self.outages.on_failure(activity, error, started_s, system.monotonic()):
             return
         if activity in _READS:
-            what, effect = "cannot be read from", "Calls run again until that ends"
+            what = "cannot be read from"
+            effect = "Calls run again until that ends"
         else:
-            what, effect = "cannot be stored in", "Their writes are retried"
+            what = "cannot be stored in"
+            effect = "Their writes are retried"
         log.warning(
             "checkpointed results %s %s: %s. The program goes on. %s. %s",
-            what, shown(self.storage), cause_of(error).rstrip("."), effect, remedy_for(error),
-        )  # fmt: skip
+            what,
+            shown(self.storage),
+            cause_of(error).rstrip("."),
+            effect,
+            remedy_for(error),
+        )
 
     def is_paused(self, activity: Activity) -> bool:
         return self.outages.is_paused(activity, system.monotonic())

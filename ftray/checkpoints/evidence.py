@@ -104,7 +104,8 @@ def gather(watcher: Watcher, uses: Uses, here: Surroundings) -> Evidence:
     view = Modules(loaded)
     reach = Reach(view.find, [name for name in loaded if name not in watcher.unseen or not watcher.shared])
     reach.attributes |= uses.words & watching.TELLING
-    roots, notes = dict(uses.roots), uses.notes | watcher.common
+    roots = dict(uses.roots)
+    notes = uses.notes | watcher.common
     if {"sys", "modules"} <= uses.words:
         roots["sys", "modules"] = False
     while True:
@@ -152,7 +153,8 @@ def differences(evidence: Evidence, here: Surroundings) -> list[str]:
     for reference, called in evidence.roots:
         reach.use(reference, called)
     reach.finish()
-    then, now = evidence.facts, _measure(evidence, reach, view, here)
+    then = evidence.facts
+    now = _measure(evidence, reach, view, here)
     found = [subject for subject in then | now if then.get(subject) != now.get(subject)]
     edited = [subject for subject in found if subject in then and subject in now]
     return [subject for subject in edited if not subject.startswith("the module ")] or found
@@ -174,7 +176,8 @@ def _subjects(
     reach: Reach, view: Modules, roots: dict[Reference, bool], notes: set[Note], words: set[str], here: Surroundings
 ) -> Evidence:
     evidence = Evidence(sorted(roots.items()), sorted(reach.attributes & watching.TELLING), sorted(reach.outlines))
-    by_import, folder = Modules(), ""
+    by_import = Modules()
+    folder = ""
     with suppress(FileNotFoundError):  # A task may leave its worker in a temporary folder.
         folder = os.path.join(os.getcwd(), "")
     for name in (*evidence.modules, *sorted(reach.packages & view.places.keys())):
@@ -237,7 +240,8 @@ def _state(reach: Reach, module: str, name: str) -> bytes:
     variables = getattr(sys.modules.get(module), "__dict__", {})
     if name not in variables or module not in reach.outlines:
         return b""
-    value, digest = variables[name], Fingerprinter().digest
+    value = variables[name]
+    digest = Fingerprinter().digest
     try:
         found = digest(value, name)
     except UnstableError:  # such as a connection
@@ -255,7 +259,8 @@ package_digest = lru_cache(maxsize=1024)(lambda name, place, stamp: packages.con
 
 def _matching(variables: Iterable[str], words: list[str]) -> list[str]:
     """The variables whose names are words, end with one, or begin with one that looks like a prefix."""
-    known, prefixes = set(words), tuple(word for word in words if word.endswith("_") and word[0] != "_")
+    known = set(words)
+    prefixes = tuple(word for word in words if word.endswith("_") and word[0] != "_")
     found = []
     for name in sorted(variables):
         parts = name.upper().split("_")

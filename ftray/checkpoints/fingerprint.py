@@ -147,9 +147,11 @@ class Fingerprinter:
     nothing is unstable."""
 
     def __init__(
-        self, substitute: Callable[[Any], Any] = lambda value: NotImplemented,
-        is_cache: Callable[[str, str], bool] = lambda module, name: False, follows: bool = True,
-    ) -> None:  # fmt: skip
+        self,
+        substitute: Callable[[Any], Any] = lambda value: NotImplemented,
+        is_cache: Callable[[str, str], bool] = lambda module, name: False,
+        follows: bool = True,
+    ) -> None:
         self._substitute = substitute
         self._is_cache = is_cache
         self._follows = follows
@@ -210,7 +212,8 @@ class Fingerprinter:
             self._foreign -= foreign
 
     def _once(self, value: Any) -> bytes:
-        identity, kind = id(value), type(value)
+        identity = id(value)
+        kind = type(value)
         if (done := self._done.get((identity, self._ambient))) is not None:
             return done[0]
         if (depth := self._open.get(identity)) is not None:
@@ -259,7 +262,8 @@ class Fingerprinter:
 
     def _function(self, function: FunctionType) -> list[bytes]:
         """Without its docstring and annotations."""
-        code, variables = function.__code__, function.__globals__
+        code = function.__code__
+        variables = function.__globals__
         module = str(variables.get("__name__"))
         version = self._version_of(module)
         parts = self._tagged("function", (function.__name__, version))
@@ -275,7 +279,9 @@ class Fingerprinter:
 
     def _body(self, function: FunctionType, own: bool) -> list[bytes]:
         """`own`: it is the user's, and not such a thing as a decorator's wrapper around the user's."""
-        code, variables, user = function.__code__, function.__globals__, function.__name__
+        code = function.__code__
+        variables = function.__globals__
+        user = function.__name__
         summary = summarize(code)
         parts = [summary.digest, self._at("a default", (function.__defaults__, function.__kwdefaults__))]
         parts.append(self._at(f"an attribute of {user}", vars(function)))
@@ -314,7 +320,8 @@ class Fingerprinter:
     def _used(self, use: Use, value: Any, home: str, where: str) -> bytes:
         """Follows attributes and keys, so that only the part that is used counts. `home` is the imported module that
         has the variable, if it does not travel."""
-        chain, used = use.chain, 1
+        chain = use.chain
+        used = 1
         source = (home, chain[0]) if home else None
         while used < len(chain):
             if type(value) is dict and chain[used] == "get" and type(chain[-1]) is tuple and used == len(chain) - 2:
@@ -325,7 +332,8 @@ class Fingerprinter:
                 source = (value.__name__, chain[used]) if _is_imported(value) else None
             elif source is not None and self._is_cache(*source):
                 break
-            value, used = inner, used + 1
+            value = inner
+            used = used + 1
         called = use.called and used == len(use.chain)
         if source is not None:
             self._root(source, called)
@@ -374,7 +382,8 @@ class Fingerprinter:
         return combine(ascii(module).encode(), self.sources.digest([(module, True)]) if self._follows else b"")
 
     def _class(self, kind: type) -> list[bytes]:
-        module, name = str(kind.__module__), kind.__qualname__
+        module = str(kind.__module__)
+        name = kind.__qualname__
         version = self._version_of(module)
         compiled = not kind.__flags__ & _HEAP_TYPE
         if version is not None and (compiled or find_by_name(module, name) is kind):
@@ -404,7 +413,8 @@ class Fingerprinter:
         return found
 
     def _method(self, method: Any) -> list[bytes]:
-        owner, name = method.__self__, getattr(method, "__name__", "")
+        owner = method.__self__
+        name = getattr(method, "__name__", "")
         if owner is None or isinstance(owner, ModuleType):
             return self._tagged("builtin", (method.__qualname__, owner))
         for module in ("random", "numpy.random"):  # Their functions are methods of a generator with a random seed.
@@ -455,7 +465,8 @@ class Fingerprinter:
             return [*self._tagged(kind.__name__, (view.format, view.shape)), content]
         if kind.__module__.partition(".")[0] not in ("numpy", "pandas"):
             return None
-        numpy, pandas = sys.modules["numpy"], sys.modules.get("pandas")
+        numpy = sys.modules["numpy"]
+        pandas = sys.modules.get("pandas")
         if kind is numpy.ndarray or kind is numpy.memmap:
             parts = self._tagged("array", (kind, value.dtype, value.shape))
             if value.dtype.names:  # the padding between fields is arbitrary

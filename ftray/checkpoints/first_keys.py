@@ -28,7 +28,8 @@ class FirstFingerprinter(Fingerprinter):
         return self._once(value)
 
     def _body(self, function: FunctionType, own: bool) -> list[bytes]:
-        code, variables = function.__code__, function.__globals__
+        code = function.__code__
+        variables = function.__globals__
         summary = summarize(code)
         parts = [summary.digest, self._encode((function.__defaults__, function.__kwdefaults__))]
         parts.append(self._encode(vars(function)))

@@ -17,7 +17,9 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 VERSION = 1
-LOG_MAGIC, VALUE_MAGIC, PROGRESS_MAGIC = b"FTRAYLOG", b"FTRAYVAL", b"FTRAYPRO"
+LOG_MAGIC = b"FTRAYLOG"
+VALUE_MAGIC = b"FTRAYVAL"
+PROGRESS_MAGIC = b"FTRAYPRO"
 HEADER_BYTES = 64
 """The magic, the version, and zeros. A value after it is aligned as in the object store."""
 KEY_BYTES = 16
@@ -83,7 +85,8 @@ Frame = tuple[int, bytes, bytes]
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_records, _titles = msgspec.msgpack.Decoder(Record), msgspec.msgpack.Decoder(Title)
+_records = msgspec.msgpack.Decoder(Record)
+_titles = msgspec.msgpack.Decoder(Title)
 _DECODING_ERRORS = (msgspec.DecodeError, UnicodeError, RecursionError)
 
 
@@ -208,7 +211,8 @@ class LogReader:
         self._read = read
         self._size = size
         self._read_bytes = read_bytes
-        self._start, self._window = 0, b""
+        self._start = 0
+        self._window = b""
         self.damaged_bytes = 0
         """What has been skipped, apart from a last frame that is cut short: its writer was killed, or is at work."""
 

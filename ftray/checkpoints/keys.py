@@ -34,7 +34,8 @@ class Scope:
     __slots__ = ("_counts", "actor", "name")
 
     def __init__(self, name: bytes, actor: bytes = b"") -> None:
-        self.name, self.actor = name, actor
+        self.name = name
+        self.actor = actor
         self._counts = SpillingMap()
 
     def name_call(self, *parts: bytes) -> bytes:

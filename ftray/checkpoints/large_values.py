@@ -115,7 +115,8 @@ class LargeValues:
         return large if stored else None
 
     def _write_here(self, job: Job, function: str, large: Large, chunks: Chunks) -> bool:
-        access, name = self._access(job), formats.value_name(formats.group_of(function), large.digest)
+        access = self._access(job)
+        name = formats.value_name(formats.group_of(function), large.digest)
         if access.is_stalled() or system.monotonic() < access.unshared_until_s:
             return False
         marker = b"" if access.is_shared else self._requests.ask(job.driver, "own_log", function)
@@ -139,7 +140,8 @@ class LargeValues:
         return True
 
     def _upload(self, job: Job, function: str, large: Large, chunks: Chunks) -> bool:
-        upload, offset = system.urandom(16), 0
+        upload = system.urandom(16)
+        offset = 0
         for data in _pieces(chunks, self._piece_bytes()):
             if self._requests.ask(job.driver, "upload", upload, offset, data) is None:
                 return False
@@ -157,7 +159,8 @@ class LargeValues:
             return self._spares.load_substitute(stub)
         if (spare := self._spares.read(stub)) is not None:
             return deserialize(spare)
-        access, started_s = self._access(stub.job), system.monotonic()
+        access = self._access(stub.job)
+        started_s = system.monotonic()
         asked: set[bool] = set()
         why = "its task is not known any more"
         while True:
@@ -205,7 +208,8 @@ class LargeValues:
         key = (stub.large.digest, *stub.class_ids.items())
         if (data := self._cache.get(key)) is not None:
             return data
-        group, access = formats.group_of(stub.function), self._access(stub.job)
+        group = formats.group_of(stub.function)
+        access = self._access(stub.job)
         name = formats.value_name(group, stub.large.digest)
         if self.own is not None and self.own[0] == stub.job:
             data = _read_whole(partial(self.own[1].read, name, insists=insists), stub.large)
@@ -226,7 +230,8 @@ class LargeValues:
         self._cache.pop(key, None)
 
     def _read_at_driver(self, job: Job, group: str, digest: bytes, offset: int, count: int) -> bytes:
-        parts, step = [], self._piece_bytes()
+        parts = []
+        step = self._piece_bytes()
         for at in range(0, count, step):
             part = self._requests.ask(job.driver, "read", group, digest, offset + at, min(step, count - at))
             if part is None:

@@ -66,7 +66,8 @@ class Ledger:
         if doubt:
             self._doubts[key] = doubt
         known = self._source(source)
-        known.site, known.reports[worker] = msgspec.msgpack.decode(site, type=Site), (key, None)
+        known.site = msgspec.msgpack.decode(site, type=Site)
+        known.reports[worker] = (key, None)
 
     def on_reused(self, source: bytes, own_site: bytes, site: bytes, evidence: bytes) -> None:
         """A task uses a stored result of the source, and so depends on this report of an earlier job. `site` is empty
@@ -88,7 +89,8 @@ class Ledger:
         if source not in self._sources or not self._sources[source].reports:
             return b"", [], ""
         found: dict[bytes, tuple[bytes, Site | None]] = {}
-        ahead, seen = [source], {source}
+        ahead = [source]
+        seen = {source}
         for each in ahead:
             if (callee := self._sources.get(each)) is not None:
                 for report, site in callee.reports.values():

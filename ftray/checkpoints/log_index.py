@@ -24,7 +24,8 @@ from ftray.checkpoints.outages import Activity, is_permanent
 from ftray.checkpoints.spilling_map import SpillingMap
 from ftray.checkpoints.storage import Stat
 
-PATIENCE_S, RETRY_S = 5.0, 0.25
+PATIENCE_S = 5.0
+RETRY_S = 0.25
 LISTINGS_MAX = 5
 WHOLE_BYTES_MAX = 6 << 20
 """A log up to this size is read with one request, and a larger one in pieces of this size."""
@@ -71,7 +72,9 @@ class LogIndex:
             unread = self._list()
             with self._lock:
                 if not self.is_listed:
-                    self._unread, self.earlier_groups, self.is_listed = unread, frozenset(unread), True
+                    self._unread = unread
+                    self.earlier_groups = frozenset(unread)
+                    self.is_listed = True
 
     def _list(self) -> dict[str, dict[str, int | None]]:
         try:
@@ -187,7 +190,8 @@ class LogIndex:
 
     def _read_logs(self, function: str, unread: dict[str, int | None]) -> bool:
         """Removes those from `unread` that it has dealt with. True if some were gone."""
-        sizes, group = dict(unread), formats.group_of(function)
+        sizes = dict(unread)
+        group = formats.group_of(function)
         names = sorted(sizes, key=lambda name: sizes[name] or 0, reverse=True)
         most = min(sizes[names[0]] or WHOLE_BYTES_MAX, WHOLE_BYTES_MAX) if names else 0
         gone: list[str] = []

@@ -69,7 +69,8 @@ class LogMerger:
                 self._merge(function, sizes)
                 return True
         with self._lock:
-            names, self._replaced = self._replaced[:DISCARDED_MAX], self._replaced[DISCARDED_MAX:]
+            names = self._replaced[:DISCARDED_MAX]
+            self._replaced = self._replaced[DISCARDED_MAX:]
         if names:
             self._delete(names, goes_on)
         return bool(names)

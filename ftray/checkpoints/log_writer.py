@@ -24,7 +24,8 @@ from ftray.checkpoints.log_merger import LogMerger
 from ftray.checkpoints.outages import Activity, is_full, is_permanent
 from ftray.checkpoints.storage import shown
 
-BATCH_MAX, BATCH_BYTES_MAX = 20_000, 16 << 20
+BATCH_MAX = 20_000
+BATCH_BYTES_MAX = 16 << 20
 TRIAL_MAX = 8
 """While writes fail, an attempt begins with so many records, which bounds its cost."""
 

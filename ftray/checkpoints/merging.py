@@ -40,7 +40,10 @@ class Log:
         self.is_whole = False
 
     def __iter__(self) -> Iterator[tuple[bytes, int, bytes, bytes]]:
-        origin, end, expected, sized = self._id, HEADER_BYTES, -1, False
+        origin = self._id
+        end = HEADER_BYTES
+        expected = -1
+        sized = False
         for offset, key, frame in self._reader:
             end = offset + len(frame)
             if key != TITLE_KEY:

@@ -77,7 +77,8 @@ class Outages:
         self._failing: dict[Activity, _Failure] = {}
         self._reported = False
         """Nothing has succeeded since the last new failure."""
-        self._reports, self._reported_s = 0, 0.0
+        self._reports = 0
+        self._reported_s = 0.0
         self._recovered_s = float("-inf")
         self.stalled_until_s = 0.0
         """After a slow failure, until something succeeds: the directory probably hangs, so no write is awaited."""
@@ -97,11 +98,14 @@ class Outages:
             return False
         if self._reports >= REPORTS_MAX and now_s - self._reported_s < REPORT_PERIOD_S:
             return False
-        self._reported, self._reports, self._reported_s = True, self._reports + 1, now_s
+        self._reported = True
+        self._reports = self._reports + 1
+        self._reported_s = now_s
         return True
 
     def on_success(self, activity: Activity, now_s: float) -> None:
-        self._reported, self.stalled_until_s = False, 0.0
+        self._reported = False
+        self.stalled_until_s = 0.0
         if self._failing.pop(activity, None) is not None:  # The others may have had the same cause.
             self._recovered_s = now_s
             for other, failure in list(self._failing.items()):

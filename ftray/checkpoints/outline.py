@@ -261,7 +261,8 @@ class _Reader(ast.NodeVisitor):
         self._scope = self._top = _Scope()
         self._in_function = self._in_class = self._in_wrapper = False
         self.visit(node)
-        statement.binds, statement.aliases = self._top.locals | {x for x, _ in self._top.aliases}, self._top.aliases
+        statement.binds = self._top.locals | {x for x, _ in self._top.aliases}
+        statement.aliases = self._top.aliases
         for into, chain in self._top.noted:
             into.add((module, *chain))
 
@@ -282,7 +283,8 @@ class _Reader(ast.NodeVisitor):
     def _inside(self, names: Iterable[str], nodes: Iterable[ast.AST], is_function: bool) -> None:
         before = self._scope, self._in_function, self._in_class
         scope = self._scope = _Scope(names)
-        self._in_function, self._in_class = self._in_function or is_function, False
+        self._in_function = self._in_function or is_function
+        self._in_class = False
         for node in nodes:
             self.visit(node)
         self._scope, self._in_function, self._in_class = before
@@ -429,7 +431,8 @@ class _Reader(ast.NodeVisitor):
         self._call(node, fills=False)
 
     def _call(self, node: ast.Call, fills: bool) -> None:
-        statement, chain = self.statement, _chain(node.func)
+        statement = self.statement
+        chain = _chain(node.func)
         arguments = [*node.args, *(keyword.value for keyword in node.keywords)]
         method = node.func.attr if isinstance(node.func, ast.Attribute) else ""
         statement.attributes.update(chain[1:])

@@ -33,16 +33,19 @@ def is_exempt(module: str, path: str) -> bool:
 
 def installed_root(module: str, path: str) -> tuple[str, str] | None:
     """The name and the folder or file of the installed package that has a module. None for the user's own."""
-    parts, root = module.split("."), path
+    parts = module.split(".")
+    root = path
     for _ in range(len(parts) + os.path.basename(path).startswith("__init__.")):
         root = os.path.dirname(root)
     if not path.startswith(os.path.join(root, parts[0])):  # loaded under a name that is not its path
         return (module, path) if in_site_packages(path) else None
-    name, place = module, path
+    name = module
+    place = path
     for count in range(1, len(parts) + 1):  # the outermost that is no namespace package
         folder = os.path.join(root, *parts[:count])
         if os.path.exists(os.path.join(folder, "__init__.py")):
-            name, place = ".".join(parts[:count]), folder
+            name = ".".join(parts[:count])
+            place = folder
             break
     if not in_site_packages(root) and not _records_of(root, os.path.relpath(place, root), stamp(root)):
         return None

@@ -40,7 +40,8 @@ def _digest(parts: Sequence[bytes]) -> bytes:
 
 class ProgressFiles:
     def __init__(self, directory: Directory) -> None:
-        self._storage, self._warn = directory.bounded, directory.warn
+        self._storage = directory.bounded
+        self._warn = directory.warn
 
     def write(self, checkpoint: Checkpoint, call: str, parts: Sequence[bytes]) -> None:
         header = KEYED_HEADER if parts[0].startswith(KEYED) else formats.header(PROGRESS_MAGIC)

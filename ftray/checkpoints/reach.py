@@ -41,9 +41,24 @@ Find = Callable[[str], Outline | str | None]
 _LOOKS_INSIDE = frozenset(("eval", "exec", "globals"))
 _SHOWS_GLOBALS = frozenset(("__globals__", "f_globals"))
 _ONLY_DEFINE = sys.stdlib_module_names | {
-    "attr", "attrs", "click", "ftray", "jax", "loguru", "msgspec", "numba", "pydantic", "pydantic_settings", "pytest",
-    "ray", "sklearn", "tenacity", "torch", "typer", "typing_extensions",
-}  # fmt: skip
+    "attr",
+    "attrs",
+    "click",
+    "ftray",
+    "jax",
+    "loguru",
+    "msgspec",
+    "numba",
+    "pydantic",
+    "pydantic_settings",
+    "pytest",
+    "ray",
+    "sklearn",
+    "tenacity",
+    "torch",
+    "typer",
+    "typing_extensions",
+}
 """Packages whose decorators and base classes affect only what they define, unless they are named `register`."""
 
 
@@ -54,7 +69,8 @@ class Target(NamedTuple):
     name: str
 
 
-_ANY_PACKAGE, _ANYTHING = Target("any package", ""), Target("anything", "")
+_ANY_PACKAGE = Target("any package", "")
+_ANYTHING = Target("anything", "")
 _PROCESS_WIDE: dict[Reference, Target] = {
     ("os", "environ"): _ANY_PACKAGE, ("os", "putenv"): _ANY_PACKAGE, ("dotenv", "load_dotenv"): _ANYTHING,
     ("random", "seed"): _ANY_PACKAGE, ("sys", "path"): _ANYTHING,
@@ -172,7 +188,8 @@ class Reach:
         if reference in seen or len(reference) > 64:  # modules may import each other's names in a circle
             return
         seen.add(reference)
-        module, names = reference[0], reference[1:]
+        module = reference[0]
+        names = reference[1:]
         outline = self._find(module)
         if not isinstance(outline, Outline):
             if outline is not None:
@@ -184,7 +201,8 @@ class Reach:
         if not names or names[0] == "__dict__":
             yield Target(module, "*"), ()
             return
-        name, rest = names[0], names[1:]
+        name = names[0]
+        rest = names[1:]
         yield Target(module, name), rest
         for statement in (*outline.bound.get(name, ()), *outline.bound.get("*", ())):
             for alias, original in statement.aliases:
@@ -228,7 +246,8 @@ class Reach:
         self.counted[statement] = described or self.counted.get(statement, False)
 
     def _follow(self, statement: Statement) -> None:
-        module, outline = statement.module, self.outlines[statement.module]
+        module = statement.module
+        outline = self.outlines[statement.module]
         self.targets.update(Target(module, name) for name in statement.binds)
         self.attributes |= statement.attributes | (statement.strings & {"__subclasses__"})
         self.strings |= statement.strings
@@ -291,10 +310,11 @@ class Reach:
 
     def _mutable(self, found: Iterable[tuple[Target, Reference]], packages: bool) -> set[Target]:
         return {
-            target for target, _ in found
+            target
+            for target, _ in found
             if (target.name == "*" or self._bindings(target) or (packages and not target.name))
             and not self._is_only(target, FUNCTION, CONSTANT, IMPORT)
-        }  # fmt: skip
+        }
 
     def _effects_at_import(self, statement: Statement) -> set[Target]:
         called = self._all(statement.runs | statement.decorators)
@@ -329,7 +349,8 @@ class Reach:
 
     def _indirect_effects(self, statement: Statement, writes: set[Reference], packages: bool) -> set[Target]:
         """What a statement changes under another name, as in `part = CONFIG["a"]; part["b"] = 1`, or without one."""
-        written, affected = self._all(writes), self._all(statement.affects)
+        written = self._all(writes)
+        affected = self._all(statement.affects)
         ahead = self._all(statement.alters)
         ahead += [each for target, _ in written + affected for each in self._origins(target)]
         shared: set[tuple[Target, Reference]] = set()

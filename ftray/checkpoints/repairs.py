@@ -118,7 +118,8 @@ class Repairs:
         self._runtime.flush()
 
     def _new_call(self, kept: _Kept) -> Call:
-        context, call = self._runtime.root_context, copy(kept.call)
+        context = self._runtime.root_context
+        call = copy(kept.call)
         task_id = context.prefix + context.counter().to_bytes(4, "little")
         task = call.task = replace(call.task, task_id=task_id, attempt=0, last_attempt=0, frame=b"")
         self._submitter.defer(task, call.payload, "")
@@ -132,7 +133,8 @@ class Repairs:
         return call
 
     def _answer(self, kept: _Kept, object_id: bytes, insists: bool, reply: Reply, new_id: bytes, new: Entry) -> None:
-        known, entry = self._identities.known, self._runtime.entries.get(object_id)
+        known = self._identities.known
+        entry = self._runtime.entries.get(object_id)
         if entry is None:
             reply(None)
         elif new.state is FAILED:

@@ -39,9 +39,12 @@ class Requests:
     """`serve` handles a request to this process."""
 
     def __init__(
-        self, runtime: Runtime, peers: Peers, objects: ObjectAccess,
+        self,
+        runtime: Runtime,
+        peers: Peers,
+        objects: ObjectAccess,
         serve: Callable[[str, Sequence[Any], Reply], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._runtime = runtime
         self._peers = peers
         self._objects = objects

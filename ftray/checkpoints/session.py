@@ -52,11 +52,17 @@ class Checkpoints:
         self._service: CheckpointService | None = None
 
     def join(
-        self, core: Core, job: Job, hash_value: Callable[[Any], Identity], hash_first: Callable[[Any], Identity],
+        self,
+        core: Core,
+        job: Job,
+        hash_value: Callable[[Any], Identity],
+        hash_first: Callable[[Any], Identity],
         store: CheckpointStore | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Lets this process submit checkpointed calls. Not under the lock."""
-        runtime, tasks, submitter = core.runtime, core.task_manager, core.submitter
+        runtime = core.runtime
+        tasks = core.task_manager
+        submitter = core.submitter
         with runtime.lock:
             if self.job is None:
                 self._handoff = handoff = Handoff(runtime)
@@ -68,9 +74,19 @@ class Checkpoints:
                 self._bookkeeper = None if self._service is None else Bookkeeper(runtime.reactor, self._service)
                 self._repairs = Repairs(runtime, identities, submitter, self.spares)
                 self.calls = CheckpointedCalls(
-                    runtime, job, store, self.requests, identities, tasks, submitter, handoff, self.spares,
-                    self._first_identities, self._bookkeeper, self._repairs.keep,
-                )  # fmt: skip
+                    runtime,
+                    job,
+                    store,
+                    self.requests,
+                    identities,
+                    tasks,
+                    submitter,
+                    handoff,
+                    self.spares,
+                    self._first_identities,
+                    self._bookkeeper,
+                    self._repairs.keep,
+                )
                 tasks.checkpoints = self.calls
                 self.job = job
 

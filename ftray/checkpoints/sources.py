@@ -54,9 +54,11 @@ class Modules:
     files of modules that were loaded by path, and `otherwise` those to use if no import finds a module."""
 
     def __init__(
-        self, loaded: Mapping[str, Loaded] | None = None, paths: Mapping[str, str] | None = None,
+        self,
+        loaded: Mapping[str, Loaded] | None = None,
+        paths: Mapping[str, str] | None = None,
         otherwise: Mapping[str, str] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._loaded = loaded or {}
         self._paths = paths or {name: each.path for name, each in self._loaded.items()}
         self._otherwise = otherwise or {}
@@ -68,12 +70,14 @@ class Modules:
         """The modules that were found, but whose source was not."""
 
     def _find(self, module: str) -> Outline | str | None:
-        top, parent = module.partition(".")[0], module.rpartition(".")[0]
+        top = module.partition(".")[0]
+        parent = module.rpartition(".")[0]
         if top in ("ftray", "__main__"):  # What a task uses of the main program travels with it.
             return top
         if parent and isinstance(package := self.find(parent), str):
             return package
-        loaded, path = self._loaded.get(module), self.path_of(module)
+        loaded = self._loaded.get(module)
+        path = self.path_of(module)
         if path is None:
             return None
         if packages.is_exempt(module, path):

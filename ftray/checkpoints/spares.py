@@ -50,7 +50,8 @@ class Spares:
         with suppress(FtrayError):
             owner = link.peer
             self._objects.write(spare, value, owner.worker_id, False, task.attempt, owner.node_id, not task.attempt)
-            stub.spare, stub.spare_node = spare, self._runtime.node_id
+            stub.spare = spare
+            stub.spare_node = self._runtime.node_id
 
     # --- in the owner, under the lock ---------------------------------------------------------------------------------
 

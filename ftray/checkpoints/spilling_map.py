@@ -64,7 +64,8 @@ class SpillingMap:
                 database = sqlite3.connect("", check_same_thread=False)
                 database.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
                 database.execute("CREATE TABLE map (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID")
-                self._database, self._filter = database, bytearray(FILTER_BITS // 8)
+                self._database = database
+                self._filter = bytearray(FILTER_BITS // 8)
             # Many rows in each statement: every step releases the GIL, and may wait long to get it back.
             keys = sorted(self._recent)
             with self._database:
@@ -78,12 +79,14 @@ class SpillingMap:
             for key in self._recent:
                 bit = crc32(key) % FILTER_BITS
                 self._filter[bit >> 3] |= 1 << (bit & 7)
-            self._recent, self._size_bytes = {}, 0
+            self._recent = {}
+            self._size_bytes = 0
 
     def close(self) -> None:
         if self._database is not None:
             self._database.close()
-        self._database, self._recent = None, {}
+        self._database = None
+        self._recent = {}
 
     def __del__(self) -> None:
         self.close()

@@ -64,7 +64,8 @@ def _write_at(fd: int, offset: int, chunks: Chunks) -> None:
         view = memoryview(chunk)
         while view:
             written = system.pwrite(fd, view, offset)
-            view, offset = view[written:], offset + written
+            view = view[written:]
+            offset = offset + written
 
 
 class Folder:
@@ -78,7 +79,8 @@ class Folder:
         return f"{self.location}/{name}"
 
     def create(self) -> None:
-        missing, path = [], self.location.rstrip("/")
+        missing = []
+        path = self.location.rstrip("/")
         while path and path != "/" and not system.exists(path):
             path = os.path.dirname(path)
             missing.append(path)

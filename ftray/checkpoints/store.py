@@ -73,7 +73,8 @@ class CheckpointStore:
         self.writer = LogWriter(directory, self._index, self._merger)
         self._verified: dict[str, Stat] = {}
         self._wakes: system.SimpleQueue[None] = system.SimpleQueue()
-        self._starting, self._merging = system.Lock(), system.Lock()
+        self._starting = system.Lock()
+        self._merging = system.Lock()
         self._has_thread = self._ending = False
         self._merges_until_s = inf
         try:
@@ -85,7 +86,8 @@ class CheckpointStore:
             ) from None
 
     def _open(self) -> None:
-        directory, started_s = self.directory, system.monotonic()
+        directory = self.directory
+        started_s = system.monotonic()
         refusal: OSError | None = None
         try:
             directory.bounded.call(self.storage.create)
@@ -221,7 +223,8 @@ class CheckpointStore:
         """Writes what waits, and merges the small logs. Blocks."""
         self._ending = True
         self._wakes.put(None)
-        started_s, backlog = system.monotonic(), self.writer.backlog
+        started_s = system.monotonic()
+        backlog = self.writer.backlog
         self._merges_until_s = started_s + FINISH_MERGE_S
         while True:
             self.writer.flush()
@@ -239,14 +242,17 @@ class CheckpointStore:
 
     def close(self) -> None:
         """Reports what has not been stored."""
-        self._ending, self._merges_until_s = True, -inf
+        self._ending = True
+        self._merges_until_s = -inf
         self._wakes.put(None)
         if count := self.writer.unstored():
             error = self._write_error()
             log.warning(
                 "%s could not be stored in %s%s. A later run computes %s again%s",
-                f"{count:,} checkpointed result{'s' * (count > 1)}", shown(self.storage),
-                "" if error is None else f" ({cause_of(error).rstrip('.')})", "them" if count > 1 else "it",
+                f"{count:,} checkpointed result{'s' * (count > 1)}",
+                shown(self.storage),
+                "" if error is None else f" ({cause_of(error).rstrip('.')})",
+                "them" if count > 1 else "it",
                 "" if error is None else f". {remedy_for(error)}",
-            )  # fmt: skip
+            )
         self._index.close()

@@ -74,7 +74,8 @@ class Tally:
         if not self.resumed:
             return ""
         reused = sum(counts[REUSED] for counts in self._counts.values())
-        lines, total = [], sum(counts.total() for counts in self._counts.values())
+        lines = []
+        total = sum(counts.total() for counts in self._counts.values())
         for function, counts in self._counts.items():
             reasons = [(why, count) for why, count in counts.most_common() if why != REUSED]
             if reasons:

@@ -33,7 +33,12 @@ from ftray.checkpoints.bytecode import summarize
 from ftray.checkpoints.sources import Loaded, file_of, read
 from ftray.worker.runtime.context import current_task
 
-NAME, WORD, VARIABLE, LIBRARY_VARIABLE, SCAN, ACTOR = "name", "word", "variable", "library variable", "scan", "actor"
+NAME = "name"
+WORD = "word"
+VARIABLE = "variable"
+LIBRARY_VARIABLE = "library variable"
+SCAN = "scan"
+ACTOR = "actor"
 ASSIGNED = "assigned"
 Note = tuple[str, ...]
 """One of these kinds, and its subject. That of `NAME` is a reference; that of `SCAN` is empty for a library."""
@@ -103,8 +108,11 @@ class Watcher:
         self._undo.append(lambda: setattr(owner, name, old) if getattr(owner, name) is new else None)
 
     def _install(self) -> None:
-        watcher, imports = self, self._imports
-        get_code, by_statement, by_name = SourceFileLoader.get_code, builtins.__import__, vars(_bootstrap)[_BY_NAME]
+        watcher = self
+        imports = self._imports
+        get_code = SourceFileLoader.get_code
+        by_statement = builtins.__import__
+        by_name = vars(_bootstrap)[_BY_NAME]
 
         def watched_code(loader: SourceFileLoader, name: str) -> Any:
             return watcher._on_load(loader, name, sys._getframe()) or get_code(loader, name)
@@ -129,7 +137,9 @@ class Watcher:
                     watcher._on_computed_import(whole, caller, unpickles=False)
 
         environ: Any = type(os.environ)
-        get_item, set_item, iterate = environ.__getitem__, environ.__setitem__, environ.__iter__
+        get_item = environ.__getitem__
+        set_item = environ.__setitem__
+        iterate = environ.__iter__
 
         def watched_item(variables: Any, name: Any) -> Any:
             if type(name) is str:
@@ -205,7 +215,8 @@ class Watcher:
     def _on_import(self, edge: tuple[Any, str], level: int) -> None:
         """The source shows the statements of the user's modules, but not those of packages."""
         self._imports.add(edge)
-        importer, name = str(edge[0]), edge[1]
+        importer = str(edge[0])
+        name = edge[1]
         top = importer.partition(".")[0]
         if not level and importer not in self.loaded and top not in _OURS and top not in sys.stdlib_module_names:
             if top != "__main__" and name.partition(".")[0] not in (top, *_OURS) and not self._is_standard(name):
@@ -233,7 +244,8 @@ class Watcher:
 
     def _on_function(self, function: FunctionType, frame: FrameType) -> None:
         """A function has arrived by value, as in an argument. Its code says which parts of modules it uses."""
-        summary, variables = self._summarize(function.__code__), function.__globals__
+        summary = self._summarize(function.__code__)
+        variables = function.__globals__
         chains = [use.chain for level, use in summary.imported if not level]
         for level, use in summary.imported:
             if level and (package := variables.get("__package__")):
@@ -306,7 +318,8 @@ class Watcher:
         if note in self.common:
             return
         if (task := current_task.get()) is not self._task:
-            self._task, self._walks = task, {}
+            self._task = task
+            self._walks = {}
         walks = self._walks[note] = self._walks.get(note, 0) + 1
         if walks > WALKS_MAX and (task is not None or not self.shared):
             self.common.add(note)
@@ -388,14 +401,16 @@ def _source_of(module: Any, path: str) -> bytes | None:
     """The file of a module that was loaded unseen, unless it has been changed to other code since."""
     import psutil
 
-    source, stamp = read(path), packages.stamp(path)
+    source = read(path)
+    stamp = packages.stamp(path)
     if source is None or stamp is None or stamp[1] < (psutil.Process().create_time() - 2) * 1e9:
         return source
     try:
         code = compile(source, path, "exec", dont_inherit=True)
     except (SyntaxError, ValueError):
         return source  # an extension module
-    ahead, compiled = [code], set()
+    ahead = [code]
+    compiled = set()
     while ahead:
         compiled.add(summarize(each := ahead.pop()).digest)
         ahead += [constant for constant in each.co_consts if type(constant) is CodeType]

@@ -100,7 +100,8 @@ class Witness:
 
     def report(self, source: Source) -> None:
         """Tells the driver what the source has used here, unless it knows."""
-        watcher, account = self.watcher, self._accounts[source.name]
+        watcher = self.watcher
+        account = self._accounts[source.name]
         if account.uses_state and self._last is not account:
             account.changes = -1
         self._last = account

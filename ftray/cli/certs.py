@@ -43,19 +43,30 @@ def command() -> None:
 
 def _issuing_options(function: F) -> F:
     options = (
-        click.option("--host", "hosts", metavar="NAME", multiple=True,
-                     help="A name or IP address at which browsers reach the dashboard; repeatable. Nodes need none."),
-        click.option("--days", type=click.IntRange(1, DAYS_MAX), default=365, show_default=True,
-                     help="How long the certificate is valid."),
+        click.option(
+            "--host",
+            "hosts",
+            metavar="NAME",
+            multiple=True,
+            help="A name or IP address at which browsers reach the dashboard; repeatable. Nodes need none.",
+        ),
+        click.option(
+            "--days",
+            type=click.IntRange(1, DAYS_MAX),
+            default=365,
+            show_default=True,
+            help="How long the certificate is valid.",
+        ),
         click.option("--ca-key", type=click.Path(dir_okay=False), help="The CA's key.  [default: DIR.ca.key]"),
-    )  # fmt: skip
+    )
     for option in reversed(options):
         function = option(function)
     return function
 
 
 def _show(answer: dict[str, Any]) -> None:
-    certificate, authority = answer["certificate"], answer["ca"]
+    certificate = answer["certificate"]
+    authority = answer["ca"]
     click.secho(f"The certificates in {visible(answer['tls_dir'])} are valid.", bold=True)
     _line("Certificate", f"{certificate['subject']}, expires {certificate['not_after']}")
     _line("Hosts", ", ".join(certificate["hosts"]) or "none")

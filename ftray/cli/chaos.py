@@ -108,43 +108,63 @@ def _section(title: str, rows: list[tuple[str, str]]) -> None:
 @click.argument("suite", metavar="SUITE|FILE.toml|PROGRAM.py [-- ARGS]", required=False)
 @click.option("-m", "module", metavar="MODULE", help="Run this module as the program, like python -m.")
 @click.option(
-    "--suite", "borrowed", metavar="SUITE",
+    "--suite",
+    "borrowed",
+    metavar="SUITE",
     help="Run the program on this suite's cluster and under its faults, such as spot, in place of its workload.",
-)  # fmt: skip
+)
 @click.option(
-    "--compare", multiple=True, metavar="PATH",
+    "--compare",
+    multiple=True,
+    metavar="PATH",
     help="Also compare this file, directory or glob that the program writes. It is put back as it was before each "
     "run, and at the end. Repeatable.",
-)  # fmt: skip
+)
 @click.option("--ignore", multiple=True, metavar="REGEX", help="Do not compare lines that match. Repeatable.")
 @click.option("--as-ray", is_flag=True, help="In the program, `import ray` gives ftray, as under `ftray run`.")
 @click.option(
-    "--timeout", type=float, metavar="SECONDS",
+    "--timeout",
+    type=float,
+    metavar="SECONDS",
     help="When a run of the program counts as hung.  [default: 300 without faults; after a fault, 10 plus twice the "
     "longest run without]",
-)  # fmt: skip
+)
 @click.option("--seed", type=click.IntRange(0), help="Seed for fault times and victims.  [default: random]")
 @click.option("--duration", type=float, metavar="SECONDS", help="Length of the fault phase.  [default: the suite's]")
 @click.option(
     "--size", type=ByteSize(), metavar="SIZE", help="Data size per round, such as 8GB, for the suites that sort."
 )
 @click.option(
-    "--report", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE.html",
+    "--report",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE.html",
     help="Write an HTML report to this file, and a JSON report next to it.  "
     "[default: ftray-chaos-SUITE-SEED.html, if a check fails]",
-)  # fmt: skip
+)
 @click.option(
-    "--against", metavar="ADDRESS",
+    "--against",
+    metavar="ADDRESS",
     help="Use this existing cluster instead of a new one. It must run on this machine and allow faults.",
-)  # fmt: skip
+)
 @yes_option
 @json_option
 @click.pass_context
 def run(
-    context: click.Context, suite: str | None, module: str | None, compare: tuple[str, ...], ignore: tuple[str, ...],
-    as_ray: bool, timeout: float | None, seed: int | None, duration: float | None, size: int | None,
-    report: Path | None, against: str | None, as_json: bool, borrowed: str | None,
-) -> None:  # fmt: skip
+    context: click.Context,
+    suite: str | None,
+    module: str | None,
+    compare: tuple[str, ...],
+    ignore: tuple[str, ...],
+    as_ray: bool,
+    timeout: float | None,
+    seed: int | None,
+    duration: float | None,
+    size: int | None,
+    report: Path | None,
+    against: str | None,
+    as_json: bool,
+    borrowed: str | None,
+) -> None:
     """Start a cluster, run a workload on it, inject faults, and check the results.
 
     SUITE is a name from `ftray chaos list` or a suite file; docs/reference/chaos.md describes the format.
@@ -175,14 +195,16 @@ def run(
         raise click.BadParameter("it is empty", param_hint="--against")
     arguments: list[str] = context.meta[ARGUMENTS]
     if suite is None and module is None and arguments:  # `-- -odd.py`
-        suite, arguments = arguments[0], arguments[1:]
+        suite = arguments[0]
+        arguments = arguments[1:]
     if (suite is None) == (module is None):
         raise click.UsageError("name one suite, program or module (-m); a program's arguments go after --")
     name = module if suite is None else suite
     assert name is not None
     chosen, default_plan = _suite(name, suite is None, started=against is None)
     if borrowed is not None:
-        chosen, default_plan = _under_suite(borrowed, chosen, default_plan), False
+        chosen = _under_suite(borrowed, chosen, default_plan)
+        default_plan = False
     chosen = _with_program_options(chosen, arguments, compare, ignore, as_ray, timeout)
     chosen = _with_size(_with_duration(chosen, duration), size)
     number = secrets.randbits(SEED_BITS) if seed is None else seed
@@ -193,11 +215,14 @@ def run(
             raise click.UsageError(f"--report {report}: {error}") from None
     words = ["ftray", "chaos", "run", *["-m"] * (suite is None), name, "--seed", str(number)]
     given = [
-        ("--suite", borrowed), ("--duration", None if duration is None else f"{duration:g}"),
-        ("--size", None if size is None else f"{chosen.workload.size_mb}MiB"), ("--against", against),
-        ("--timeout", None if timeout is None else f"{timeout:g}"), *(("--compare", each) for each in compare),
+        ("--suite", borrowed),
+        ("--duration", None if duration is None else f"{duration:g}"),
+        ("--size", None if size is None else f"{chosen.workload.size_mb}MiB"),
+        ("--against", against),
+        ("--timeout", None if timeout is None else f"{timeout:g}"),
+        *(("--compare", each) for each in compare),
         *(("--ignore", each) for each in ignore),
-    ]  # fmt: skip
+    ]
     words += [word for option, value in given if value is not None for word in (option, value)]
     words += ["--as-ray"] * as_ray + ["--"] * bool(arguments) + arguments
     if against is not None:
@@ -316,9 +341,13 @@ def _under_suite(name: str, own: Suite, is_program: bool) -> Suite:
 
 
 def _with_program_options(
-    suite: Suite, arguments: Sequence[str], compare: Sequence[str], ignore: Sequence[str], as_ray: bool,
+    suite: Suite,
+    arguments: Sequence[str],
+    compare: Sequence[str],
+    ignore: Sequence[str],
+    as_ray: bool,
     timeout: float | None,
-) -> Suite:  # fmt: skip
+) -> Suite:
     from msgspec.structs import replace
 
     from ftray.chaos.suite import ImpossibleError, checked
@@ -327,9 +356,12 @@ def _with_program_options(
     if not old.is_users and (arguments or compare or ignore or as_ray or timeout is not None):
         raise click.UsageError("arguments, --compare, --ignore, --as-ray and --timeout are for programs of your own")
     new = replace(
-        old, arguments=[*old.arguments, *arguments], compare=[*old.compare, *compare], ignore=[*old.ignore, *ignore],
+        old,
+        arguments=[*old.arguments, *arguments],
+        compare=[*old.compare, *compare],
+        ignore=[*old.ignore, *ignore],
         as_ray=old.as_ray or as_ray,
-    )  # fmt: skip
+    )
     if timeout is not None:
         new = replace(new, round_s=timeout, hang_s=timeout)
     for pattern in new.compare:

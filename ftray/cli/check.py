@@ -97,9 +97,13 @@ def command(files: tuple[IO[bytes], ...], model: Model, steps_max: int | None, a
         raise click.UsageError(str(error)) from None
     if as_json:
         answer = {
-            "ok": report.ok, "verdict": report.verdict.value, "report": str(report), "operations": report.operations,
-            "keys": report.parts, "steps": report.steps,
-        }  # fmt: skip
+            "ok": report.ok,
+            "verdict": report.verdict.value,
+            "report": str(report),
+            "operations": report.operations,
+            "keys": report.parts,
+            "steps": report.steps,
+        }
         click.echo(json.dumps(answer))
     else:
         click.echo(shown(str(report)))

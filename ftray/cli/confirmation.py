@@ -30,9 +30,13 @@ F = TypeVar("F", bound=Callable[..., Any])
 def yes_option(function: F) -> F:
     """`--yes`. It is not passed to the command: `confirm` reads it."""
     return click.option(
-        "-y", "--yes", is_flag=True, expose_value=False, callback=_remember_yes,
+        "-y",
+        "--yes",
+        is_flag=True,
+        expose_value=False,
+        callback=_remember_yes,
         help="Do not ask. Without a terminal, nothing is asked anyway.",
-    )(function)  # fmt: skip
+    )(function)
 
 
 def _remember_yes(context: click.Context, parameter: click.Parameter, yes: bool) -> None:

@@ -20,7 +20,8 @@ from ftray.cli.options import address_option, json_option, session_root_option
 from ftray.cli.output import OK, Failure, fail, finish
 from ftray.wire.text import visible
 
-ASK, ATTACH = b"\x05", b"attach\n"
+ASK = b"\x05"
+ATTACH = b"attach\n"
 SOCKETS = "b-*.sock"
 """As in `worker/diagnostics/debugging.py`, which would be slow to import."""
 POLL_S = 0.2

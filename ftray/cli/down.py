@@ -40,7 +40,8 @@ def _show(answer: dict[str, Any]) -> None:
         # A cluster that was not reached may still have machines.
         click.echo("Nothing was removed." if answer["warnings"] else f"There is no cluster {named}: nothing to remove.")
         return
-    machines, heads = answer["machines_removed"], len(answer["stopped"])
+    machines = answer["machines_removed"]
+    heads = len(answer["stopped"])
     click.echo(
         f"The cluster {visible(answer['name'])} is down: removed {machines} machine{'s' * (machines != 1)}, "
         f"stopped {heads} head{'s' * (heads != 1)}."
@@ -51,8 +52,13 @@ def _show(answer: dict[str, Any]) -> None:
 @click.argument("cluster_file", required=False)
 @click.option("-n", "--cluster-name", metavar="NAME", help="The cluster's name, instead of its file.")
 @address_option_with("The cluster's heads.  [default, without a file or name: FTRAY_ADDRESS]")
-@click.option("--timeout", type=Amount(), default=TIMEOUT_S, metavar="SECONDS",
-              help=f"How long to wait for the machines to end.  [default: {TIMEOUT_S:g}]")  # fmt: skip
+@click.option(
+    "--timeout",
+    type=Amount(),
+    default=TIMEOUT_S,
+    metavar="SECONDS",
+    help=f"How long to wait for the machines to end.  [default: {TIMEOUT_S:g}]",
+)
 @yes_option
 @session_root_option
 @prints_answer(_show)
@@ -79,10 +85,13 @@ def command(
     """
     if address == "":
         raise Failure("--address is empty", exit_code=USAGE)
-    root, name, head = session_root or default_root(), cluster_name, Head()
+    root = session_root or default_root()
+    name = cluster_name
+    head = Head()
     if cluster_file is not None and name is None:
         file = read_file(cluster_file)
-        name, head = file.spec.name, file.head
+        name = file.spec.name
+        head = file.head
     head = with_certificates(head)
     # A file or a name on the command line counts for more than the environment.
     at = None if address_variable() and (name is not None or not names_cluster(address)) else address
@@ -143,13 +152,16 @@ def _recorded_at(root: str, address: str) -> Record | None:
 
 
 def _down(root: str, record: Record, timeout_s: float) -> dict[str, Any]:
-    removed, by_heads, warnings = 0, False, []
+    removed = 0
+    by_heads = False
+    warnings = []
     if record.cluster_id and (not record.owns_heads or record.running_heads(root)):
         try:
             with ClusterConnection(record.cluster_address(), HEADS_TIMEOUT_S) as connection:
                 if connection.cluster_id().hex() == record.cluster_id:  # Another cluster may have the address now.
                     record.spec = read_spec(connection) or record.spec
-                    removed, by_heads = remove_machines(connection, timeout_s), True
+                    removed = remove_machines(connection, timeout_s)
+                    by_heads = True
         except FtrayError as error:
             if not record.owns_heads:
                 warnings.append(f"the heads did not remove the machines, and may launch others: {visible(str(error))}")

@@ -30,8 +30,14 @@ def _show(answer: dict[str, Any]) -> None:
 
 @click.command("drain")
 @click.argument("node")
-@click.option("--deadline", type=Finite(min=0), metavar="SECONDS", default=DEADLINE_S, show_default=True,
-              help="Time for running tasks to finish; 0 ends them at once.")  # fmt: skip
+@click.option(
+    "--deadline",
+    type=Finite(min=0),
+    metavar="SECONDS",
+    default=DEADLINE_S,
+    show_default=True,
+    help="Time for running tasks to finish; 0 ends them at once.",
+)
 @click.option("--reason", default="by ftray drain", help="Text for errors and other nodes' logs.")
 @click.option("--no-wait", is_flag=True, help="Return once the drain has started.")
 @yes_option
@@ -67,7 +73,8 @@ def command(connect: Connect, node: str, deadline: float, reason: str, no_wait: 
         tables, leaderless = connection.read_tables([Table.NODES])
         if leaderless:
             raise Failure("the cluster has no leader now, so the drain cannot be announced", "see `ftray status`")
-        cluster, cluster_id = connection.address, connection.cluster_id()
+        cluster = connection.address
+        cluster_id = connection.cluster_id()
     row = find_node([node_row(each, False, "") for each in tables[Table.NODES].values() if is_listed(each)], node)
     who = f"node {row['node_id'][:12]} ({row['hostname']}, {_address(row)})"
     answer = {"node_id": row["node_id"], "hostname": row["hostname"], "endpoint": row["endpoint"]}
@@ -104,8 +111,9 @@ def command(connect: Connect, node: str, deadline: float, reason: str, no_wait: 
         raise Failure(
             f"{who} exited before it could move {_counts(lost)}",
             "a longer --deadline gives them time; lost results are reconstructed on demand",
-            **answer, lost=lost,
-        )  # fmt: skip
+            **answer,
+            lost=lost,
+        )
     return {**answer, "ended": not no_wait, "left": state["left"] if no_wait else {}}
 
 

@@ -21,7 +21,8 @@ def _text(text: str, chars_max: int = 0) -> str:
 
 def flame_svg(profile: dict[str, Any], title: str) -> str:
     """Callers are above their callees, and the functions of one file have one colour."""
-    boxes, scale = profile["boxes"], (WIDTH - 2 * MARGIN) / max(1, profile["samples"])
+    boxes = profile["boxes"]
+    scale = (WIDTH - 2 * MARGIN) / max(1, profile["samples"])
     height = HEADING + ROW * (1 + max((box["depth"] for box in boxes), default=0)) + MARGIN
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="monospace" '
@@ -30,7 +31,9 @@ def flame_svg(profile: dict[str, Any], title: str) -> str:
         f'<text x="{MARGIN}" y="22" font-size="14">{_text(title, 135)}</text>',
     ]
     for box in boxes:
-        x, y, width = MARGIN + box["start"] * scale, HEADING + box["depth"] * ROW, box["samples"] * scale
+        x = MARGIN + box["start"] * scale
+        y = HEADING + box["depth"] * ROW
+        width = box["samples"] * scale
         fill = f"hsl({zlib.crc32(_text(box['file']).encode()) % 50 + 5},85%,76%)" if box["file"] else "#d9deea"
         where = f" in {box['file']}" if box["file"] else ""
         about = f"{box['function']}{where}: {box['samples']:,} samples, {box['samples'] / profile['samples']:.1%}"

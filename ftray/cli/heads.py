@@ -70,7 +70,8 @@ def _show(answer: dict[str, Any]) -> None:
 
 def _show_transfer(answer: dict[str, Any]) -> None:
     _show(answer)
-    leader, former = _short(answer["leader"]), _short(answer["former"])
+    leader = _short(answer["leader"])
+    former = _short(answer["former"])
     click.echo(f"{leader} is now the leader instead of {former}; the transfer took {answer['took_ms']:g} ms")
 
 
@@ -157,7 +158,8 @@ def replace_command(old: str, new: str, address: str | None, session_root: str |
     Start NEW first (`ftray start --head --address ...`). It may have OLD's address. It catches up and becomes a voter
     before OLD is removed, so fault tolerance never drops.
     """
-    endpoint, former = _endpoint(new), _name(old)
+    endpoint = _endpoint(new)
+    former = _name(old)
     heads = _Heads(address, session_root)
     confirm_on(heads.cluster, session_root, address, f"Replace the head {old} with {new}")
     return _add(heads, endpoint, former)
@@ -265,7 +267,8 @@ class _Heads:
     def __init__(self, address: str | None, root: str | None) -> None:
         self.cluster = find_cluster(root, address)
         self.endpoints = [each for each in (*heads_in(address), *self.cluster.heads) if each.startswith("tcp:")]
-        self.token, self.tls_dir = self.cluster.token, tls_dir_of(self.cluster.session)
+        self.token = self.cluster.token
+        self.tls_dir = tls_dir_of(self.cluster.session)
         if not self.endpoints:
             raise Failure(
                 "this node was started by ftray.init(): its cluster has one head, which is not replicated",
@@ -290,7 +293,8 @@ class _Heads:
     def statuses(self) -> dict[str, dict[str, Any]]:
         """The status of each head, by its advertised endpoint. Heads that others name are asked too."""
         found: dict[str, dict[str, Any]] = {}
-        self.failures, self._others = {}, set()
+        self.failures = {}
+        self._others = set()
         todo = list(dict.fromkeys(self.endpoints))
         tried_at: set[str] = set()
         for _ in range(ALIAS_TRIES):
@@ -298,7 +302,8 @@ class _Heads:
             with ThreadPoolExecutor(len(todo)) as pool:  # in parallel: a frozen head is slow to time out
                 answers = [(at, status) for at, status in zip(todo, pool.map(self._status, todo)) if status is not None]
             for at, status in answers:
-                found[status["endpoint"]], self._routes[status["endpoint"]] = status, at
+                found[status["endpoint"]] = status
+                self._routes[status["endpoint"]] = at
             missing = {
                 endpoint
                 for status in found.values()
@@ -361,7 +366,8 @@ class _Heads:
         the members.
         """
         deadline = time.monotonic() + DONE_TIMEOUT_S
-        leader, refused_at = "", dict[str, float]()
+        leader = ""
+        refused_at = dict[str, float]()
         while True:
             before, refused_at = refused_at, {}  # After an election, a new head needs time to find the leader again.
             try:
@@ -369,21 +375,25 @@ class _Heads:
                 self.ask(leader, what, **arguments)
                 return
             except ToolError as error:
-                text, code = str(error), error.code
+                text = str(error)
+                code = error.code
                 wait = code in (Code.NOT_LEADER, Code.UNAVAILABLE)
                 if has_begun(members_of(statuses := self.statuses())):
                     if are_members_committed(statuses):
                         return
-                    text, wait = UNCOMMITTED, True
+                    text = UNCOMMITTED
+                    wait = True
                 elif code == NO_CANDIDATE and self._status(arguments["endpoint"]) is not None:
                     refused_at[leader] = before.get(leader, time.monotonic())
                     wait = time.monotonic() < refused_at[leader] + CANDIDATE_TIMEOUT_S
             except (OSError, FtrayError) as error:
-                text, wait = str(error), True
+                text = str(error)
+                wait = True
             except Failure as failure:
                 if time.monotonic() > deadline or failure.exit_code == NOT_FOUND:
                     raise
-                text, wait = failure.message, True
+                text = failure.message
+                wait = True
             if not wait or time.monotonic() > deadline:
                 raise Failure(text)
             time.sleep(POLL_S)
@@ -431,7 +441,8 @@ def _remove(heads: _Heads, name: str) -> dict[str, Any]:
 
 
 def _transfer(heads: _Heads, name: str) -> dict[str, Any]:
-    name, former = heads.advertised(name), heads.leader()
+    name = heads.advertised(name)
+    former = heads.leader()
     try:
         answer = heads.ask(former, "transfer", to=name)
     except ToolError as error:

@@ -44,7 +44,8 @@ def _show(answer: dict[str, Any]) -> None:
     if answer["jobs"]:
         rows = Rows("JOB", "STARTED", "DURATION", "USEFUL", "REPEATED", "WAITING", "ENTRYPOINT", "OUTCOME")
         for job in reversed(answer["jobs"]):
-            start_s, end_s = job["start_s"], job["end_s"]
+            start_s = job["start_s"]
+            end_s = job["end_s"]
             outcome = f"failed: {job['reason']}" if job["failed"] else OUTCOMES[job["status"]]
             took = duration(end_s - start_s) if start_s and end_s else ""
             cost = [duration(job["cost"][x]) if job["cost"] else "" for x in ("useful_s", "repeated_s", "waiting_s")]
@@ -57,7 +58,8 @@ def _show(answer: dict[str, Any]) -> None:
 
 
 def _show_incident(incident: dict[str, Any]) -> None:
-    state, took_s = incident["state"], incident["recovery_s"]
+    state = incident["state"]
+    took_s = incident["recovery_s"]
     label = click.style(f"{state} in {duration(took_s)}" if took_s else state, fg=COLOURS[state])
     click.echo(f"{date_time(incident['start_s'])}  [{label}]  {visible(incident['title'], TITLE_CHARS_MAX)}")
     for event in incident["events"]:
@@ -81,8 +83,13 @@ def _show_rest(count: int, noun: str) -> None:
 
 @click.command("history")
 @click.option("--events", "as_events", is_flag=True, help="List the single events instead.")
-@click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True,
-              help="Show this many of the newest incidents and jobs, or events.")  # fmt: skip
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    default=20,
+    show_default=True,
+    help="Show this many of the newest incidents and jobs, or events.",
+)
 @on_cluster(_show)
 def command(connect: Connect, as_events: bool, limit: int) -> dict[str, Any]:
     """Show each fault with what was lost and how it was recovered, and how jobs ended and what they cost.

@@ -67,8 +67,9 @@ def _job_command(name: str, show: Callable[[Answer], None]) -> Callable[[Any], c
         @command.command(name)
         @address_option_with(
             "http://HOST:8265 (several with commas), or a head's HOST:PORT.  [default: FTRAY_ADDRESS, or the newest "
-            "session]", "FTRAY_API_SERVER_ADDRESS",
-        )  # fmt: skip
+            "session]",
+            "FTRAY_API_SERVER_ADDRESS",
+        )
         @click.option("--headers", type=JsonObject(numbers=False), help="Further HTTP headers, as a JSON object.")
         @click.option("--verify", default="true", help="For https: false, or the path of certificates.")
         @session_root_option
@@ -79,9 +80,12 @@ def _job_command(name: str, show: Callable[[Answer], None]) -> Callable[[Any], c
 
             checked = {"true": True, "false": False}.get(verify.lower())
             connect = functools.partial(
-                JobSubmissionClient, address, headers=headers, verify=verify if checked is None else checked,
+                JobSubmissionClient,
+                address,
+                headers=headers,
+                verify=verify if checked is None else checked,
                 session_root=session_root,
-            )  # fmt: skip
+            )
             try:
                 return body(connect, **options)
             except JobRequestError as error:
@@ -224,17 +228,25 @@ def _existing(client: JobSubmissionClient, submission_id: str | None) -> JobDeta
 @click.option("--entrypoint-resources", type=JsonObject(numbers=True), help="Custom resources to reserve for it.")
 @click.option("--entrypoint-label-selector", type=JsonObject(numbers=False), help="Labels that its node must have.")
 @click.option(
-    "--max-restarts", type=click.IntRange(min=-1), default=0, metavar="N",
+    "--max-restarts",
+    type=click.IntRange(min=-1),
+    default=0,
+    metavar="N",
     help="How often to start the command again if its machine dies, or if it has a checkpoint directory and is "
     "killed; -1: no limit.  [default: 0]",
-)  # fmt: skip
+)
 @click.option("--as-ray", is_flag=True, help="Make `import ray` give ftray in the job, as `ftray run` does.")
 @click.option("--no-wait", is_flag=True, help="Return once the job is submitted.")
 @click.argument("entrypoint", nargs=-1, required=True, type=click.UNPROCESSED)
 def submit(
-    connect: Callable[[], JobSubmissionClient], entrypoint: tuple[str, ...], working_dir: str | None,
-    env_file: str | None, env_json: str | None, no_wait: bool, **arguments: Any,
-) -> Answer:  # fmt: skip
+    connect: Callable[[], JobSubmissionClient],
+    entrypoint: tuple[str, ...],
+    working_dir: str | None,
+    env_file: str | None,
+    env_json: str | None,
+    no_wait: bool,
+    **arguments: Any,
+) -> Answer:
     """Run ENTRYPOINT on the cluster, show its output, and exit with its exit code.
 
     Put `--` before ENTRYPOINT. The job keeps running if this command is interrupted.
@@ -287,8 +299,13 @@ def logs(connect: Callable[[], JobSubmissionClient], job_id: str, follow: bool) 
 
 
 @_job_command("stop", _show_status)
-@click.option("--grace", "grace_s", type=Finite(0, GRACE_S_MAX), metavar="SECONDS",
-              help="The time between SIGTERM and SIGKILL.  [default: the setting job_stop_grace_ms, 3 s]")  # fmt: skip
+@click.option(
+    "--grace",
+    "grace_s",
+    type=Finite(0, GRACE_S_MAX),
+    metavar="SECONDS",
+    help="The time between SIGTERM and SIGKILL.  [default: the setting job_stop_grace_ms, 3 s]",
+)
 @click.option("--no-wait", is_flag=True, help="Return without waiting for the job's processes to exit.")
 @yes_option
 @click.argument("job_id")

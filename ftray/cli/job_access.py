@@ -26,7 +26,8 @@ HTTP_NOT_FOUND = 404
 class _AtDashboard:
     def __init__(self, client: JobSubmissionClient) -> None:
         self._client = client
-        self.get_job_info, self.stop_job = client.get_job_info, client.stop_job
+        self.get_job_info = client.get_job_info
+        self.stop_job = client.stop_job
 
     def has_leader(self) -> bool:
         return not self._client.transport.no_leader
@@ -117,7 +118,8 @@ def confirmed(client: JobSubmissionClient, action: str) -> JobSubmissionClient:
     from ftray.cli.find import confirm_on, find_cluster, origin_of
 
     options = click.get_current_context().params
-    root, address = options["session_root"], options["address"]
+    root = options["session_root"]
+    address = options["address"]
     if names_dashboards(address or ""):
         confirm(f"{action} on the cluster with the dashboard at {client.get_address()}{origin_of(address)}.")
     else:

@@ -70,10 +70,23 @@ def show_rows(kind: str, answer: dict[str, Any]) -> None:
 
 @click.command("list")
 @click.argument("kind", type=click.Choice(KINDS))
-@click.option("-f", "--filter", "filters", multiple=True, metavar="KEY=VALUE", callback=_parse_filters,
-              help="Only rows with this value, or with KEY!=VALUE without it. May be repeated.")  # fmt: skip
-@click.option("-n", "--limit", type=click.IntRange(min=1), default=100, show_default=True,
-              help=f"Maximum rows; at most {LIMIT_MAX:,} are shown.")  # fmt: skip
+@click.option(
+    "-f",
+    "--filter",
+    "filters",
+    multiple=True,
+    metavar="KEY=VALUE",
+    callback=_parse_filters,
+    help="Only rows with this value, or with KEY!=VALUE without it. May be repeated.",
+)
+@click.option(
+    "-n",
+    "--limit",
+    type=click.IntRange(min=1),
+    default=100,
+    show_default=True,
+    help=f"Maximum rows; at most {LIMIT_MAX:,} are shown.",
+)
 @click.option("--all", "ended", is_flag=True, help="Include dead actors and workers.")
 @on_cluster(_show)
 def command(
@@ -152,7 +165,8 @@ def _add_stages(connection: ClusterConnection, actors: list[dict[str, Any]]) -> 
 
 
 def _task_keys(row: dict[str, Any]) -> dict[str, Any]:
-    state, is_call = row["state"].partition("_")[0], row["type"] == "ACTOR_TASK"
+    state = row["state"].partition("_")[0]
+    is_call = row["type"] == "ACTOR_TASK"
     keys = {"state": state, "attempt": row["attempt_number"], "kind": "actor call" if is_call else "task"}
     keys["owner"] = f"{row['owner_type'].lower()} {row['owner_pid']}" if row["owner_pid"] else ""
     keys["pid"] = row["worker_pid"]
@@ -206,7 +220,8 @@ _COLUMNS: dict[str, tuple[str, ...]] = {
     "runtime-envs": ("node_id", "state", "ref_cnt", "runtime_env", "error"),
     "cluster-events": ("time", "severity", "message"),
 }  # fmt: skip
-DETAIL_CHARS_MAX, ENTRYPOINT_CHARS_MAX = 200, 80
+DETAIL_CHARS_MAX = 200
+ENTRYPOINT_CHARS_MAX = 80
 _DRAWN = re.compile("[0-9a-f]{32}")
 _HEADINGS = {"duration_us": "took", "start_time_ms": "started", "start_time": "started", "time": "time (UTC)"}
 
@@ -257,7 +272,8 @@ def _shown_task(row: dict[str, Any]) -> dict[str, Any]:
 
 
 def _shown_job(row: dict[str, Any]) -> dict[str, Any]:
-    start_ms, end_ms = row["start_time"], row["end_time"]
+    start_ms = row["start_time"]
+    end_ms = row["end_time"]
     return row | {
         "took": f"{(end_ms - start_ms) / 1000:,.1f} s" if start_ms and end_ms else "",
         "pid": row["pid"] or None,

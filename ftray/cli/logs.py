@@ -116,7 +116,8 @@ class _Reader:
     """One log, and how far it has been read."""
 
     def __init__(self, log: LogFile, read: Callable[..., LogChunk]) -> None:
-        self.log, self._read = log, read
+        self.log = log
+        self._read = read
         self.cursor: str | None = None
         self.error = ""
         self.copied_s = 0.0
@@ -127,12 +128,15 @@ class _Reader:
         more = True
         while more:
             chunk = self._read(self.log, lines=tail, cursor=self.cursor)
-            self.cursor, more, self.copied_s = chunk.cursor, chunk.more, chunk.copied_s
+            self.cursor = chunk.cursor
+            more = chunk.more
+            self.copied_s = chunk.copied_s
             if chunk.skipped:
                 _warn(f"a part of {self.log.name} was deleted before it could be shown")
             *whole, self._rest = (self._rest + chunk.data).split(b"\n")
             if len(self._rest) > LINE_BYTES_MAX or (self._rest and not more and (self.copied_s or not whole_only)):
-                whole, self._rest = [*whole, self._rest], b""
+                whole = [*whole, self._rest]
+                self._rest = b""
             yield from (line.removesuffix(b"\r").decode("utf-8", "replace") for line in whole)
 
 
@@ -238,7 +242,8 @@ def _tail(request: _Request, reader: _Reader, readers: list[_Reader]) -> list[di
     """The file's entry in the answer, if it exists."""
     from ftray.admin.logs import START
 
-    log, lines = reader.log, list(reader.lines(request.lines, whole_only=not request.follow))
+    log = reader.log
+    lines = list(reader.lines(request.lines, whole_only=not request.follow))
     readers.append(reader)
     node = {"node_id": log.node_id} if log.node_id else {}
     copy = {"copied_s": reader.copied_s} if reader.copied_s else {}

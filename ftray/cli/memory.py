@@ -17,8 +17,15 @@ from ftray.wire.text import visible
 
 @click.command("memory")
 @address_option
-@click.option("-n", "--objects", "shown", type=click.IntRange(min=0), default=20, show_default=True,
-              help="How many objects to show, largest first.")  # fmt: skip
+@click.option(
+    "-n",
+    "--objects",
+    "shown",
+    type=click.IntRange(min=0),
+    default=20,
+    show_default=True,
+    help="How many objects to show, largest first.",
+)
 @click.option("--check", is_flag=True, help="Exit with 1 if an object is leaked or missing, or a node does not answer.")
 @session_root_option
 @json_option
@@ -68,9 +75,15 @@ def _show(report: dict[str, Any]) -> None:
             processes.add(row["process"], row["node_id"][:12], row["running"], *["?"] * 5)
             continue
         processes.add(
-            row["process"], row["node_id"][:12], row["running"], str(row["objects"]), str(row["owned"]),
-            str(row["pending"]), size(row["inline_bytes"]), size(row["store_bytes_owned"]),
-        )  # fmt: skip
+            row["process"],
+            row["node_id"][:12],
+            row["running"],
+            str(row["objects"]),
+            str(row["owned"]),
+            str(row["pending"]),
+            size(row["inline_bytes"]),
+            size(row["store_bytes_owned"]),
+        )
     out.print(processes)
     for row in silent:
         out.print(visible(f"{row['process']}: {row['error']}"), style="yellow")
@@ -87,7 +100,8 @@ def _show(report: dict[str, Any]) -> None:
         out.print(f"{count} (-n shows them)")
     elif not report["objects"]:
         out.print("no object is held")
-    kept, reachable = size(report["pinned_bytes"]), size(report["reachable_bytes"])
+    kept = size(report["pinned_bytes"])
+    reachable = size(report["reachable_bytes"])
     out.print(f"primary copies: {kept} kept, {reachable} reachable by their owners")
     for problem in report["problems"]:
         what = f"{short_object(problem['object_id'])}, {size(problem['size_bytes'])}"

@@ -17,7 +17,10 @@ import click
 
 from ftray.exceptions import FtrayError
 
-OK, FAILED, USAGE, NOT_FOUND = 0, 1, 2, 3
+OK = 0
+FAILED = 1
+USAGE = 2
+NOT_FOUND = 3
 
 
 class Failure(Exception):
@@ -61,9 +64,11 @@ def answer_or_exit(as_json: bool, body: Callable[[], dict[str, Any]]) -> dict[st
 
 
 def finish(
-    as_json: bool, body: Callable[[], dict[str, Any]], show: Callable[[dict[str, Any]], None],
+    as_json: bool,
+    body: Callable[[], dict[str, Any]],
+    show: Callable[[dict[str, Any]], None],
     exit_code_of: Callable[[dict[str, Any]], int] = lambda answer: OK,
-) -> NoReturn:  # fmt: skip
+) -> NoReturn:
     """Runs a command's body, prints its answer or its failure, and exits."""
     answer = answer_or_exit(as_json, body)
     if as_json:

@@ -20,7 +20,8 @@ LINES_SHOWN = 10
 
 
 def _title(answer: dict[str, Any]) -> str:
-    target, count = answer["target"], len(answer["processes"])
+    target = answer["target"]
+    count = len(answer["processes"])
     return (
         f"{target['kind']} {target['id' if target['kind'] == 'job' else 'name']}: {answer['samples']:,} samples of "
         f"{'CPU' if answer['cpu_only'] else 'wall-clock'} time in {answer['duration_s']} s, from {count} "
@@ -45,10 +46,23 @@ def _show(answer: dict[str, Any]) -> None:
 
 @click.command("profile")
 @click.argument("target")
-@click.option("-d", "--duration", "duration_s", metavar="SECONDS", type=click.IntRange(1, DURATION_MAX_S),
-              default=DURATION_S, show_default=True, help="How long to sample.")  # fmt: skip
-@click.option("-o", "--output", metavar="FILE", type=click.Path(dir_okay=False, writable=True),
-              help="Write the flame graph to this SVG file.")  # fmt: skip
+@click.option(
+    "-d",
+    "--duration",
+    "duration_s",
+    metavar="SECONDS",
+    type=click.IntRange(1, DURATION_MAX_S),
+    default=DURATION_S,
+    show_default=True,
+    help="How long to sample.",
+)
+@click.option(
+    "-o",
+    "--output",
+    metavar="FILE",
+    type=click.Path(dir_okay=False, writable=True),
+    help="Write the flame graph to this SVG file.",
+)
 @click.option("--cpu-only", is_flag=True, help="Leave out the time in which threads wait.")
 @click.option("-a", "--all", "everything", is_flag=True, help="Include the runtime's threads and frames.")
 @on_cluster(_show)

@@ -104,7 +104,8 @@ def _replace_code(connection: ClusterConnection, record: ActorRecord, cls: Any, 
 
     if ftray.is_initialized():
         raise Failure("the module has started ftray on import", 'move that code under `if __name__ == "__main__":`')
-    cluster, job = connection.address, connection.read(Table.JOBS, record.job_id)
+    cluster = connection.address
+    job = connection.read(Table.JOBS, record.job_id)
     heads = ",".join(each.removeprefix("tcp:") for each in cluster.heads)
     with ftray.init(
         heads if cluster.session is None else cluster.session["session_dir"],

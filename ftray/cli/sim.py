@@ -82,38 +82,52 @@ command.add_command(week)
 @click.option("-m", "module", metavar="MODULE", help="Run a module as the program, like `python -m`.")
 @seed_options
 @click.option(
-    "--faults", metavar="KINDS",
+    "--faults",
+    metavar="KINDS",
     help="For a program: any of kill_worker,kill_node,power_loss,drain,freeze,cut,spot, or all or none "
     "[kill_worker,kill_node]. For heads: any of crash,freeze,cut,disk,clock,lag,outage [all].",
-)  # fmt: skip
+)
 @click.option("--compare", multiple=True, metavar="PATH", help="Also compare this file, folder or glob. Repeatable.")
 @click.option("--ignore", multiple=True, metavar="REGEX", help="Don't compare lines that match. Repeatable.")
 @click.option(
-    "--report", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    "--report",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
     help="Write a program's HTML report here. [after a failure, sim-PROGRAM.html in --out]",
-)  # fmt: skip
+)
 @click.option("--num-cpus", type=Finite(0.001, 1024.0), help="Of each node. [from the program's init(), or 4]")
 @click.option(
-    "--cpu-seconds", "cpu_limit_s", type=Finite(0.1, 1_000_000.0), default=30.0, show_default=True,
+    "--cpu-seconds",
+    "cpu_limit_s",
+    type=Finite(0.1, 1_000_000.0),
+    default=30.0,
+    show_default=True,
     help="The real CPU time that one undisturbed run of the program may use.",
-)  # fmt: skip
+)
 @click.option("--as-ray", is_flag=True, help="Make `import ray` mean ftray in the program.")
 @click.option(
-    "--schedule", "schedule_file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    "--schedule",
+    "schedule_file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
     help="Read the faults from a file instead of drawing them.",
-)  # fmt: skip
+)
 @click.option("--only", callback=_numbers, metavar="NUMBERS", help="Keep only the faults with these numbers, or none.")
 @click.option("--heads", type=click.IntRange(1, 9), default=3, show_default=True, help="How many heads.")
 @click.option("--clients", type=click.IntRange(0, 100), default=12, show_default=True, help="How many clients.")
 @click.option(
-    "--nodes", type=click.IntRange(1, 20),
+    "--nodes",
+    type=click.IntRange(1, 20),
     help="How many nodes. [for heads 3; for a program 2, or 1 if its init() states resources]",
-)  # fmt: skip
+)
 @click.option("--seconds", type=Finite(0.1, 1_000_000.0), default=6.0, show_default=True, help="Duration of faults.")
 @click.option(
-    "--pause-ms", type=Finite(1.0, 1_000_000.0), default=180.0, show_default=True,
+    "--pause-ms",
+    type=Finite(1.0, 1_000_000.0),
+    default=180.0,
+    show_default=True,
     help="Mean pause between a client's operations.",
-)  # fmt: skip
+)
 @click.option("--small", is_flag=True, help="Small limits, to force many snapshots and messages.")
 @batch_options
 def run(
@@ -192,10 +206,16 @@ def run(
     if schedule_file is not None and faults is not None:
         raise click.UsageError("--faults and --schedule are mutually exclusive")
     options = Options(
-        heads=heads, clients=clients, nodes=nodes or 3, faults=tuple(KINDS) if kinds is None else kinds,
-        seconds=seconds, pause_ms=pause_ms, small=small, schedule=_read(schedule_file, heads, clients, seconds),
+        heads=heads,
+        clients=clients,
+        nodes=nodes or 3,
+        faults=tuple(KINDS) if kinds is None else kinds,
+        seconds=seconds,
+        pause_ms=pause_ms,
+        small=small,
+        schedule=_read(schedule_file, heads, clients, seconds),
         only=only,
-    )  # fmt: skip
+    )
     _check_numbers(options, chosen)
     run_search(HeadSearch(options, str(schedule_file or "")), chosen, show_log=seed is not None, **batch)
 

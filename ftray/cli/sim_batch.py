@@ -26,17 +26,30 @@ REDRAW_EVERY_S = 0.1
 
 
 def run_search(
-    search: Search[Any], seeds: range, *, show_log: bool, twice: bool, jobs: int | None, no_shrink: bool, out: Path,
-    fail_fast: bool, as_json: bool,
-) -> NoReturn:  # fmt: skip
+    search: Search[Any],
+    seeds: range,
+    *,
+    show_log: bool,
+    twice: bool,
+    jobs: int | None,
+    no_shrink: bool,
+    out: Path,
+    fail_fast: bool,
+    as_json: bool,
+) -> NoReturn:
     """Runs the seeds, prints the answer, and exits."""
     batch.redirect_hypothesis_cache()
     show = ProgressDisplay(len(seeds), search, out, as_json=as_json, fail_fast=fail_fast, show_log=show_log)
     try:
         batch.run_batch(
-            seeds, search, show, jobs=min(jobs or usable_cpus(), len(seeds)), twice=twice, shrink=not no_shrink,
+            seeds,
+            search,
+            show,
+            jobs=min(jobs or usable_cpus(), len(seeds)),
+            twice=twice,
+            shrink=not no_shrink,
             keep_log=show_log,
-        )  # fmt: skip
+        )
     except KeyboardInterrupt:
         show.interrupted = True
     show.end()
@@ -105,7 +118,8 @@ class ProgressDisplay:
         """Prints the answer."""
         self._clear()
         failed = [self.failed[seed] for seed in sorted(self.failed)]
-        hours, rate = self._virtual_ms / 3_600_000.0, self._virtual_ms / 1000.0 / self._cpu_s if self._cpu_s else 0.0
+        hours = self._virtual_ms / 3_600_000.0
+        rate = self._virtual_ms / 1000.0 / self._cpu_s if self._cpu_s else 0.0
         if self._as_json:
             answer: dict[str, Any] = {
                 "ok": not failed and not self.interrupted,

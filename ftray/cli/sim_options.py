@@ -57,9 +57,13 @@ def batch_options(command: F) -> F:
     """Adds all keyword arguments of `sim_batch.run_search`."""
     no_shrink = click.option("--no-shrink", is_flag=True, help="Don't shrink failing runs.")
     out = click.option(
-        "--out", type=click.Path(file_okay=False, path_type=Path), default=".", show_default=True, metavar="DIR",
+        "--out",
+        type=click.Path(file_okay=False, path_type=Path),
+        default=".",
+        show_default=True,
+        metavar="DIR",
         help="Folder for failure files.",
-    )  # fmt: skip
+    )
     return no_shrink(out(run_options(command)))
 
 

@@ -29,36 +29,48 @@ def _groups(ctx: click.Context, param: click.Parameter, value: str | None) -> tu
 @click.command("programs")
 @seed_options
 @click.option(
-    "--faults", callback=_groups, metavar="KINDS",
+    "--faults",
+    callback=_groups,
+    metavar="KINDS",
     help="Any of crash,drain,freeze,cut,lag,disk,memory,driver,spot. [all]",
-)  # fmt: skip
+)
 @click.option("--heads", type=click.IntRange(1, 9), help="How many heads. [drawn: 1 or 3]")
 @click.option("--nodes", type=click.IntRange(1, 20), help="How many nodes run tasks. [drawn: 2 to 4]")
 @click.option("--calls", type=click.IntRange(1, 2_000), help="About how many remote calls. [drawn: 6 to 100]")
 @click.option(
-    "--durability/--no-durability", default=None,
+    "--durability/--no-durability",
+    default=None,
     help="Whether programs use copies, timeouts, checkpoints, and durable actors and queues. [drawn: 3 in 4]",
-)  # fmt: skip
+)
 @click.option(
-    "--transfers/--no-transfers", default=None,
+    "--transfers/--no-transfers",
+    default=None,
     help="Whether programs have durable accounts that pay each other. [drawn: 2 in 5 of the durable ones]",
-)  # fmt: skip
+)
 @click.option(
-    "--swarm/--no-swarm", default=None,
+    "--swarm/--no-swarm",
+    default=None,
     help="Whether seeds also vary the settings, the mix of faults and the way that they strike. [drawn: 17 in 20]",
-)  # fmt: skip
+)
 @click.option(
-    "--spot/--no-spot", default=None,
+    "--spot/--no-spot",
+    default=None,
     help="Whether nodes have market labels, and are taken away in groups. [drawn: 1 in 4 of the swarm seeds]",
-)  # fmt: skip
+)
 @click.option(
-    "--scenario", "scenario_file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    "--scenario",
+    "scenario_file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
     help="Replay this cluster, program and faults. --seed or --seeds replaces its seed.",
-)  # fmt: skip
+)
 @click.option(
-    "--log-level", type=click.Choice(("info", "debug"), case_sensitive=False), default="info", show_default=True,
+    "--log-level",
+    type=click.Choice(("info", "debug"), case_sensitive=False),
+    default="info",
+    show_default=True,
     help="Which of the runtime's messages go into the event log.",
-)  # fmt: skip
+)
 @batch_options
 def programs(seeds: range | None, seed: int | None, scenario_file: Path | None, log_level: str, **batch: Any) -> None:
     """Run random programs on whole clusters under faults, and compare their results with plain Python.
@@ -96,7 +108,8 @@ def programs(seeds: range | None, seed: int | None, scenario_file: Path | None, 
     drawn = {name: batch.pop(name) for name in names}
     if drawn["transfers"] and drawn["durability"] is False:
         raise click.UsageError("--transfers and --no-durability are mutually exclusive: accounts are durable actors")
-    scenario, default_seeds = None, DEFAULT_SEEDS
+    scenario = None
+    default_seeds = DEFAULT_SEEDS
     if scenario_file is not None:
         for name, value in drawn.items():
             if value is not None:
@@ -106,7 +119,8 @@ def programs(seeds: range | None, seed: int | None, scenario_file: Path | None, 
         except scenario_files.ScenarioError as error:
             raise click.UsageError(str(error)) from None
         default_seeds = range(scenario.seed, scenario.seed + 1)
-    faults, durable = drawn.pop("faults"), drawn.pop("durability")
+    faults = drawn.pop("faults")
+    durable = drawn.pop("durability")
     choices = Choices(groups=tuple(GROUPS) if faults is None else faults, durable=durable, **drawn)
     search = ProgramSearch(choices, scenario, str(scenario_file or ""), debug=log_level == "debug")
     show_log = seed is not None or (scenario is not None and seeds is None)

@@ -20,7 +20,8 @@ from ftray.cli.options import json_option
 if TYPE_CHECKING:
     from ftray.sim.cluster.scale import Scale
 
-NODES_MIN, NODES_MAX = 2, 2_000
+NODES_MIN = 2
+NODES_MAX = 2_000
 TYPES_SHOWN = 8
 JOBS = ("tasks", "nested", "actors", "group", "loss")
 _TITLES = {
@@ -49,9 +50,14 @@ def _sizes(ctx: click.Context, param: click.Parameter, value: str) -> list[int]:
 
 @click.command("scale")
 @click.option(
-    "--nodes", "sizes", default="10,100,1000", show_default=True, callback=_sizes, metavar="SIZES",
+    "--nodes",
+    "sizes",
+    default="10,100,1000",
+    show_default=True,
+    callback=_sizes,
+    metavar="SIZES",
     help="The cluster sizes to compare.",
-)  # fmt: skip
+)
 @click.option("--job", "jobs", type=click.Choice(JOBS), multiple=True, help="Run only this job; repeatable.  [all]")
 @click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Random seed.")
 @click.option("--types", "with_types", is_flag=True, help="Also show the most frequent message types of each phase.")

@@ -26,9 +26,12 @@ def _kinds(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str,
 @click.command("scheduling")
 @seed_options
 @click.option(
-    "--kinds", callback=_kinds, default="all", metavar="KINDS",
+    "--kinds",
+    callback=_kinds,
+    default="all",
+    metavar="KINDS",
     help="The kinds of program, with commas between them. Seeds take them in turn. [all]",
-)  # fmt: skip
+)
 @run_options
 def scheduling(seeds: range | None, seed: int | None, kinds: tuple[str, ...], **batch: Any) -> None:
     """Run programs whose tasks have durations, result sizes and heaps, and check who waited and why.

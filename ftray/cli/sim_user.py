@@ -36,10 +36,22 @@ EXIT_CODES = {"held": 0, "failed": 1, "broken": 2, "interrupted": 130}
 
 
 def run_program(
-    words: Sequence[str], module: str | None, seeds: range, *, faults: str | None, only: Sequence[int] | None,
-    report: Path | None, as_ray: bool, twice: bool, jobs: int | None, no_shrink: bool, out: Path, fail_fast: bool,
-    as_json: bool, **options: Any,
-) -> NoReturn:  # fmt: skip
+    words: Sequence[str],
+    module: str | None,
+    seeds: range,
+    *,
+    faults: str | None,
+    only: Sequence[int] | None,
+    report: Path | None,
+    as_ray: bool,
+    twice: bool,
+    jobs: int | None,
+    no_shrink: bool,
+    out: Path,
+    fail_fast: bool,
+    as_json: bool,
+    **options: Any,
+) -> NoReturn:
     """`words` are the script, unless there is a `module`, and its arguments. `options` are fields of `Program`."""
     single = not seeds[1:2]
     if only is not None and not single:
@@ -70,10 +82,15 @@ def run_program(
         return command("--seed", str(seed), *([] if only is None else ["--only", ",".join(map(str, only)) or "none"]))
 
     request = Request(
-        seeds=seeds, only=only, twice=twice, shrink=not no_shrink, fail_fast=fail_fast, replay=replay,
+        seeds=seeds,
+        only=only,
+        twice=twice,
+        shrink=not no_shrink,
+        fail_fast=fail_fast,
+        replay=replay,
         terminal=(0, 2 if as_json else 1),
         command=replay(seeds[0], only) if single else command("--seeds", f"{seeds[0]}..{seeds[-1]}"),
-    )  # fmt: skip
+    )
     jobs = jobs or min(usable_cpus(), len(seeds[:64]) + 3)
     began_s = time.monotonic()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -112,7 +129,8 @@ def _progress(search: Search, total: int) -> Iterator[Callable[[], None]]:
 
     console = Console(stderr=True)
     columns = BarColumn(), MofNCompleteColumn(), TextColumn("{task.description}"), TimeRemainingColumn()
-    shown_s, told = time.monotonic(), 0
+    shown_s = time.monotonic()
+    told = 0
 
     def on_seed() -> None:
         nonlocal shown_s, told
@@ -123,7 +141,8 @@ def _progress(search: Search, total: int) -> Iterator[Callable[[], None]]:
             console.out(plain(f"seed {failure.attempt.order.seed}: {failure.finding.text}"), highlight=False)
         told = len(tally.failures)
         if not console.is_terminal and time.monotonic() - shown_s >= ELSEWHERE_EVERY_S:
-            shown_s, done = time.monotonic(), 20 * tally.seeds // total
+            shown_s = time.monotonic()
+            done = 20 * tally.seeds // total
             console.out(f"[{'#' * done:-<20}] {tally.seeds}/{total} {text}", highlight=False)
 
     bar = Progress(*columns, console=console, transient=True, redirect_stdout=False)
@@ -149,12 +168,21 @@ def _write_report(result: Result, path: Path | None, out: Path) -> str:
 def _as_json(result: Result, seeds: range, page: str, took_s: float) -> dict[str, Any]:
     report = result.report
     answer = {
-        "ok": result.ok, "outcome": report.outcome, "headline": report.headline, "error": report.error,
-        "seeds": result.seeds, "seeds_asked": seeds.stop - seeds.start, "interrupted": report.outcome == "interrupted",
-        "failed_seeds": result.failed_seeds, "failed": [dataclasses.asdict(each) for each in result.failures],
-        "checks": msgspec.to_builtins(report.checks), "diagnosis": msgspec.to_builtins(report.diagnosis),
-        "notes": report.notes, "report": page, "seconds": round(took_s, 2),
-    }  # fmt: skip
+        "ok": result.ok,
+        "outcome": report.outcome,
+        "headline": report.headline,
+        "error": report.error,
+        "seeds": result.seeds,
+        "seeds_asked": seeds.stop - seeds.start,
+        "interrupted": report.outcome == "interrupted",
+        "failed_seeds": result.failed_seeds,
+        "failed": [dataclasses.asdict(each) for each in result.failures],
+        "checks": msgspec.to_builtins(report.checks),
+        "diagnosis": msgspec.to_builtins(report.diagnosis),
+        "notes": report.notes,
+        "report": page,
+        "seconds": round(took_s, 2),
+    }
     if not seeds[1:2]:
         answer |= {"trace": result.trace, "output": result.output, "faults": result.faults, "log": result.log}
     return answer

@@ -24,15 +24,21 @@ if TYPE_CHECKING:
 @click.command("week")
 @click.option("--days", type=click.IntRange(3, 1000), default=7, show_default=True, help="How many days.")
 @click.option(
-    "--writes-per-second", type=Finite(0.01, 1000.0), default=1.0, show_default=True,
+    "--writes-per-second",
+    type=Finite(0.01, 1000.0),
+    default=1.0,
+    show_default=True,
     help="Mean committed entries per virtual second.",
-)  # fmt: skip
+)
 @click.option("--heads", type=click.IntRange(1, 9), default=3, show_default=True, help="How many heads.")
 @click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Random seed.")
 @click.option(
-    "--day-seconds", type=Finite(60.0, 86_400.0), default=86_400.0, show_default=True,
+    "--day-seconds",
+    type=Finite(60.0, 86_400.0),
+    default=86_400.0,
+    show_default=True,
     help="Length of a day; shorten it for a quick check.",
-)  # fmt: skip
+)
 @click.option("--small", is_flag=True, help="Small limits, which a short day reaches.")
 @json_option
 def week(

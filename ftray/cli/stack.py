@@ -21,8 +21,9 @@ from ftray.wire.text import visible
     "--node", metavar="NODE", default="", help="Only this node: its id or the start of it, its host, or its address."
 )
 @address_option
-@click.option("-a", "--all", "everything", is_flag=True,
-              help="Include idle workers and the runtime's threads and frames.")  # fmt: skip
+@click.option(
+    "-a", "--all", "everything", is_flag=True, help="Include idle workers and the runtime's threads and frames."
+)
 @session_root_option
 @json_option
 def command(
@@ -77,7 +78,8 @@ def _show(answer: dict[str, Any], everything: bool, idle_too: bool) -> None:
     idle = 0
     several = len({row.get("node_id") for row in answer["processes"]}) > 1
     for row in answer["processes"]:
-        answered, threads = row["answer"], shown_threads(row, everything)
+        answered = row["answer"]
+        threads = shown_threads(row, everything)
         running = visible((answered or {}).get("running") or row["running"])
         where = f" on node {row['node_id'][:12]} ({visible(row['hostname'])})" if several else ""
         if is_supervisor(row) and not everything:

@@ -130,14 +130,17 @@ def command(**options: Any) -> None:
       3  no head answers at --address
     """
     spec = _spec(options)
-    as_json, wait_s = options["as_json"], options["wait"]
+    as_json = options["as_json"]
+    wait_s = options["wait"]
     if options["block"]:
         _block(spec, as_json, wait_s)
     finish(as_json, lambda: _start(spec, wait_s)[1], lambda answer: _show(answer, blocking=False))
 
 
 def _spec(options: dict[str, Any]) -> dict[str, Any]:
-    head, address, heads = options["head"], options["address"], options["heads"]
+    head = options["head"]
+    address = options["address"]
+    heads = options["heads"]
     for name in (
         "address",
         "heads",
@@ -234,11 +237,13 @@ def _addresses(text: str | None, option: str) -> list[str]:
 
 def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) -> dict[str, Any]:
     """This node's listen address, and its identity among several heads."""
-    host, port = options["host"], options["port"]
+    host = options["host"]
+    port = options["port"]
     public_host, public_port = split_advertised(options["advertise"]) if options["advertise"] else (None, None)
     if not options["head"]:
         return {"host": host, "port": port or public_port or 0}  # Without a host the node chooses one.
-    directory, root = options["gcs_dir"] or None, options["session_root"] or default_root()
+    directory = options["gcs_dir"] or None
+    root = options["session_root"] or default_root()
     if directory is None and not heads and not address:
         directory = _grown_directory(default_gcs_dir(root, host or DEFAULT_HOST, port or public_port or DEFAULT_PORT))
     # A head that resumes from its directory needs no list.
@@ -310,7 +315,8 @@ def _which_one(heads: list[str], host: str | None, port: int | None, subject: st
 
 def _name_unlisted_head(spec: dict[str, Any]) -> None:
     """Completes the endpoint and host of a head that joins or restarts without --heads."""
-    host, port = spec["host"] or "", spec["port"]
+    host = spec["host"] or ""
+    port = spec["port"]
     public_host, public_port = split_advertised(spec["advertise"]) if spec["advertise"] else (host, None)
     automatic = normal_host(public_host) in ANYWHERE
     hosts = interface_addresses() if automatic else [public_host]

@@ -32,8 +32,12 @@ _UNUSED = ("IDLE", "STARTING", "LEAVING")
 @click.command("status")
 @address_option
 @click.option("-w", "--watch", is_flag=True, help="Refresh until Ctrl-C; with --json, one object per line.")
-@click.option("--interval", type=Finite(min=0.1), metavar="SECONDS",
-              help=f"With --watch: the refresh interval.  [default: {INTERVAL_S:g}]")  # fmt: skip
+@click.option(
+    "--interval",
+    type=Finite(min=0.1),
+    metavar="SECONDS",
+    help=f"With --watch: the refresh interval.  [default: {INTERVAL_S:g}]",
+)
 @session_root_option
 @json_option
 def command(address: str | None, watch: bool, interval: float | None, session_root: str | None, as_json: bool) -> None:
@@ -207,11 +211,13 @@ def _nodes(nodes: list[dict[str, Any]], answers: list[dict[str, Any]], roles: di
 
 def _resources(resources: dict[str, dict[str, float]], store: dict[str, Any]) -> Rows:
     rows = Rows("resource", "in use", "total")
-    total, available = resources["total"], resources["available"]
+    total = resources["total"]
+    available = resources["available"]
     for name in sorted(total):
         used = total[name] - available.get(name, 0)
         rows.add(name, amount(name, used), amount(name, total[name]))
-    stored, capacity = store.get("used_bytes"), store.get("capacity_bytes")
+    stored = store.get("used_bytes")
+    capacity = store.get("capacity_bytes")
     if isinstance(stored, int) and isinstance(capacity, int):
         rows.add("object store", size(stored), size(capacity))
     return rows

@@ -96,7 +96,8 @@ def amount(name: str, value: float) -> str:
 
 def size(size_bytes: int) -> str:
     """Formats a number of bytes: `1.5 GiB`."""
-    value, units = float(size_bytes), ["B", "KiB", "MiB", "GiB", "TiB"]
+    value = float(size_bytes)
+    units = ["B", "KiB", "MiB", "GiB", "TiB"]
     while abs(value) >= 1024 and len(units) > 1:
         value /= 1024
         del units[0]

@@ -22,8 +22,14 @@ def _show(answer: dict[str, Any]) -> None:
 
 
 @click.command("timeline")
-@click.option("-o", "--output", type=click.Path(dir_okay=False, path_type=Path), default=Path("ftray-timeline.json"),
-              show_default=True, help="File to write.")  # fmt: skip
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(dir_okay=False, path_type=Path),
+    default=Path("ftray-timeline.json"),
+    show_default=True,
+    help="File to write.",
+)
 @on_cluster(_show)
 def command(connect: Connect, output: Path) -> dict[str, Any]:
     """Write the recent activity of the cluster's workers as a trace.

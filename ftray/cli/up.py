@@ -47,7 +47,9 @@ def _show(answer: dict[str, Any]) -> None:
     what = "is ready" if new else "is updated" if answer["changed"] else "is up to date"
     click.secho(f"The cluster {answer['name']} {what}, at {answer['address']}.", bold=True)
     types = (f"{each['name']} ({each['min_nodes']} to {each['max_nodes']})" for each in answer["node_types"])
-    root, tls_dir, dashboard = answer["session_root"], answer["tls_dir"], answer["dashboard_url"]
+    root = answer["session_root"]
+    tls_dir = answer["tls_dir"]
+    dashboard = answer["dashboard_url"]
     address = "auto" if answer["heads"] else answer["address"]
     lines = [
         ("Node types", f"{', '.join(types)}, from the provider {answer['provider']}"),
@@ -95,8 +97,10 @@ def command(cluster_file: str, address: str | None, session_root: str | None) ->
       2  usage error, or a mistake in the file
       3  no cluster was found at the address
     """
-    file, root = read_file(cluster_file), session_root or default_root()
-    spec, head = file.spec, file.head
+    file = read_file(cluster_file)
+    root = session_root or default_root()
+    spec = file.spec
+    head = file.head
     if address is not None and not address.strip():
         raise Failure("--address is empty", exit_code=USAGE)
     head = with_certificates(msgspec.structs.replace(head, address=address or head.address))
@@ -114,16 +118,23 @@ def command(cluster_file: str, address: str | None, session_root: str | None) ->
         warnings.append('only this machine can reach the heads: set host = "0.0.0.0" in [head] for others to join')
     heads = list(record.running_heads(root).values())
     return {
-        "name": spec.name, "provider": spec.provider, "address": record.address, "cluster_id": record.cluster_id,
-        "created": old is None or before is None, "changed": before != spec, "heads_started": started,
+        "name": spec.name,
+        "provider": spec.provider,
+        "address": record.address,
+        "cluster_id": record.cluster_id,
+        "created": old is None or before is None,
+        "changed": before != spec,
+        "heads_started": started,
         "heads": [{key: each[key] for key in ("node_id", "pid", "session_dir")} for each in heads],
         "node_types": [
             {"name": each.name, "min_nodes": each.min_nodes, "max_nodes": each.max_nodes} for each in spec.node_types
         ],
         "dashboard_url": heads[0].get("dashboard_url", "") if heads else "",
         "token_file": os.path.join(heads[0]["session_dir"], "token") if heads else "",
-        "session_root": root, "tls_dir": record.head.tls_dir or "", "warnings": warnings,
-    }  # fmt: skip
+        "session_root": root,
+        "tls_dir": record.head.tls_dir or "",
+        "warnings": warnings,
+    }
 
 
 def read_file(path: str) -> ClusterFile:

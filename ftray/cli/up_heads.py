@@ -46,12 +46,18 @@ def start_missing(root: str, record: Record) -> int:
     environment = {**os.environ, "FTRAY_TOKEN": record.token, TLS_DIR_VARIABLE: record.head.tls_dir or ""}
     processes = [
         subprocess.Popen(
-            [*python_command("ftray.cli"), *_arguments(root, record, index)], env=environment, stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, errors="replace", start_new_session=True,
+            [*python_command("ftray.cli"), *_arguments(root, record, index)],
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            errors="replace",
+            start_new_session=True,
         )
         for index in range(record.head.count)
         if index not in running
-    ]  # fmt: skip
+    ]
     with ThreadPoolExecutor(len(record.endpoints)) as pool:
         try:
             for done in as_completed([pool.submit(_wait, each) for each in processes]):
@@ -66,13 +72,18 @@ def _arguments(root: str, record: Record, index: int) -> list[str]:
     head = record.head
     host, port = split_address(record.endpoints[index])
     options = {
-        "session-root": root, "host": head.host, "port": port, "num-cpus": head.num_cpus,
+        "session-root": root,
+        "host": head.host,
+        "port": port,
+        "num-cpus": head.num_cpus,
         "heads": record.address if head.count > 1 else None,
         "advertise": record.endpoints[index].removeprefix("tcp:") if host != normal_host(head.host) else None,
         "gcs-dir": record.gcs_dir(root, index),
-        "object-store-memory": head.object_store_memory, "include-dashboard": head.dashboard,
-        "dashboard-host": head.dashboard_host, "dashboard-port": head.dashboard_port and head.dashboard_port + index,
-    }  # fmt: skip
+        "object-store-memory": head.object_store_memory,
+        "include-dashboard": head.dashboard,
+        "dashboard-host": head.dashboard_host,
+        "dashboard-port": head.dashboard_port and head.dashboard_port + index,
+    }
     return ["start", "--head", "--json", *(f"--{key}={value}" for key, value in options.items() if value is not None)]
 
 

@@ -49,9 +49,12 @@ class Record(msgspec.Struct, kw_only=True):
 
     def access(self, root: str) -> ClusterAccess:
         return ClusterAccess(
-            name=self.spec.name, cluster_id=self.cluster_id, token=self.token, tls_dir=self.head.tls_dir,
+            name=self.spec.name,
+            cluster_id=self.cluster_id,
+            token=self.token,
+            tls_dir=self.head.tls_dir,
             session_root=root,
-        )  # fmt: skip
+        )
 
     def gcs_dir(self, root: str, index: int) -> str:
         return os.path.realpath(os.path.join(self.head.gcs_dir or folder_of(root, self.spec.name), f"head-{index}"))

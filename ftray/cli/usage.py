@@ -32,13 +32,17 @@ def _show(answer: dict[str, Any]) -> None:
     out = console()
     processes = Rows("process", "node", "runs", "actor or task", "CPU", "CPU time", "private memory")
     for row in answer["processes"]:
-        work_id, percent = row["actor_id"] or row["task_id"], row["cpu_percent"]
+        work_id = row["actor_id"] or row["task_id"]
+        percent = row["cpu_percent"]
         processes.add(
             f"{row['kind']} {row['pid']}" + (f" +{row['subprocesses']}" if row["subprocesses"] else ""),
-            row["node_id"][:12], visible(row["name"], NAME_CHARS_MAX), work_id and short_object(work_id),
-            "" if percent is None else f"{percent:.0f} %", f"{row['cpu_time_s']:,.2f} s",
+            row["node_id"][:12],
+            visible(row["name"], NAME_CHARS_MAX),
+            work_id and short_object(work_id),
+            "" if percent is None else f"{percent:.0f} %",
+            f"{row['cpu_time_s']:,.2f} s",
             size(row["private_memory_bytes"]),
-        )  # fmt: skip
+        )
     functions = Rows("function", *FUNCTION_COLUMNS)
     for row in answer["functions"]:
         functions.add(row["name"], *function_cells(row))
@@ -52,11 +56,18 @@ def _show(answer: dict[str, Any]) -> None:
 
 
 @click.command("usage")
-@click.option("--sort", type=click.Choice(("memory", "cpu")), default="memory", show_default=True,
-              help="What comes first.")  # fmt: skip
+@click.option(
+    "--sort", type=click.Choice(("memory", "cpu")), default="memory", show_default=True, help="What comes first."
+)
 @click.option("--job", metavar="JOB", help="Only this job: its id or submission id.")
-@click.option("-n", "--limit", type=click.IntRange(1, LIMIT_MAX), default=20, show_default=True,
-              help="Maximum rows of each table.")  # fmt: skip
+@click.option(
+    "-n",
+    "--limit",
+    type=click.IntRange(1, LIMIT_MAX),
+    default=20,
+    show_default=True,
+    help="Maximum rows of each table.",
+)
 @on_cluster(_show)
 def command(connect: Connect, sort: str, job: str | None, limit: int) -> dict[str, Any]:
     """Show the CPU and memory of drivers, workers and actors, and the totals of each function.

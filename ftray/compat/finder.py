@@ -163,7 +163,8 @@ def _find(name: str) -> ModuleSpec | None:
         spec = _second_name(name, RAY_ONLY + suffix, file)
         if spec.submodule_search_locations is not None:
             loader: Any = _RayOnlyPackage(RAY_ONLY + suffix)
-            spec.loader, spec.submodule_search_locations = loader, []
+            spec.loader = loader
+            spec.submodule_search_locations = []
         return spec
     found: ModuleSpec | None = import_module("ftray.compat.raylibs").find_spec(name)
     return found

@@ -28,8 +28,16 @@ _NO_CGROUPS = "ftray does not use cgroups; leave room with --num-cpus and --memo
 _NO_REDIS = "there is no Redis; a token protects the cluster (FTRAY_TOKEN)"
 IGNORED = {
     **dict.fromkeys(
-        ("object-manager-port", "min-worker-port", "max-worker-port", "worker-port-list", "dashboard-agent-listen-port",
-         "dashboard-agent-grpc-port", "runtime-env-agent-port"), _ONE_PORT,
+        (
+            "object-manager-port",
+            "min-worker-port",
+            "max-worker-port",
+            "worker-port-list",
+            "dashboard-agent-listen-port",
+            "dashboard-agent-grpc-port",
+            "runtime-env-agent-port",
+        ),
+        _ONE_PORT,
     ),
     **dict.fromkeys(("redis-username", "redis-password", "redis-shard-ports"), _NO_REDIS),
     **dict.fromkeys(
@@ -45,7 +53,7 @@ IGNORED = {
     "tracing-startup-hook": "use ray.timeline()",
     "ray-debugger-external": "`ftray debug` works from any machine",
     "proxy-server-url": "the dashboard serves its own requests",
-}  # fmt: skip
+}
 """Options of `start` -> advice."""
 ALREADY_SO = ("disable-usage-stats", "enable-object-reconstruction", "no-monitor")
 """Options of `start` that ask for what ftray does anyway."""
@@ -104,7 +112,8 @@ def _start(own: Any) -> click.Command:
 
     folder = import_module("ftray.cli.options").Folder()
     return _extended(
-        own, callback,
+        own,
+        callback,
         click.Option(["--node-ip-address"], metavar="HOST", help="The same as --host."),
         click.Option(["--node-manager-port"], type=click.IntRange(0, 65535), help="The --port of a node that joins."),
         click.Option(["--object-spilling-directory"], type=folder, help="The folder for spilled objects."),
@@ -113,12 +122,14 @@ def _start(own: Any) -> click.Command:
         click.Option(["--labels-file"], type=click.File(encoding="utf-8"), help="A YAML file with more labels."),
         *(click.Option([f"--{name}"], is_flag=name in _FLAGS, hidden=True) for name in IGNORED),
         *(_unused(f"--{name}", is_flag=True) for name in ALREADY_SO),
-        *_output_options(), without=("labels",),
-    )  # fmt: skip
+        *_output_options(),
+        without=("labels",),
+    )
 
 
 def _choose_addresses(options: dict[str, Any]) -> None:
-    host, port = options.pop("node_ip_address"), options.pop("node_manager_port")
+    host = options.pop("node_ip_address")
+    port = options.pop("node_manager_port")
     if options["host"] is None:
         options["host"] = host
     elif host is not None and options["advertise"] is None:
@@ -146,7 +157,8 @@ def _choose_addresses(options: dict[str, Any]) -> None:
 
 def _choose_spill_directory(options: dict[str, Any]) -> None:
     """The session stays in its root. Elsewhere, `init("auto")` and `ray stop` would not find it, as they do in Ray."""
-    temporary, folder = options.pop("temp_dir"), options.pop("object_spilling_directory")
+    temporary = options.pop("temp_dir")
+    folder = options.pop("object_spilling_directory")
     if temporary:
         import_module("ftray.cli.output").warn(
             "--temp-dir is used only for spilled objects: FTRAY_SESSION_ROOT sets the folder of logs and sockets"
@@ -193,7 +205,8 @@ def _text_by_key(value: object) -> dict[str, str]:
 
 def _stop(own: Any) -> click.Command:
     """It asks no question, succeeds if no node runs, and kills the nodes that outlast the grace period."""
-    stop, output = import_module("ftray.cli.stop"), import_module("ftray.cli.output")
+    stop = import_module("ftray.cli.stop")
+    output = import_module("ftray.cli.output")
 
     def stop_nodes(force: bool, grace_period: float, address: str | None, session_root: str | None) -> Any:
         try:
@@ -207,14 +220,20 @@ def _stop(own: Any) -> click.Command:
         output.finish(as_json, lambda: stop_nodes(**options), stop.show)
 
     command = _extended(
-        own, callback,
+        own,
+        callback,
         click.Option(["-f", "--force"], is_flag=True, help="Kill the nodes (SIGKILL) at once."),
         click.Option(
-            ["-g", "--grace-period"], type=click.IntRange(0), default=GRACE_PERIOD_S, show_default=True,
-            metavar="SECONDS", help="Kill the nodes that have not stopped after this time.",
+            ["-g", "--grace-period"],
+            type=click.IntRange(0),
+            default=GRACE_PERIOD_S,
+            show_default=True,
+            metavar="SECONDS",
+            help="Kill the nodes that have not stopped after this time.",
         ),
-        *_output_options(), without=("force",),
-    )  # fmt: skip
+        *_output_options(),
+        without=("force",),
+    )
     command.help = "Stop the nodes that were started on this machine. The exit code is 0 also if none was running."
     return command
 

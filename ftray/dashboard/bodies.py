@@ -20,7 +20,9 @@ class LimitedBody:
     """The ASGI `receive` and `send` of a request that has a body."""
 
     def __init__(self, receive: Receive, send: Send, size_bytes_max: int) -> None:
-        self._receive, self._send, self._size_bytes_max = receive, send, size_bytes_max
+        self._receive = receive
+        self._send = send
+        self._size_bytes_max = size_bytes_max
         self._size_bytes = 0
         self._complete = False
 

@@ -53,7 +53,9 @@ class Guard:
     def __init__(
         self, app: ASGIApp, routes: Sequence[BaseRoute], credentials: Credentials, on_loopback: bool, own_host: str
     ) -> None:
-        self._app, self._routes, self._credentials = app, routes, credentials
+        self._app = app
+        self._routes = routes
+        self._credentials = credentials
         self._names = {"localhost", own_host.lower(), socket.gethostname().lower()} if on_loopback else None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -64,7 +66,8 @@ class Guard:
                 message["headers"] = given + [each for each in RESPONSE_HEADERS.items() if each[0] not in names]
             await send(message)
 
-        request, endpoint = HTTPConnection(scope), self._endpoint(scope)
+        request = HTTPConnection(scope)
+        endpoint = self._endpoint(scope)
         size_bytes_max = getattr(endpoint, "body_bytes_max", limits.BODY_BYTES_MAX)
         try:
             app = self._admit(request, getattr(endpoint, "access", Access.API), size_bytes_max) or self._app
@@ -85,7 +88,8 @@ class Guard:
 
     def _admit(self, request: HTTPConnection, level: Access, size_bytes_max: int) -> Response | None:
         """Returns a redirection to the login, or None to proceed. Raises HTTPException."""
-        scope, headers = request.scope, request.headers
+        scope = request.scope
+        headers = request.headers
         if len(scope["raw_path"]) + len(scope["query_string"]) > limits.URL_BYTES_MAX:
             raise HTTPException(414, f"the URL is longer than {limits.URL_BYTES_MAX} bytes")
         if sum(len(name) + len(value) for name, value in scope["headers"]) > limits.HEADER_BYTES_MAX:

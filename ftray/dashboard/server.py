@@ -38,7 +38,8 @@ class _Client:
     its idle timeout."""
 
     def __init__(self, stream: trio.abc.Stream, first: bytes = b"") -> None:
-        self._stream, self._first = stream, first
+        self._stream = stream
+        self._first = first
         self.context = WorkerContext(None)
 
     async def receive_some(self, size_bytes: int) -> bytes:

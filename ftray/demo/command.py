@@ -167,7 +167,9 @@ def run_job(
     display: Display, outcome: Outcome, plan: Sequence[str], groups: Sequence[Sequence[str]], context: FaultContext
 ) -> None:
     """Runs the job with the killer, and fills in the outcome."""
-    cluster, reader, history = context.cluster, context.trace, context.history
+    cluster = context.cluster
+    reader = context.trace
+    history = context.history
     nodes = NodeKiller(context, lambda kill: display.echo(recovery_line(kill)))
     driver = Driver(
         Order(context.home.session_dir, os.path.join(cluster.session_root, "checkpoints"), groups, reader.path),
@@ -220,7 +222,9 @@ def run_job(
     nodes.wait()
     for why in context.failed:
         display.echo(f"a killed process was not replaced: {why}")
-    outcome.driver_kill, outcome.finished_before, outcome.skipped = driver.kill, driver.finished_before, driver.skipped
+    outcome.driver_kill = driver.kill
+    outcome.finished_before = driver.finished_before
+    outcome.skipped = driver.skipped
     history.begins.pop(DRIVER, None)
     outcome.attempts = history.attempts()
     outcome.run_again = history.repeated() - history.repeated(job.GATHER_PREFIX) - history.repeated(job.GATHERER)

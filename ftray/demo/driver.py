@@ -37,11 +37,20 @@ class Driver:
     """Runs the job. If `kill_at` is given, `step` kills the driver when so many tasks have finished."""
 
     def __init__(
-        self, order: Order, environ: Mapping[str, str], history: History, kill_at: int | None,
-        on_kill: Callable[[Kill], None], on_recovery: Callable[[Kill], None],
-    ) -> None:  # fmt: skip
-        self._order, self._environ, self._history = order, environ, history
-        self._kill_at, self._on_kill, self._on_recovery = kill_at, on_kill, on_recovery
+        self,
+        order: Order,
+        environ: Mapping[str, str],
+        history: History,
+        kill_at: int | None,
+        on_kill: Callable[[Kill], None],
+        on_recovery: Callable[[Kill], None],
+    ) -> None:
+        self._order = order
+        self._environ = environ
+        self._history = history
+        self._kill_at = kill_at
+        self._on_kill = on_kill
+        self._on_recovery = on_recovery
         self._process: subprocess.Popen[bytes] | None = None
         self._finished: dict[str, int] = {}
         """The tasks that had finished at the kill, and their attempts until then."""
@@ -63,7 +72,9 @@ class Driver:
 
     def step(self) -> None:
         """Call it during the job, after reading the trace."""
-        history, process, kill = self._history, self._process, self.kill
+        history = self._history
+        process = self._process
+        kill = self.kill
         if kill is None:
             if process is not None and self._kill_at is not None and len(history.ended) >= self._kill_at:
                 tasks = [task for task in history.ended if not task.startswith((job.GATHERER, job.GATHER_PREFIX))]
@@ -81,10 +92,13 @@ class Driver:
             ours, theirs = Pipe()
             with theirs:
                 process = self._process = subprocess.Popen(
-                    [sys.executable, "-m", __name__, str(theirs.fileno())], stdin=subprocess.DEVNULL,
-                    env={**os.environ, **self._environ}, pass_fds=[theirs.fileno()], process_group=0,
+                    [sys.executable, "-m", __name__, str(theirs.fileno())],
+                    stdin=subprocess.DEVNULL,
+                    env={**os.environ, **self._environ},
+                    pass_fds=[theirs.fileno()],
+                    process_group=0,
                     preexec_fn=signals.tied(signal.SIGKILL),
-                )  # fmt: skip
+                )
             try:
                 results = self._serve(ours, once_more)
                 process.wait(EXIT_S)

@@ -105,7 +105,8 @@ class Killer:
         """Records which interrupted tasks have restarted."""
         for kill in self.kills:
             if kill.recovery_ms is None and kill.victim != LEADER:
-                task, pid = CONSTRUCTOR, kill.worker or kill.pid
+                task = CONSTRUCTOR
+                pid = kill.worker or kill.pid
                 if kill.victim != GATHERER:
                     kill.task = self.history.running().get(pid, "")  # it may have ended just before
                     task = self.history.interrupted(pid)

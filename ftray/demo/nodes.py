@@ -37,7 +37,8 @@ class NodeKiller:
 
     def __call__(self, victim: str) -> Kill | None:
         """Kills the LEADER or a busy NODE. Returns None if there is none, or the last one is not replaced yet."""
-        context, last = self._context, self._last.get(victim)
+        context = self._context
+        last = self._last.get(victim)
         if context.failed or (last and last.restored and last.restored.is_alive()):
             return None
         try:

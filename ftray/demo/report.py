@@ -52,7 +52,9 @@ class Display:
     def start(self, title: str, total: int) -> None:
         """Starts a new progress bar and ends the previous one."""
         self.stop()
-        self._title, self._total, self._shown = title, total, 0
+        self._title = title
+        self._total = total
+        self._shown = 0
         if not self._quiet and self._console.is_terminal:
             columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
             self._progress = Progress(*columns, console=self._console)

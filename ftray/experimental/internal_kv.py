@@ -68,7 +68,8 @@ def _internal_kv_del(key: Text, *, del_by_prefix: bool = False, namespace: Text 
 
 def _internal_kv_list(prefix: Text, *, namespace: Text | None = None) -> list[bytes]:
     """The keys of the namespace that start with `prefix`, sorted."""
-    stored, start = _key(namespace, prefix), len(_key(namespace, b""))
+    stored = _key(namespace, prefix)
+    start = len(_key(namespace, b""))
     return sorted(key[start:] for key in _ask(lambda gcs, give: gcs.kv_keys(NAMESPACE, stored, give)))
 
 

@@ -111,7 +111,8 @@ def _left_s(deadline_s: float, what: str) -> float:
 
 def _ask_owners(core: Core, object_ids: list[bytes], deadline_s: float) -> None:
     """Learns the values of the borrowed objects that are ready. An owner's reply to a later query follows those."""
-    runtime, peers = core.runtime, core.peers
+    runtime = core.runtime
+    peers = core.peers
     runtime.check_entry()
     asked: dict[bytes, Answer] = {}
     with runtime.lock:
@@ -171,9 +172,13 @@ def _copies(node_id: str, endpoint: str, object_ids: list[bytes], deadline_s: fl
         if node_id == running_core().runtime.node_id.hex():
             return ask_raylet("object_copies", object_ids=object_ids)["copies"]
         return ask_raylet(
-            "relay", endpoint=endpoint, what="object_copies", arguments={"object_ids": object_ids}, timeout_s=limit_s,
+            "relay",
+            endpoint=endpoint,
+            what="object_copies",
+            arguments={"object_ids": object_ids},
+            timeout_s=limit_s,
             connect_timeout_s=limit_s,
-        )["copies"]  # fmt: skip
+        )["copies"]
     except FtrayError:
         _left_s(deadline_s, f"node {node_id[:12]}")
         return None

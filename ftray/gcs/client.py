@@ -508,7 +508,8 @@ class GcsClient:
             self.revision = message.revision
             self.seen = max(self.seen, message.revision)
         for change in changes:
-            table, key = change.table, change.key
+            table = change.table
+            key = change.key
             entry = self._keyed.get((table, key))
             if entry is not None:
                 watches, synced = entry

@@ -89,7 +89,8 @@ class BytesSource:
         self._rest = memoryview(data)
 
     def read(self, limit_bytes: int) -> bytes:
-        part, self._rest = self._rest[:limit_bytes], self._rest[limit_bytes:]
+        part = self._rest[:limit_bytes]
+        self._rest = self._rest[limit_bytes:]
         return bytes(part)
 
     def head(self, body_bytes: int, body_crc: int) -> bytes:
@@ -233,7 +234,9 @@ class Compaction:
         if self._last_sync is not None:
             syncing, snapshot = self._last_sync
             if self._copied_offset != self._journal.size_bytes:
-                self._syncing, self._last_sync = syncing, None  # A blocking sync added a frame: copy that too.
+                # A blocking sync added a frame: copy that too.
+                self._syncing = syncing
+                self._last_sync = None
             elif self._journal.poll_timed_sync(syncing):
                 self._last_sync = None
                 self._rename(snapshot)
@@ -300,7 +303,8 @@ class Compaction:
         if not missing or self._unsynced_bytes > threshold_bytes // 2:
             self._begin_sync()
             return 0
-        grown, self._last_length = (end - self._last_length if self._last_length >= 0 else 0), end
+        grown = end - self._last_length if self._last_length >= 0 else 0
+        self._last_length = end
         copied = self._copy(min(missing, limit_bytes + min(2 * grown, self._burst_bytes)))
         self._rounds += self._copied_offset == end
         return copied
@@ -308,7 +312,8 @@ class Compaction:
     def _copy(self, at_least_bytes: int) -> int:
         """Copies frames from the old journal, verifying each so that damage does not get a fresh checksum."""
         bodies: list[bytes] = []
-        size, start = 0, self._copied_offset
+        size = 0
+        start = self._copied_offset
         while self._copied_offset - start < at_least_bytes:
             body = self._journal.frame_body_at(self._copied_offset)
             if body is None:
@@ -355,9 +360,12 @@ class Compaction:
         header = encode_header(journal.cluster_id, journal.replica_id, self._salt, self._size)
         write_all(self._files, self._fd, [header, frame, record, head], 0)
         snapshot = SnapshotExtent(
-            self.index, self._term, self._body_offset - len(head), payload_bytes,
+            self.index,
+            self._term,
+            self._body_offset - len(head),
+            payload_bytes,
             joined_crc(zlib.crc32(head), self._body_crc, body_bytes),
-        )  # fmt: skip
+        )
         if self._wait:
             self._make_durable()
         elif syncing := journal.start_timed_sync(self._make_durable, partial(self._files.begin_sync, self._fd)):

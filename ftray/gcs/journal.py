@@ -115,9 +115,15 @@ class Journal:
     )  # fmt: skip
 
     def __init__(
-        self, path: Path, cluster_id: bytes, replica_id: bytes | None, fsync: bool, lock_fd: int, files: Files,
+        self,
+        path: Path,
+        cluster_id: bytes,
+        replica_id: bytes | None,
+        fsync: bool,
+        lock_fd: int,
+        files: Files,
         now_ms: Callable[[], float] | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.path = path
         self.new_path = path.with_name(path.name + ".new")
         """The path of a new file before it is renamed to the journal."""
@@ -211,7 +217,9 @@ class Journal:
         end = self.files.size(file.fd)
         if end < file.initial_bytes:
             raise self._corrupt(end, f"it is shorter than the {file.initial_bytes} bytes that it was created with")
-        offset, sequence, sealed = HEADER_BYTES, 0, False
+        offset = HEADER_BYTES
+        sequence = 0
+        sealed = False
         while offset < end:
             frame = self._read_frame(file, offset, end)
             if frame is None:
@@ -518,9 +526,11 @@ class Journal:
             self.files.close(fd)
             raise
         old, self._file = self._file, _File(fd, salt_crc, size_bytes, size_bytes, sequence)
-        self._compaction, self._snapshot = None, snapshot
+        self._compaction = None
+        self._snapshot = snapshot
         self._replaced_fd = -1 if old is None else old.fd
-        files, directory = self.files, self.path.parent
+        files = self.files
+        directory = self.path.parent
         try:
             if self.fsync and wait:
                 files.sync_directory(directory)
@@ -574,7 +584,8 @@ class Journal:
 
 def _pread_all(files: Files, fd: int, length: int, offset: int) -> bytes:
     data = files.pread(fd, length, offset)
-    parts, got = [data], len(data)
+    parts = [data]
+    got = len(data)
     while data and got < length:  # Linux reads at most 2 GiB at once.
         data = files.pread(fd, length - got, offset + got)
         parts.append(data)

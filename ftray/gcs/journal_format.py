@@ -137,7 +137,8 @@ def encode_record_head(kind: int, term: int, index: int, length: int) -> bytes:
 
 def decode_records(body: bytes) -> Iterator[Record]:
     """The records in a frame's body. Raises ValueError if it does not consist of whole records."""
-    position, size = 0, len(body)
+    position = 0
+    size = len(body)
     while position < size:
         if size - position < _RECORD.size:
             raise ValueError("a record is truncated inside a good frame")

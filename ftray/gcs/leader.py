@@ -133,7 +133,8 @@ class Leader:
 
     def describe_loads(self, wanted: Sequence[RoomWanted], loads: dict[bytes, dict[str, float]]) -> GcsLoads:
         """Answers a raylet, which hears only from the nodes that it is linked with."""
-        shunned, records = self.actors.placement.shunned(), self._replica.state.store.nodes
+        shunned = self.actors.placement.shunned()
+        records = self._replica.state.store.nodes
         if wanted:
             return GcsLoads(tuple(self._free_nodes.find(wanted, loads, records, shunned, self._reactor.now_ms())))
         suspects = self.health.suspects()
@@ -154,7 +155,8 @@ class Leader:
             effects += self.health.plan(now_ms)
         proposed = self._run_effects(effects)
         if checks_health and (suspects := self.health.suspects()):  # after the effects, which mark them as silent
-            actors, most = self.actors, 2 * self.health.unexpected_suspects() > self.health.tracked_count
+            actors = self.actors
+            most = 2 * self.health.unexpected_suspects() > self.health.tracked_count
             failovers = self.durable_actors.fail_over(state, suspects, most, actors.placement, actors.is_connected)
             proposed |= self._run_effects(failovers)
         return proposed

@@ -91,7 +91,8 @@ class LeaderSearch:
         """The leader answered through `endpoint`. Heads that it no longer lists are forgotten."""
         aliases = [each for each in self.endpoints if self.is_alias(each) and each not in heads]
         self.endpoints[:] = dict.fromkeys((endpoint, *aliases, *heads))
-        self.heads, self._advertised = tuple(heads), set(heads)
+        self.heads = tuple(heads)
+        self._advertised = set(heads)
 
     def on_follower(self, leader: str, heads: Sequence[str]) -> None:
         """A follower named the leader, or none."""

@@ -174,7 +174,8 @@ class HeadLinks:
         if link is not self.link:
             self._on_probe_message(self._probes[link.peer], message)
             return
-        self._received, self._silent_since_ms = True, NEVER_MS
+        self._received = True
+        self._silent_since_ms = NEVER_MS
         if type(message) is GcsHeads:
             self._on_leader(link, message, was_follower=True)
         elif type(message) is GcsFollower:
@@ -205,7 +206,8 @@ class HeadLinks:
         self.search.on_follower(message.leader, message.endpoints)
         if self._named_leader not in (None, message.leader):
             self.search.on_elected(message.leader)
-        self._named_leader, self._revision = message.leader, message.revision
+        self._named_leader = message.leader
+        self._revision = message.revision
         self.failures[link.peer] = f"{message.reason}; {message.leader} does" if message.leader else message.reason
         if self.leads:
             self.leads, self._follower_since_ms = False, self._reactor.now_ms()
@@ -231,7 +233,8 @@ class HeadLinks:
 
     def _adopt(self, probe: _Probe) -> None:
         """Makes an open probe the link."""
-        link, served = probe.link, self.leads
+        link = probe.link
+        served = self.leads
         del self._probes[link.peer]
         if self._is_replaceable(self._reactor.now_ms()):
             self._timeouts.on_replaced()
@@ -270,12 +273,15 @@ class HeadLinks:
 
     def _check_silence(self) -> None:
         """Pings the head, and starts a search if the last ping is overdue: a frozen process keeps its connections."""
-        link, now_ms = self.link, self._reactor.now_ms()
-        self._ping_timer, self._dormant = None, False
+        link = self.link
+        now_ms = self._reactor.now_ms()
+        self._ping_timer = None
+        self._dormant = False
         if link is None or self.is_local or not (self.several or (self._node_id and link.peer.startswith("tcp:"))):
             return
         if self._idle and self._ping_sent_ms is None and not self._owner.needs_link():
-            self._idle, self._dormant = False, True
+            self._idle = False
+            self._dormant = True
             return
         # A large message in transit delays the pong, but shows that the head is there.
         (received, unsent), self._buffered_bytes = self._buffered_bytes, (link.decoder.pending_bytes, len(link.out))
@@ -354,7 +360,8 @@ class HeadLinks:
         self._probes[endpoint] = _Probe(link, now_ms)
 
     def _advance(self, probe: _Probe, now_ms: float) -> None:
-        endpoint, role = probe.link.peer, probe.role
+        endpoint = probe.link.peer
+        role = probe.role
         if probe.open:
             if self._is_better(probe, now_ms):
                 self._adopt(probe)

@@ -100,14 +100,24 @@ class RaftHost(FailsAlone):
         if not heads and not files.exists(path / HEADS_JOURNAL_NAME):
             raise MembershipMismatchError(f"the directory {path} has no membership: list the heads (--heads)")
         journal = Journal.open(
-            path / HEADS_JOURNAL_NAME, reactor.cluster_id if cluster_id is None else cluster_id, replica_id,
-            fsync=fsync, files=files, now_ms=reactor.now_ms,
-        )  # fmt: skip
+            path / HEADS_JOURNAL_NAME,
+            reactor.cluster_id if cluster_id is None else cluster_id,
+            replica_id,
+            fsync=fsync,
+            files=files,
+            now_ms=reactor.now_ms,
+        )
         try:
             self.replica = replica_kind(
-                journal, endpoint=endpoint, heads=heads, transport=_Transport(self), now_ms=reactor.now_ms,
-                rng=rng or random.Random(reactor.draw(16)), join=join, value_bytes_max=reactor.config.value_bytes_max,
-            )  # fmt: skip
+                journal,
+                endpoint=endpoint,
+                heads=heads,
+                transport=_Transport(self),
+                now_ms=reactor.now_ms,
+                rng=rng or random.Random(reactor.draw(16)),
+                join=join,
+                value_bytes_max=reactor.config.value_bytes_max,
+            )
         except BaseException:
             journal.close()
             raise
@@ -304,9 +314,12 @@ class HeadAdmin(FailsAlone):
         if query.what == "heads":
             guests = [{"replica": replica_id.hex(), "endpoint": endpoint} for replica_id, endpoint in replica.guests]
             status = {
-                **replica.status(), "heads": list(host.endpoints()), "guests": guests, "pid": system.getpid(),
+                **replica.status(),
+                "heads": list(host.endpoints()),
+                "guests": guests,
+                "pid": system.getpid(),
                 "why_no_leader": "",
-            }  # fmt: skip
+            }
             if not replica.leader_hint and not replica.is_leader:
                 status["why_no_leader"] = host.why_no_leader()
             link.send(ToolReply(query.request), json.dumps(status).encode())
@@ -319,7 +332,8 @@ class HeadAdmin(FailsAlone):
             )
             host.server.wake()
         elif query.what == "add":
-            endpoint, replaced = _text(query, "endpoint"), _text(query, "replaces", "")
+            endpoint = _text(query, "endpoint")
+            replaced = _text(query, "replaces", "")
             guest = [each for each in replica.guests if each[1] == endpoint]
             if not guest:
                 error = (

@@ -251,7 +251,9 @@ class SingleReplica:
         self._reads.append(confirmed)
 
     def _end_reads(self, fresh: bool, count: int) -> None:
-        reads, self._reads, self._batch_reads = self._reads[:count], self._reads[count:], 0
+        reads = self._reads[:count]
+        self._reads = self._reads[count:]
+        self._batch_reads = 0
         for confirmed in reads:
             self._call(confirmed, fresh)
 
@@ -392,12 +394,14 @@ class SingleReplica:
 
     def _replay(self, journal: Journal, before_entries: Callable[[SingleReplica], None]) -> int:
         """Builds the state from the journal. Returns the size of the snapshot in it."""
-        snapshot_bytes, has_entries = 0, False
+        snapshot_bytes = 0
+        has_entries = False
         for record in journal.replay():
             try:
                 if record.kind == SNAPSHOT:
                     self.state = GcsState.restore(record.payload, journal.cluster_id)
-                    self._index, snapshot_bytes = record.index, len(record.payload)
+                    self._index = record.index
+                    snapshot_bytes = len(record.payload)
                 elif record.kind == ENTRY:
                     if not has_entries:
                         has_entries = True

@@ -156,7 +156,8 @@ class GcsServer(FailsAlone):
 
     def status(self) -> dict[str, Any]:
         """For the CLI: the leader, the client count, why each pending actor waits, and `ReadService.status`."""
-        state, leader = self.replica.state, self._leader
+        state = self.replica.state
+        leader = self._leader
         actors = {} if leader is None else _reasons(state.store.actors, leader.actors.pending_reason)
         groups = {} if leader is None else _reasons(state.store.placement_groups, leader.groups.pending_reason)
         return {
@@ -240,7 +241,8 @@ class GcsServer(FailsAlone):
 
     def _role(self) -> GcsHeads | GcsFollower:
         """The message that tells clients whether this head leads, and if not, which does."""
-        heads, state = self.heads, self.replica.state
+        heads = self.heads
+        state = self.replica.state
         assert heads is not None
         if self.replica.is_leader:
             return GcsHeads(heads.endpoints())
@@ -250,7 +252,8 @@ class GcsServer(FailsAlone):
 
     def _known_leader(self) -> str:
         """The head that leads; '' if none is known."""
-        own, hint = str(getattr(self.replica, "endpoint", "")), self.replica.leader_hint
+        own = str(getattr(self.replica, "endpoint", ""))
+        hint = self.replica.leader_hint
         if self.replica.is_leader:
             return own
         return "" if hint == own else hint
@@ -383,7 +386,9 @@ class GcsServer(FailsAlone):
 
     def _notify_clients(self) -> None:
         """Notifies clients when the leader, the membership, or the reason for having no leader changes."""
-        heads, leads, leader = self.heads, self.replica.is_leader, self._known_leader()
+        heads = self.heads
+        leads = self.replica.is_leader
+        leader = self._known_leader()
         assert heads is not None
         known = leader or heads.why_no_leader()  # clients stay connected, so they need updates of the reason too
         changed = known != self._announced_leader
@@ -426,9 +431,14 @@ class GcsServer(FailsAlone):
             if self.heads is not None:  # raylets that are already connected
                 self._nodes |= {link.peer.node_id: link for link in self._links if link.peer and link.peer.node_id}
             self._leader = Leader(
-                self.reactor, self.replica, self.config, self._send_to_node, self.wake, self._on_suspect,
+                self.reactor,
+                self.replica,
+                self.config,
+                self._send_to_node,
+                self.wake,
+                self._on_suspect,
                 self._nodes.__contains__,
-            )  # fmt: skip
+            )
             for node_id in self._nodes:
                 self._leader.on_node_connected(node_id)
             if self.heads is not None:

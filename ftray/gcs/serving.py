@@ -70,9 +70,13 @@ class ReadService:
     """
 
     def __init__(
-        self, reactor: Reactor, replica: Replica, bytes_max: Callable[[], int], replicated: bool,
+        self,
+        reactor: Reactor,
+        replica: Replica,
+        bytes_max: Callable[[], int],
+        replicated: bool,
         when_confirmed: WhenConfirmed,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.watchers = WatchHub(reactor, bytes_max() // 4, replicated)
         self.reads_following = 0
         """Reads that were answered while this head did not lead."""
@@ -118,7 +122,8 @@ class ReadService:
 
     def on_confirmed(self, link: Link) -> None:
         """This head has confirmed that it leads, after the link's requests arrived."""
-        client, state = link.peer, self._replica.state
+        client = link.peer
+        state = self._replica.state
         if client.seen > state.revision:
             client.rolled_back = True
             self._answer_held([(link, message) for message in self._deferred.forget(link)])
@@ -165,7 +170,8 @@ class ReadService:
 
     def read_cached(self, link: Link, client: Client, read: GcsRead) -> None:
         """Answers a read by key, or of a whole table, without asking the other heads. Raises ProtocolError."""
-        leads, table = self._replica.is_leader, table_of(read.table)
+        leads = self._replica.is_leader
+        table = table_of(read.table)
         if read.seen >= 0 and not self._can_serve(client, read.seen):
             self._defer(link, read.seen, read)
         elif read.all or read.key in self._replica.state.store.rows(table):
@@ -226,7 +232,8 @@ class ReadService:
 
     def _send_rows(self, link: Link, request: int, rows: Sequence[Change], whole: Sequence[Table] = ()) -> None:
         payload = encode_changes(rows, whole)
-        revision, limit = self._replica.state.revision, self._bytes_max()
+        revision = self._replica.state.revision
+        limit = self._bytes_max()
         if len(payload) > limit + 65536:  # room for a maximum-size value and its framing
             text = f"the reply takes {len(payload)} bytes, more than the limit of {limit}: read single keys"
             link.send(GcsResult(request, revision, Code.TOO_LARGE.value, text))
@@ -237,7 +244,8 @@ class ReadService:
 
     def publish(self, changes: Sequence[Change]) -> None:
         """The state has changed."""
-        state, published = self._replica.state, self._published
+        state = self._replica.state
+        published = self._published
         if changes[0].revision <= published:  # an installed snapshot included some of them
             changes = [change for change in changes if change.revision > published]
         self._published = state.revision

@@ -37,7 +37,9 @@ class SnapshotReader:
 
     def read(self, state: GcsState, key: bytes) -> KvRecord | None:
         if key == key_at(0):
-            self._snapshot, self._offset, self._crc = state.capture(), 0, 0
+            self._snapshot = state.capture()
+            self._offset = 0
+            self._crc = 0
         snapshot = self._snapshot
         if snapshot is None or key != key_at(self._offset):
             return None

@@ -31,7 +31,8 @@ class SyncPolicy:
 
     def end(self, now_ms: float) -> None:
         self.last_ms = self.running_ms(now_ms)
-        self._started_ms, self._ended_ms = None, now_ms
+        self._started_ms = None
+        self._ended_ms = now_ms
 
     def running_ms(self, now_ms: float) -> float:
         """The age of the sync in progress, or 0."""

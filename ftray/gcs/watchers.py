@@ -102,7 +102,8 @@ class WatchHub:
             watcher.new_keys.update(keys)
             self._catch_up(state, watcher)
             return
-        wanted, whole = set(keys), set(tables)
+        wanted = set(keys)
+        whole = set(tables)
         outgoing = [change for change in missed if change.table in whole or (change.table, change.key) in wanted]
         self._send(watcher, [encode_change(change) for change in outgoing], state.revision)
 
@@ -144,7 +145,8 @@ class WatchHub:
             self._by_table[table].pop(watcher, None)
         for item in watcher.keys:
             self._unindex(watcher, item)
-        watcher.tables, watcher.keys = set(), set()
+        watcher.tables = set()
+        watcher.keys = set()
         watcher.unconfirmed_keys.clear()
         self._behind.pop(watcher, None)
         self._owed.pop(watcher, None)
@@ -291,8 +293,10 @@ class WatchHub:
 
     def _send_snapshot(self, state: GcsState, watcher: Watcher) -> None:
         self.snapshots += 1
-        tables, watcher.new_tables = sorted(watcher.new_tables), set()
-        keys, watcher.new_keys = sorted(watcher.new_keys), set()
+        tables = sorted(watcher.new_tables)
+        watcher.new_tables = set()
+        keys = sorted(watcher.new_keys)
+        watcher.new_keys = set()
         rows = state.rows_as_changes(tables)
         for table, key in keys:
             record = state.store.rows(table).get(key)

@@ -32,7 +32,8 @@ class Buffer:
 
     def add(self, event: Event) -> None:
         stream = stream_of(event)
-        events, counted = self._events.setdefault(stream, {}), COUNTED.get(event.kind)
+        events = self._events.setdefault(stream, {})
+        counted = COUNTED.get(event.kind)
         key = len(events) if counted is None else (event.kind, event.fault, event.worker_id, event.job_id)
         favoured = stream != PROCESSES or (counted is not None and counted.effect != LOST)
         if key in events:
@@ -71,7 +72,9 @@ class Buffer:
             batches[stream].events.append(dropped)
         if self._tasks or self._tasks_omitted:
             batches[TASKS] = Batch(VERSION, tasks=self._tasks, tasks_omitted=self._tasks_omitted)
-        self._events, self._dropped, self._tasks = {}, {}, []
+        self._events = {}
+        self._dropped = {}
+        self._tasks = []
         self._task_chars = self._tasks_omitted = 0
         return batches
 
@@ -89,7 +92,8 @@ class WriteRate:
     """A token bucket: `burst` writes at once, and then one in each `period_ms`."""
 
     def __init__(self, burst: int, period_ms: float) -> None:
-        self._period_ms, self._credit_ms = period_ms, (burst - 1) * period_ms
+        self._period_ms = period_ms
+        self._credit_ms = (burst - 1) * period_ms
         self._paid_until_ms = float("-inf")
 
     def reserve(self, now_ms: float) -> float:

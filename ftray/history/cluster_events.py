@@ -43,7 +43,8 @@ from ftray.ids import short
 from ftray.wire.placement import is_driver_node
 
 REASON_CHARS_MAX = 1_000
-_SUPERVISED, _RECORDS = kv_key(SUPERVISED, b""), kv_key(RECORDS, b"")
+_SUPERVISED = kv_key(SUPERVISED, b"")
+_RECORDS = kv_key(RECORDS, b"")
 KEY_PREFIXES = _SUPERVISED, _RECORDS
 """Of the key-value table, only these keys matter here."""
 _OWN_FAULTS = (DeathKind.WORKER_DIED, DeathKind.KILLED, DeathKind.CREATION_FAILED, DeathKind.UNSCHEDULABLE)
@@ -122,7 +123,8 @@ class ClusterEvents:
     def _on_node(self, old: NodeRecord | None, node: NodeRecord, now_s: float) -> None:
         if old is None:
             return
-        events, rejoined = [], node.incarnation > old.incarnation
+        events = []
+        rejoined = node.incarnation > old.incarnation
         if old.state is NodeState.ALIVE and (rejoined or node.state is NodeState.DEAD):
             reason = node.cause.reason if node.cause is not None else "it has started again"
             if is_driver_node(old.labels) and not self._events:  # Nothing has died with it.
@@ -143,7 +145,8 @@ class ClusterEvents:
             ids = job.node_id, job.driver_worker_id, job.job_id
             self._events.append(Event(now_s, kind, clip(what), fault, *ids, examples=(example,)))
 
-        name, cause = f"job {job.job_id.hex()}", job.cause
+        name = f"job {job.job_id.hex()}"
+        cause = job.cause
         if job.state is JobState.RUNNING:
             self._jobs.add(job.job_id)
             add("job_started", f"{name} started")
@@ -167,7 +170,8 @@ class ClusterEvents:
         return (self._lost_drivers, "drivers") if actor.namespace == SUBMISSIONS else (self._lost_actors, "actors")
 
     def _on_actor(self, actor: ActorRecord, now_s: float) -> None:
-        actor_id, dead = actor.actor_id, actor.state is ActorState.DEAD
+        actor_id = actor.actor_id
+        dead = actor.state is ActorState.DEAD
         old = self._actors.pop(actor_id, None)
         if not dead:
             self._actors[actor_id] = actor

@@ -71,7 +71,8 @@ def _bounded(spans: list[Span]) -> list[Span]:
         # The newest spans stay as they are, since other owners may still report the same time.
         index = min(range(len(spans) - SPANS_MAX // 2), key=lambda x: spans[x + 1][1] - spans[x][0])
         pair = spans[index : index + 2]
-        start_s, end_s = pair[0][0], pair[1][1]
+        start_s = pair[0][0]
+        end_s = pair[1][1]
         spans[index : index + 2] = [(start_s, end_s, min(1.0, waited_s(pair) / (end_s - start_s)))]
     return spans
 

@@ -19,8 +19,13 @@ EXAMPLES_MAX = 5
 NAME_CHARS_MAX = 200
 MESSAGE_CHARS_MAX = 500
 
-INFO, WARNING, ERROR = "info", "warning", "error"
-LOST, RECOVERED, FAILED, RELEASED = "lost", "recovered", "failed", "released"
+INFO = "info"
+WARNING = "warning"
+ERROR = "error"
+LOST = "lost"
+RECOVERED = "recovered"
+FAILED = "failed"
+RELEASED = "released"
 
 
 class Counted(NamedTuple):
@@ -176,7 +181,8 @@ def worker_fault(worker_id: bytes) -> str:
 
 def actor_fault(actor: ActorRecord, fault_of_node: Callable[[bytes], str]) -> str:
     """The fault that ended an actor's previous incarnation. Empty if the program ended it."""
-    kind, cause = actor.kind, actor.cause
+    kind = actor.kind
+    cause = actor.cause
     if cause is None:
         return ""
     if kind is DeathKind.CREATION_FAILED and actor.failed_loads:  # The attempts are one fault, named after the first.

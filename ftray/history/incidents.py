@@ -145,7 +145,8 @@ def _assign(episodes: list[_Episode], event: Row) -> None:
         episodes.append(_Episode())
     episode = episodes[-1]
     if is_outcome:
-        account, left = _account(event), event["count"]
+        account = _account(event)
+        left = event["count"]
         for earlier in episodes[:-1]:
             if (share := min(left, earlier.open[account])) > 0:
                 earlier.settle(event, share)
@@ -170,7 +171,8 @@ def _is_incident(episode: _Episode) -> bool:
 
 def _incident(episode: _Episode, ends: Mapping[str, float]) -> Row:
     events = episode.events
-    fault, start_s = events[0]["fault"], events[0]["time_s"]
+    fault = events[0]["fault"]
+    start_s = events[0]["time_s"]
     scope, subject_id = (*fault.split(":"), "")[:2]
     by_kind = {each["kind"]: each for each in reversed(events)}
     main = next((by_kind[kind] for kind in FAULTS if kind in by_kind), None)

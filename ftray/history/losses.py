@@ -18,7 +18,8 @@ class Losses:
     """The open losses of one subject. `kind` is that of the loss."""
 
     def __init__(self, kind: str, report: Report) -> None:
-        self._kind, self._report = kind, report
+        self._kind = kind
+        self._report = report
         self.open: dict[bytes, tuple[str, dict[str, float]]] = {}
         """By id: the name, and the time at which each fault hit it."""
 

@@ -19,7 +19,10 @@ NAMESPACE = "ftray.history"
 VERSION = 1
 """Raised only if old readers would misread a batch. They then skip it."""
 
-NODES, PROCESSES, JOBS, TASKS = b"n", b"p", b"j", b"t"
+NODES = b"n"
+PROCESSES = b"p"
+JOBS = b"j"
+TASKS = b"t"
 COSTS = b"c"
 """Its values are the accounts of `costs.py`."""
 EVENT_STREAMS = (NODES, PROCESSES, JOBS)
@@ -57,7 +60,8 @@ class Batch(Header, omit_defaults=True):
 
 
 encode_batch = msgspec.msgpack.Encoder().encode
-_batches, _headers = msgspec.msgpack.Decoder(Batch), msgspec.msgpack.Decoder(Header)
+_batches = msgspec.msgpack.Decoder(Batch)
+_headers = msgspec.msgpack.Decoder(Header)
 
 
 def decode_batch(value: bytes | bytearray) -> Batch:
@@ -106,10 +110,13 @@ class Retention:
         """The keys to delete."""
         keys = []
         for stream, sizes in self._sizes.items():
-            count, total, limits = len(sizes), self._totals[stream], LIMITS[stream]
+            count = len(sizes)
+            total = self._totals[stream]
+            limits = LIMITS[stream]
             for key, size_bytes in sizes.items():
                 if count <= limits.batches and total <= limits.size_bytes:
                     break
                 keys.append(key)
-                count, total = count - 1, total - size_bytes
+                count = count - 1
+                total = total - size_bytes
         return keys

@@ -113,9 +113,10 @@ class JobSubmissionClient:
         _check_type("max_restarts", max_restarts, int, "an integer")
         _check_type("as_ray", as_ray, bool, "a bool")
         amounts = {
-            "entrypoint_num_cpus": entrypoint_num_cpus, "entrypoint_num_gpus": entrypoint_num_gpus,
+            "entrypoint_num_cpus": entrypoint_num_cpus,
+            "entrypoint_num_gpus": entrypoint_num_gpus,
             "entrypoint_memory": entrypoint_memory,
-        }  # fmt: skip
+        }
         for name, amount in amounts.items():
             _check_type(name, amount, (int, float), "a number")
         metadata = {**(metadata or {}), **self._metadata}
@@ -176,7 +177,8 @@ class JobSubmissionClient:
 
     def follow_job_logs(self, job_id: str) -> Iterator[str]:
         """Yields the output from its start until the job has finished. It continues if a head or the driver dies."""
-        cursor, done = "", False
+        cursor = ""
+        done = False
         while not done:
             text, cursor, done = self._read_logs(job_id, cursor)
             if text:
@@ -186,7 +188,8 @@ class JobSubmissionClient:
         """`follow_job_logs` for asyncio and trio."""
         from anyio import to_thread
 
-        cursor, done = "", False
+        cursor = ""
+        done = False
         while not done:
             text, cursor, done = await to_thread.run_sync(self._read_logs, job_id, cursor, abandon_on_cancel=True)
             if text:

@@ -34,7 +34,8 @@ def variables_for(
             variables.pop(name, None)
             if name in node:
                 variables[name] = node[name]
-    folder, path = os.path.dirname(sys.executable), variables.get("PATH", os.defpath)
+    folder = os.path.dirname(sys.executable)
+    path = variables.get("PATH", os.defpath)
     if "PATH" not in own and path.split(os.pathsep)[0] != folder:  # `python` must be the one that has ftray.
         variables["PATH"] = folder + os.pathsep + path
     return variables
@@ -58,9 +59,14 @@ class Entrypoint:
         try:
             self._guard = subprocess.Popen(
                 [sys.executable, "-I", "-S", GUARD, str(reports_w), command],
-                stdin=subprocess.PIPE, stdout=output_w, stderr=output_w, pass_fds=(reports_w,), env=variables,
-                start_new_session=True, bufsize=0,
-            )  # fmt: skip
+                stdin=subprocess.PIPE,
+                stdout=output_w,
+                stderr=output_w,
+                pass_fds=(reports_w,),
+                env=variables,
+                start_new_session=True,
+                bufsize=0,
+            )
         finally:
             os.close(output_w)
             os.close(reports_w)
@@ -91,7 +97,8 @@ class Entrypoint:
         if data := os.read(self._reports, 64):
             self._reported += data
             return
-        guard_code, numbers = self._guard.wait(), [int(line) for line in self._reported.split()]
+        guard_code = self._guard.wait()
+        numbers = [int(line) for line in self._reported.split()]
         if len(numbers) == 1:  # The guard was killed.
             with contextlib.suppress(OSError):
                 os.killpg(numbers[0], signal.SIGKILL)

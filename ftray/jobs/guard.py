@@ -20,7 +20,8 @@ import subprocess
 import sys
 import time
 
-PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
+PR_SET_NAME = 15
+PR_SET_CHILD_SUBREAPER = 36
 KILL_POLL_S = 0.01
 KILL_TIMEOUT_S = 10.0
 """Processes of another user, or stuck in the kernel, are abandoned after this time."""

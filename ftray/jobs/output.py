@@ -30,7 +30,8 @@ TAIL_BYTES = 8 << 10
 def choose_copies(nodes: Iterable[NodeRecord], own: NodeRecord, kept: Sequence[NodeRecord]) -> list[NodeRecord]:
     """Completes `kept` to `COPIES` nodes."""
     live = {x.node_id: x for x in nodes if x.state is NodeState.ALIVE and not is_driver_node(x.labels)}
-    domains, taken = Domains(), [each.node_id for each in (own, *kept)]
+    domains = Domains()
+    taken = [each.node_id for each in (own, *kept)]
     for node in (*live.values(), own, *kept):
         domains.add(node.node_id, domain_of(node.endpoint, node.labels, node.resources))
     able = (x for x, node in live.items() if x not in taken and not node.draining)
@@ -41,10 +42,16 @@ class OutputWriter:
     """One thread writes. Another may append to `copies`, after `on_copy_lost` has told it that one was dropped."""
 
     def __init__(
-        self, connection: ClusterConnection, name: str, own_endpoint: str, copies: list[NodeRecord],
+        self,
+        connection: ClusterConnection,
+        name: str,
+        own_endpoint: str,
+        copies: list[NodeRecord],
         on_copy_lost: Callable[[NodeRecord], None],
-    ) -> None:  # fmt: skip
-        self._connection, self._name, self._own_endpoint = connection, name, own_endpoint
+    ) -> None:
+        self._connection = connection
+        self._name = name
+        self._own_endpoint = own_endpoint
         self._on_copy_lost = on_copy_lost
         self.copies = copies
         self.size_bytes = 0

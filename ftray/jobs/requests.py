@@ -49,9 +49,12 @@ def parse_request(body: bytes) -> JobRequest:
         _check_id(submission_id)
     resources_of(request)
     return msgspec.structs.replace(
-        request, submission_id=submission_id, job_id=None, runtime_env=request.runtime_env or None,
+        request,
+        submission_id=submission_id,
+        job_id=None,
+        runtime_env=request.runtime_env or None,
         metadata=request.metadata or None,
-    )  # fmt: skip
+    )
 
 
 def _check_id(text: str) -> None:
@@ -67,9 +70,11 @@ def _check_id(text: str) -> None:
 def resources_of(request: JobRequest) -> dict[str, float]:
     try:
         return parse_resources(
-            request.entrypoint_num_cpus, request.entrypoint_num_gpus, request.entrypoint_memory,
+            request.entrypoint_num_cpus,
+            request.entrypoint_num_gpus,
+            request.entrypoint_memory,
             request.entrypoint_resources,
-        )  # fmt: skip
+        )
     except (TypeError, ValueError) as error:
         raise ValueError(f"the entrypoint's resources are not valid: {error}") from None
 

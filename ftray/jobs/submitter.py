@@ -45,7 +45,8 @@ ABANDONED_MS = 120_000
 class JobSubmitter:
     def __init__(self, connection: ClusterConnection) -> None:
         self._connection = connection
-        self._table, self._uploads = JobTable(connection), Uploads(connection)
+        self._table = JobTable(connection)
+        self._uploads = Uploads(connection)
 
     def submit(self, request: JobRequest) -> tuple[str, bool]:
         """Returns the submission id, and whether the job is new: repeating a request starts nothing.
@@ -63,7 +64,8 @@ class JobSubmitter:
         return submission_id, job.submission.supervisor == submission.supervisor
 
     def _start(self, submission: Submission) -> Job | None:
-        request, connection = submission.request, self._connection
+        request = submission.request
+        connection = self._connection
         environment = environment_of(request, self._uploads.resolve)
         rules = rules_of_selector(request.entrypoint_label_selector or {}, "entrypoint_label_selector")
         nodes = [node for node in connection.read_all(Table.NODES).values() if node.state is NodeState.ALIVE]
@@ -83,18 +85,37 @@ class JobSubmitter:
             self._apply(JobKvPut(job_id, FUNCTIONS, class_id, pickled))
             name = f"{submission.submission_id}#{submission.supervisor.hex()[:8]}"
             creation = ActorCreation(
-                task_id=submission.supervisor, class_id=class_id, class_name=SUPERVISOR,
-                args=dump_inband((msgspec.msgpack.encode(submission),)), deps=(), inline=(), max_concurrency=1,
-                max_task_retries=0, asynchronous="", owner=b"", owner_endpoint="", max_restarts=request.max_restarts,
-                name=name, environment=encode(environment),
-            )  # fmt: skip
+                task_id=submission.supervisor,
+                class_id=class_id,
+                class_name=SUPERVISOR,
+                args=dump_inband((msgspec.msgpack.encode(submission),)),
+                deps=(),
+                inline=(),
+                max_concurrency=1,
+                max_task_retries=0,
+                asynchronous="",
+                owner=b"",
+                owner_endpoint="",
+                max_restarts=request.max_restarts,
+                name=name,
+                environment=encode(environment),
+            )
             self._apply(
                 RegisterActorWhere(
-                    submission.supervisor, job_id, None, b"", SUPERVISOR, name, NAMESPACE, request.max_restarts,
-                    detached=True, resources=resources_of(request), creation=msgspec.msgpack.encode(creation),
+                    submission.supervisor,
+                    job_id,
+                    None,
+                    b"",
+                    SUPERVISOR,
+                    name,
+                    NAMESPACE,
+                    request.max_restarts,
+                    detached=True,
+                    resources=resources_of(request),
+                    creation=msgspec.msgpack.encode(creation),
                     where=where,
                 )
-            )  # fmt: skip
+            )
             job = self._table.claim(submission)
             if job is None or job.submission.supervisor != submission.supervisor:
                 connection.command(KillActor(submission.supervisor, True, "its job was submitted twice"))

@@ -51,7 +51,8 @@ NODE_DEATH_WAIT_S = 5.0
 COPY_RETRY_S = 30.0
 """How often missing copies of the output are looked for, and how long a node that failed is not chosen."""
 COPIES_LISTED_MAX = 16
-MESSAGE_LINES, MESSAGE_CHARS_MAX = 10, 2_000
+MESSAGE_LINES = 10
+MESSAGE_CHARS_MAX = 2_000
 AS_RAY_HINT = " It imports ray: submit it with --as-ray (as_ray=True), which makes `import ray` give ftray."
 
 
@@ -89,7 +90,9 @@ class _Supervision:
 
     def __init__(self, core: Core, submission: Submission) -> None:
         assert core.execution is not None
-        self._runtime, self._execution, self._submission = core.runtime, core.execution, submission
+        self._runtime = core.runtime
+        self._execution = core.execution
+        self._submission = submission
         self._incarnation = core.execution.state.incarnation
         self._gcs = core.gcs.client
         reactor = core.runtime.reactor
@@ -184,10 +187,12 @@ class _Supervision:
                 self._changed.set()
 
         threading.Thread(target=forward_output, name="ftray-job-output", daemon=True).start()
-        stopped, grace_s = False, math.inf
+        stopped = False
+        grace_s = math.inf
         while not ended.is_set():
             if self._stop_requested and self._grace_s < grace_s and entrypoint.exit_code is None:
-                stopped, grace_s = True, self._grace_s
+                stopped = True
+                grace_s = self._grace_s
                 entrypoint.stop(grace_s)
             self._wait(COPY_RETRY_S if len(copies) < COPIES else None)
             if len(copies) < COPIES and not (self._stop_requested or ended.is_set()):
@@ -218,14 +223,19 @@ class _Supervision:
         return job is not None and job.resumes(self._incarnation)
 
     def _variables(self) -> dict[str, str]:
-        runtime, submission = self._runtime, self._submission
+        runtime = self._runtime
+        submission = self._submission
         own = decode(runtime.environment).get("env_vars", {})
         variables = variables_for(os.environ, node_variables(), own, bool(submission.request.entrypoint_num_gpus))
         session_dir = os.path.dirname(os.path.dirname(runtime.raylet_endpoint.removeprefix("unix:")))
         link = JobLink(
-            runtime.reactor.cluster_id, submission.supervisor, self._incarnation,
-            key_of(submission, records.DRIVER), runtime.environment, resources_of(submission.request),
-        )  # fmt: skip
+            runtime.reactor.cluster_id,
+            submission.supervisor,
+            self._incarnation,
+            key_of(submission, records.DRIVER),
+            runtime.environment,
+            resources_of(submission.request),
+        )
         variables[JOB_VARIABLE] = link.save()
         variables["FTRAY_ADDRESS"] = session_dir
         variables["FTRAY_JOB_SUBMISSION_ID"] = submission.submission_id
@@ -238,7 +248,9 @@ class _Supervision:
     def _record_attempt(self, known: Attempt | None, copies: list[NodeRecord]) -> Attempt:
         """Records this attempt, if it is new or gets further copies of its output. Those are added to `copies`."""
         nodes: dict[bytes, NodeRecord] = self._connection.read_all(Table.NODES)
-        own, recent, kept = nodes[self._runtime.node_id], time.monotonic() - COPY_RETRY_S, list(copies)
+        own = nodes[self._runtime.node_id]
+        recent = time.monotonic() - COPY_RETRY_S
+        kept = list(copies)
         able = [node for node in nodes.values() if self._lost_copies.get(node.node_id, recent) <= recent]
         added = choose_copies(able, own, kept)[len(kept) :]
         attempt = known or Attempt(self._incarnation, now_ms(), own.node_id, host_of(own.endpoint), ())

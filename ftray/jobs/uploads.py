@@ -40,7 +40,8 @@ class Pin(msgspec.Struct, array_like=True, frozen=True):
 
 
 def expired(pins: dict[bytes, Pin], now: int) -> list[bytes]:
-    found, total = [], 0
+    found = []
+    total = 0
     for index, (key, pin) in enumerate(sorted(pins.items(), key=lambda item: -item[1].time_ms)):
         total += pin.size_bytes
         if now - pin.time_ms > (PIN_MS if index < PINNED_MAX and total <= PINNED_BYTES_MAX else PIN_MS_MIN):
@@ -73,12 +74,14 @@ class Uploads:
 
     def store(self, uri: str, file: IO[bytes], config: Config) -> None:
         check_uri(uri)
-        hashed, entries = hashlib.blake2b(digest_size=DIGEST_BYTES), 0
+        hashed = hashlib.blake2b(digest_size=DIGEST_BYTES)
+        entries = 0
         file.seek(0)
         while block := file.read(1 << 20):
             hashed.update(block)
             entries += block.count(_DIRECTORY_ENTRY)  # Counted before `zipfile` builds an object for each.
-        digest, size = hashed.digest(), file.tell()
+        digest = hashed.digest()
+        size = file.tell()
         if (match := PACKAGE_URI.fullmatch(uri)) and match[1] != digest.hex():
             raise ValueError(f"the content of {uri} does not match the hash in its name: upload it again")
         try:

@@ -80,9 +80,17 @@ class Abandon(Struct, frozen=True):
 
 
 Effect: TypeAlias = (
-    Wake | ScheduleSearch | SearchLater | SearchCopies | CopyToOwner | FreeCopies | Review | Resubmit
-    | RestartGenerator | Abandon
-)  # fmt: skip
+    Wake
+    | ScheduleSearch
+    | SearchLater
+    | SearchCopies
+    | CopyToOwner
+    | FreeCopies
+    | Review
+    | Resubmit
+    | RestartGenerator
+    | Abandon
+)
 
 
 class TaskResubmitter(Protocol):

@@ -22,7 +22,8 @@ from ftray.tasks.streams import item_id
 
 def no_lineage_error(object_id: bytes, lineage: Lineage | None, node_id: bytes, why: str) -> FtrayError:
     """The error for an object without lineage. `lineage` is None if its owner records none."""
-    name, node = object_id.hex(), node_id.hex()
+    name = object_id.hex()
+    node = node_id.hex()
     if lineage is None:
         return ObjectLostError(name, why, node_id=node)
     if object_id[16:] == PUT_INDEX:
@@ -51,7 +52,9 @@ def may_rerun(task: TaskRecord) -> bool:
 
 def retry_error(object_id: bytes, task: TaskRecord, node_id: bytes, why: str) -> FtrayError | None:
     """The error for an object that needs another run of `task`; None if the task may run again."""
-    name, node, what = object_id.hex(), node_id.hex(), task.function.name
+    name = object_id.hex()
+    node = node_id.hex()
+    what = task.function.name
     if task.actor is not None:
         what = f"{task.actor.name}.{task.method}"
         if not task.actor.takes_reruns:

@@ -83,7 +83,8 @@ class KeptArguments:
 
     def review(self, object_id: bytes, bytes_max: int) -> None:
         """Counts an object if only its keepers hold it, and likewise its contents."""
-        table, left = self._table, [object_id]
+        table = self._table
+        left = [object_id]
         while left:
             object_id = left.pop()
             if object_id not in table.watched or (entry := table.entries.get(object_id)) is None:
@@ -107,7 +108,9 @@ class KeptArguments:
     def keepers_of_largest(self) -> list[bytes]:
         """The tasks that keep the largest counted object, or the oldest of those that are about as large."""
         largest = next(iter(self._by_size[max(self._by_size)]))
-        tasks, left, seen = [], [largest], {largest}
+        tasks = []
+        left = [largest]
+        seen = {largest}
         while left:
             keeper = left.pop()
             if (kept := self._kept.get(keeper)) is None:

@@ -55,11 +55,18 @@ class Protection:
     one that lasts as long as this owner's job."""
 
     def __init__(
-        self, table: ReferenceTable, lineage: Lineage, references: LineageReferences,
-        is_safe: Callable[[bytes], bool], is_final: Callable[[bytes], bool],
-    ) -> None:  # fmt: skip
-        self._table, self._lineage, self._references = table, lineage, references
-        self._is_safe, self._is_final = is_safe, is_final
+        self,
+        table: ReferenceTable,
+        lineage: Lineage,
+        references: LineageReferences,
+        is_safe: Callable[[bytes], bool],
+        is_final: Callable[[bytes], bool],
+    ) -> None:
+        self._table = table
+        self._lineage = lineage
+        self._references = references
+        self._is_safe = is_safe
+        self._is_final = is_final
         self.lifetime_s = 0.0
         self.bytes_max = 0
         self.sizes: dict[bytes, int] = {}
@@ -83,7 +90,10 @@ class Protection:
         share = COST_SHARE_AFTER_LOSS if has_losses else COST_SHARE
         if (lifetime_s, share) == (self.lifetime_s, self._share):
             return
-        is_new, self.lifetime_s, self._share, self._due = not self.lifetime_s, lifetime_s, share, []
+        is_new = not self.lifetime_s
+        self.lifetime_s = lifetime_s
+        self._share = share
+        self._due = []
         for found in self._lineage.tasks.values() if lifetime_s else ():
             if is_new and not found.is_protected:
                 self._measure(found, now_ms)
@@ -107,7 +117,8 @@ class Protection:
         else:
             copying.found.risk_s = copying.risk_s
             if now_ms >= self._paused_until_ms:
-                self._paused_until_ms, self._failures = now_ms + PAUSE_MS.pause(self._failures), self._failures + 1
+                self._paused_until_ms = now_ms + PAUSE_MS.pause(self._failures)
+                self._failures = self._failures + 1
         self._table.remove_submitted(copying.object_ids)
 
     def on_safe(self, task_id: bytes) -> None:
@@ -117,7 +128,8 @@ class Protection:
             return
         if not all(x in self.sizes and self._is_safe(x) for x in found.held):
             return
-        found.is_protected, found.risk_s = True, 0.0
+        found.is_protected = True
+        found.risk_s = 0.0
         consumers = [self._lineage.tasks[x] for x in sorted(found.needed_by)]
         for consumer in consumers:
             self._pin(consumer, [x for x in consumer.needs if x[:16] == task_id])
@@ -150,14 +162,18 @@ class Protection:
                 self._bytes += size
                 self.sizes.update({x: size for x, size in sizes.items() if x not in self.sizes})
                 started.append(copying := Copying(found, tuple(sizes), sum(sizes.values()), found.risk_s))
-                self._copying[copying], found.risk_s = None, 0.0  # Its consumers need not be copied too.
+                # Its consumers need not be copied too.
+                self._copying[copying] = None
+                found.risk_s = 0.0
                 self._table.add_submitted(copying.object_ids)
         return started
 
     def _measure(self, found: LineageEntry, now_ms: float) -> None:
         """An ancestor may be reached on many paths. So the sum is limited by all work since the first of them."""
         work_s = found.task.work_us / 1e6
-        found.risk_s, found.since_ms, found.since_work_s = work_s, now_ms - work_s * 1000.0, self._work_s
+        found.risk_s = work_s
+        found.since_ms = now_ms - work_s * 1000.0
+        found.since_work_s = self._work_s
         self._work_s += work_s
         for task_id in dict.fromkeys(x[:16] for x in found.needs):
             if (maker := self._lineage.tasks[task_id]).risk_s:
@@ -190,7 +206,8 @@ class Protection:
 
     def _sweep(self) -> None:
         """Releases the pins that no reconstruction of an unprotected result would reach."""
-        tasks, exposed = self._lineage.tasks, dict[bytes, bool]()
+        tasks = self._lineage.tasks
+        exposed = dict[bytes, bool]()
         for task_id in list(self._pinning):
             found = tasks.get(task_id)
             if found is None or not found.pins or not self._is_exposed(found, exposed):

@@ -198,7 +198,8 @@ class Reconstruction:
     def _needs_items_after(self, run: Rerun, index: int) -> bool:
         """Also for stranded items, so that one lost node costs one replay."""
         if index >= run.last_needed:
-            found, returns = self.lineage.tasks.get(run.task.task_id), run.task.num_returns
+            found = self.lineage.tasks.get(run.task.task_id)
+            returns = run.task.num_returns
             stranded = [x for x in found.held if x in self.stranded] if found is not None else []
             needed = (*stranded, *filter(self._states.is_pending, self.awaited.get(run.task.task_id, ())))
             run.last_needed = max((item_index(x, returns) for x in needed), default=0)
@@ -517,7 +518,8 @@ class Reconstruction:
 
     def start_search(self) -> None:
         """Searches for the objects that were reported since the last search."""
-        wanted, self._to_search = {x: self._missing[x] for x in self._to_search if x in self._missing}, {}
+        wanted = {x: self._missing[x] for x in self._to_search if x in self._missing}
+        self._to_search = {}
         if wanted:
             origins = tuple(dict.fromkeys(missing.location.node_id for missing in wanted.values()))
             self.effects.append(SearchCopies(tuple(wanted), origins, next(iter(wanted.values())).why))
@@ -567,7 +569,8 @@ class Reconstruction:
     ) -> bool:
         """False if only a later search can decide. A search reports one copy of an object, so a `rejected` one may hide
         the right one from it."""
-        node_id, why = missing.location.node_id, missing.why
+        node_id = missing.location.node_id
+        why = missing.why
         if node_id in unanswered:
             if not self._reconstruct_provisionally(object_id, node_id, why):
                 self._restore(object_id)

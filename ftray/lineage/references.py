@@ -136,7 +136,8 @@ class LineageReferences:
         return len(needs)
 
     def _can_reconstruct(self, object_id: bytes) -> bool:
-        found, run = self._lineage.producer(object_id), self.runs.get(object_id[:16])
+        found = self._lineage.producer(object_id)
+        run = self.runs.get(object_id[:16])
         return found is not None and may_rerun(found.task if run is None else run.task)
 
     def forget(self, gone: Iterable[LineageEntry]) -> None:
@@ -160,7 +161,8 @@ class LineageReferences:
 
     def review(self, object_id: bytes) -> list[bytes]:
         """Carries out `ReviewLineage`. Returns the objects that should get a second copy."""
-        lineage, arguments = self._lineage, self.arguments
+        lineage = self._lineage
+        arguments = self.arguments
         arguments.review(object_id, lineage.bytes_max)
         while lineage.tasks and self._is_over_limit():
             keepers = arguments.keepers_of_largest() if arguments.size_bytes > lineage.size_bytes else []
@@ -173,7 +175,8 @@ class LineageReferences:
         return to_copy
 
     def _forget_evicted(self, gone: Sequence[LineageEntry]) -> None:
-        before, entries = self.arguments.size_bytes, self._table.entries
+        before = self.arguments.size_bytes
+        entries = self._table.entries
         self.forget(gone)
         freed = before - self.arguments.size_bytes + sum(each.size for each in gone)
         results = [x for each in gone for x in sorted(each.held) if x in entries and entries[x].state is IN_STORE]
@@ -194,7 +197,8 @@ class LineageReferences:
     def pin(self, consumer: LineageEntry, object_ids: Sequence[bytes]) -> None:
         new = [x for x in object_ids if x not in consumer.pins] if consumer.pins else object_ids
         self._table.add_submitted(new)
-        consumer.task.holds, consumer.pins = (*consumer.task.holds, *new), (*consumer.pins, *new)
+        consumer.task.holds = (*consumer.task.holds, *new)
+        consumer.pins = (*consumer.pins, *new)
         if new and self.on_changed is not None:
             self.on_changed(consumer.task_id, ())
 
@@ -267,7 +271,8 @@ class LineageReferences:
     def on_lost(self, node_id: bytes, object_ids: Sequence[bytes]) -> None:
         """These objects are on a node that is suspect or dead: holds those of their inputs that exist or are coming."""
         loss = self.losses.setdefault(node_id, Loss())
-        loss.objects, loss.failed = set(object_ids), {}
+        loss.objects = set(object_ids)
+        loss.failed = {}
         loss.inputs = {}
         present: list[tuple[bytes, LineageEntry]] = []
         for task_id, inputs in self._lineage.inputs_at_risk(object_ids).items():

@@ -95,9 +95,14 @@ class Lineage:
         return object_id[:16] in self._evicted
 
     def keep(
-        self, task_id: bytes, task: Any, size: int, results: Iterable[bytes], needs: Iterable[bytes],
+        self,
+        task_id: bytes,
+        task: Any,
+        size: int,
+        results: Iterable[bytes],
+        needs: Iterable[bytes],
         yielded: Yielded = ALL_RETURNS,
-    ) -> list[LineageEntry]:  # fmt: skip
+    ) -> list[LineageEntry]:
         """Records a finished task or rerun, and its stored, referenced results. `needs` must be results of tasks in the
         lineage. Returns the tasks removed as a result.
         """

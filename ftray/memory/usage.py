@@ -136,7 +136,8 @@ class ProcessTrees:
 
     def _shared_among(self, pids: tuple[int, ...]) -> int:
         worker = pids[0]
-        shared, now_s = self._shared.get(worker), system.monotonic()
+        shared = self._shared.get(worker)
+        now_s = system.monotonic()
         if shared is None or shared.pids != pids or shared.until_s <= now_s:
             size = sum(map(_shared_bytes, pids))
             kept_s = max(SHARED_KEPT_S, SHARED_COST * (system.monotonic() - now_s))

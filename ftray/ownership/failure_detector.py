@@ -133,7 +133,8 @@ class FailureDetector:
         """The process's successor is at this endpoint. The node that was asked may have exited without answering."""
         suspect = self._suspects.get(worker_id)
         if suspect is not None and suspect.endpoint != endpoint:
-            suspect.endpoint, suspect.refusals = endpoint, 0
+            suspect.endpoint = endpoint
+            suspect.refusals = 0
             self.effects.append(QueryNode(worker_id, endpoint))
 
     def suspected(self, there: Callable[[str], bool]) -> set[bytes]:

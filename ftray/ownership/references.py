@@ -163,7 +163,8 @@ class ReferenceTable:
 
     def remove_locals(self, object_ids: deque[bytes]) -> None:
         """`remove_local` for each, until the queue is empty. Other threads may append to it meanwhile."""
-        entries, values = self.entries, {}
+        entries = self.entries
+        values = {}
         while object_ids:
             object_id = object_ids.popleft()
             entry = entries.get(object_id)
@@ -446,9 +447,10 @@ class ReferenceTable:
             self._uncover(entry)
             self.release(object_id, entry)
         return [
-            object_id for object_id, entry in lost
+            object_id
+            for object_id, entry in lost
             if (is_held(entry) or entry.guards) and self.entries.get(object_id) is entry
-        ]  # fmt: skip
+        ]
 
     # Queries
 

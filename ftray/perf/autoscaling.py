@@ -35,7 +35,8 @@ def _from_zero(system: Any) -> Iterator[tuple[float, float]]:
     spec = ClusterSpec(name="benchmark", node_types=(worker,), idle_timeout_s=IDLE_TIMEOUT_S)
     with Cluster(heads=3, autoscaling_config=spec) as cluster:
         cluster.connect(**init_arguments(system.__name__, {}))
-        provider, task = cluster.provider(), system.remote(lambda: 1)
+        provider = cluster.provider()
+        task = system.remote(lambda: 1)
         assert provider is not None
         while True:
             started = time.perf_counter()

@@ -21,7 +21,8 @@ DBOS_VARIABLE = "FTRAY_DBOS_PYTHON"
 STEPS = 100
 """The steps of one DBOS workflow."""
 RESUMED = 100_000
-CALLS, WARM_UP_CALLS = 1_000_000, 100_000
+CALLS = 1_000_000
+WARM_UP_CALLS = 100_000
 
 
 def echo(number: int) -> int:

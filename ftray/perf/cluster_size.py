@@ -20,7 +20,8 @@ from ftray.perf.gcs import Clients, started_heads
 from ftray.perf.measures import IDLE_AFTER_S, IDLE_S, Samples
 from ftray.perf.processes import cpu_ns, cpu_percent, descendants
 
-SMALL, LARGE = 6, 60
+SMALL = 6
+LARGE = 60
 SMALL_ROUNDS = 3
 STARTED_AT_ONCE = 6
 TASKS_PER_NODE = 100
@@ -76,15 +77,22 @@ def _new_member(clients: Clients) -> Any:
     from ftray.gcs.state.commands import RegisterNode
     from ftray.raylet.cluster.membership import Membership
 
-    node_id, resources = os.urandom(16), {"CPU": 8.0, "memory": 32e9}
+    node_id = os.urandom(16)
+    resources = {"CPU": 8.0, "memory": 32e9}
     endpoint = f"unix:{clients.cluster.session_root}/{node_id.hex()}"  # Raylets connect only to TCP endpoints.
     heads = clients.cluster.endpoints
     gcs = GcsClient(clients.reactor, heads, node_id, node_id, on_connected=lambda up: member.connected(up))
     member: Membership = Membership(
-        clients.reactor, gcs, lambda life: RegisterNode(node_id, endpoint, resources, {}, life, "member", 0),
-        lambda: resources, beat_share=float, is_avoided=bool, on_registered=lambda first: None, on_refused=print,
+        clients.reactor,
+        gcs,
+        lambda life: RegisterNode(node_id, endpoint, resources, {}, life, "member", 0),
+        lambda: resources,
+        beat_share=float,
+        is_avoided=bool,
+        on_registered=lambda first: None,
+        on_refused=print,
         on_fenced=print,
-    )  # fmt: skip
+    )
     member.register()
     return member
 

@@ -33,9 +33,18 @@ WRITES_BEFORE = 500
 def record(number: int, actors: bool) -> Record:
     if actors:
         return ActorRecord(
-            number.to_bytes(16, "big"), b"j" * 16, b"w" * 16, b"n" * 16, "Class", "", "ns", 0, False, {"CPU": 1.0},
+            number.to_bytes(16, "big"),
+            b"j" * 16,
+            b"w" * 16,
+            b"n" * 16,
+            "Class",
+            "",
+            "ns",
+            0,
+            False,
+            {"CPU": 1.0},
             bytes(200),
-        )  # fmt: skip
+        )
     return KvRecord("n", b"%d" % number, os.urandom(VALUE_BYTES))
 
 

@@ -36,7 +36,8 @@ def _times_plain(system: Any, method: str, entries: int, calls: int) -> Samples:
 
     class Catalog:  # here, since other systems' interpreters import this module without ftray's dependencies
         def __init__(self) -> None:
-            self.entries, self.exports = {number: number for number in range(entries)}, 0
+            self.entries = {number: number for number in range(entries)}
+            self.exports = 0
 
         @system.method(read_only=True)  # type: ignore[untyped-decorator]
         def look_up(self) -> int:

@@ -64,7 +64,8 @@ def _run(*command: str, env: Mapping[str, str] | None = None) -> subprocess.Comp
 
 
 def _installed(folder: Path, packages: list[str], echo: Callable[[str], None]) -> str:
-    python, complete = folder / "bin" / "python", folder / "complete"
+    python = folder / "bin" / "python"
+    complete = folder / "complete"
     if complete.exists() and python.exists() and complete.read_text(encoding="utf-8").split() == packages:
         return str(python)
     echo(f"installing {packages[0]} into {folder} (once; about 120 MB are downloaded)")

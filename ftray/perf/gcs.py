@@ -126,7 +126,8 @@ def _rates(clients: Clients, start: Callable[[Callable[[Any], None]], None], in_
         start(done)
     clients.run_for(WARM_UP_S)
     while True:
-        begun, before = time.perf_counter(), count
+        begun = time.perf_counter()
+        before = count
         clients.run_for(SLICE_S)
         yield (count - before) / (time.perf_counter() - begun)
 
@@ -152,7 +153,8 @@ def reads_in_flight(system: Any) -> Samples:
 def failover(system: Any, frozen: bool = False) -> Samples:
     """Milliseconds from the leader's SIGKILL, or SIGSTOP if `frozen`, to the next acknowledged write."""
     with started_heads() as clients:
-        cluster, client = clients.cluster, clients.client()
+        cluster = clients.cluster
+        client = clients.client()
         while True:
             clients.write(client)
             pid = clients.pid_of(leader := cluster.leader())
@@ -191,7 +193,9 @@ def head_restarted(system: Any) -> Samples:
     """Milliseconds from a killed head's restart until it has applied all `ENTRIES` entries."""
     with started_heads() as clients:
         writers = [clients.client() for _ in range(WRITERS)]
-        cluster, left, answered = clients.cluster, [ENTRIES], [0]
+        cluster = clients.cluster
+        left = [ENTRIES]
+        answered = [0]
 
         def write(client: GcsClient, _: Any = None) -> None:
             answered[0] += _ is not None

@@ -29,7 +29,8 @@ def first_output(system: Any) -> Samples:
     entrypoint = shlex.join([sys.executable, "-c", f"print({MARK[::-1]!r}[::-1])"])
 
     async def run_job() -> float:
-        started, took_ms = time.perf_counter(), 0.0
+        started = time.perf_counter()
+        took_ms = 0.0
         job_id = client.submit_job(entrypoint=entrypoint)
         async for text in client.tail_job_logs(job_id):
             if MARK in text:

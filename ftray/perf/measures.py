@@ -51,11 +51,14 @@ REFS = 100_000
 ACTORS = 20
 GROUPS = 100
 THREADS = 1_000
-LONG_TASKS, SHORT_TASKS = 6, 2_000
-LONG_S, SHORT_S = 1.0, 0.001
+LONG_TASKS = 6
+SHORT_TASKS = 2_000
+LONG_S = 1.0
+SHORT_S = 0.001
 SETTLE_S = 0.1
 """The pause between kills, so that each hits an idle system."""
-IDLE_AFTER_S, IDLE_S = 2.0, 3.0
+IDLE_AFTER_S = 2.0
+IDLE_S = 3.0
 
 Samples = Generator[float, None, None]
 Measure = Callable[[Any], Samples]
@@ -168,12 +171,14 @@ def idle(system: Any) -> Samples:
 
 
 def tasks_sync(system: Any) -> Samples:
-    task, get = system.remote(remote.nothing), system.get
+    task = system.remote(remote.nothing)
+    get = system.get
     yield from rates(lambda: get(task.remote()))
 
 
 def tasks_in_flight(system: Any) -> Samples:
-    task, get = system.remote(remote.nothing), system.get
+    task = system.remote(remote.nothing)
+    get = system.get
     yield from rates(lambda: get([task.remote() for _ in range(IN_FLIGHT)]), IN_FLIGHT)
 
 
@@ -235,12 +240,14 @@ def tasks_of_actors(system: Any) -> Samples:
 
 
 def calls_sync(system: Any, cls: type = remote.Counter) -> Samples:
-    actor, get = system.remote(num_cpus=0)(cls).remote(), system.get
+    actor = system.remote(num_cpus=0)(cls).remote()
+    get = system.get
     yield from rates(lambda: get(actor.nothing.remote()))
 
 
 def calls_in_flight(system: Any, cls: type = remote.Counter) -> Samples:
-    actor, get = system.remote(num_cpus=0)(cls).remote(), system.get
+    actor = system.remote(num_cpus=0)(cls).remote()
+    get = system.get
     yield from rates(lambda: get([actor.nothing.remote() for _ in range(IN_FLIGHT)]), IN_FLIGHT)
 
 
@@ -260,7 +267,8 @@ async_calls_in_flight = partial(calls_in_flight, cls=remote.AsyncCounter)
 
 def actors_made(system: Any) -> Samples:
     """Milliseconds until `ACTORS` new actors have answered a first call."""
-    cls, get = system.remote(num_cpus=0)(remote.Counter), system.get
+    cls = system.remote(num_cpus=0)(remote.Counter)
+    get = system.get
     while True:
         started = time.perf_counter()
         actors = [cls.remote() for _ in range(ACTORS)]
@@ -286,7 +294,8 @@ def groups_at_once(system: Any) -> Samples:
 
 def mixed(system: Any) -> Samples:
     """Long and short tasks, shuffled: the time for all, as a multiple of the ideal for the times that they took."""
-    task, get = system.remote(remote.sleep_for), system.get
+    task = system.remote(remote.sleep_for)
+    get = system.get
     chance = random.Random(1)
     get([task.remote(SHORT_S) for _ in range(100)])
     while True:
@@ -315,7 +324,8 @@ def put_small(system: Any) -> Samples:
 
 
 def get_small(system: Any) -> Samples:
-    get, ref = system.get, system.put(0)
+    get = system.get
+    ref = system.put(0)
     yield from rates(lambda: get(ref))
 
 
@@ -359,7 +369,8 @@ def get_large(system: Any) -> Samples:
 
 def wait_one_by_one(system: Any) -> Samples:
     """Rounds per second of: submit `WAITED` tasks, then wait for one of them until none is left."""
-    task, wait = system.remote(remote.nothing), system.wait
+    task = system.remote(remote.nothing)
+    wait = system.wait
 
     def operation() -> None:
         waiting = [task.remote() for _ in range(WAITED)]
@@ -373,7 +384,8 @@ def wait_one_by_one(system: Any) -> Samples:
 
 def wait_finished(system: Any) -> Samples:
     """Milliseconds to wait for `FINISHED` finished tasks, one by one."""
-    task, wait = system.remote(remote.nothing), system.wait
+    task = system.remote(remote.nothing)
+    wait = system.wait
     refs = [task.remote() for _ in range(FINISHED)]
     system.get(refs)
 

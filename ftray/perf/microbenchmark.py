@@ -57,7 +57,8 @@ def main(
     the number of measurements. `quick` skips the largest sizes and measures twice. `page` is a Markdown file to write,
     with its plot beside it. With `update_only` the page keeps the benchmarks that this run does not measure.
     """
-    out, err = Console(), Console(stderr=True)
+    out = Console()
+    err = Console(stderr=True)
 
     def echo(text: str) -> None:
         if not as_json:
@@ -83,11 +84,13 @@ def main(
     with _working(err, as_json) as step:
         rows = [
             measured(
-                each, with_dashboard if each.dashboard else other, rounds or (QUICK_ROUNDS if quick else each.rounds),
+                each,
+                with_dashboard if each.dashboard else other,
+                rounds or (QUICK_ROUNDS if quick else each.rounds),
                 step,
             )
             for each in chosen
-        ]  # fmt: skip
+        ]
         growth = [measured_growth(each, other, QUICK_SIZES if quick else len(each.sizes), step) for each in grown]
         if page is not None:
             _profile_shortfalls(rows, step)
@@ -261,7 +264,8 @@ def _ours(rows: Sequence[Row], about: dict[str, str]) -> Table:
     title = f"ftray {about['ftray']}, {about['python']}, {about['processor']}"
     table = _table(title, ["benchmark"], ["median", "min – max", "limit"])
     for row in rows:
-        benchmark, ours = row.benchmark, row.figures.get(OURS)
+        benchmark = row.benchmark
+        ours = row.figures.get(OURS)
         if ours is None:
             table.add_row(benchmark.title, "failed")
             continue

@@ -119,7 +119,9 @@ def tasks(system: Any) -> Samples:
 def balanced(system: Any) -> Samples:
     """Total time of tasks of very different lengths on all nodes, as a multiple of the time with no idle CPU."""
     with Nodes(system, BALANCED_CPUS):
-        task, chance, cpus = system.remote(remote.sleep_for), random.Random(1), NODES * BALANCED_CPUS
+        task = system.remote(remote.sleep_for)
+        chance = random.Random(1)
+        cpus = NODES * BALANCED_CPUS
         system.get([task.remote(BALANCED_S[1]) for _ in range(8 * cpus)])  # starts all workers
         while True:
             lengths_s = [chance.uniform(*BALANCED_S) for _ in range(BALANCED_TASKS)]
@@ -157,7 +159,8 @@ def transfer(system: Any) -> Samples:
 def transfers(nodes: Nodes) -> Samples:
     """Gigabytes per second from `node1` to a task on `node2`."""
     system = nodes.system
-    make, read = nodes.on("node1", remote.make_block), nodes.on("node2", remote.block_bytes)
+    make = nodes.on("node1", remote.make_block)
+    read = nodes.on("node2", remote.block_bytes)
     system.get(read.remote(make.remote(PUT_BYTES)))
     while True:
         block = make.remote(PUT_BYTES)
@@ -225,7 +228,8 @@ def bare_socket() -> Samples:
 
 def socket_transfers(sender: socket.socket, receiver: socket.socket) -> Samples:
     """Gigabytes per second over a connection, from one shared memory region into another."""
-    source, target = shared_block(), shared_block()
+    source = shared_block()
+    target = shared_block()
     if not os.fork():
         receiver.close()
         with sender:

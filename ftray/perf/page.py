@@ -43,7 +43,8 @@ def update(path: Path, about: Mapping[str, str], rows: Sequence[Row], against: s
     that no figure stands under the facts of another run. Raises OSError."""
     text, kept = _read(path)
     for benchmark in (row.benchmark for row in rows):
-        title, unit = re.escape(benchmark.title), re.escape(benchmark.unit)
+        title = re.escape(benchmark.title)
+        unit = re.escape(benchmark.unit)
         table_row = rf"\| {title}( \({unit}\))? \|.*\n"
         shortfall = rf"#+ {title}\n((?!#).*\n)*"
         error = rf"- {re.escape(benchmark.name)}, .*\n((?!- ).+\n)*"
@@ -152,7 +153,8 @@ def _peers(rows: Sequence[Row]) -> list[str]:
     for row in rows:
         for system in (EXECUTOR, POOL, MEMCPY, SOCKET, COPIES, DBOS):
             if verdict := VERDICTS[row.target_verdict(system)]:
-                title, theirs = f"{row.benchmark.title} ({row.benchmark.unit})", _spread(row.figures.get(system))
+                title = f"{row.benchmark.title} ({row.benchmark.unit})"
+                theirs = _spread(row.figures.get(system))
                 lines.append(_cells(title, system, theirs, *row.ratio_and_target(system), verdict))
     if not lines:
         return []

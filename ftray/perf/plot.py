@@ -12,8 +12,12 @@ from dataclasses import dataclass
 from html import escape
 from itertools import pairwise
 
-WIDTH, HEIGHT = 760, 420
-LEFT, RIGHT, TOP, BOTTOM = 70, 190, 46, 52
+WIDTH = 760
+HEIGHT = 420
+LEFT = 70
+RIGHT = 190
+TOP = 46
+BOTTOM = 52
 LABEL_GAP = 15
 """The minimum distance between labels."""
 
@@ -64,7 +68,8 @@ def log_log(title: str, x_title: str, y_title: str, series: Sequence[Series]) ->
         at = y_axis.at(10**exponent)
         parts.append(f'<line class="grid" x1="{LEFT}" y1="{at:.1f}" x2="{WIDTH - RIGHT}" y2="{at:.1f}"/>')
         parts.append(f'<text x="{LEFT - 8}" y="{at + 4:.1f}" text-anchor="end">{_power(exponent)}</text>')
-    width, height = WIDTH - LEFT - RIGHT, HEIGHT - TOP - BOTTOM
+    width = WIDTH - LEFT - RIGHT
+    height = HEIGHT - TOP - BOTTOM
     parts.append(f'<rect class="frame" x="{LEFT}" y="{TOP}" width="{width}" height="{height}"/>')
     middle = (LEFT + WIDTH - RIGHT) / 2
     parts.append(f'<text x="{middle:.1f}" y="{HEIGHT - 12}" text-anchor="middle">{escape(x_title)}</text>')
@@ -90,9 +95,11 @@ class _Axis:
     """Whole powers of ten around all values, between two ends in pixels."""
 
     def __init__(self, values: Sequence[float], start: float, end: float) -> None:
-        low, high = math.floor(math.log10(min(values))), math.ceil(math.log10(max(values)))
+        low = math.floor(math.log10(min(values)))
+        high = math.ceil(math.log10(max(values)))
         self.exponents = range(low, max(high, low + 1) + 1)
-        self._start, self._per_decade = start, (end - start) / (self.exponents[-1] - low)
+        self._start = start
+        self._per_decade = (end - start) / (self.exponents[-1] - low)
 
     def at(self, value: float) -> float:
         return self._start + (math.log10(value) - self.exponents[0]) * self._per_decade

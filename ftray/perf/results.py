@@ -47,21 +47,24 @@ class Row:
 
     def ratio_to(self, system: str) -> float | None:
         """How many times better ours is; None if one of the two was not measured."""
-        ours, theirs = self.figures.get(OURS), self.figures.get(system)
+        ours = self.figures.get(OURS)
+        theirs = self.figures.get(system)
         if ours is None or theirs is None or system == OURS:
             return None
         return ratio(ours, theirs, self.benchmark.more_is_better)
 
     def target_verdict(self, system: str) -> str:
         """`ok` if the target ratio to a system is reached, `short` if not, empty without one."""
-        target, reached = self.benchmark.targets.get(system), self.ratio_to(system)
+        target = self.benchmark.targets.get(system)
+        reached = self.ratio_to(system)
         if target is None or reached is None:
             return ""
         return "ok" if reached >= target else "short"
 
     def ratio_and_target(self, system: str) -> tuple[str, str]:
         """As the tables show them; each is empty if there is none."""
-        reached, target = self.ratio_to(system), self.benchmark.targets.get(system)
+        reached = self.ratio_to(system)
+        target = self.benchmark.targets.get(system)
         return "" if reached is None else f"{shown(reached)}×", "" if target is None else f"≥ {target:g}×"
 
     def limit_text(self) -> str:
@@ -74,7 +77,8 @@ class Row:
 
     def shortfalls(self) -> list[str]:
         """The missed limits and targets, in words."""
-        ours, unit = self.figures.get(OURS), self.benchmark.unit
+        ours = self.figures.get(OURS)
+        unit = self.benchmark.unit
         if ours is None:
             return ["not measured"]
         found = []

@@ -13,8 +13,10 @@ from typing import Any
 from ftray.perf import remote
 from ftray.perf.measures import Samples, durations_ms
 
-ARRAY_TASKS, ARRAY_BYTES = 1_500, 200_000
-CHAIN_TASKS, CHAIN_BYTES = 500, 1_000_000
+ARRAY_TASKS = 1_500
+ARRAY_BYTES = 200_000
+CHAIN_TASKS = 500
+CHAIN_BYTES = 1_000_000
 AMOUNTS = 300
 
 
@@ -31,13 +33,15 @@ def _by_value(system: Any, function: Any, array: Any) -> None:
 
 
 def arrays_by_value(system: Any) -> Samples:
-    function, array = system.remote(remote.plus_one), _array(ARRAY_BYTES)
+    function = system.remote(remote.plus_one)
+    array = _array(ARRAY_BYTES)
     return durations_ms(lambda: _by_value(system, function, array))
 
 
 def arrays_first(system: Any) -> Samples:
     """The workers have started, but the store's memory is untouched."""
-    function, array = system.remote(remote.plus_one), _array(ARRAY_BYTES)
+    function = system.remote(remote.plus_one)
+    array = _array(ARRAY_BYTES)
     system.get([function.remote(_array(8)) for _ in range(100)])
     started = time.perf_counter()
     _by_value(system, function, array)
@@ -45,12 +49,14 @@ def arrays_first(system: Any) -> Samples:
 
 
 def arrays_by_reference(system: Any) -> Samples:
-    function, ref = system.remote(remote.plus_one), system.put(_array(ARRAY_BYTES))
+    function = system.remote(remote.plus_one)
+    ref = system.put(_array(ARRAY_BYTES))
     return durations_ms(lambda: system.get([function.remote(ref) for _ in range(ARRAY_TASKS)]))
 
 
 def chain(system: Any) -> Samples:
-    function, first = system.remote(remote.plus_one), system.put(_array(CHAIN_BYTES))
+    function = system.remote(remote.plus_one)
+    first = system.put(_array(CHAIN_BYTES))
 
     def run() -> None:
         ref = first
@@ -64,5 +70,6 @@ def chain(system: Any) -> Samples:
 
 def amounts(system: Any) -> Samples:
     """No amount comes twice, in any round."""
-    function, sizes = system.remote(remote.nothing), itertools.count(1 << 20, 1 << 10)
+    function = system.remote(remote.nothing)
+    sizes = itertools.count(1 << 20, 1 << 10)
     return durations_ms(lambda: system.get([function.options(memory=next(sizes)).remote() for _ in range(AMOUNTS)]))

@@ -159,7 +159,8 @@ class LibraryFinder:
     preloaded package appears that may differ from a fresh import."""
 
     def __init__(self, on_import: Callable[[str, str], None], on_mismatch: Callable[[str], None]) -> None:
-        self._on_import, self._on_mismatch = on_import, on_mismatch
+        self._on_import = on_import
+        self._on_mismatch = on_mismatch
         self._image = _state.image or Image((), {})
         self.hidden = {name for name, package in self._image.packages.items() if package.spec is not None}
         self.revealed: set[str] = set()
@@ -286,7 +287,8 @@ class LibraryFinder:
 
     def _closure(self, name: str) -> list[str]:
         """The package and what it needs, as far as they have not appeared."""
-        found, seen = [name], {name}
+        found = [name]
+        seen = {name}
         for each in found:
             if each in self.hidden:
                 new = self._image.packages[each].needs - seen - self.revealed
@@ -349,13 +351,15 @@ class _Revealer:
     """The loader of a hidden package. Its other methods are those of the real one."""
 
     def __init__(self, finder: LibraryFinder, spec: ModuleSpec) -> None:
-        self._finder, self._spec = finder, spec
+        self._finder = finder
+        self._spec = spec
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         return self._finder.reveal(self._spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
-        module.__spec__, module.__loader__ = self._spec, self._spec.loader
+        module.__spec__ = self._spec
+        module.__loader__ = self._spec.loader
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_spec").loader, name)

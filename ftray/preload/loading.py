@@ -80,7 +80,8 @@ class Loader:
         skipped = {}
         with self._as_in_a_worker():
             for module in modules:
-                before, known = _ProcessState(), set(sys.modules)
+                before = _ProcessState()
+                known = set(sys.modules)
                 error = self._import(module)
                 new = sys.modules.keys() - known
                 if self._refused:
@@ -152,7 +153,9 @@ class Loader:
 
     @contextlib.contextmanager
     def _as_in_a_worker(self) -> Iterator[None]:
-        environ, path, filters = dict(os.environ), sys.path[:], list(warnings.filters)
+        environ = dict(os.environ)
+        path = sys.path[:]
+        filters = list(warnings.filters)
         os.environ.update(self.image.environ)
         sys.path[:] = self.image.path
         for package in self.image.packages.values():
@@ -239,8 +242,11 @@ class Loader:
     @contextlib.contextmanager
     def _recording(self) -> Iterator[None]:
         variables: Any = type(os.environ)
-        real_import, real_seed = builtins.__import__, random.Random.seed
-        real_get, real_set, real_iter = variables.__getitem__, variables.__setitem__, variables.__iter__
+        real_import = builtins.__import__
+        real_seed = random.Random.seed
+        real_get = variables.__getitem__
+        real_set = variables.__setitem__
+        real_iter = variables.__iter__
 
         def on_import(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
             package = package_of(name)
@@ -277,9 +283,12 @@ class Loader:
             real_seed(generator, a, version)
 
         patches = (
-            (builtins, "__import__", on_import), (random.Random, "seed", on_seed), (variables, "__getitem__", on_get),
-            (variables, "__setitem__", on_set), (variables, "__iter__", on_iter),
-        )  # fmt: skip
+            (builtins, "__import__", on_import),
+            (random.Random, "seed", on_seed),
+            (variables, "__getitem__", on_get),
+            (variables, "__setitem__", on_set),
+            (variables, "__iter__", on_iter),
+        )
         with _patched(patches):
             yield
 

@@ -33,7 +33,8 @@ HEALTHY_MS = 600_000.0
 LOADING_MS = 600_000.0
 """A server that is importing counts as in use for so long."""
 MEMORY_PAUSE_MS = 60_000.0
-PROFILES_MAX, CODES_MAX = 64, 1_000
+PROFILES_MAX = 64
+CODES_MAX = 1_000
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -118,7 +119,8 @@ class JobImports(msgspec.Struct):
 
 class Planner:
     def __init__(self, servers_max: int, idle_ms: float) -> None:
-        self.servers_max, self.idle_ms = servers_max, idle_ms
+        self.servers_max = servers_max
+        self.idle_ms = idle_ms
         self.effects: list[Load | Stop] = []
         self.servers: dict[Profile, Server] = {}
         self.jobs: dict[bytes, JobImports] = {}
@@ -212,7 +214,8 @@ class Planner:
             return
         self._move(server, Phase.READY)
         self._refuse(server, skipped)
-        server.size_bytes, server.used_ms = size_bytes, now_ms
+        server.size_bytes = size_bytes
+        server.used_ms = now_ms
         if not server.modules:
             self._stop(server, "it could import nothing")
         elif size_bytes > bytes_max:
@@ -301,7 +304,8 @@ class Planner:
                 return False
             for other in surplus:
                 self._stop(other, "another one is needed, and preload_servers_max is reached")
-            server.server_id, server.started_ms = next(self._ids), now_ms
+            server.server_id = next(self._ids)
+            server.started_ms = now_ms
         self._move(server, Phase.LOADING)
         server.loading = tuple(server.wanted)
         self.effects.append(Load(server.server_id, server.profile, server.loading))
@@ -323,7 +327,9 @@ class Planner:
 
     def _reset(self, server: Server) -> None:
         self._move(server, Phase.STOPPED)
-        server.server_id, server.modules, server.size_bytes = 0, {}, 0
+        server.server_id = 0
+        server.modules = {}
+        server.size_bytes = 0
 
     def _by_id(self, server_id: int) -> Server | None:
         return next((server for server in self.running() if server.server_id == server_id), None)

@@ -46,11 +46,20 @@ class DashboardSupervisor:
     called when the URL changes."""
 
     def __init__(
-        self, services: Services, spec: NodeSpec, info: NodeInfo, gcs: GcsClient,
-        describe: Callable[[], dict[str, Any]], on_moved: Callable[[], None],
-    ) -> None:  # fmt: skip
-        self._services, self._spec, self._info, self._gcs = services, spec, info, gcs
-        self._describe, self._on_moved = describe, on_moved
+        self,
+        services: Services,
+        spec: NodeSpec,
+        info: NodeInfo,
+        gcs: GcsClient,
+        describe: Callable[[], dict[str, Any]],
+        on_moved: Callable[[], None],
+    ) -> None:
+        self._services = services
+        self._spec = spec
+        self._info = info
+        self._gcs = gcs
+        self._describe = describe
+        self._on_moved = on_moved
         self._published = False
         self._listener = listen(spec.dashboard_host, spec.dashboard_port)
         self._host, self._port = self._listener.getsockname()[:2]

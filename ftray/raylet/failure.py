@@ -27,7 +27,10 @@ class NodeFailure:
     def __init__(
         self, reactor: Reactor, hosting: GcsHost | None, clients: Clients, avoid: Callable[[str], None], log_path: str
     ) -> None:
-        self._reactor, self._hosting, self._clients, self._avoid = reactor, hosting, clients, avoid
+        self._reactor = reactor
+        self._hosting = hosting
+        self._clients = clients
+        self._avoid = avoid
         self._reason = f"the node has had an internal error, which is a bug in ftray; the report is in {log_path}"
 
     def on_internal_error(self, what: str, error: BaseException) -> None:

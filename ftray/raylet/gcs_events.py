@@ -43,13 +43,28 @@ class GcsEvents:
     """The callbacks of the GCS client, the membership and the hosted head. `announce` rewrites `node.json`."""
 
     def __init__(
-        self, reactor: Reactor, info: NodeInfo, status: NodeStatus, exit_state: ExitState,
-        gcs: GcsClient, hosting: GcsHost | None, membership: Membership, clients: Clients, subscriber: GcsSubscriber,
+        self,
+        reactor: Reactor,
+        info: NodeInfo,
+        status: NodeStatus,
+        exit_state: ExitState,
+        gcs: GcsClient,
+        hosting: GcsHost | None,
+        membership: Membership,
+        clients: Clients,
+        subscriber: GcsSubscriber,
         announce: Callable[[], None],
-    ) -> None:  # fmt: skip
-        self._reactor, self._info, self._status, self._exit = reactor, info, status, exit_state
-        self._gcs, self._hosting, self._membership = gcs, hosting, membership
-        self._clients, self._subscriber, self._announce = clients, subscriber, announce
+    ) -> None:
+        self._reactor = reactor
+        self._info = info
+        self._status = status
+        self._exit = exit_state
+        self._gcs = gcs
+        self._hosting = hosting
+        self._membership = membership
+        self._clients = clients
+        self._subscriber = subscriber
+        self._announce = announce
 
     def on_message(self, message: Message, payload: bytes | bytearray) -> None:
         if isinstance(message, NodeFenced):
@@ -79,7 +94,8 @@ class GcsEvents:
             self._subscriber.on_fenced(reason, self._membership.incarnation)
             self._membership.rejoin()
         else:
-            self._exit.failure, self._exit.code = f"this node is fenced: {reason}", 1
+            self._exit.failure = f"this node is fenced: {reason}"
+            self._exit.code = 1
             self._exit.stop(self._exit.failure)
 
     def on_heads(self, endpoints: Sequence[str]) -> None:
@@ -98,11 +114,13 @@ class GcsEvents:
 
         if isinstance(error, ReplicaRemovedError) and self._membership.registered and self._hosting is not None:
             log.warning("%s; the node keeps running", error)
-            self._info.head, self._hosting.removed = False, True
+            self._info.head = False
+            self._hosting.removed = True
             self.announce_again()
             self._reactor.call_later(0, self._retire_head)
             return
-        self._exit.failure, self._exit.code = str(error), 1
+        self._exit.failure = str(error)
+        self._exit.code = 1
         if self._membership.registered:
             self._exit.stop(f"its head has stopped: {error}")
 

@@ -30,7 +30,8 @@ from ftray.wire.internal_errors import FailsAlone
 log = logging.getLogger("ftray.gcs")
 
 DELAY_MS = 50.0
-BURST, PERIOD_MS = 20, 500.0
+BURST = 20
+PERIOD_MS = 500.0
 UNSTORED_MAX = 50_000
 """For each stream."""
 OBSERVED = math.inf
@@ -40,7 +41,9 @@ _PREFIX = kv_key(NAMESPACE, b"")
 
 class HeadHistory(FailsAlone, GcsObserver):
     def __init__(self, server: GcsServer) -> None:
-        self._server, self._replica, self._reactor = server, server.replica, server.reactor
+        self._server = server
+        self._replica = server.replica
+        self._reactor = server.reactor
         self._rate = WriteRate(BURST, PERIOD_MS)
         self._scheduled = False
         self._in_flight = 0
@@ -73,7 +76,8 @@ class HeadHistory(FailsAlone, GcsObserver):
     # --- the tables ---------------------------------------------------------------------------------------------------
 
     def _on_changes(self, changes: Sequence[Change]) -> None:
-        others, trims = [], False
+        others = []
+        trims = False
         for change in changes:
             if change.revision <= self._revision:
                 continue  # An installed snapshot included it.
@@ -120,7 +124,8 @@ class HeadHistory(FailsAlone, GcsObserver):
         self._schedule()
         nodes = [each for each in self._tables.nodes.values() if each.endpoint == former != endpoint]
         if nodes:
-            node, now_s = max(reversed(nodes), key=lambda each: each.state is NodeState.ALIVE), system.wall_time()
+            node = max(reversed(nodes), key=lambda each: each.state is NodeState.ALIVE)
+            now_s = system.wall_time()
             what = f"no longer leads: {endpoint.removeprefix('tcp:')} was elected"
             event = self._tables.node_event(lost_s or now_s, "leader_changed", node, what)
             if node.state is NodeState.ALIVE:
@@ -175,7 +180,8 @@ class HeadHistory(FailsAlone, GcsObserver):
                 buffer.add(event)
             self._unstored[stream] = deque((each for each in unstored if each[0] != OBSERVED), UNSTORED_MAX)
         for stream, batch in buffer.take().items():
-            batch.revision, batch.suspects = self._revision, tuple(self._suspects) if stream == NODES else ()
+            batch.revision = self._revision
+            batch.suspects = tuple(self._suspects) if stream == NODES else ()
             key = storage.key_of(stream, system.wall_time(), b"", self._revision)
             self._written = key if stream == NODES else self._written
             self._propose(KvPut(NAMESPACE, key, storage.encode_batch(batch)), stream)

@@ -83,15 +83,25 @@ class GcsHost:
     """
 
     def __init__(
-        self, spec: NodeSpec, reactor: Reactor, session_dir: str, files: Files, cleanups: list[Callable[[], None]],
-        on_failed: Callable[[Exception], None], listen: Callable[[int, Callable[[Link], Handler | None]], str],
+        self,
+        spec: NodeSpec,
+        reactor: Reactor,
+        session_dir: str,
+        files: Files,
+        cleanups: list[Callable[[], None]],
+        on_failed: Callable[[Exception], None],
+        listen: Callable[[int, Callable[[Link], Handler | None]], str],
         others: Callable[[Link], Handler | None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.host: RaftHost | None = None
         self.replica: Replica
         self.server: GcsServer
-        self._spec, self._reactor, self._session_dir, self._files = spec, reactor, session_dir, files
-        self._on_failed, self._others = on_failed, others
+        self._spec = spec
+        self._reactor = reactor
+        self._session_dir = session_dir
+        self._files = files
+        self._on_failed = on_failed
+        self._others = others
         self.listens = ""
         """The endpoint for other machines; empty if there is none."""
         self.removed = False
@@ -104,7 +114,8 @@ class GcsHost:
         """The folder of the state, if that outlives the node."""
         self._close: Callable[[], None] = lambda: None
         cleanups.append(lambda: self._close())
-        directory, local = spec.gcs_dir or os.path.join(session_dir, "gcs"), f"unix:{session_dir}/sockets/gcs.sock"
+        directory = spec.gcs_dir or os.path.join(session_dir, "gcs")
+        local = f"unix:{session_dir}/sockets/gcs.sock"
         accept = lambda link: self._accept(link) or others(link)  # noqa: E731
         if spec.head_endpoint is None:
             self._host_alone(directory, local)
@@ -143,24 +154,39 @@ class GcsHost:
             self._serve(server, close)
 
         SingleReplica(
-            directory, reactor.cluster_id, fsync=self.fsync, endpoint=endpoint, now_ms=reactor.now_ms,
-            value_bytes_max=reactor.config.value_bytes_max, files=self._files, before_entries=serve,
-        )  # fmt: skip
+            directory,
+            reactor.cluster_id,
+            fsync=self.fsync,
+            endpoint=endpoint,
+            now_ms=reactor.now_ms,
+            value_bytes_max=reactor.config.value_bytes_max,
+            files=self._files,
+            before_entries=serve,
+        )
 
     def _host_with_others(self, directory: str) -> RaftHost:
         from ftray.gcs.raft_host import RaftHost
 
         self.host = host = RaftHost(
-            self._reactor, directory, self.listens, self._spec.heads, join=self._spec.join, fsync=self.fsync,
-            on_failed=self._on_failed, files=self._files, node_query_handler=self._others,
-        )  # fmt: skip
+            self._reactor,
+            directory,
+            self.listens,
+            self._spec.heads,
+            join=self._spec.join,
+            fsync=self.fsync,
+            on_failed=self._on_failed,
+            files=self._files,
+            node_query_handler=self._others,
+        )
         self._serve(host.server, host.close)
         return host
 
     def _serve(self, server: GcsServer, close: Callable[[], None]) -> None:
         from ftray.raylet.gcs_history import HeadHistory  # after the fork server has been forked
 
-        self.replica, self.server, self._close = server.replica, server, close
+        self.replica = server.replica
+        self.server = server
+        self._close = close
         self._history = HeadHistory(server)
         server.observe(self._history)
 

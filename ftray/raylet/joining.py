@@ -58,12 +58,17 @@ def bind_address(spec: NodeSpec) -> str:
 
 
 def listen_tcp(
-    reactor: Reactor, spec: NodeSpec, bind: str, port: int, accept: Accept,
+    reactor: Reactor,
+    spec: NodeSpec,
+    bind: str,
+    port: int,
+    accept: Accept,
     peers: dict[str, tuple[str, ...]] | None = None,
-) -> str:  # fmt: skip
+) -> str:
     """Opens the node's TCP port; returns the endpoint to advertise, if given the one towards `peers`. Raises
     OSError."""
-    host, ipv6 = spec.host or LOOPBACK, bind != "0.0.0.0"
+    host = spec.host or LOOPBACK
+    ipv6 = bind != "0.0.0.0"
     if peers is not None:
         host = address_for_peers(peers, ipv6)
     elif host.strip("[]") in ANYWHERE:
@@ -77,16 +82,37 @@ class Joiner:
     """One node's attempt to join. `accept` handles the connections to its TCP port at `bind`."""
 
     def __init__(
-        self, reactor: Reactor, services: Services, spec: NodeSpec, info: NodeInfo, exit_state: ExitState,
-        gcs: GcsClient, hosting: GcsHost | None, membership: Membership, peers: PeerNodes, bind: str, accept: Accept,
-    ) -> None:  # fmt: skip
-        self._reactor, self._services, self._spec, self._info, self._exit = reactor, services, spec, info, exit_state
-        self._gcs, self._hosting, self._membership, self._peers = gcs, hosting, membership, peers
-        self._bind, self._accept = bind, accept
+        self,
+        reactor: Reactor,
+        services: Services,
+        spec: NodeSpec,
+        info: NodeInfo,
+        exit_state: ExitState,
+        gcs: GcsClient,
+        hosting: GcsHost | None,
+        membership: Membership,
+        peers: PeerNodes,
+        bind: str,
+        accept: Accept,
+    ) -> None:
+        self._reactor = reactor
+        self._services = services
+        self._spec = spec
+        self._info = info
+        self._exit = exit_state
+        self._gcs = gcs
+        self._hosting = hosting
+        self._membership = membership
+        self._peers = peers
+        self._bind = bind
+        self._accept = accept
 
     async def join(self, on_registering: Callable[[], None]) -> str:
         """Returns a warning for the user who starts the node, or ''. Raises FtrayError, OSError."""
-        spec, info, gcs, services = self._spec, self._info, self._gcs, self._services
+        spec = self._spec
+        info = self._info
+        gcs = self._gcs
+        services = self._services
         alone = is_sole_head(self._hosting)
         if spec.head:
             value = msgspec.msgpack.encode((info.cluster_id, msgspec.structs.asdict(self._reactor.config)))
@@ -151,7 +177,8 @@ class Joiner:
 
     def _is_absent(self, endpoint: str) -> bool:
         """Whether no head is at that address, rather than a slow one or one without a leader."""
-        failure, error = self._gcs.failures.get(endpoint, ""), self._gcs.errors.get(endpoint)
+        failure = self._gcs.failures.get(endpoint, "")
+        error = self._gcs.errors.get(endpoint)
         return failure.startswith(CANNOT_CONNECT) or isinstance(error, ProtocolError | socket.gaierror)
 
     def _no_head(self, kind: type[FtrayError]) -> FtrayError:
@@ -176,7 +203,8 @@ class Joiner:
                 self._hosting.adopt_config(config)
 
     async def _admit(self, records: Mapping[bytes, NodeRecord]) -> None:
-        info, spec = self._info, self._spec
+        info = self._info
+        spec = self._spec
         heads = [] if is_sole_head(self._hosting) else [each for each in self._gcs.endpoints if each != info.address]
         alive = [each.endpoint for each in records.values() if each.state is NodeState.ALIVE]
         admission = Admission(self._reactor, self._services, heads, [each for each in alive if each != info.address])

@@ -93,7 +93,8 @@ class Node:
         except ValueError as error:
             raise SpecError(str(error)) from None
         gpus = gpus_of(spec, environ)
-        resources, store_bytes = resources_of(spec, gpus), store_bytes_of(spec)
+        resources = resources_of(spec, gpus)
+        store_bytes = store_bytes_of(spec)
         try:
             self._accelerators = device_ids(resources, environ)
         except ValueError as error:
@@ -110,7 +111,9 @@ class Node:
             raise
 
     def _assemble(self, token: bytes, config: Config, resources: dict[str, float], gpus: Gpus, size: int) -> None:
-        spec, session_dir, cleanups = self.spec, self.session_dir, self._cleanups
+        spec = self.spec
+        session_dir = self.session_dir
+        cleanups = self._cleanups
         arena = Arena.create(size, SCOREBOARDS_MAX * SCOREBOARD_BYTES)
         cleanups.append(arena.close)
         self.log_path = os.path.join(session_dir, "logs", "raylet.log")
@@ -136,29 +139,55 @@ class Node:
         services = self._services = Services(reactor)
 
         endpoints = endpoints_of(spec.address) if spec.address and not spec.head else []
-        bind, hosting, directory = bind_address(spec), None, None
+        bind = bind_address(spec)
+        hosting = None
+        directory = None
         address = tcp_endpoint(LOOPBACK, 0)  # `Joiner` chooses it, once the other members are known.
         if spec.head:
             hosting = GcsHost(
-                spec, reactor, session_dir, self._storage.files, cleanups, lambda error: events.on_head_failed(error),
-                partial(listen_tcp, reactor, spec, bind), self._accept,
-            )  # fmt: skip
-            address, endpoints, directory = hosting.listens, hosting.endpoints, self._keep_directory(hosting)
+                spec,
+                reactor,
+                session_dir,
+                self._storage.files,
+                cleanups,
+                lambda error: events.on_head_failed(error),
+                partial(listen_tcp, reactor, spec, bind),
+                self._accept,
+            )
+            address = hosting.listens
+            endpoints = hosting.endpoints
+            directory = self._keep_directory(hosting)
         self.hosting: GcsHost | None = hosting
         gcs = self.gcs = GcsClient(
-            reactor, endpoints, node_id, node_id, on_other=lambda message, payload: events.on_message(message, payload),
-            on_connected=lambda connected: events.on_connected(connected), on_heads=lambda x: events.on_heads(x),
-        )  # fmt: skip
+            reactor,
+            endpoints,
+            node_id,
+            node_id,
+            on_other=lambda message, payload: events.on_message(message, payload),
+            on_connected=lambda connected: events.on_connected(connected),
+            on_heads=lambda x: events.on_heads(x),
+        )
         gcs.own_endpoint = spec.head_endpoint or ""
         cleanups.append(gcs.close)
         info = self.info = NodeInfo(
             started_s=system.wall_time(),
-            node_id=node_id, cluster_id=cluster_id, head=spec.head, resources=resources, labels=spec.labels or {},
-            session_dir=session_dir, raylet_endpoint=f"unix:{session_dir}/sockets/raylet.sock",
-            gcs_endpoints=tuple(endpoints), arena_fd=arena.fd, arena_bytes=arena.size_bytes, token=token, gpus=gpus,
-            address=address, tls_dir=self._tls_dir, accelerators=self._accelerators,
+            node_id=node_id,
+            cluster_id=cluster_id,
+            head=spec.head,
+            resources=resources,
+            labels=spec.labels or {},
+            session_dir=session_dir,
+            raylet_endpoint=f"unix:{session_dir}/sockets/raylet.sock",
+            gcs_endpoints=tuple(endpoints),
+            arena_fd=arena.fd,
+            arena_bytes=arena.size_bytes,
+            token=token,
+            gpus=gpus,
+            address=address,
+            tls_dir=self._tls_dir,
+            accelerators=self._accelerators,
             memory_bytes=min(each.limit_bytes for each in memory_readings(memory_groups())),
-        )  # fmt: skip
+        )
 
         raylet = self.raylet = Raylet(
             reactor, services, self, info, gcs, arena, directory, fork_server, fork_server_spec
@@ -167,12 +196,19 @@ class Node:
         self._failure = NodeFailure(reactor, hosting, raylet.clients, raylet.avoid, self.log_path)
         reactor.listen(info.raylet_endpoint, self._accept)
 
-        scheduler, status = raylet.leases.scheduler, raylet.status
+        scheduler = raylet.leases.scheduler
+        status = raylet.status
         membership = self.membership = Membership(
-            reactor, gcs, self._registration, lambda: scheduler.available, beat_share=self._heartbeat_share,
-            is_avoided=lambda: bool(raylet.quarantine.reason), on_registered=self._on_registered,
-            on_refused=lambda reason: events.on_refused(reason), on_fenced=lambda reason: events.on_fenced(reason),
-        )  # fmt: skip
+            reactor,
+            gcs,
+            self._registration,
+            lambda: scheduler.available,
+            beat_share=self._heartbeat_share,
+            is_avoided=lambda: bool(raylet.quarantine.reason),
+            on_registered=self._on_registered,
+            on_refused=lambda reason: events.on_refused(reason),
+            on_fenced=lambda reason: events.on_fenced(reason),
+        )
         exit_state = self.exit = ExitState(membership)
         events: GcsEvents = GcsEvents(
             reactor, info, status, exit_state, gcs, hosting, membership, raylet.clients, raylet, self._announce
@@ -181,9 +217,18 @@ class Node:
             reactor, services, spec, info, exit_state, gcs, hosting, membership, raylet.peers, bind, self._accept
         )
         self._shutdown = Shutdown(
-            reactor, services, spec, info, status, exit_state, hosting, membership, raylet.processes,
-            raylet.client_server, raylet.drain,
-        )  # fmt: skip
+            reactor,
+            services,
+            spec,
+            info,
+            status,
+            exit_state,
+            hosting,
+            membership,
+            raylet.processes,
+            raylet.client_server,
+            raylet.drain,
+        )
         if hosting is not None:
             self.autoscaler = AutoscalerHost(hosting.server, services, info, raylet.history)
             raylet.query_server.register("autoscaler", self.autoscaler.on_query)
@@ -317,7 +362,8 @@ class Node:
 
     def _registration(self, incarnation: int) -> RegisterNode:
         info = self.info
-        endpoint, host = info.address or info.raylet_endpoint, shown(system.hostname())
+        endpoint = info.address or info.raylet_endpoint
+        host = shown(system.hostname())
         if self._offered is None:  # A joining node knows its address only now.
             named = {} if self.spec.of_driver else address_resources(endpoint, info.head)
             new = {name: amount for name, amount in named.items() if name not in info.resources}

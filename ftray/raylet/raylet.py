@@ -129,11 +129,23 @@ log = logging.getLogger("ftray.raylet")
 
 class Raylet:
     def __init__(
-        self, reactor: Reactor, services: Services, control: NodeControl, info: NodeInfo, gcs: GcsClient,
-        arena: Arena, directory: HeadDirectory | None, forked: ForkServerProcess, fork_server_spec: ForkServerSpec,
-    ) -> None:  # fmt: skip
-        self.reactor, self.services, self.info, self.gcs = reactor, services, info, gcs
-        config, node_id = reactor.config, info.node_id
+        self,
+        reactor: Reactor,
+        services: Services,
+        control: NodeControl,
+        info: NodeInfo,
+        gcs: GcsClient,
+        arena: Arena,
+        directory: HeadDirectory | None,
+        forked: ForkServerProcess,
+        fork_server_spec: ForkServerSpec,
+    ) -> None:
+        self.reactor = reactor
+        self.services = services
+        self.info = info
+        self.gcs = gcs
+        config = reactor.config
+        node_id = info.node_id
         status = self.status = NodeStatus()
         clients = self.clients = Clients()
         logs = self.logs = LogHub(reactor, os.path.join(info.session_dir, "logs"), self._find_job)
@@ -142,7 +154,8 @@ class Raylet:
         transfers = Transfers(
             reactor, services, arena, node_id, self._on_transfer_event, self._address_of, lambda x: self.slices.serve(x)
         )
-        self.store, self.transfers = store, transfers
+        self.store = store
+        self.transfers = transfers
         traces = self.traces = Traces(node_id)
         self.history = HistoryWriter(reactor, gcs)
         self.costs = JobCosts(reactor, gcs)
@@ -155,7 +168,8 @@ class Raylet:
         self.processes = processes
 
         peers = PeerNodes(reactor, node_id, status, self._greeting, transfers.take_progress, self._needed)
-        self.peers, self.outlook = peers, Outlook(reactor)
+        self.peers = peers
+        self.outlook = Outlook(reactor)
         loads = self.loads = LoadReports(reactor, status, peers, self._own_load)
         self.far = FarNodes(reactor, gcs, peers, loads)
         jobs = self.jobs = Jobs(reactor, info, gcs, clients, peers, logs, traces)
@@ -180,7 +194,10 @@ class Raylet:
         self.mismatches = PreloadMismatches(processes, leases, actors)
         groups = PlacementGroups(reactor, status, gcs, clients, leases, actors)
         demand = ClusterDemand(reactor, info, status, clients, traces, peers, store, leases, gcs, self.far)
-        self.leases, self.actors, self.groups, self.demand = leases, actors, groups, demand
+        self.leases = leases
+        self.actors = actors
+        self.groups = groups
+        self.demand = demand
         self.replicas = Replicas(reactor, info, clients, peers, store, pulls, copies, demand.view.staying)
         self.result_moves = ResultMoves(reactor, node_id, peers, store, pulls, copies)
         self.dispatcher = Dispatcher(reactor, status, clients, processes, leases, actors, groups, demand)
@@ -189,10 +206,21 @@ class Raylet:
         self.memory = MemoryMonitor(reactor, clients, processes, leases, actors, self.supervisor)
 
         succession = self.succession = Succession(
-            reactor, View(info, status, clients, processes, peers, demand.view), gcs, clients, processes, pool, exits,
-            peers, loads, jobs, store, copies,
-        )  # fmt: skip
-        owners, when_decided = succession.owners, succession.when_decided
+            reactor,
+            View(info, status, clients, processes, peers, demand.view),
+            gcs,
+            clients,
+            processes,
+            pool,
+            exits,
+            peers,
+            loads,
+            jobs,
+            store,
+            copies,
+        )
+        owners = succession.owners
+        when_decided = succession.when_decided
         self.peer_server = PeerServer(reactor, node_id, clients, peers, jobs, store, succession.logic, when_decided)
         self.unreported = UnreportedResults(node_id, peers, store, copies, pulls, succession.logic, when_decided)
         self.eviction = WorkerEviction(
@@ -291,8 +319,12 @@ class Raylet:
         return self.query_server if link.role == ROLE_TOOL else self.peer_server if link.role == ROLE_RAYLET else None
 
     def _route_clients(self) -> None:
-        leases, store, pulls, relay = self.leases, self.store, self.pulls, self.relay
-        local, remote = self.client_server.router, self.peer_server.client_router
+        leases = self.leases
+        store = self.store
+        pulls = self.pulls
+        relay = self.relay
+        local = self.client_server.router
+        remote = self.peer_server.client_router
         local.register(m.LeaseDemand, self.demand.on_demand)
         local.register(m.ReturnLeases, self.demand.on_return)
         local.register(m.WorkerBlocked, lambda client, message: leases.set_blocked(client, message))
@@ -350,7 +382,8 @@ class Raylet:
             remote.register(kind, handler)
 
     def _route_peers(self) -> None:
-        requests, replies = self.peer_server.router, self.peers.router
+        requests = self.peer_server.router
+        replies = self.peers.router
         requests.register(n.GetNodeLoad, self.loads.on_request)
         requests.register(n.AvoidNode, self.quarantine.on_report)
         requests.register(n.FindObjects, self.copies.on_find)
@@ -373,13 +406,32 @@ class Raylet:
         self.succession.when_decided(partial(self.liveness.on_check_liveness, client, message))
 
     def _query_server(self, control: NodeControl) -> QueryServer:
-        reactor, gcs, clients, queries = self.reactor, self.gcs, self.clients, self.worker_queries
-        store, leases, actors, demand, supervisor = self.store, self.leases, self.actors, self.demand, self.supervisor
-        services, node_id, records = self.services, self.info.node_id, self.succession.logic.records
+        reactor = self.reactor
+        gcs = self.gcs
+        clients = self.clients
+        queries = self.worker_queries
+        store = self.store
+        leases = self.leases
+        actors = self.actors
+        demand = self.demand
+        supervisor = self.supervisor
+        services = self.services
+        node_id = self.info.node_id
+        records = self.succession.logic.records
         local = LocalStatus(
-            self.info, gcs, clients, self.processes, store, self.pulls, leases, actors, self.groups, demand, supervisor,
+            self.info,
+            gcs,
+            clients,
+            self.processes,
+            store,
+            self.pulls,
+            leases,
+            actors,
+            self.groups,
+            demand,
+            supervisor,
             partial(exposed_copies, self.info, self.peers, self.replicas, self.state_replica, records),
-        )  # fmt: skip
+        )
         reclaimer = Reclaimer(reactor, clients, self.processes, leases, actors, queries)
         state = StateQueries(
             gcs, clients, self.loads, leases, actors, demand, queries, reclaimer, local, self.far, self.info, self.peers
@@ -435,7 +487,9 @@ class Raylet:
         )
 
     def _explain_waits(self) -> None:
-        node_id, clients, queries = self.info.node_id, self.clients, self.worker_queries
+        node_id = self.info.node_id
+        clients = self.clients
+        queries = self.worker_queries
         calls = NodeCalls(self.reactor, node_id, self.peers, self.query_server)
         facts = LocalFacts(self.info, clients, self.leases, self.actors, self.usage, queries)
         calls.serve(FACTS_QUERY, FactsWanted, facts.gather)
@@ -525,7 +579,10 @@ class Raylet:
     # --- events ------------------------------------------------------------------------------------------------------
 
     def _subscribe_to_local_events(self) -> None:
-        node_id, leases, demand, succession = self.info.node_id, self.leases, self.demand, self.succession
+        node_id = self.info.node_id
+        leases = self.leases
+        demand = self.demand
+        succession = self.succession
         self.client_server.on_worker_registered.subscribe(
             lambda client: self.logs.set_warning([]),
             lambda client: leases.dispatch_soon(),
@@ -574,8 +631,13 @@ class Raylet:
         demand.on_divided.subscribe(self.usage.on_changed)
 
     def _subscribe_to_peer_events(self) -> None:
-        peers, server, relay, leases, demand = self.peers, self.peer_server, self.relay, self.leases, self.demand
-        succession, logic = self.succession, self.succession.logic
+        peers = self.peers
+        server = self.peer_server
+        relay = self.relay
+        leases = self.leases
+        demand = self.demand
+        succession = self.succession
+        logic = self.succession.logic
         peers.on_record.subscribe(
             succession.on_node_record, demand.on_record, self.upkeep.on_nodes_changed, self.replicas.on_record
         )
@@ -594,9 +656,12 @@ class Raylet:
         peers.on_listed_dead.subscribe(self.prefetches.on_node_death)
         peers.on_node_death.subscribe(self._on_node_death)
         server.on_hello.subscribe(
-            lambda link, _: succession.handle(logic.on_hello, link.peer), peers.on_hello, leases.on_hello,
-            self.loads.on_hello, self.migration.on_hello,
-        )  # fmt: skip
+            lambda link, _: succession.handle(logic.on_hello, link.peer),
+            peers.on_hello,
+            leases.on_hello,
+            self.loads.on_hello,
+            self.migration.on_hello,
+        )
         server.on_client_gone.subscribe(self.pulls.on_client_gone, leases.on_owner_gone)
         server.on_owner_gone.subscribe(partial(succession.handle, succession.owners.on_reported_dead))
         relay.on_prefetched.subscribe(self.prefetches.on_reply)
@@ -655,7 +720,8 @@ class Raylet:
         self._stop_waiting_for(peer)
 
     def _on_client_death(self, client: Client, reason: str) -> None:
-        worker_id, activity = client.worker_id, self.supervisor.activity(client)
+        worker_id = client.worker_id
+        activity = self.supervisor.activity(client)
         self.timeline.on_client_gone(client, activity)
         self.last_output.on_client_gone(client)
         self.worker_queries.on_client_gone(client)

@@ -68,13 +68,30 @@ class Shutdown:
     """The last phase of a node's life, and the tasks that start it."""
 
     def __init__(
-        self, reactor: Reactor, services: Services, spec: NodeSpec, info: NodeInfo, status: NodeStatus,
-        exit_state: ExitState, hosting: GcsHost | None, membership: Membership, processes: Processes,
-        client_server: ClientServer, draining: NodeDrain,
-    ) -> None:  # fmt: skip
-        self._reactor, self._services, self._spec, self._info, self._status = reactor, services, spec, info, status
-        self._exit, self._hosting, self._membership = exit_state, hosting, membership
-        self._processes, self._client_server, self._draining = processes, client_server, draining
+        self,
+        reactor: Reactor,
+        services: Services,
+        spec: NodeSpec,
+        info: NodeInfo,
+        status: NodeStatus,
+        exit_state: ExitState,
+        hosting: GcsHost | None,
+        membership: Membership,
+        processes: Processes,
+        client_server: ClientServer,
+        draining: NodeDrain,
+    ) -> None:
+        self._reactor = reactor
+        self._services = services
+        self._spec = spec
+        self._info = info
+        self._status = status
+        self._exit = exit_state
+        self._hosting = hosting
+        self._membership = membership
+        self._processes = processes
+        self._client_server = client_server
+        self._draining = draining
 
     async def wait_for_request(self, on_ready: Callable[[], None]) -> None:
         """Calls `on_ready` once signals are handled, and returns when the node is to stop."""
@@ -126,9 +143,12 @@ class Shutdown:
             if drains:
                 log.info("leaving: %s", reason)
                 self._draining.begin(
-                    reason, limit_ms * TASKS_SHARE, limit_ms, lambda error: self._exit.stop(reason) if error else None,
+                    reason,
+                    limit_ms * TASKS_SHARE,
+                    limit_ms,
+                    lambda error: self._exit.stop(reason) if error else None,
                     wait_for_drivers=False,
-                )  # fmt: skip
+                )
         if drains:
             await trio.sleep(limit_ms / 1000.0)
         self._stop(reason)

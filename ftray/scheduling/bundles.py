@@ -138,9 +138,10 @@ class NodeBundles:
             return [BundlesPrepared(*token, self._node_id)] if known.stage in (Stage.PREPARED, Stage.COMMITTED) else []
         effects: list[BundleEffect] = []
         former = [
-            other for other in self._by_group.get(group_id, {}).values()
+            other
+            for other in self._by_group.get(group_id, {}).values()
             if other.stage is not Stage.RETURNING and not other.bundles.keys().isdisjoint(bundles)
-        ]  # fmt: skip
+        ]
         if any(other.token.attempt > attempt for other in former):
             return []  # a stale request
         for other in former:
@@ -235,7 +236,8 @@ class NodeBundles:
     def _give_back(self, reservation: Reservation, reason: str, preempted: bool = False) -> list[BundleEffect]:
         if reservation.stage is Stage.RETURNING and (preempted or not reservation.preempted):
             return []
-        reservation.reason, reservation.preempted = reason, preempted
+        reservation.reason = reason
+        reservation.preempted = preempted
         if reservation.stage is Stage.RETURNING:  # The tasks that the preemption spared must end now.
             return [_end_leases(reservation)]
         if reservation.stage is not Stage.COMMITTED:
@@ -256,9 +258,10 @@ class NodeBundles:
         """
         group_id = reservation.token.group_id
         others = [
-            other for other in self._by_group[group_id].values()
+            other
+            for other in self._by_group[group_id].values()
             if other is not reservation and other.stage is Stage.COMMITTED
-        ]  # fmt: skip
+        ]
         on_offer: set[str] = set()
         certain: set[str] = set()
         for other in others:

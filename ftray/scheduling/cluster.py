@@ -84,7 +84,8 @@ class _Node:
         """When its last `SPREAD` lease ended, as a count of such leases."""
 
     def has_room(self, request: ResourceSet) -> bool:
-        free, promised = self.free, self.promised
+        free = self.free
+        promised = self.promised
         for name, units in request.units.items():
             if free.get(name, 0) - promised.get(name, 0) < units:
                 return False
@@ -100,7 +101,9 @@ class _Node:
 
     def left(self, request: ResourceSet) -> list[tuple[int, int, int]]:
         """Free, total and requested units of each requested resource."""
-        free, total, promised = self.free, self.total, self.promised
+        free = self.free
+        total = self.total
+        promised = self.promised
         return [
             (free.get(name, 0) - promised.get(name, 0), total.get(name, 0), units)
             for name, units in request.units.items()
@@ -191,16 +194,23 @@ class ClusterView:
         """The node no longer reports."""
         node = self._watched.pop(node_id)
         node.total = node.free = node.recorded
-        node.silent, node.store_used, node.heap = False, 0.0, None
+        node.silent = False
+        node.store_used = 0.0
+        node.heap = None
         self._feasible.clear()
 
     def report(
-        self, node_id: bytes, total: Mapping[str, float], available: Mapping[str, float], store_used: float = 0.0,
+        self,
+        node_id: bytes,
+        total: Mapping[str, float],
+        available: Mapping[str, float],
+        store_used: float = 0.0,
         heap: HeapRoom | None = None,
-    ) -> bool:  # fmt: skip
+    ) -> bool:
         """Records a node's load report. Returns whether it has news."""
         node = self._watched[node_id] = self._node(node_id)
-        has, free = _units(total), _units(available)
+        has = _units(total)
+        free = _units(available)
         changed = node.silent or has != node.total
         if changed:
             self._feasible.clear()
@@ -208,7 +218,11 @@ class ClusterView:
             self._misses = min(self._misses + 1, MISSES_MAX)
         changed = changed or free != node.free or store_used != node.store_used or heap != node.heap
         node.heap = heap
-        node.total, node.free, node.store_used, node.silent, node.guessed = has, free, store_used, False, False
+        node.total = has
+        node.free = free
+        node.store_used = store_used
+        node.silent = False
+        node.guessed = False
         return changed
 
     def too_small_for(self, request: ResourceSet, where: Where | None, heap_bytes: int) -> tuple[bytes, ...]:
@@ -253,9 +267,10 @@ class ClusterView:
     def staying(self) -> dict[bytes, float]:
         """The other watched nodes that are not silent, draining or a driver's, with the used share of their stores."""
         return {
-            node_id: node.store_used for node_id, node in self._watched.items()
+            node_id: node.store_used
+            for node_id, node in self._watched.items()
             if node_id != self.own and not node.silent and self.stays(node_id)
-        }  # fmt: skip
+        }
 
     def heirs(self, count: int) -> list[bytes]:
         """Some nodes that could take over from this one, watched or not."""
@@ -270,7 +285,8 @@ class ClusterView:
         """Marks a node as disconnected until it reports again."""
         node = self._nodes.get(node_id)
         if node is not None:
-            node.silent, node.free = True, _NOTHING
+            node.silent = True
+            node.free = _NOTHING
             self._feasible.clear()
 
     def within_reach(self, request: ResourceSet, where: Where | None) -> bool:
@@ -283,9 +299,10 @@ class ClusterView:
         """The nodes that have capacity for the request, or had it when `who` last asked them."""
         asked = {node_id for node_id, _, _ in self._promises.get(who, ())}
         return [
-            node_id for node_id, node in self._feasible_nodes(request, where, excluded).items()
+            node_id
+            for node_id, node in self._feasible_nodes(request, where, excluded).items()
             if not node.silent and (node_id in asked or node.has_room(request))
-        ]  # fmt: skip
+        ]
 
     def can_host(self, request: ResourceSet, where: Where | None) -> bool:
         """Whether a node that is not draining could run the request."""
@@ -337,10 +354,19 @@ class ClusterView:
                 node.promised = _sum(node.promised, request, -count)
 
     def divide(
-        self, who: Hashable, request: ResourceSet, want: int, held: Mapping[bytes, int], prefer: bytes = b"",
-        turns: Mapping[bytes, int] | None = None, where: Where | None = None, excluded: Collection[bytes] = (),
-        failed_on: Collection[bytes] = (), heap_bytes: int = 0, sparing: Sparing | None = None,
-    ) -> dict[bytes, int]:  # fmt: skip
+        self,
+        who: Hashable,
+        request: ResourceSet,
+        want: int,
+        held: Mapping[bytes, int],
+        prefer: bytes = b"",
+        turns: Mapping[bytes, int] | None = None,
+        where: Where | None = None,
+        excluded: Collection[bytes] = (),
+        failed_on: Collection[bytes] = (),
+        heap_bytes: int = 0,
+        sparing: Sparing | None = None,
+    ) -> dict[bytes, int]:
         """The total leases to request from each node, including those held there. Replaces `who`'s last division.
 
         `prefer` is the node with the arguments. With `turns` (the leases that each node has had), the division is
@@ -361,7 +387,8 @@ class ClusterView:
         known = [node_id for node_id in self._watched if node_id in able]
         if len(known) < len(able):
             known += [prefer] if prefer in able else []
-            count, order = left, ring
+            count = left
+            order = ring
             if turns is not None:
                 order = sorted(ring, key=lambda x: able[x].last_turn) if left else ring
             else:
@@ -406,12 +433,19 @@ class ClusterView:
         return asked
 
     def _spare(
-        self, sparing: Sparing, request: ResourceSet, left: int, others: list[bytes], held: Mapping[bytes, int],
+        self,
+        sparing: Sparing,
+        request: ResourceSet,
+        left: int,
+        others: list[bytes],
+        held: Mapping[bytes, int],
         promised: Mapping[bytes, int],
-    ) -> tuple[int, dict[bytes, int]]:  # fmt: skip
+    ) -> tuple[int, dict[bytes, int]]:
         """Holds back the leases that the `others`, which have no GPUs, may yet grant. Returns how many are left, and
         the total to request from each such node."""
-        expected, hoped, room = sparing.expected, dict[bytes, int](), 0
+        expected = sparing.expected
+        hoped = dict[bytes, int]()
+        room = 0
         for node_id, count in promised.items():
             if node_id != self.own:  # Its leases count as held at once.
                 expected[node_id] = held.get(node_id, 0) + count
@@ -497,7 +531,8 @@ class ClusterView:
             count = fits if node_id == prefer else min(fits, half)
             if count > 0:
                 used = max((1.0 - free / total for free, total, _ in amounts), default=0.0)
-                full, far = node.store_used > STORE_FULL, node_id not in self._watched
+                full = node.store_used > STORE_FULL
+                far = node_id not in self._watched
                 order.append((node_id != prefer, full, node_id != self.own, -used, far, node_id, count))
         for *_, node_id, count in sorted(order):
             count = min(count, left)
@@ -513,7 +548,8 @@ class ClusterView:
         heap: list[tuple[bool, float, bool, bool, bool, bytes]] = []
 
         def offer(node_id: bytes) -> None:
-            node, more = nodes[node_id], promised.get(node_id, 0)
+            node = nodes[node_id]
+            more = promised.get(node_id, 0)
             used = 0.0
             for free, total, units in node.left(request):
                 free -= units * (more + 1)
@@ -533,9 +569,14 @@ class ClusterView:
         return left
 
     def _round_robin(
-        self, request: ResourceSet, left: int, nodes: Mapping[bytes, _Node], held: Mapping[bytes, int],
-        turns: Mapping[bytes, int], promised: dict[bytes, int],
-    ) -> None:  # fmt: skip
+        self,
+        request: ResourceSet,
+        left: int,
+        nodes: Mapping[bytes, _Node],
+        held: Mapping[bytes, int],
+        turns: Mapping[bytes, int],
+        promised: dict[bytes, int],
+    ) -> None:
         """Assigns leases one at a time to the node with the fewest turns. Nodes filled by other work are skipped while
         any has capacity. One with capacity always gets a lease: a full node's tasks may never end.
         """

@@ -42,9 +42,13 @@ class Domains:
         return not any(each.is_stable or (is_crowded and not each.is_spot) for each in domains)
 
     def rank(
-        self, candidates: Iterable[bytes], have_copy: Iterable[bytes], asker: bytes, count: int,
+        self,
+        candidates: Iterable[bytes],
+        have_copy: Iterable[bytes],
+        asker: bytes,
+        count: int,
         load_of: Callable[[bytes], tuple[float, ...]] | None = None,
-    ) -> list[bytes]:  # fmt: skip
+    ) -> list[bytes]:
         """Returns the best `count` candidates, best first. Each counts as a copy for those after it. The criteria:
 
         1. The fewest copies on the node's machine.
@@ -54,7 +58,8 @@ class Domains:
         5. The order of ids as a ring that starts at `asker`, so that different nodes choose different ones.
         """
         have_copy = list(have_copy)
-        is_exposed, known = self.is_exposed(have_copy), self.by_node.get
+        is_exposed = self.is_exposed(have_copy)
+        known = self.by_node.get
         machines = Counter(known(x, _UNKNOWN).machine for x in have_copy)
         zones = Counter(known(x, _UNKNOWN).zone for x in have_copy)
 

@@ -85,9 +85,11 @@ class Demands:
     )  # fmt: skip
 
     def __init__(
-        self, view: ClusterView, own_held: Callable[[bytes, int], int],
+        self,
+        view: ClusterView,
+        own_held: Callable[[bytes, int], int],
         lost: Callable[[Mapping[str, float], Where | None], str] = lambda resources, where: "",
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.view = view
         self._lost = lost
         self.avoided: dict[bytes, str] = {}
@@ -117,20 +119,35 @@ class Demands:
         return bool(self._demands)
 
     def declare(
-        self, key: Key, request: ResourceSet, prefer: bytes = b"", spread: bool = False, where: Where | None = None,
-        heap_bytes: int = 0, run_ms: int = 0,
-    ) -> None:  # fmt: skip
+        self,
+        key: Key,
+        request: ResourceSet,
+        prefer: bytes = b"",
+        spread: bool = False,
+        where: Where | None = None,
+        heap_bytes: int = 0,
+        run_ms: int = 0,
+    ) -> None:
         self._demands[key] = _Demand(request, prefer, where, {} if spread else None, heap_bytes, run_ms)
 
     def want(
-        self, key: Key, count: int, last: bool = False, failed_on: tuple[bytes, ...] = (),
-        excluded: tuple[bytes, ...] = (), priority: float = 0.0,
-    ) -> None:  # fmt: skip
+        self,
+        key: Key,
+        count: int,
+        last: bool = False,
+        failed_on: tuple[bytes, ...] = (),
+        excluded: tuple[bytes, ...] = (),
+        priority: float = 0.0,
+    ) -> None:
         """Sets the total leases wanted; `last` means none, permanently. The nodes are as in `LeaseDemand`."""
         demand = self._demands[key]
-        demand.want, demand.last, demand.failed_on, demand.excluded = count, last, failed_on, excluded
+        demand.want = count
+        demand.last = last
+        demand.failed_on = failed_on
+        demand.excluded = excluded
         if priority != demand.priority:
-            demand.priority, demand.is_resent = priority, True
+            demand.priority = priority
+            demand.is_resent = True
         if not count:
             demand.unfit.clear()
             self.awaiting.pop(key, None)
@@ -188,7 +205,8 @@ class Demands:
                 due = due or demand.waited_ms >= ENDING_WAIT_MS
             if demand.sparing.is_waiting:
                 demand.sparing.waited_ms += elapsed_ms
-                demand.sparing.is_waiting, due = False, True
+                demand.sparing.is_waiting = False
+                due = True
             if not (self.avoided or demand.excluded or demand.unfit or demand.too_small):
                 continue
             serving = self._serving() if serving is None else serving
@@ -311,9 +329,10 @@ class Demands:
     def replaceable_at(self, node_id: bytes) -> list[tuple[Key, int]]:
         """The leases on a disconnected node that other nodes could replace."""
         return [
-            (key, lease_id) for lease_id, (key, at) in self.leases.items()
+            (key, lease_id)
+            for lease_id, (key, at) in self.leases.items()
             if at == node_id and self.view.within_reach(self._demands[key].request, self._demands[key].where)
-        ]  # fmt: skip
+        ]
 
     def divide(self, wall_s: float = 0.0) -> list[LeaseTarget]:
         """Returns the changed levels to send to the nodes. `wall_s` is the time since the epoch."""
@@ -330,7 +349,8 @@ class Demands:
             where = demand.where
             if demand.heap_bytes:
                 demand.too_small = self.view.too_small_for(demand.request, where, demand.heap_bytes)
-            excluded, failed_on = (*self.avoided, *demand.excluded, *demand.unfit, *demand.too_small), demand.failed_on
+            excluded = (*self.avoided, *demand.excluded, *demand.unfit, *demand.too_small)
+            failed_on = demand.failed_on
             if not excluded:
                 demand.starved_ms = 0.0
             elif demand.starved_ms >= STARVED_MS:
@@ -344,9 +364,18 @@ class Demands:
                 else:
                     failed_on = (*failed_on, *ending)
             asked = self.view.divide(
-                key, demand.request, demand.want, held, demand.prefer, demand.turns, where, excluded, failed_on,
-                demand.heap_bytes, demand.sparing,
-            )  # fmt: skip
+                key,
+                demand.request,
+                demand.want,
+                held,
+                demand.prefer,
+                demand.turns,
+                where,
+                excluded,
+                failed_on,
+                demand.heap_bytes,
+                demand.sparing,
+            )
             if demand.want <= sum(held.values()):
                 if demand.sparing.expected:
                     demand.sparing = Sparing()
@@ -371,6 +400,7 @@ class Demands:
             levels += [
                 LeaseTarget(key, x, count) for x, count in asked.items() if demand.is_resent or sent.get(x) != count
             ]
-            demand.sent_counts, demand.is_resent = asked, False
+            demand.sent_counts = asked
+            demand.is_resent = False
             demand.informed_nodes.update(asked)
         return levels

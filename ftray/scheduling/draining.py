@@ -75,10 +75,16 @@ class NodeContents(NamedTuple):
     def left(self) -> dict[str, int]:
         """Counts by kind, for display."""
         counts = {
-            "tasks": len(self.tasks), "actors": len(self.actors), "placement groups": len(self.bundles),
-            "objects": len(self.objects), "owners": len(self.owners), "actor states": self.states,
-            "records of owners": self.records, "logs of jobs": self.job_logs, PROGRAMS: self.drivers,
-        }  # fmt: skip
+            "tasks": len(self.tasks),
+            "actors": len(self.actors),
+            "placement groups": len(self.bundles),
+            "objects": len(self.objects),
+            "owners": len(self.owners),
+            "actor states": self.states,
+            "records of owners": self.records,
+            "logs of jobs": self.job_logs,
+            PROGRAMS: self.drivers,
+        }
         return {what: count for what, count in counts.items() if count}
 
 
@@ -162,7 +168,8 @@ class Drain:
         if self.finished:
             return []
         if here != self._seen:
-            self._seen, self._moved_ms = here, now_ms
+            self._seen = here
+            self._moved_ms = now_ms
         late = now_ms >= self.tasks_ms
         lost = here.left()
         if not lost or (late and lost.keys() == {PROGRAMS}) or now_ms >= self.limit_ms or self._is_stuck(here, now_ms):

@@ -158,9 +158,15 @@ class LeaseScheduler:
         return bool(self.heap.leases or self._policy.sized)
 
     def set_demand(
-        self, client: bytes, class_id: int, want: int, resources: Mapping[str, float] | None = None,
-        job_id: bytes = b"", priority: float | None = None, heap_bytes: int = 0,
-    ) -> None:  # fmt: skip
+        self,
+        client: bytes,
+        class_id: int,
+        want: int,
+        resources: Mapping[str, float] | None = None,
+        job_id: bytes = b"",
+        priority: float | None = None,
+        heap_bytes: int = 0,
+    ) -> None:
         """Sets the total leases that the client wants of the class, including those it holds.
 
         `resources` is required for a new class and is then fixed, as `heap_bytes` is. A `priority` must be finite; None
@@ -278,7 +284,8 @@ class LeaseScheduler:
             self._devices_of(lease).give_back(lease.share)
         if self.accelerators.kinds:
             self.accelerators.give_back(lease_id)
-        dedicated, demand = lease.dedicated, lease.demand
+        dedicated = lease.dedicated
+        demand = lease.demand
         if demand is None:
             assert dedicated is not None
             del self._dedicated[dedicated.token]
@@ -305,8 +312,10 @@ class LeaseScheduler:
         lease = self._leases.get(lease_id)
         if lease is None or lease.demand is None:
             return
-        old, new = lease.shape, self._intern(self._request(lease_id, resources), lease.shape.job_id)
-        had, has = old.request.units, new.request.units
+        old = lease.shape
+        new = self._intern(self._request(lease_id, resources), lease.shape.job_id)
+        had = old.request.units
+        has = new.request.units
         if had.keys() != has.keys() or any(has[x] > had[x] for x in had) or old.cpu != new.cpu or lease.share:
             raise DemandError(f"lease {lease_id} has {old.amounts}, and cannot shrink to {new.amounts}")
         self._node.release(old.rest)
@@ -445,13 +454,19 @@ class LeaseScheduler:
         """For status: all classes with demand or leases, then all actors that wait for an allocation."""
         rows = [
             DemandRow(
-                client.client_id, demand.class_id, None, demand.job_id, demand.want, len(demand.held),
-                demand.shape.amounts, self._policy.explain(demand) if demand.want > len(demand.held) else "",
+                client.client_id,
+                demand.class_id,
+                None,
+                demand.job_id,
+                demand.want,
+                len(demand.held),
+                demand.shape.amounts,
+                self._policy.explain(demand) if demand.want > len(demand.held) else "",
             )
             for client in self._clients.values()
             for demand in client.classes.values()
             if demand.want or demand.held
-        ]  # fmt: skip
+        ]
         for entry in self._dedicated.values():
             if not entry.lease_id:
                 rows.append(DemandRow(b"", 0, entry.token, b"", 1, 0, entry.shape.amounts, self._policy.explain(entry)))
@@ -461,17 +476,29 @@ class LeaseScheduler:
         """For status: all leases, oldest first."""
         rows = []
         for lease in self._leases.values():
-            client, class_id, token, job_id = b"", 0, None, b""
+            client = b""
+            class_id = 0
+            token = None
+            job_id = b""
             if lease.demand is not None:
-                client, class_id, job_id = lease.demand.client.client_id, lease.demand.class_id, lease.demand.job_id
+                client = lease.demand.client.client_id
+                class_id = lease.demand.class_id
+                job_id = lease.demand.job_id
             elif lease.dedicated is not None:
                 token = lease.dedicated.token
             rows.append(
                 LeaseRow(
-                    lease.lease_id, client, class_id, token, job_id, lease.shape.amounts, lease.blocked, lease.recalled,
+                    lease.lease_id,
+                    client,
+                    class_id,
+                    token,
+                    job_id,
+                    lease.shape.amounts,
+                    lease.blocked,
+                    lease.recalled,
                     numbers(lease.share),
                 )
-            )  # fmt: skip
+            )
         return rows
 
     # --- granting ----------------------------------------------------------------------------------------------------
@@ -482,18 +509,26 @@ class LeaseScheduler:
         self._refresh(demand)
 
     def _grant(self, demand: DemandClass, backfill_ms: float) -> Grant:
-        client, shape = demand.client, demand.shape
+        client = demand.client
+        shape = demand.shape
         lease = self._lease(shape, demand=demand)
-        lease.backfill_ms, lease.recalled = backfill_ms, backfill_ms > 0
+        lease.backfill_ms = backfill_ms
+        lease.recalled = backfill_ms > 0
         self._policy.on_granted(lease)
         demand.held[lease.lease_id] = lease
         client.leases[lease.lease_id] = lease
         self._refresh(demand)
         gpus = numbers(lease.share) if lease.share else ()
         return Grant(
-            client.client_id, demand.class_id, lease.lease_id, demand.job_id, shape.amounts, gpus, shape.heap_bytes,
+            client.client_id,
+            demand.class_id,
+            lease.lease_id,
+            demand.job_id,
+            shape.amounts,
+            gpus,
+            shape.heap_bytes,
             backfill_ms,
-        )  # fmt: skip
+        )
 
     def _grant_dedicated(self, dedicated: Dedicated) -> DedicatedGrant:
         shape = dedicated.shape
@@ -541,7 +576,8 @@ class LeaseScheduler:
 
     def _refresh(self, demand: DemandClass) -> None:
         """Updates the class's state after any change: waiting, parked, to be reported, or none of these."""
-        client, shape = demand.client, demand.shape
+        client = demand.client
+        shape = demand.shape
         unmet = demand.want > len(demand.held) and not client.dropped
         self._report(demand, unmet and not shape.feasible)
         waiting = unmet and shape.feasible

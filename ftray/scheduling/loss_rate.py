@@ -52,6 +52,7 @@ class LossRate:
         return float(2.0 ** math.floor(math.log2(min(estimate, SPOT_S if self._spots else math.inf))))
 
     def _advance(self, now_ms: float) -> None:
-        kept, self._at_ms = math.exp((self._at_ms - now_ms) / 1000.0 / FADE_S), now_ms
+        kept = math.exp((self._at_ms - now_ms) / 1000.0 / FADE_S)
+        self._at_ms = now_ms
         self._losses *= kept
         self._observed_s = self._observed_s * kept + len(self._nodes) * FADE_S * (1.0 - kept)

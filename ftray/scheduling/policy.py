@@ -83,7 +83,8 @@ class NodePolicy:
             self._unstamped.clear()
 
     def on_granted(self, lease: Lease) -> None:
-        shape, demand = lease.shape, lease.demand
+        shape = lease.shape
+        demand = lease.demand
         lease.since_ms = self._now_ms
         if demand is None:
             self._dedicated_turn = self._turns.last()

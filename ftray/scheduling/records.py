@@ -164,7 +164,10 @@ class Shape:
     def __init__(
         self, request: ResourceSet, feasible: bool, job_id: bytes | None, priority: float, heap_bytes: int
     ) -> None:
-        self.request, self.job_id, self.priority, self.heap_bytes = request, job_id, priority, heap_bytes
+        self.request = request
+        self.job_id = job_id
+        self.priority = priority
+        self.heap_bytes = heap_bytes
         self.refused_before = 0
         """If it waits for memory: the hungry leases that it found there have lower ids."""
         self.since_ms = 0.0

@@ -255,7 +255,8 @@ class NodeResources:
 
     def release(self, request: ResourceSet) -> None:
         """Releases the request. Raises ResourceAccountingError, and changes nothing, if that much is not held."""
-        available, total = self._available, self._total
+        available = self._available
+        total = self._total
         for name, units in request.units.items():
             if available.get(name, 0) + units > total.get(name, 0):
                 raise ResourceAccountingError(

@@ -45,7 +45,8 @@ def _trim(array: Any) -> Any:
         trimmed = _trim(storage)
         return array if trimmed is storage else pyarrow.ExtensionArray.from_storage(kind, trimmed)
     if pyarrow.types.is_dictionary(kind):
-        indices, dictionary = array.indices, array.dictionary
+        indices = array.indices
+        dictionary = array.dictionary
         parts = _trim(indices), _trim(dictionary)
         if parts[0] is indices and parts[1] is dictionary:
             return array
@@ -65,8 +66,10 @@ def _is_wasteful(held_bytes: int, used_bytes: int) -> bool:
 
 def _trim_fixed(array: Any, held_bytes: int) -> Any:
     """Without a copy. The buffers start at a whole byte of the bitmaps, so an offset below 8 remains."""
-    offset, width_bits = array.offset % 8, array.type.bit_width
-    start, count = array.offset - offset, offset + len(array)
+    offset = array.offset % 8
+    width_bits = array.type.bit_width
+    start = array.offset - offset
+    count = offset + len(array)
     if held_bytes <= count * (width_bits + 1) // 8 + SLACK_BYTES:
         return array
     buffers = [

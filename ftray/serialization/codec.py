@@ -275,7 +275,8 @@ def _serialize_plain(value: Any) -> Serialized:
 
 def _serialize_array(value: Any) -> Serialized:
     """A plain array. Its data is outside of its pickle, which is therefore the same for all arrays of its layout."""
-    dtype, flags = value.dtype, value.flags
+    dtype = value.dtype
+    flags = value.flags
     if not flags.c_contiguous or dtype.metadata is not None or not value.size:
         return _serialize_plain(value)
     layout = dtype.char, dtype.byteorder, value.shape, flags.writeable
@@ -478,9 +479,12 @@ def serialize_args(
 
 
 def _serialize_separately(
-    positional: list[Any], named: dict[str, Any], unknown: list[tuple[Any, int | str]], inline_bytes_max: int,
+    positional: list[Any],
+    named: dict[str, Any],
+    unknown: list[tuple[Any, int | str]],
+    inline_bytes_max: int,
     large: list[tuple[int | str, Serialized]],
-) -> Serialized:  # fmt: skip
+) -> Serialized:
     """Pickles the possibly large arguments in turn, the last with the whole, which finds the others in the pickler's
     memo. An argument that proves large is added to `large` and replaced by None.
 
@@ -498,7 +502,8 @@ def _serialize_separately(
     try:
         for places, place in unknown:
             left -= 1
-            buffers_before, refs_before = len(buffers), len(refs)
+            buffers_before = len(buffers)
+            refs_before = len(refs)
             if begin:
                 before = before or pickle.Pickler(file)
                 before.memo = pickler.memo  # the C pickler copies another's memo quickly

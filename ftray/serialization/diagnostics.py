@@ -136,7 +136,8 @@ class _Search:
 
     def _first_failing(self, parts: list[Part], start: int) -> int | None:
         """The index of the first failing part from `start` on, by bisection; None if they pickle together."""
-        low, high = start, len(parts)
+        low = start
+        high = len(parts)
         if low == high or self._why([value for _, value in parts[low:high]]) is None:
             return None
         while high - low > 1:

@@ -41,7 +41,8 @@ PICKLED_BYTES_MAX = 16 << 20
 TRACEBACK_CHARS_MAX = 100_000
 FULL_VARIABLE = "FTRAY_FULL_TRACEBACKS"
 
-_TASK, _OTHER = "task", "other"
+_TASK = "task"
+_OTHER = "other"
 _ARGUMENT_FAILED = "It did not run, because one of its arguments failed:\n{}: {}\n"
 _OWN_FILES = os.path.dirname(os.path.dirname(system.realpath(__file__))) + "/"
 _LOOPS = re.compile(r".*/(asyncio|trio)/\w+\.py")
@@ -162,9 +163,11 @@ def _chain(exc: BaseException) -> list[Link]:
         if isinstance(link, TaskError):
             break
         if link.__cause__ is not None:
-            relation, link = "cause", link.__cause__
+            relation = "cause"
+            link = link.__cause__
         else:
-            relation, link = "context", None if link.__suppress_context__ else link.__context__
+            relation = "context"
+            link = None if link.__suppress_context__ else link.__context__
     return links
 
 

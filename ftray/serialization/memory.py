@@ -79,7 +79,8 @@ def holds_chunks(memory: memoryview, chunks: list[bytes | memoryview]) -> bool:
     """Whether the bytes of `memory` are those of the chunks, one behind the other."""
     if sum(map(len, chunks)) != len(memory):
         return False
-    position, base = 0, address_of(memory)
+    position = 0
+    base = address_of(memory)
     for chunk in chunks:
         size = len(chunk)
         if size < _MEMCMP_BYTES_MIN:

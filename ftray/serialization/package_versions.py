@@ -137,7 +137,8 @@ def _imported_by(module: str) -> frozenset[str]:
 def _loaded_version(package: str) -> str:
     """Prefers `__version__`: the package on disk may have been upgraded since it was imported."""
     variables = _globals_of(package)
-    version, file = variables.get("__version__"), variables.get("__file__")
+    version = variables.get("__version__")
+    file = variables.get("__file__")
     if isinstance(version, str) and version:
         return str.__str__(version)
     return _installed_version(package, file) if isinstance(file, str) else ""

@@ -37,7 +37,8 @@ def stable_name(definition: T) -> T:
 
 def pin_name(cls: type, module: str, name: str) -> None:
     """Gives a class the name in pickles that it had before it was renamed. Call it before unpickling one, too."""
-    cls.__module__, cls.__qualname__ = module, name
+    cls.__module__ = module
+    cls.__qualname__ = name
     setattr(sys.modules.setdefault(module, ModuleType(module)), name, cls)
 
 

@@ -193,8 +193,10 @@ _VIEW_FORMATS = frozenset("cbBhHiIlLqQfd?")
 """Formats that `cast` can restore. Other memoryviews load as bytes."""
 
 _CLOUDPICKLE_TABLE: dict[type, Any] = {
-    **cloudpickle.Pickler.dispatch_table.maps[0], **by_value.TABLE, **deferred_names.TABLE,
-}  # fmt: skip
+    **cloudpickle.Pickler.dispatch_table.maps[0],
+    **by_value.TABLE,
+    **deferred_names.TABLE,
+}
 _reduce_code_nameless = _CLOUDPICKLE_TABLE[CodeType]
 
 

@@ -32,11 +32,13 @@ _ALIGNMENT_BYTES = 16
 _VIEW_BYTES = 16
 _NULLABLE = 2
 _WIDTHS = {
-    **dict.fromkeys((b"c", b"C"), 1), **dict.fromkeys((b"s", b"S", b"e"), 2),
-    **dict.fromkeys((b"i", b"I", b"f", b"tdD"), 4), **dict.fromkeys((b"l", b"L", b"g", b"ttn"), 8),
+    **dict.fromkeys((b"c", b"C"), 1),
+    **dict.fromkeys((b"s", b"S", b"e"), 2),
+    **dict.fromkeys((b"i", b"I", b"f", b"tdD"), 4),
+    **dict.fromkeys((b"l", b"L", b"g", b"ttn"), 8),
     **dict.fromkeys((b"tsm", b"tsu", b"tsn", b"tDm", b"tDu", b"tDn"), 8),
     b"d": 16,
-}  # fmt: skip
+}
 """Bytes per row, by the part of the format before any colon. Not all versions can import their own 128-bit integers."""
 
 
@@ -46,17 +48,31 @@ class UnsupportedLayoutError(Exception):
 
 class _Schema(Structure):
     _fields_ = (
-        ("format", c_char_p), ("name", c_char_p), ("metadata", c_void_p), ("flags", c_int64), ("n_children", c_int64),
-        ("children", POINTER(c_void_p)), ("dictionary", c_void_p), ("release", c_void_p), ("private_data", c_void_p),
-    )  # fmt: skip
+        ("format", c_char_p),
+        ("name", c_char_p),
+        ("metadata", c_void_p),
+        ("flags", c_int64),
+        ("n_children", c_int64),
+        ("children", POINTER(c_void_p)),
+        ("dictionary", c_void_p),
+        ("release", c_void_p),
+        ("private_data", c_void_p),
+    )
 
 
 class _Array(Structure):
     _fields_ = (
-        ("length", c_int64), ("null_count", c_int64), ("offset", c_int64), ("n_buffers", c_int64),
-        ("n_children", c_int64), ("buffers", POINTER(c_void_p)), ("children", POINTER(c_void_p)),
-        ("dictionary", c_void_p), ("release", c_void_p), ("private_data", c_void_p),
-    )  # fmt: skip
+        ("length", c_int64),
+        ("null_count", c_int64),
+        ("offset", c_int64),
+        ("n_buffers", c_int64),
+        ("n_children", c_int64),
+        ("buffers", POINTER(c_void_p)),
+        ("children", POINTER(c_void_p)),
+        ("dictionary", c_void_p),
+        ("release", c_void_p),
+        ("private_data", c_void_p),
+    )
 
 
 _Getter = CFUNCTYPE(c_int, c_void_p, c_void_p)
@@ -71,7 +87,8 @@ _capsule_address = PYFUNCTYPE(c_void_p, py_object, c_char_p)(("PyCapsule_GetPoin
 _new_capsule = PYFUNCTYPE(py_object, c_void_p, c_char_p, c_void_p)(("PyCapsule_New", ctypes.pythonapi))
 _NO_RELEASE = ctypes.cast(ctypes.pythonapi.Py_IsInitialized, c_void_p).value
 """A C function without effects, for structures that own nothing. A null pointer would mark them as released."""
-_SCHEMA_NAME, _ARRAY_NAME = b"arrow_schema", b"arrow_array"
+_SCHEMA_NAME = b"arrow_schema"
+_ARRAY_NAME = b"arrow_array"
 _EMPTY = bytes(64)
 
 
@@ -98,7 +115,8 @@ def chunks_of(series: Any) -> list[Chunk]:
 def _export(series: Any) -> tuple[_Owned, list[_Owned]]:
     capsule = series.__arrow_c_stream__()
     address = _capsule_address(capsule, b"arrow_array_stream")
-    stream, schema = _Stream.from_address(address), _Owned(_Schema())
+    stream = _Stream.from_address(address)
+    schema = _Owned(_Schema())
     arrays: list[_Owned] = []
     if stream.get_schema(address, addressof(schema.struct)):
         raise UnsupportedLayoutError
@@ -115,7 +133,9 @@ def _cut(schema: _Schema, data: _Array, start: int, rows: int, owner: _Owned) ->
     """Some rows of an exported array."""
     if schema.dictionary or schema.metadata or start + rows > data.length or schema.n_children != data.n_children:
         raise UnsupportedLayoutError
-    format, name, start = schema.format, schema.name or b"", start + data.offset
+    format = schema.format
+    name = schema.name or b""
+    start = start + data.offset
     code, _, parameter = format.partition(b":")
 
     def part(index: int, begin: int, size: int) -> memoryview:
@@ -131,10 +151,12 @@ def _cut(schema: _Schema, data: _Array, start: int, rows: int, owner: _Owned) ->
             for i in range(data.n_children)
         ]
 
-    nulls, validity = 0, None
+    nulls = 0
+    validity = None
     if data.n_buffers and data.null_count and data.buffers[0]:
         valid = bits(0)
-        nulls, validity = rows - valid.bit_count(), valid.to_bytes((rows + 7) // 8, "little")
+        nulls = rows - valid.bit_count()
+        validity = valid.to_bytes((rows + 7) // 8, "little")
     head = format, name, rows, nulls
     if code in _WIDTHS and parameter.count(b",") < 2:  # a decimal's third parameter is another width
         return *head, [validity, part(1, start * _WIDTHS[code], rows * _WIDTHS[code])], []
@@ -150,7 +172,8 @@ def _cut(schema: _Schema, data: _Array, start: int, rows: int, owner: _Owned) ->
         return *head, [validity], children(start * width, rows * width)
     if code == b"+L":
         offsets = part(1, 8 * start, 8 * (rows + 1)) if rows else memoryview(bytes(8))
-        first, last = offsets.cast("q")[0], offsets.cast("q")[-1]
+        first = offsets.cast("q")[0]
+        last = offsets.cast("q")[-1]
         if first:
             borrowed = _Structures((b"l", b"", rows + 1, 0, [None, offsets], []))
             offsets = chunks_of(borrowed.series() - first)[0][4][1]
@@ -174,7 +197,8 @@ def _without_unused(chunk: Chunk) -> Chunk:
     if held_bytes <= used_bytes + used_bytes // 8 + SLACK_BYTES:
         return chunk
     (copied,) = _export((series + polars.Series([b""])).rechunk())[1]
-    data, owned = copied.struct, (copied, borrowed)
+    data = copied.struct
+    owned = (copied, borrowed)
     sizes = view_at(data.buffers[data.n_buffers - 1] or 0, 8 * (data.n_buffers - 3), owned).cast("q")
     views = view_at(data.buffers[1] + _VIEW_BYTES * data.offset, _VIEW_BYTES * rows, owned)
     strings = [view_at(data.buffers[2 + index], size, owned) for index, size in enumerate(sizes)]
@@ -249,7 +273,8 @@ def series_of(chunk: Chunk) -> Any:
     if keeper is None:
         return loads(dumps(structures.series()))
     owned = _Owned(_Array.from_buffer_copy(structures.array))
-    owned.struct.release, owned.struct.private_data = keeper.struct.release, keeper.struct.private_data
+    owned.struct.release = keeper.struct.release
+    owned.struct.private_data = keeper.struct.private_data
     keeper.struct.release = None
     return polars.Series(_Offer(structures.schema, owned.struct))
 

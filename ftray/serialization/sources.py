@@ -20,7 +20,8 @@ from types import CodeType
 
 TEXT_CHARS_MAX = 200_000
 """Longer text is not sent: it would accompany every function passed as an argument."""
-GENERIC_NAMES, COMMAND = "<string>", "<python -c>"
+GENERIC_NAMES = "<string>"
+COMMAND = "<python -c>"
 
 Source = tuple[str, str]
 """The name of a nonexistent file, and its text."""

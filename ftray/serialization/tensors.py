@@ -131,7 +131,9 @@ def _elements(
             torch.empty(0, dtype=_CARRIERS[item_bytes], device="cpu").set_(storage, offset, distinct, strides).clone()
         )
         strides = tuple(new if old else 0 for old, new in zip(strides, dense.stride()))
-        storage, offset, span = dense.untyped_storage(), 0, count
+        storage = dense.untyped_storage()
+        offset = 0
+        span = count
     return view_at(storage.data_ptr() + offset * item_bytes, span * item_bytes, storage), strides
 
 

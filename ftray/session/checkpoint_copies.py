@@ -103,7 +103,8 @@ def private(location: str, run_folder: str) -> str:
     folder = local_path(location)
     name = location.rstrip("/") if folder is None else os.path.realpath(folder)
     key = hashlib.sha256(os.fsencode(name)).hexdigest()[:16]
-    original, own = Path(run_folder).parent / _ORIGINALS / key, Path(run_folder, key)
+    original = Path(run_folder).parent / _ORIGINALS / key
+    own = Path(run_folder, key)
     try:
         for source, target in ((location, original), (str(original), own)):
             if not target.exists():

@@ -19,12 +19,30 @@ SETTINGS = {PREFIX + name.upper(): name for name in Config.__struct_fields__}
 VARIABLES = frozenset(
     PREFIX + name
     for name in (
-        "ADDRESS", "API_SERVER_ADDRESS", "CHECKPOINT_DIR", "DBOS_PYTHON", "DEFAULT_ACTOR_LIFETIME", "FORCED_ADDRESS",
-        "INCLUDE_DASHBOARD", "JOB", "JOB_SUBMISSION_ID", "NODE_ADVERTISE", "NODE_HOST", "NODE_PORT", "PROGRESS",
-        "RAY_PYTHON", "RUNTIME_ENV_IGNORE_GITIGNORE", "SESSION_ROOT", "SETUP_HOOKS", "SPILL_DIRECTORY", "TLS_DIR",
-        "TOKEN", "FULL_TRACEBACKS", "RELOADS",
+        "ADDRESS",
+        "API_SERVER_ADDRESS",
+        "CHECKPOINT_DIR",
+        "DBOS_PYTHON",
+        "DEFAULT_ACTOR_LIFETIME",
+        "FORCED_ADDRESS",
+        "INCLUDE_DASHBOARD",
+        "JOB",
+        "JOB_SUBMISSION_ID",
+        "NODE_ADVERTISE",
+        "NODE_HOST",
+        "NODE_PORT",
+        "PROGRESS",
+        "RAY_PYTHON",
+        "RUNTIME_ENV_IGNORE_GITIGNORE",
+        "SESSION_ROOT",
+        "SETUP_HOOKS",
+        "SPILL_DIRECTORY",
+        "TLS_DIR",
+        "TOKEN",
+        "FULL_TRACEBACKS",
+        "RELOADS",
     )
-)  # fmt: skip
+)
 """ftray's variables that are not settings."""
 _NOT_CHECKED = re.compile(
     r"FTRAY_(CHAOS|PERF|SIM|TEST|SCREENSHOTS|EXPERIMENTAL_NOSET|ACCEL_ENV_VAR)(_.*)?"  # harnesses, and devices

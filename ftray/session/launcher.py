@@ -123,7 +123,8 @@ class NodeProcess:
                 str(answer.get("kind", "")),
             )
         except (LookupError, TypeError, ValueError):
-            reported, kind = f"the node sent an invalid ready line: {line[:200]!r}", ""
+            reported = f"the node sent an invalid ready line: {line[:200]!r}"
+            kind = ""
         self.stop()
         raise NotStartedError("the node process could not start", self, reported, kind)
 

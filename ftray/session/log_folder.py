@@ -71,9 +71,13 @@ def check_request(name: object, lines: object, offset: object, cursor: object, s
 
 
 def read_chunk(
-    directory: str, name: str, lines: int | None = None, offset: int = 0, cursor: str | None = None,
+    directory: str,
+    name: str,
+    lines: int | None = None,
+    offset: int = 0,
+    cursor: str | None = None,
     size_bytes_max: int = CHUNK_BYTES,
-) -> LogChunk:  # fmt: skip
+) -> LogChunk:
     """Reads from `cursor`, or else from the start of the last `lines` lines, or else from `offset`.
 
     Raises ValueError for invalid arguments, and FileNotFoundError if the folder has no such log.
@@ -158,7 +162,8 @@ def _resume(generations: list[int], cursor: str, size_bytes_max: int) -> LogChun
         position = _position(fd, cursor)
         if position is not None:
             if position == os.fstat(fd).st_size and fd != generations[-1]:
-                fd, position = generations[index + 1], 0
+                fd = generations[index + 1]
+                position = 0
             break
     else:
         fd = generations[0]
@@ -189,12 +194,15 @@ def _read(fd: int, offset: int, size_bytes_max: int) -> LogChunk:
 def _tail_offset(fd: int, size: int, lines: int) -> int:
     if not lines:
         return size
-    end, earliest = size - 1, max(0, size - TAIL_BYTES_MAX)  # A final newline starts no line.
+    # A final newline starts no line.
+    end = size - 1
+    earliest = max(0, size - TAIL_BYTES_MAX)
     while end > earliest:
         start = max(earliest, end - _BLOCK_BYTES)
         block = os.pread(fd, end - start, start)
         count = block.count(b"\n")
         if count >= lines:
             return start + len(block.rsplit(b"\n", lines)[0]) + 1
-        end, lines = start, lines - count
+        end = start
+        lines = lines - count
     return earliest

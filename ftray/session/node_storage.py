@@ -40,7 +40,8 @@ class LocalStorage:
 
     def __init__(self, environ: Mapping[str, str], config: Config) -> None:
         self.files: Files = OS_FILES
-        self._environ, self._config = environ, config
+        self._environ = environ
+        self._config = config
         self._session_dir = ""
 
     def open_session(self, root: str | None, token: bytes) -> str:

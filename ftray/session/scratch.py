@@ -21,12 +21,15 @@ _PREFIX = "program_"
 
 def make() -> str:
     """Creates a folder for this program, usable as a session root; returns its path. Raises SessionError."""
-    name, root = f"{_PREFIX}{os.getpid()}", _named_root()
+    name = f"{_PREFIX}{os.getpid()}"
+    root = _named_root()
     if not folders.has_room_for_sockets(os.path.join(root, f"{name}.99")):
         logging.getLogger("ftray").warning(
             "FTRAY_SESSION_ROOT is ignored, and %s is used instead: %r is too long for the sockets of a cluster that a "
-            "program starts. Choose a shorter one", folders.default_root(), root,
-        )  # fmt: skip
+            "program starts. Choose a shorter one",
+            folders.default_root(),
+            root,
+        )
         root = folders.default_root()
     root = folders.checked_root(root)
     sweep()

@@ -82,7 +82,8 @@ def resume(pid: int, below: Iterable[int] = ()) -> bool:
 
 def tied(signum: int) -> Callable[[], None]:
     """For `preexec_fn`: the child receives this signal when the thread that started it exits."""
-    libc, parent = ctypes.CDLL(None), os.getpid()
+    libc = ctypes.CDLL(None)
+    parent = os.getpid()
 
     def tie() -> None:
         libc.prctl(_PR_SET_PDEATHSIG, signum, 0, 0, 0)

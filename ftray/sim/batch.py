@@ -48,9 +48,15 @@ class Listener(Protocol):
 
 
 def run_batch(
-    seeds: Iterable[int], search: Search[Any], listener: Listener, *, jobs: int = 1, twice: bool = False,
-    shrink: bool = True, keep_log: bool = False,
-) -> None:  # fmt: skip
+    seeds: Iterable[int],
+    search: Search[Any],
+    listener: Listener,
+    *,
+    jobs: int = 1,
+    twice: bool = False,
+    shrink: bool = True,
+    keep_log: bool = False,
+) -> None:
     """Runs the seeds, `jobs` at a time (at least two with `twice`).
 
     `keep_log` keeps the logs of passing runs too. An interrupt ends the workers and propagates.
@@ -98,12 +104,16 @@ class _Worker:
         self.pipe, theirs = Pipe()
         with theirs:  # In a process group of its own, which a terminal's Ctrl-C does not reach.
             self.process = subprocess.Popen(
-                [sys.executable, "-P", "-c", self.program], env=environment, process_group=0, stdin=theirs.fileno(),
+                [sys.executable, "-P", "-c", self.program],
+                env=environment,
+                process_group=0,
+                stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,
-            )  # fmt: skip
+            )
 
     def ask(self, seed: int, search: Search[Any], shrink: bool, keep_log: bool, first: Result | None = None) -> None:
-        self.seed, self.first = seed, first
+        self.seed = seed
+        self.first = first
         with suppress(ConnectionError):  # detected when its output ends
             self.pipe.send((seed, search, shrink, keep_log))
 
@@ -115,9 +125,15 @@ class _Worker:
 
 class _Pool:
     def __init__(
-        self, seeds: deque[int], search: Search[Any], listener: Listener, jobs: int, twice: bool, shrink: bool,
+        self,
+        seeds: deque[int],
+        search: Search[Any],
+        listener: Listener,
+        jobs: int,
+        twice: bool,
+        shrink: bool,
         keep_log: bool,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._seeds = seeds
         self._search = search
         self._listener = listener

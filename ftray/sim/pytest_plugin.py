@@ -47,7 +47,8 @@ class Simulator:
     __call__ = run
 
     def _chosen(self) -> dict[str, Any]:
-        seeds, only = self._config.getoption("ftray_seeds"), self._config.getoption("ftray_only")
+        seeds = self._config.getoption("ftray_seeds")
+        only = self._config.getoption("ftray_only")
         if seeds is None and only is None:
             return {}
         found = re.fullmatch(r"(\d+)(?:\.\.(\d+))?", seeds or "")

@@ -11,7 +11,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-SAFETY, LIVENESS, CRASH, NONDETERMINISM = "safety", "liveness", "crash", "nondeterminism"
+SAFETY = "safety"
+LIVENESS = "liveness"
+CRASH = "crash"
+NONDETERMINISM = "nondeterminism"
 LOG_LINES = 80
 """A report shows so many lines from the end of the event log."""
 
@@ -49,9 +52,14 @@ class Result:
 
     def as_json(self) -> dict[str, Any]:
         return {
-            "seed": self.seed, "kind": self.kind, "message": self.message, "replay": self.replay,
-            "log": self.log[-LOG_LINES:], "trace": self.trace, "shrunk": self.shrunk,
-        }  # fmt: skip
+            "seed": self.seed,
+            "kind": self.kind,
+            "message": self.message,
+            "replay": self.replay,
+            "log": self.log[-LOG_LINES:],
+            "trace": self.trace,
+            "shrunk": self.shrunk,
+        }
 
     def __str__(self) -> str:
         if self.ok:
@@ -97,9 +105,11 @@ def ended_with(code: int) -> str:
 def compared(first: R, second: R) -> R:
     """The result of two runs of a seed, the first of which passed. Their logs say where they begin to differ."""
     both = replace(
-        first, cpu_s=first.cpu_s + second.cpu_s, virtual_ms=first.virtual_ms + second.virtual_ms,
+        first,
+        cpu_s=first.cpu_s + second.cpu_s,
+        virtual_ms=first.virtual_ms + second.virtual_ms,
         operations=first.operations + second.operations,
-    )  # fmt: skip
+    )
     if first.trace == second.trace:
         return both
     return replace(both, kind=NONDETERMINISM, message=f"two runs differ: {_first_difference(first, second)}")

@@ -57,7 +57,8 @@ class AllocationCluster:
     """Use it once, in the main thread: it takes over the process's signals."""
 
     def __init__(self, plan: Plan, environ: Mapping[str, str], say: Callable[[str], None]) -> None:
-        self._plan, self._say = plan, say
+        self._plan = plan
+        self._say = say
         self._environ = {**environ, "FTRAY_TOKEN": secrets.token_hex(TOKEN_BYTES)}
         self._events: queue.SimpleQueue[Report | int | subprocess.Popen[bytes]] = queue.SimpleQueue()
         """Agents' reports, the numbers of signals, and processes that have exited."""
@@ -116,7 +117,8 @@ class AllocationCluster:
 
     def _form(self, timeout_s: float) -> tuple[str, dict[str, str]]:
         """Returns the cluster's address, and the session root of each node."""
-        plan, deadline = self._plan, time.monotonic() + timeout_s
+        plan = self._plan
+        deadline = time.monotonic() + timeout_s
         self._tell_agents(msgspec.json.encode(plan))
         reports: dict[str, dict[str, str]] = {"listening": {}, "ready": {}, "signalled": {}}
 

@@ -63,9 +63,21 @@ def with_labels(arguments: list[str], labels: dict[str, str]) -> list[str]:
 def watching_for_preemption(job: str, on_notice: Callable[[], None]) -> Iterator[None]:
     """Calls `on_notice` in a thread when Slurm sends SIGTERM to the job's steps."""
     command = [
-        "srun", f"--jobid={job}", "--nodes=1", "--ntasks=1", "--overlap", "--mem=0", "--gres=none", "--mpi=none",
-        "--cpu-bind=none", "--job-name=ftray-notice", "--quiet", "/bin/sh", "-c", WATCH,
-    ]  # fmt: skip
+        "srun",
+        f"--jobid={job}",
+        "--nodes=1",
+        "--ntasks=1",
+        "--overlap",
+        "--mem=0",
+        "--gres=none",
+        "--mpi=none",
+        "--cpu-bind=none",
+        "--job-name=ftray-notice",
+        "--quiet",
+        "/bin/sh",
+        "-c",
+        WATCH,
+    ]
     try:
         pipe = subprocess.PIPE
         step = subprocess.Popen(command, env=allocation.step_environment(os.environ), stdin=pipe, stdout=pipe)
@@ -92,15 +104,21 @@ def watching_for_preemption(job: str, on_notice: Callable[[], None]) -> Iterator
 
 def _drain(node: Node, node_id: str, notice_s: float, reason: str) -> None:
     command = [
-        *python_command("ftray.cli"), "drain", node_id, "--no-wait", f"--deadline={notice_s * TASKS_SHARE}",
-        f"--reason={reason}", f"--session-root={node.root}",
-    ]  # fmt: skip
+        *python_command("ftray.cli"),
+        "drain",
+        node_id,
+        "--no-wait",
+        f"--deadline={notice_s * TASKS_SHARE}",
+        f"--reason={reason}",
+        f"--session-root={node.root}",
+    ]
     if subprocess.run(command, stdin=subprocess.DEVNULL, check=False).returncode:
         node.process.terminate()
 
 
 def _run(notice_s: float, log_dir: str, arguments: list[str]) -> int:
-    job, terminated = os.environ["SLURM_JOB_ID"], threading.Event()
+    job = os.environ["SLURM_JOB_ID"]
+    terminated = threading.Event()
     arguments = with_labels(arguments, _labels(job))
     with session_root(None) as root:
         # The later of two equal options counts, so the node type's sizes replace these.

@@ -117,11 +117,13 @@ class Allocator:
         Raises AllocatorError, and changes nothing, unless a block of at least that size begins at `offset`.
         """
         start, rest = divmod(offset, self.alignment)
-        pages, whole = -(-size // self.alignment), 0 if rest else self._used.get(start, 0)
+        pages = -(-size // self.alignment)
+        whole = 0 if rest else self._used.get(start, 0)
         if not 0 < pages <= whole:
             raise AllocatorError(f"no block of {size} bytes is allocated at offset {offset}")
         if pages < whole:
-            self._used[start], self._used[start + pages] = pages, whole - pages
+            self._used[start] = pages
+            self._used[start + pages] = whole - pages
 
     def allocate_before(self, offset: int) -> int | None:
         """Allocates the whole free block that ends at `offset`, and returns its offset. None if there is none."""
@@ -175,7 +177,8 @@ class Allocator:
 
     def check(self) -> None:
         """Raises AssertionError if an invariant is broken. Linear time; for tests and simulation."""
-        page, free_before = 0, False
+        page = 0
+        free_before = False
         for start, pages, free in sorted(
             [(start, pages, False) for start, pages in self._used.items()]
             + [(start, pages, True) for start, pages in self._free.items()]
@@ -183,7 +186,8 @@ class Allocator:
             assert start == page, f"pages {page} to {start} belong to no block or to two"
             assert pages > 0, f"an empty block at page {start}"
             assert not (free and free_before), f"free neighbours at page {start} are not one block"
-            page, free_before = start + pages, free
+            page = start + pages
+            free_before = free
         assert page == self._mark <= self._pages, f"blocks end at page {page}, the mark is {self._mark}"
         assert self._used_pages == sum(self._used.values())
         assert self._ends == {start + pages: start for start, pages in self._free.items()}
@@ -202,7 +206,8 @@ class Allocator:
 
     def _smallest(self, pages: int) -> int:
         """The smallest size of a free block of at least `pages`, or 0."""
-        word, bit = pages >> self._shift, pages & (1 << self._shift) - 1
+        word = pages >> self._shift
+        bit = pages & (1 << self._shift) - 1
         bits = self._words.get(word, 0) >> bit
         if bits:
             return pages + (bits & -bits).bit_length() - 1

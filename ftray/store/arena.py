@@ -35,8 +35,13 @@ from typing import Any, Final
 from ftray.store.private_maps import MADV_POPULATE_WRITE, PrivateMap, map_privately, totals
 
 # These are missing in a Python that was built with an old C library, whatever the system has.
-MFD_CLOEXEC, MFD_ALLOW_SEALING, MFD_NOEXEC_SEAL = 1, 2, 8
-F_ADD_SEALS, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1033, 1, 2, 4
+MFD_CLOEXEC = 1
+MFD_ALLOW_SEALING = 2
+MFD_NOEXEC_SEAL = 8
+F_ADD_SEALS = 1033
+F_SEAL_SEAL = 1
+F_SEAL_SHRINK = 2
+F_SEAL_GROW = 4
 POPULATE_BYTES: Final = 1 << 20
 FAULT_AROUND_BYTES: Final = 64 * 1024
 """How much the kernel maps for one read of an existing page. A write maps only its own page."""
@@ -150,7 +155,8 @@ def _window_type(size_bytes: int) -> Any:
         """All of an arena, for one reader; alive as long as any of its views is."""
 
         __slots__ = ("arena", "memory", "on_release")
-        _type_, _length_ = ctypes.c_ubyte, size_bytes
+        _type_ = ctypes.c_ubyte
+        _length_ = size_bytes
         offset = 0
         """With `arena`, as in `_ReadMap`."""
         on_release: Callable[[], None]
@@ -178,7 +184,9 @@ class _SharedMap:
 
     def view(self, arena: Arena, offset: int, size: int, on_release: Callable[[], None]) -> memoryview:
         window = self._window_at(self._address)
-        window.arena, window.memory, window.on_release = arena, self._memory, on_release
+        window.arena = arena
+        window.memory = self._memory
+        window.on_release = on_release
         return memoryview(window).cast("B")[offset : offset + size].toreadonly()
 
 

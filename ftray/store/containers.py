@@ -26,7 +26,9 @@ from ftray import system
 from ftray.store.spill_io import SpillDamagedError, damage_of, write_parts
 from ftray.wire.store_messages import SLICE_TRIMMED
 
-_HEAD, _MIDDLE, _END = b"\x80\x05", b"0](", b"e."
+_HEAD = b"\x80\x05"
+_MIDDLE = b"0]("
+_END = b"e."
 _BYTES8 = Struct("<cQ")
 _ENTRY = Struct("<QQQ")
 _TABLE_AT = len(_HEAD) + _BYTES8.size
@@ -61,7 +63,8 @@ def _first_offset(count: int) -> int:
 
 def parts_of(slices: Iterable[bytes], count: int) -> Iterator[tuple[int, bytes]]:
     """The parts of a container with their offsets. The first comes last, so each slice is needed only for a moment."""
-    offset, table = _first_offset(count), []
+    offset = _first_offset(count)
+    table = []
     for data in slices:
         yield offset, _BYTES8.pack(b"\x8e", len(data))
         offset += _BYTES8.size
@@ -73,9 +76,12 @@ def parts_of(slices: Iterable[bytes], count: int) -> Iterator[tuple[int, bytes]]
 
 
 def read_pinned(
-    arena_fd: int, wanted: Mapping[bytes, Sequence[int]], places: Sequence[tuple[int, int]],
-    files: Mapping[int, tuple[str, int]], lost: Mapping[int, str],
-) -> Found:  # fmt: skip
+    arena_fd: int,
+    wanted: Mapping[bytes, Sequence[int]],
+    places: Sequence[tuple[int, int]],
+    files: Mapping[int, tuple[str, int]],
+    lost: Mapping[int, str],
+) -> Found:
     """Reads slices by container and index. The other arguments are those of the answer to the request for pins."""
     found = Found()
     for position, ((object_id, indexes), (offset, size)) in enumerate(zip(wanted.items(), places)):
@@ -89,7 +95,8 @@ def read_pinned(
         except _SliceTrimmedError:
             found.lost[object_id] = SLICE_TRIMMED
         except _SliceMissingError as error:
-            found.lost[object_id], found.lacks_slice = str(error), True
+            found.lost[object_id] = str(error)
+            found.lacks_slice = True
         except SpillDamagedError as error:
             found.lost[object_id] = f"its spilled copy was damaged: {error}"
             if position in files:

@@ -41,7 +41,8 @@ def libc() -> Any:
     from ctypes import c_int, c_long, c_size_t, c_ssize_t
 
     library: Any = ctypes.CDLL(None, use_errno=True)
-    library.mmap.argtypes, library.mmap.restype = (c_size_t, c_size_t, c_int, c_int, c_int, c_long), c_ssize_t
+    library.mmap.argtypes = (c_size_t, c_size_t, c_int, c_int, c_int, c_long)
+    library.mmap.restype = c_ssize_t
     library.munmap.argtypes = (c_size_t, c_size_t)
     library.madvise.argtypes = (c_size_t, c_size_t, c_int)
     os.register_at_fork(before=detach_all)
@@ -54,7 +55,9 @@ class PrivateMap:
     __slots__ = ("__weakref__", "_base", "_pin", "_size", "address")
 
     def __init__(self, base: int, before: int, size: int, pin: object) -> None:
-        self._base, self._size, self._pin = base, before + size, pin
+        self._base = base
+        self._size = before + size
+        self._pin = pin
         self.address = base + before
         _maps[base] = weakref.ref(self)
 
@@ -67,8 +70,10 @@ class PrivateMap:
             if (code := ctypes.get_errno()) != errno.EINVAL:
                 log.warning(
                     "a tensor or column of %d bytes cannot be copied out of the object store (%s), and may change when "
-                    "the store reuses its memory", self._size, os.strerror(code),
-                )  # fmt: skip
+                    "the store reuses its memory",
+                    self._size,
+                    os.strerror(code),
+                )
                 return
             pages = memoryview((ctypes.c_char * self._size).from_address(self._base)).cast("B")[:: mmap.PAGESIZE]
             pages[:] = pages.tobytes()  # before Linux 5.14

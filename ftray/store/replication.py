@@ -117,11 +117,16 @@ class Replication:
     their stores. `is_reachable(node_id)` says whether a node is worth asking now."""
 
     def __init__(
-        self, node_id: bytes, domains: Domains, nearby: Callable[[], Mapping[bytes, float]],
+        self,
+        node_id: bytes,
+        domains: Domains,
+        nearby: Callable[[], Mapping[bytes, float]],
         is_reachable: Callable[[bytes], bool],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._domains = domains
-        self._node_id, self._nearby, self._is_reachable = node_id, nearby, is_reachable
+        self._node_id = node_id
+        self._nearby = nearby
+        self._is_reachable = is_reachable
         self.sets: dict[bytes, CopySet] = {}
         self.targets: dict[bytes, None] = {}
         """The nodes that take copies."""
@@ -138,9 +143,17 @@ class Replication:
     # --- owners ------------------------------------------------------------------------------------------------------
 
     def declare(
-        self, owner: bytes, object_id: bytes, request: int, size: int, count: int, nodes: Iterable[bytes],
-        deadline_ms: float, attempt: int | None = None, verify: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        owner: bytes,
+        object_id: bytes,
+        request: int,
+        size: int,
+        count: int,
+        nodes: Iterable[bytes],
+        deadline_ms: float,
+        attempt: int | None = None,
+        verify: bool = False,
+    ) -> None:
         """Keeps `count` copies of an object, which the owner believes to be on the live `nodes`. With `attempt`, they
         have a new value, made by that attempt of its task."""
         former = copies = self.sets.get(object_id)
@@ -149,10 +162,14 @@ class Replication:
             self._values += 1
             copies = self.sets[object_id] = CopySet(owner, size, self._values, attempt or 0)
             if former is not None:
-                copies.touched, copies.attempt = former.touched, max(copies.attempt, 1)
+                copies.touched = former.touched
+                copies.attempt = max(copies.attempt, 1)
                 for node_id in (x for x in former.touched if x not in known):
                     self._clear(node_id, object_id, copies)
-        copies.count, copies.request, copies.size, copies.searched = count, request, size, False
+        copies.count = count
+        copies.request = request
+        copies.size = size
+        copies.searched = False
         copies.deadline_ms = deadline_ms if copies.deadline_ms is None else copies.deadline_ms
         copies.nodes.update(known)
         copies.touched.update(known)
@@ -199,7 +216,9 @@ class Replication:
         for object_id in [*self._short, *self._changed]:
             if node_id in (copies := self.sets[object_id]).asked:
                 del copies.asked[node_id]
-                copies.refused[node_id], copies.why, self._changed[object_id] = None, why, None
+                copies.refused[node_id] = None
+                copies.why = why
+                self._changed[object_id] = None
 
     def on_dead(self, node_id: bytes, why: str) -> None:
         for table in (self.targets, self._counted, self._given):
@@ -224,14 +243,16 @@ class Replication:
             copies.nodes[node_id] = None
         else:
             copies.nodes.pop(node_id, None)
-            copies.refused[node_id], copies.why = None, error
+            copies.refused[node_id] = None
+            copies.why = error
         copies.asked.pop(node_id, None)
         self._changed[object_id] = None
 
     def on_searched(self, search: Search, node_id: bytes | None) -> None:
         copies = self.sets.get(search.object_id)
         if copies is not None and copies.value == search.value:
-            copies.searching, self._changed[search.object_id] = False, None
+            copies.searching = False
+            self._changed[search.object_id] = None
             if node_id is not None:
                 self._ask(node_id, search.object_id, copies)
 
@@ -246,7 +267,8 @@ class Replication:
         for object_id in self._timed:
             copies = self.sets[object_id]
             if copies.retry_ms is not None and now_ms >= copies.retry_ms:
-                copies.retry_ms, copies.rounds = None, copies.rounds + 1
+                copies.retry_ms = None
+                copies.rounds = copies.rounds + 1
                 copies.refused.clear()
             elif copies.deadline_ms is None or now_ms < copies.deadline_ms:
                 continue
@@ -279,7 +301,8 @@ class Replication:
         short = self._lacking(copies) > 0
         hopeful = short and bool(copies.nodes) and any(x not in copies.nodes for x in self.targets)
         if not hopeful and not (is_exposed and any(x in self.targets for x in self._domains.stable)):
-            copies.retry_ms, copies.rounds = None, 0
+            copies.retry_ms = None
+            copies.rounds = 0
             copies.refused.clear()
         elif copies.retry_ms is None and not copies.asked:
             copies.retry_ms = now_ms + PAUSE_MS.pause(copies.rounds)
@@ -287,7 +310,8 @@ class Replication:
         if copies.deadline_ms is not None and not (copies.asked or copies.searching):
             if not hopeful or now_ms >= copies.deadline_ms:
                 copies.deadline_ms = None
-        settled, nodes = copies.deadline_ms is None, tuple(copies.nodes)
+        settled = copies.deadline_ms is None
+        nodes = tuple(copies.nodes)
         if (waited and settled) or (nodes != copies.reported and (settled or copies.reported)):
             copies.reported = nodes
             missing = self._explain(copies, hopeful) if short else ""
@@ -318,7 +342,8 @@ class Replication:
 
     def _choose(self, copies: CopySet, nearby: Mapping[bytes, float]) -> tuple[bytes, bool]:
         """The next node to ask, if any, and whether it may refuse."""
-        is_lacking, is_exposed = self._lacking(copies, copies.asked) > 0, self._is_exposed(copies, copies.asked)
+        is_lacking = self._lacking(copies, copies.asked) > 0
+        is_exposed = self._is_exposed(copies, copies.asked)
         if not is_lacking and not is_exposed:
             return b"", False
         taken = {*copies.nodes, *copies.asked}

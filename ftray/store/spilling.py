@@ -155,7 +155,9 @@ class _PinRequest:
     __slots__ = ("client", "dead", "in_place", "left", "results", "token")
 
     def __init__(self, token: Hashable, client: bytes, count: int, in_place: bool) -> None:
-        self.token, self.client, self.in_place = token, client, in_place
+        self.token = token
+        self.client = client
+        self.in_place = in_place
         self.results: list[Readable] = [None] * count
         self.left = 0
         """How many are still being written or restored."""
@@ -214,9 +216,17 @@ class SpillingStore:
     # --- client events -----------------------------------------------------------------------------------------------
 
     def create(
-        self, token: Hashable, object_id: bytes, size: int, client: bytes, owner: bytes, now_ms: float,
-        primary: bool = True, attempt: int = 0, waited_ms: float = 0.0,
-    ) -> None:  # fmt: skip
+        self,
+        token: Hashable,
+        object_id: bytes,
+        size: int,
+        client: bytes,
+        owner: bytes,
+        now_ms: float,
+        primary: bool = True,
+        attempt: int = 0,
+        waited_ms: float = 0.0,
+    ) -> None:
         """Requests space for a new object; a CreateAnswer follows now or later. `waited_ms` is the time since the
         client's first request, if it then failed to write its file (`file_failed`).
         """
@@ -537,7 +547,8 @@ class SpillingStore:
         """A file could not be written, by the store or by a client that has then aborted its creation."""
         self._retry_ms = now_ms + RETRY_MS.pause(self._failures)
         self._failures += 1
-        self._disk_full, self._disk_text = disk_full, text
+        self._disk_full = disk_full
+        self._disk_text = text
 
     # --- clients with pins -------------------------------------------------------------------------------------------
 

@@ -265,7 +265,8 @@ class ObjectTable:
         if found is None or found.lost or not (found.attempt or self.promote(object_id)):
             self._enter(entry)
             return
-        entry.freed, entry.primary = True, False
+        entry.freed = True
+        entry.primary = False
         self._freed.setdefault(object_id, []).append(entry)
         self._freed_count += 1
         self._add_pin(entry, loan.client)
@@ -349,7 +350,8 @@ class ObjectTable:
         """Records a completed spill, and returns the object's id. Raises StoreError for an unknown job."""
         entry = self._end(number, SPILLING)
         self.spilling_bytes -= entry.allocated_bytes
-        entry.file, entry.checksum = number, checksum
+        entry.file = number
+        entry.checksum = checksum
         self._files += 1
         self._file_bytes += entry.size
         self._spilled_total += entry.size

@@ -33,7 +33,10 @@ from ftray.tasks.records import TaskRecord
 from ftray.tasks.states import QUEUED, SENT, SETTLING, TAKEN, WAITING, TaskState
 from ftray.tasks.table import TaskTable
 
-PENDING, ALIVE, RESTARTING, DEAD = "PENDING", "ALIVE", "RESTARTING", "DEAD"
+PENDING = "PENDING"
+ALIVE = "ALIVE"
+RESTARTING = "RESTARTING"
+DEAD = "DEAD"
 PARKED = "PARKED"
 REFUSING = frozenset((DEAD, PARKED))
 """States in which calls fail at once. A parked actor may be restarted."""
@@ -400,7 +403,9 @@ class ActorCalls:
             self.live = False
             return False
         newer = incarnation != self.linked or worker_id != self.worker_id  # Heads that lost writes reuse incarnations.
-        self.worker_id, self.node_id, self.endpoint = worker_id, node_id, endpoint
+        self.worker_id = worker_id
+        self.node_id = node_id
+        self.endpoint = endpoint
         self.linked = incarnation
         return newer or self.link is None
 

@@ -134,7 +134,8 @@ class Backpressure:
             self._count_output(task, self._pipeline_of(consumer))
 
     def _count_output(self, task: TaskRecord, pipeline: Pipeline) -> None:
-        room, size_bytes = task.cls.room, max(1, task.function.output_bytes)
+        room = task.cls.room
+        size_bytes = max(1, task.function.output_bytes)
         pipeline.producers += 1
         self.outputs[task] = _Count(pipeline, size_bytes, {room[0].node_id: size_bytes} if room else {})
         self._add(self.outputs[task], 1)
@@ -232,7 +233,8 @@ class Backpressure:
 
     def _is_full(self, pipeline: Pipeline, more_bytes: int, share: float, room: deque[Any] | None = None) -> bool:
         """Whether the pipeline has used up its budget. If not, the first lease in `room` is on a node with space."""
-        capacity_bytes, own_bytes = self.stored.capacity_bytes, pipeline.size_bytes + pipeline.unread_bytes
+        capacity_bytes = self.stored.capacity_bytes
+        own_bytes = pipeline.size_bytes + pipeline.unread_bytes
         if own_bytes < pipeline.needed_bytes or not capacity_bytes:
             return False
         is_minor = (own_bytes + more_bytes) * len(self._pipelines) <= MINOR_SHARE * capacity_bytes < self._bytes
@@ -292,7 +294,8 @@ class Backpressure:
         consumer = self.consumers.of_results(task)
         if consumer is None:
             return False
-        pipeline, output_bytes = self._pipeline_of(consumer), task.function.output_bytes
+        pipeline = self._pipeline_of(consumer)
+        output_bytes = task.function.output_bytes
         frees_space = task in self.inputs and 2 * output_bytes < self.inputs[task].size_bytes
         is_behind_others = not was_released and bool(pipeline.throttled) and pipeline.rank >= rank
         if not frees_space and (is_behind_others or self._must_wait(task, pipeline)):
@@ -310,7 +313,8 @@ class Backpressure:
 
     def _uncount_if_misplaced(self, task: TaskRecord) -> bool:
         """A released producer is judged again if its lease is not on the node that it was counted for."""
-        count, room = self.outputs[task], task.cls.room
+        count = self.outputs[task]
+        room = task.cls.room
         if not count.is_tentative or not room or room[0].node_id in count.bytes_on:
             return False
         self._uncount(task)
@@ -353,7 +357,8 @@ class Backpressure:
     def release(self) -> Iterator[tuple[TaskRecord, Rank]]:
         """Makes the tasks QUEUED that may start now, and lets sources go on. The caller queues the tasks."""
         for task in list(self._rerouted):
-            consumer, rank = self.consumers.of_results(task), (task.priority, task.wave)
+            consumer = self.consumers.of_results(task)
+            rank = (task.priority, task.wave)
             if consumer is None:
                 self.take_out(task)
                 self._tasks.move(task, QUEUED)
@@ -377,7 +382,8 @@ class Backpressure:
         if pipeline.unread and pipeline.queue and self.consumers.of_results(pipeline.queue[0]) is None:
             self._forget_unread(pipeline)  # An iterator over its results has run dry.
         while pipeline.queue:
-            task, rank = pipeline.queue[0], pipeline.rank
+            task = pipeline.queue[0]
+            rank = pipeline.rank
             is_full = self._is_full(pipeline, task.function.output_bytes, SHARE, task.cls.room)
             if is_full:
                 is_one_queued = pipeline.released is not None and pipeline.released.state is QUEUED
@@ -414,11 +420,14 @@ class Backpressure:
     def on_output(self, source: Source) -> None:
         """A generator or an actor has stored a result."""
         known = self._paused.get(source.key, source)
-        known.worker_id, known.endpoint, known.renewal_ms = source.worker_id, source.endpoint, 0.0
+        known.worker_id = source.worker_id
+        known.endpoint = source.endpoint
+        known.renewal_ms = 0.0
         self._review(known)
 
     def _review(self, source: Source) -> None:
-        former, pipeline = source.paused_for, self._pauses_for(source)
+        former = source.paused_for
+        pipeline = self._pauses_for(source)
         if pipeline is not former:
             source.paused_for = pipeline
             if former is not None:

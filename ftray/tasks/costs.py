@@ -59,9 +59,14 @@ class CostLedger:
     # --- running attempts ---------------------------------------------------------------------------------------------
 
     def on_report(
-        self, place: Place, task_id: bytes, blocked_us: int, blocked_since_ms: float | None, nested_us: int,
+        self,
+        place: Place,
+        task_id: bytes,
+        blocked_us: int,
+        blocked_since_ms: float | None,
+        nested_us: int,
         repeated_us: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Adds what a worker has reported of an attempt. The report may come after the attempt's reply."""
         self._repeated_us += repeated_us
         task = place.inflight.get(task_id)
@@ -130,14 +135,19 @@ class CostLedger:
         """Sets `parent_id`. What was not taken for the former task stays with this owner."""
         if parent_id != self.parent_id:
             self._useful_us += self._nested_us
-            self.parent_id, self._nested_us = parent_id, 0
+            self.parent_id = parent_id
+            self._nested_us = 0
 
     def take_nested(self) -> tuple[int, int]:
         """The nested and the repeated time, for the owner of `parent_id`."""
-        taken, self._nested_us, self._repeated_us = (self._nested_us, self._repeated_us), 0, 0
+        taken = (self._nested_us, self._repeated_us)
+        self._nested_us = 0
+        self._repeated_us = 0
         return taken
 
     def take(self) -> tuple[int, int]:
         """The useful and the repeated time, for the node."""
-        taken, self._useful_us, self._repeated_us = (self._useful_us, self._repeated_us), 0, 0
+        taken = (self._useful_us, self._repeated_us)
+        self._useful_us = 0
+        self._repeated_us = 0
         return taken

@@ -29,7 +29,9 @@ class _Clock:
     __slots__ = ("attempt", "due_ms", "graced", "task_id")
 
     def __init__(self, task: TaskRecord, due_ms: float) -> None:
-        self.task_id, self.attempt, self.due_ms = task.task_id, task.attempt, due_ms
+        self.task_id = task.task_id
+        self.attempt = task.attempt
+        self.due_ms = due_ms
         self.graced = False
 
 
@@ -65,7 +67,8 @@ class Deadlines:
             if task is None or task.attempt != clock.attempt:
                 del self._clocks[lease]
             elif now_ms > clock.due_ms + LATE_MS and not clock.graced:
-                clock.due_ms, clock.graced = now_ms + GRACE_MS, True
+                clock.due_ms = now_ms + GRACE_MS
+                clock.graced = True
             elif now_ms >= clock.due_ms:
                 del self._clocks[lease]
                 found.append((lease, task))

@@ -216,9 +216,14 @@ class TaskDispatcher:
     """The task queues and leases of one owner. Not thread-safe: the shell holds its lock."""
 
     def __init__(
-        self, tasks: TaskTable, want_max: int, depth_max: int, pipeline_work_us: float, tick_us: float = 20_000.0,
+        self,
+        tasks: TaskTable,
+        want_max: int,
+        depth_max: int,
+        pipeline_work_us: float,
+        tick_us: float = 20_000.0,
         entries: Mapping[bytes, Entry] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.tasks = tasks
         self.backpressure = Backpressure(tasks, {} if entries is None else entries)
         self.now_ms = 0.0
@@ -273,7 +278,10 @@ class TaskDispatcher:
                 table.pop(cls.class_id, None)
             if cls.declared:
                 known.append(cls.class_id)
-            cls.class_id, cls.want, cls.sent_want, cls.declared = next(self._ids), 0, 0, False
+            cls.class_id = next(self._ids)
+            cls.want = 0
+            cls.sent_want = 0
+            cls.declared = False
         self.classes_max = max(CLASSES_KEPT, 2 * len(self.by_id))
         return known
 
@@ -286,7 +294,9 @@ class TaskDispatcher:
     def _variant(self, cls: ClassQueue, *key: object) -> ClassQueue:
         base = cls.family
         made = self.class_for((base.class_id, cls.heap_bytes, *key), base.resources, base.name, base.retriable)
-        made.base, made.environment, made.where = base, base.environment, base.where
+        made.base = base
+        made.environment = base.environment
+        made.where = base.where
         made.heap_bytes = cls.heap_bytes
         return made
 
@@ -297,9 +307,14 @@ class TaskDispatcher:
         base = cls.family
         key = base.class_id, "heap", heap_bytes, cls.prefer, cls.failed_on, cls.full_nodes
         made = self.class_for(key, base.resources, base.name, base.retriable)
-        made.base, made.environment, made.where, made.spread = base, base.environment, base.where, cls.spread
-        made.heap_bytes, made.prefer = heap_bytes, cls.prefer
-        made.failed_on, made.full_nodes = cls.failed_on, cls.full_nodes
+        made.base = base
+        made.environment = base.environment
+        made.where = base.where
+        made.spread = cls.spread
+        made.heap_bytes = heap_bytes
+        made.prefer = cls.prefer
+        made.failed_on = cls.failed_on
+        made.full_nodes = cls.full_nodes
         return made
 
     def away(self, cls: ClassQueue, node_id: bytes) -> ClassQueue:
@@ -307,7 +322,8 @@ class TaskDispatcher:
         made = self._variant(cls, "away", node_id)
         where = made.where or Where()
         rule = LabelRule(NODE_ID_LABELS[0], NOT_IN, (node_id.hex(),))
-        made.where, made.speculative = Where(where.node, where.soft, (*where.hard, rule), where.preferred), True
+        made.where = Where(where.node, where.soft, (*where.hard, rule), where.preferred)
+        made.speculative = True
         return made
 
     def near(self, cls: ClassQueue, node_id: bytes) -> ClassQueue:
@@ -327,7 +343,8 @@ class TaskDispatcher:
         nodes = (*earlier, node_id)[-FAILED_ON_MAX:]
         # With a pause the variant changes, so that a lease which was granted before it cannot take the task.
         made = self._variant(cls, "retry", nodes, full_nodes, node_id in cls.family.paused[1])
-        made.failed_on, made.full_nodes = nodes, full_nodes
+        made.failed_on = nodes
+        made.full_nodes = full_nodes
         return made
 
     def set_apart(self, cls: ClassQueue, matches: Callable[[TaskRecord], bool]) -> None:
@@ -336,8 +353,10 @@ class TaskDispatcher:
             return
         for task in self._taken(cls.take_out(matches)):
             task.cls = made = self._variant(cls, "apart", cls.class_id)
-            made.prefer, made.spread = cls.prefer, cls.spread
-            made.failed_on, made.full_nodes = cls.failed_on, cls.full_nodes
+            made.prefer = cls.prefer
+            made.spread = cls.spread
+            made.failed_on = cls.failed_on
+            made.full_nodes = cls.full_nodes
             self.enqueue(task)
         self._report_priority(cls)
         self.lower_demand(cls, self.lagging)
@@ -357,7 +376,9 @@ class TaskDispatcher:
         self.take_back(lease, task)
         rounded_ms = int(RUN_STEP ** math.ceil(math.log(run_ms, RUN_STEP))) + 1
         task.cls = made = self._variant(cls, "run", rounded_ms, cls.failed_on, cls.full_nodes)
-        made.run_ms, made.failed_on, made.full_nodes = rounded_ms, cls.failed_on, cls.full_nodes
+        made.run_ms = rounded_ms
+        made.failed_on = cls.failed_on
+        made.full_nodes = cls.full_nodes
         self.enqueue(task)
         return True
 
@@ -434,7 +455,8 @@ class TaskDispatcher:
         )
 
     def _take_guests(self, lease: Lease, siblings: Siblings[ClassQueue]) -> None:
-        amounts, inflight = lease.amounts, lease.inflight
+        amounts = lease.amounts
+        inflight = lease.inflight
         if amounts is None or lease.closing or lease.solo or lease.only is not None:
             return
         while lease.has_free_slot and lease.load_us < self.pipeline_work_us and len(inflight) < self.depth_max:
@@ -485,14 +507,17 @@ class TaskDispatcher:
     def try_push(self, task: TaskRecord) -> Lease | None:
         """The common case of `enqueue`: a lease with an open channel has room. Returns it, and the caller sends the
         task. Returns None, and does nothing, in any other case."""
-        cls, function = task.cls, task.function
-        room, mean_us = cls.room, function.mean_us
+        cls = task.cls
+        function = task.function
+        room = cls.room
+        mean_us = function.mean_us
         if cls.queue or not room or task.solo or not 0 <= mean_us < LONG_US:
             return None
         if function.heap_bytes or function.output_bytes or task.priority != cls.priority:
             return None
         lease: Lease = room[0]
-        inflight, link = lease.inflight, lease.link
+        inflight = lease.inflight
+        link = lease.link
         if link is None or link.closed or not lease.has_free_slot or lease.only is not None:
             return None
         if lease.load_us >= self.pipeline_work_us or len(inflight) >= self.depth_max:
@@ -598,8 +623,11 @@ class TaskDispatcher:
 
     def pump(self, cls: ClassQueue) -> None:
         """Pushes as many tasks as the class's leases can take."""
-        queue, room, pushes = cls.queue, cls.room, self.pushes
-        depth, work_us = self.depth_max, self.pipeline_work_us
+        queue = cls.queue
+        room = cls.room
+        pushes = self.pushes
+        depth = self.depth_max
+        work_us = self.pipeline_work_us
         passed = 0
         while queue and room:
             lease = room[0]
@@ -662,7 +690,8 @@ class TaskDispatcher:
 
     def cancel_queued(self, task: TaskRecord) -> None:
         """Cancels a queued or throttled task, and lowers the demand."""
-        cls, was_throttled = task.cls, task.state is THROTTLED
+        cls = task.cls
+        was_throttled = task.state is THROTTLED
         self.tasks.move(task, TAKEN)
         task.cancelled = True
         if was_throttled:

@@ -34,9 +34,13 @@ class KeptResults:
                 result.was_read = True
 
     def on_spilled(
-        self, object_ids: Iterable[bytes], node_id: bytes, capacity_bytes: int, awaited: Iterable[bytes],
+        self,
+        object_ids: Iterable[bytes],
+        node_id: bytes,
+        capacity_bytes: int,
+        awaited: Iterable[bytes],
         sites: Mapping[bytes, str],
-    ) -> str:  # fmt: skip
+    ) -> str:
         """Returns the hint, at most once. A thread is about to read `awaited`. `sites` has the recorded call sites."""
         if self._has_hinted:
             return ""

@@ -96,8 +96,11 @@ class NodeFailures:
                 self._dispatcher.close_on(task.cls.family, lease.node_id)  # granted before the raylet knew
         elif self._is_long(function, streak) or (last_retry and not function.tolerated):
             if not streak.pauses or self._works_elsewhere(task, function, streak):
-                streak.paused_ms, streak.pause_ms = now_ms, PAUSES_MS[min(streak.pauses, len(PAUSES_MS) - 1)]
-                streak.pauses, streak.successes, streak.reported = streak.pauses + 1, function.successes, False
+                streak.paused_ms = now_ms
+                streak.pause_ms = PAUSES_MS[min(streak.pauses, len(PAUSES_MS) - 1)]
+                streak.pauses = streak.pauses + 1
+                streak.successes = function.successes
+                streak.reported = False
                 self._update(now_ms)
                 self._dispatcher.close_on(task.cls.family, lease.node_id)
                 self._report(task, function)

@@ -56,7 +56,8 @@ class _Overtaken(Struct):
 
 class TaskOrder:
     def __init__(self, dispatcher: TaskDispatcher, entries: Mapping[bytes, Entry]) -> None:
-        self._dispatcher, self._entries = dispatcher, entries
+        self._dispatcher = dispatcher
+        self._entries = entries
         self.enabled = True
         """If False, only tasks that run again leave wave 0."""
         self._wave = FIRST_WAVE
@@ -69,7 +70,8 @@ class TaskOrder:
     def on_stored(self, consumer: TaskRecord, object_id: bytes) -> None:
         """A waiting task has got a stored argument. `pursue` follows when all consumers have."""
         if object_id[:16] != self._producer:
-            self._producer, self._wave = object_id[:16], self._wave + 1
+            self._producer = object_id[:16]
+            self._wave = self._wave + 1
         if consumer.deps_left and consumer.deps_left < self.lacking.setdefault(object_id, consumer).deps_left:
             self.lacking[object_id] = consumer
 
@@ -110,17 +112,20 @@ class TaskOrder:
         seen = self._overtaken[cls]
         if not seen.stall.is_due(dispatcher.now_ms, Patience.NOTHING_RUNS * dispatcher.backpressure.stall_after_ms):
             return
-        task, newest = cls.last_in_line(), next(reversed(dispatcher.tasks.by_id), b"")
+        task = cls.last_in_line()
+        newest = next(reversed(dispatcher.tasks.by_id), b"")
         if task is not None and task is seen.task and newest != seen.newest:
             make_senior(task)
             dispatcher.promote(task, task.wave)
-        seen.task, seen.newest = task, newest
+        seen.task = task
+        seen.newest = newest
 
     def on_awaited(self, task: TaskRecord) -> None:
         """A worker blocks until this task has ended."""
         if not self.enabled or task.actor is not None or task.state not in _UNSTARTED:
             return
-        tasks, found = self._dispatcher.tasks.by_id, [task]
+        tasks = self._dispatcher.tasks.by_id
+        found = [task]
         for each in found:
             for object_id in islice(each.holds, AWAITED_MAX - len(found)):
                 producer = tasks.get(object_id[:16])
@@ -147,7 +152,8 @@ class TaskOrder:
 
     def _promote_inputs(self, consumer: TaskRecord, wave: int) -> None:
         """Depth first."""
-        tasks, ahead = self._dispatcher.tasks.by_id, [consumer] if consumer.state is WAITING else []
+        tasks = self._dispatcher.tasks.by_id
+        ahead = [consumer] if consumer.state is WAITING else []
         while ahead:
             task = ahead.pop()
             if task.state is not WAITING:

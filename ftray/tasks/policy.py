@@ -155,7 +155,8 @@ class OwnerPolicy:
         """Whether the next task of a class should end in time, by its function's finished and running tasks."""
         if not cls.queue:
             return False
-        function, limit_us = cls.queue[0].function, 1000 * limit_ms
+        function = cls.queue[0].function
+        limit_us = 1000 * limit_ms
         slow = (x for x in self._dispatcher.leases.values() if x.slow_ticks * self._dispatcher.tick_us > limit_us)
         has_slow_task = any(task.function is function for lease in slow for task in lease.inflight.values())
         return 0 <= function.mean_us <= limit_us and not has_slow_task
@@ -184,7 +185,8 @@ class OwnerPolicy:
 
     def tick(self) -> None:
         """Call it after the dispatcher's."""
-        now_ms, is_idle = self._dispatcher.now_ms, not self._dispatcher.tasks.by_id
+        now_ms = self._dispatcher.now_ms
+        is_idle = not self._dispatcher.tasks.by_id
         if self._dispatcher.blocked_classes or self._blocked:
             self._watch_blocked_classes()
         self.order.forget_idle_classes()

@@ -118,9 +118,15 @@ class TaskQueue:
 
     def take_out(self, matches: Callable[[TaskRecord], bool]) -> list[TaskRecord]:
         """Removes the matching tasks, and all stale entries."""
-        ranked, taken = list(self.ranked()), []
+        ranked = list(self.ranked())
+        taken = []
         self.queue.clear()
-        self.rank, self.extra, self.irregular, self._lower, self._ranks, self._stale = PLAIN, 0, False, {}, [], 0
+        self.rank = PLAIN
+        self.extra = 0
+        self.irregular = False
+        self._lower = {}
+        self._ranks = []
+        self._stale = 0
         for rank, task in ranked:
             if matches(task):
                 taken.append(task)

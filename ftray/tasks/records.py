@@ -156,9 +156,19 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     def for_lineage(self, holds: tuple[bytes, ...]) -> TaskRecord:
         """A copy with the arguments, budgets and attempt numbers, but without the state of this run."""
         copy = msgspec.structs.replace(
-            self, holds=holds, deps_left=0, original=None, pushed=False, cancelled=False, last_run=None, state=NEW,
-            reason="", pursued=False, wave=0, losses=None,
-        )  # fmt: skip
+            self,
+            holds=holds,
+            deps_left=0,
+            original=None,
+            pushed=False,
+            cancelled=False,
+            last_run=None,
+            state=NEW,
+            reason="",
+            pursued=False,
+            wave=0,
+            losses=None,
+        )
         if self.saved_retries is not None:
             (copy.retries_left, copy.node_retries_left), copy.saved_retries = self.saved_retries, None
         return copy
@@ -206,7 +216,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     def forbid_retries(self) -> None:
         """The generator has no reader any more, so this run is not retried."""
         self.saved_retries = self.saved_retries or (self.retries_left, self.node_retries_left)
-        self.retries_left, self.node_retries_left = 0, None
+        self.retries_left = 0
+        self.node_retries_left = None
 
     def next_attempt(self) -> None:
         self.attempt = self.last_attempt = max(self.attempt, self.last_attempt) + 1

@@ -139,7 +139,8 @@ class Backups:
             return None
         race = self.races.pop(attempt.task_id)
         task = race.task
-        task.attempt, task.expect_us = attempt.attempt, attempt.expect_us
+        task.attempt = attempt.attempt
+        task.expect_us = attempt.expect_us
         self._tasks.move(task, SENT if attempt.state is SENT else SETTLING)
         if race.queued is not None:
             self._withdraw(race.queued)
@@ -159,7 +160,8 @@ class Backups:
         race = self.races[attempt.task_id]
         race.failures = FAILURES_MAX if final else race.failures + 1
         if attempt is race.queued:
-            race.queued, attempt.cancelled = None, True
+            race.queued = None
+            attempt.cancelled = True
             return None
         if len(race.running) == 1:
             return self.win(attempt)

@@ -54,7 +54,10 @@ class Verdict(Enum):
     """An earlier item is missing, which means a bug in the worker."""
 
 
-TAKE, SKIP, DISCARD, GAP = Verdict.TAKE, Verdict.SKIP, Verdict.DISCARD, Verdict.GAP
+TAKE = Verdict.TAKE
+SKIP = Verdict.SKIP
+DISCARD = Verdict.DISCARD
+GAP = Verdict.GAP
 
 
 class Window:
@@ -209,7 +212,8 @@ class Stream:
     def cut_off(self, more: int) -> None:
         """The current attempt may yield `more` items, read or not, and is then closed. A free one runs to its end."""
         if not self.free and not self.cut_at:
-            self.cut_at, self._due = self.arrived + more, True
+            self.cut_at = self.arrived + more
+            self._due = True
 
     @property
     def is_cut_off(self) -> bool:

@@ -29,7 +29,10 @@ def _kind(before: TaskState, after: TaskState) -> str:
     return _ENTERS if before is NEW else _LEAVES if after is ENDED else _STAYS
 
 
-_STAYS, _ENTERS, _LEAVES, _RARE = "stays", "enters", "leaves", "rare"
+_STAYS = "stays"
+_ENTERS = "enters"
+_LEAVES = "leaves"
+_RARE = "rare"
 _KINDS = {before: {after: _kind(before, after) for after in row} for before, row in TRANSITIONS.items()}
 """What each legal move means for the table. Each task makes several, so they are worked out once."""
 

@@ -122,9 +122,11 @@ class Document:
     def _decoded(self) -> Any:
         try:
             return json.loads(
-                self._text, object_pairs_hook=_object, parse_int=_integer,
+                self._text,
+                object_pairs_hook=_object,
+                parse_int=_integer,
                 parse_constant=lambda name: _Invalid(f"{name} is not a valid JSON number"),
-            )  # fmt: skip
+            )
         except RecursionError:
             raise self._error_at(0, _TOO_DEEP) from None
 
@@ -153,7 +155,9 @@ class Document:
 
     def _position(self, path: Path) -> int:
         """The offset of a part. An object member starts at its key, the last one if duplicated."""
-        text, decoder = self._text, json.JSONDecoder(parse_int=len)  # accepts any length
+        # accepts any length
+        text = self._text
+        decoder = json.JSONDecoder(parse_int=len)
 
         def after_space(at: int) -> int:
             while text[at : at + 1].isspace():
@@ -165,14 +169,18 @@ class Document:
             opening = text[at : at + 1]
             if opening != ("{" if isinstance(step, str) else "["):
                 return start
-            found, at, index = -1, after_space(at + 1), 0
+            found = -1
+            at = after_space(at + 1)
+            index = 0
             while text[at] not in "]}":
-                begin, key = at, None
+                begin = at
+                key = None
                 if opening == "{":
                     key, at = decoder.raw_decode(text, at)
                     at = after_space(after_space(at) + 1)  # and the colon
                 if step == (index if key is None else key):
-                    found, start = at, begin
+                    found = at
+                    start = begin
                 _, at = decoder.raw_decode(text, at)
                 at = after_space(at)
                 if text[at] == ",":

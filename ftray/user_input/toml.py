@@ -65,7 +65,8 @@ class TomlDocument(Document):
         text = _NOT_KEYS.sub(lambda match: re.sub(r"[^\n]", " ", match[0]), self._text)
         table: Path = ()
         arrays: dict[Path, int] = {}
-        best, place = 0, 0
+        best = 0
+        place = 0
         for match in _LINE.finditer(text):
             if match[1]:
                 table = _names(match[2])
@@ -78,7 +79,8 @@ class TomlDocument(Document):
                 start = match.start(3)
             common = next((at for at, (a, b) in enumerate(zip(here, path)) if a != b), min(len(here), len(path)))
             if common == min(len(here), len(path)) and common > best:
-                best, place = common, start
+                best = common
+                place = start
                 if not match[1]:
                     end = text.find("\n", match.end())
                     for inner in _INNER.finditer(text, match.end(), end if end >= 0 else len(text)):

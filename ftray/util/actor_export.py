@@ -77,7 +77,8 @@ class ActorExport:
         Its `__setstate__` does not run. References, actor handles, and objects of classes that do not load are
         `StandIn`s. With `checkpoint_every` this is the state before `calls`.
         """
-        codec, data = StateCodec(_stand_in(self.class_name), 0), DurableLog.restore(self.entries).state
+        codec = StateCodec(_stand_in(self.class_name), 0)
+        data = DurableLog.restore(self.entries).state
         try:
             instance = codec.load(data, _reference, partial(_find, strict=False))
         except Exception:

@@ -62,7 +62,8 @@ class Arrivals:
             core.runtime.process_releases()
             if _closed:
                 _remove_waiters(core)
-            entries, hang = core.runtime.entries, core.objects.add_waiter
+            entries = core.runtime.entries
+            hang = core.objects.add_waiter
             for object_id in object_ids:
                 self.pending[object_id] = None
                 entry = entries.get(object_id)

@@ -19,7 +19,8 @@ _seen = _Seen()
 
 def log_once(key: Hashable) -> bool:
     """True the first time that this process asks with a key: `if log_once("slow"): log.warning(...)`."""
-    now_s, last_s = time.monotonic(), _seen.times_s.get(key)
+    now_s = time.monotonic()
+    last_s = _seen.times_s.get(key)
     if _seen.disabled or (last_s is not None and not (_seen.periodic and now_s - last_s > PERIOD_S)):
         return False
     _seen.times_s[key] = now_s

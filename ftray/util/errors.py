@@ -26,6 +26,9 @@ def remote_traceback(error: TaskError) -> TaskError:
     """Returns the error without its cause: only the location and the remote traceback."""
     fields = TaskError._fields(error)
     return TaskError(
-        fields.get("function_name", ""), fields.get("traceback_str", ""), None, fields.get("pid", 0),
+        fields.get("function_name", ""),
+        fields.get("traceback_str", ""),
+        None,
+        fields.get("pid", 0),
         fields.get("node_id", ""),
-    )  # fmt: skip
+    )

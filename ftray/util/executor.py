@@ -181,9 +181,13 @@ def _check_callable(fn: Any) -> None:
 
 
 def _results(
-    executor: FtrayExecutor, fn: Callable[..., Any], rows: Iterator[Any], deadline: float | None, ahead: int | None,
+    executor: FtrayExecutor,
+    fn: Callable[..., Any],
+    rows: Iterator[Any],
+    deadline: float | None,
+    ahead: int | None,
     chunked: bool,
-) -> Iterator[Any]:  # fmt: skip
+) -> Iterator[Any]:
     """Submits the calls now, before the first result is requested, and returns an iterator over the results."""
 
     def submit(some: Iterable[Any]) -> list[Future[Any]]:

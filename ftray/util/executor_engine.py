@@ -104,9 +104,13 @@ def _take_class(core: Core, like: ClassQueue, max_workers: int) -> tuple[Any, Cl
     with core.runtime.lock:
         key = ("executor", os.urandom(8), kind)
         made = core.submitter.dispatcher.class_for(key, like.resources, like.name, like.retriable)
-        made.want_max, made.workers_max = min(made.want_max, max_workers), max_workers
-        made.environment, made.spread, made.where = like.environment, like.spread, like.where
-        made.group, made.group_removed = like.group, like.group_removed
+        made.want_max = min(made.want_max, max_workers)
+        made.workers_max = max_workers
+        made.environment = like.environment
+        made.spread = like.spread
+        made.where = like.where
+        made.group = like.group
+        made.group_removed = like.group_removed
         if made.group:
             core.groups.use(made)
     return kind, made
@@ -157,9 +161,13 @@ class Engine:
     """Dispatches an executor's calls and completes their futures. Lives as long as its executor or its thread."""
 
     def __init__(
-        self, core: Core, max_workers: int, initializer: Callable[..., Any] | None, initargs: tuple[Any, ...],
+        self,
+        core: Core,
+        max_workers: int,
+        initializer: Callable[..., Any] | None,
+        initargs: tuple[Any, ...],
         options: dict[str, Any],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.core = core
         self.pid = os.getpid()
         self.max_workers = max_workers
@@ -181,8 +189,9 @@ class Engine:
         self.wakeup.acquire()
         self.arrivals = Arrivals(core)
         self.targets: list[weakref.WeakKeyDictionary[Any, Target]] = [
-            weakref.WeakKeyDictionary(), weakref.WeakKeyDictionary(),
-        ]  # fmt: skip
+            weakref.WeakKeyDictionary(),
+            weakref.WeakKeyDictionary(),
+        ]
         """By function, for single calls and for chunks."""
         self.prefix: tuple[Any, ...] = ()
         self.initializer = (initializer, tuple(initargs)) if initializer is not None else None
@@ -425,7 +434,8 @@ class Engine:
 
     def end_turns(self, turns: Turns, arrived: list[Call]) -> list[Call]:
         """Counts calls down, and queues the refused ones before anything else can be dispatched. Returns the others."""
-        done, refused = [], []
+        done = []
+        refused = []
         for each in arrived:
             if each.ticket > 0:
                 each.outcome = self.outcome_of(each)
@@ -444,7 +454,8 @@ class Engine:
         return done
 
     def complete(self, done: Call) -> None:
-        outcome, done.outcome = done.outcome or self.outcome_of(done), None
+        outcome = done.outcome or self.outcome_of(done)
+        done.outcome = None
         _complete(done.future, *outcome)
 
     def outcome_of(self, done: Call) -> tuple[Any, BaseException | None]:
@@ -477,7 +488,8 @@ class Engine:
         with self.lock:
             if self.broken:
                 return
-            self.broken, self.broken_by = why, cause
+            self.broken = why
+            self.broken_by = cause
             left = list(self.queue)
             self.queue.clear()
         for each in left:

@@ -139,9 +139,12 @@ class Histogram(Metric):
     _kind = "histogram"
 
     def __init__(
-        self, name: str, description: str = "", boundaries: Sequence[float] | None = None,
+        self,
+        name: str,
+        description: str = "",
+        boundaries: Sequence[float] | None = None,
         tag_keys: tuple[str, ...] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(name, description, tag_keys)
         if boundaries is None or not 0 < len(boundaries) <= BOUNDARIES_MAX:
             raise ValueError(f"a Histogram needs 1 to {BOUNDARIES_MAX:,} boundaries, such as boundaries=[0.1, 1, 10]")

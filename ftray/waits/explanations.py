@@ -24,7 +24,8 @@ from ftray.wire.task_reports import QUEUED_IN_ACTOR
 from ftray.wire.text import visible
 
 STEPS_MAX = 1_000
-FIRST_LINES, LAST_LINES = 5, 8
+FIRST_LINES = 5
+LAST_LINES = 8
 LINE_CHARS_MAX = 2_000
 WAITS_SHOWN = 12
 NAMES_SHOWN = 3
@@ -91,7 +92,8 @@ class Explainer:
                 lines += [lead_in + step.lines[0], *step.lines[1:]]
             elif lead_in:
                 lines.append(lead_in + "work that has just ended, or whose owner does not answer")
-            event, lead_in = step.cause, step.lead_in
+            event = step.cause
+            lead_in = step.lead_in
             if event in stops:
                 break
             if event in seen:

@@ -66,9 +66,17 @@ class LeaseEnds(Struct, frozen=True):
 
 
 Event: TypeAlias = (
-    Work | Request | Process | WaitEnds | ThreadIsFree | ActorStarts | GroupIsPlaced | NodeHasRoom | AmountIsFree
+    Work
+    | Request
+    | Process
+    | WaitEnds
+    | ThreadIsFree
+    | ActorStarts
+    | GroupIsPlaced
+    | NodeHasRoom
+    | AmountIsFree
     | LeaseEnds
-)  # fmt: skip
+)
 """`Work` stands for its end, a `Request` for its grant, and a `Process` for the end of all waits that stop its work."""
 
 POSSIBLE: Rule[Event] = Rule({}, 0)

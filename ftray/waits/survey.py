@@ -41,9 +41,12 @@ class Survey:
     """Explains each of `subjects`, and finds the deadlocks that they or `suspects` wait for."""
 
     def __init__(
-        self, subjects: Sequence[Event], suspects: Sequence[Event] = (), age_min_s: float = AGE_MIN_S,
+        self,
+        subjects: Sequence[Event],
+        suspects: Sequence[Event] = (),
+        age_min_s: float = AGE_MIN_S,
         events_max: int = EVENTS_MAX,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.snapshot = Snapshot()
         self.explanations: list[list[str]] = [[] for _ in subjects]
         self.deadlocks: list[Deadlock] = []

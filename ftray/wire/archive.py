@@ -14,7 +14,10 @@ from typing import Annotated
 
 import msgspec
 
-FEED, FILES, READ, SAMPLES = "archive_feed", "archive_files", "archive_read", "archive_samples"
+FEED = "archive_feed"
+FILES = "archive_files"
+READ = "archive_read"
+SAMPLES = "archive_samples"
 
 FILE_BYTES_MAX = 256 << 10
 FILES_MAX = 256

@@ -105,7 +105,8 @@ class PlainLoop(BackgroundLoop):
         """Keeps the descriptor open during a write. Reentrant, because a signal handler may interrupt its holder."""
 
     def _serve(self) -> None:
-        reactor, descriptors = self._reactor, system.poll()
+        reactor = self._reactor
+        descriptors = system.poll()
         descriptors.register(reactor.fileno(), select.POLLIN)
         wakeup = self._wakeup = Wakeup()
         woken = wakeup.fileno(), select.POLLIN

@@ -52,7 +52,8 @@ class BusyPoller:
         if self._left:
             self._left -= 1
             return []
-        poll, usual = self._poll, system.busy_polls
+        poll = self._poll
+        usual = system.busy_polls
         events: Events = []
         count = 0
         for count in range(1, usual * (EXTENDED_FACTOR if self._extends else 1) + 1):  # noqa: B007

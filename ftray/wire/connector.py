@@ -37,7 +37,8 @@ class Connector:
     """
 
     def __init__(self, host: str, port: int, timeout_s: float, persistent: bool = False, names: Names = NAMES) -> None:
-        self.host, self.port = host, port
+        self.host = host
+        self.port = port
         self.wait_s = 0.0
         self._persistent = persistent
         self._names = names
@@ -57,7 +58,8 @@ class Connector:
         """Returns the connected, non-blocking socket, or None if there is none yet. Raises OSError on failure."""
         if (sock := self._collect()) is not None:
             return sock
-        known, now = self._names.resolve(self.host), system.monotonic()
+        known = self._names.resolve(self.host)
+        now = system.monotonic()
         self._start_attempts(known.addresses, now)
         self.wait_s = self._next_attempt - now
         lookup_s = None if known.pending_since is None else now - known.pending_since

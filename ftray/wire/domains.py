@@ -12,8 +12,10 @@ from typing import NamedTuple
 
 from ftray.ids import HEAD_RESOURCE, host_of
 
-MARKET_LABEL, ZONE_LABEL = "ray.io/market-type", "ray.io/availability-zone"
-SPOT, ON_DEMAND = "spot", "on-demand"
+MARKET_LABEL = "ray.io/market-type"
+ZONE_LABEL = "ray.io/availability-zone"
+SPOT = "spot"
+ON_DEMAND = "on-demand"
 MACHINE_LABEL = "ftray.io/machine"
 """Names the machine of a node in a container, whose address is its own."""
 ENDS_LABEL = "ftray.io/ends-at"
@@ -68,6 +70,8 @@ def market_warning(labels: Mapping[str, str]) -> str:
 
 def domain_of(endpoint: str, labels: Mapping[str, str], resources: Mapping[str, float]) -> Domain:
     """From the fields of a node's record."""
-    market, is_head = market_of(labels), HEAD_RESOURCE in resources
-    machine, zone = labels.get(MACHINE_LABEL) or host_of(endpoint), labels.get(ZONE_LABEL, "")
+    market = market_of(labels)
+    is_head = HEAD_RESOURCE in resources
+    machine = labels.get(MACHINE_LABEL) or host_of(endpoint)
+    zone = labels.get(ZONE_LABEL, "")
     return _shared(machine, zone, is_head or market == ON_DEMAND, market == SPOT and not is_head, is_head)

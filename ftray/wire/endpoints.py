@@ -30,7 +30,8 @@ def split_address(address: str) -> tuple[str, int]:
 
 def split_advertised(text: str) -> tuple[str, int | None]:
     """`HOST` or `HOST:PORT` -> (host, port). An IPv6 address needs brackets before a port. Raises ValueError."""
-    host, port = text, None
+    host = text
+    port = None
     if ":" in text and is_name(text):
         host, _, digits = text.rpartition(":")
         port = int(digits) if digits.isdecimal() else 0

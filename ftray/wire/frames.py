@@ -60,14 +60,16 @@ class FrameDecoder:
             data = data[take:]
             header, self._header = self._header, None
             if header is not None:
-                self._large, self._filled = None, 0
+                self._large = None
+                self._filled = 0
                 yield header, large
             else:
                 self._collect(bytes(large), self._payload_len)
         if self._buffer:
             data = self._buffer + data
             self._buffer = b""
-        position, end = 0, len(data)
+        position = 0
+        end = len(data)
         unpack = PREFIX.unpack_from
         while end - position >= PREFIX_BYTES:
             header_len, payload_len = unpack(data, position)

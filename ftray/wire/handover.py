@@ -189,7 +189,8 @@ class Arrivals:
         except BlockingIOError:
             return
         except OSError:
-            roles, fds = b"", []
+            roles = b""
+            fds = []
         if not roles:
             self._reactor.unwatch(sock.fileno())
         for role, fd in zip(roles, fds):

@@ -39,8 +39,14 @@ NONCE_BYTES = 32
 CLUSTER_SALT_BYTES = 10
 PYTHON_MINOR = sys.version_info.minor
 
-ACCEPTED, WRONG_TOKEN, WRONG_VERSION, WRONG_CLUSTER, NO_PROCESS = 0, 1, 2, 3, 4
-HANDED_OVER, TLS_REQUIRED, NO_TLS = 5, 6, 7
+ACCEPTED = 0
+WRONG_TOKEN = 1
+WRONG_VERSION = 2
+WRONG_CLUSTER = 3
+NO_PROCESS = 4
+HANDED_OVER = 5
+TLS_REQUIRED = 6
+NO_TLS = 7
 _TLS_HANDSHAKE = b"\x16"
 
 ROLE_CLIENT = 1
@@ -128,7 +134,10 @@ class ClientHandshake:
     )  # fmt: skip
 
     def __init__(self, token: bytes, role: int, cluster: bytes, nonce: bytes, process: bytes = b"") -> None:
-        self._token, self._role, self._cluster, self._nonce = token, role, cluster, nonce
+        self._token = token
+        self._role = role
+        self._cluster = cluster
+        self._nonce = nonce
         self._process = process
         self.hello = HELLO.pack(MAGIC, PROTOCOL_VERSION, role, bool(process), cluster, nonce)
         self._buffer = b""
@@ -195,7 +204,9 @@ class ServerHandshake:
     )  # fmt: skip
 
     def __init__(self, token: bytes, cluster: bytes, nonce: bytes) -> None:
-        self._token, self._cluster, self._nonce = token, cluster, nonce
+        self._token = token
+        self._cluster = cluster
+        self._nonce = nonce
         self._buffer = b""
         self._hello: tuple[bytes, bytes] | None = None
         self._process_bytes = 0

@@ -264,8 +264,29 @@ class PreloadVerdict(Message, tag=167):
 
 
 LeaseMessage = (
-    LeaseDemand | ReturnLeases | WorkerBlocked | WorkerUnblocked | KillWorker | LeaseGranted | LeaseInfeasible
-    | LeaseReclaim | LeaseEnvironmentFailed | WorkerKillNotice | WorkerKillAck | WorkerOwnsState | WorkerOwnerOnly
-    | LeaseOwnerDied | WorkerIdle | PrepareExit | TransferOwnership | BecomeSuccessor | FindNeeds | NeedsFound
-    | SuccessorReady | LeaseHeap | LibrariesImported | PreloadMismatch | PreloadVerdict
-)  # fmt: skip
+    LeaseDemand
+    | ReturnLeases
+    | WorkerBlocked
+    | WorkerUnblocked
+    | KillWorker
+    | LeaseGranted
+    | LeaseInfeasible
+    | LeaseReclaim
+    | LeaseEnvironmentFailed
+    | WorkerKillNotice
+    | WorkerKillAck
+    | WorkerOwnsState
+    | WorkerOwnerOnly
+    | LeaseOwnerDied
+    | WorkerIdle
+    | PrepareExit
+    | TransferOwnership
+    | BecomeSuccessor
+    | FindNeeds
+    | NeedsFound
+    | SuccessorReady
+    | LeaseHeap
+    | LibrariesImported
+    | PreloadMismatch
+    | PreloadVerdict
+)

@@ -61,7 +61,8 @@ class Poller:
     """Drives a reactor from a trio task whenever no other thread does. Calls `after_poll` without the lock."""
 
     def __init__(self, reactor: Reactor, after_poll: Callable[[], None] | None = None) -> None:
-        self._reactor, self._after_poll = reactor, after_poll
+        self._reactor = reactor
+        self._after_poll = after_poll
         self._polling = self._bursting = False
         self._wakeup: Wakeup
         """Tells a burst of an earlier timer, without a pass through trio."""
@@ -72,8 +73,11 @@ class Poller:
 
     async def run(self, on_started: Callable[[], None] | None = None) -> None:
         """Runs until it is cancelled or the reactor is closed. Propagates the reactor's exceptions."""
-        reactor, gate, trio_fd = self._reactor, self._reactor.fileno(), scheduler_fd()
-        runnable, descriptors = _RunnableTasks(), system.poll()
+        reactor = self._reactor
+        gate = self._reactor.fileno()
+        trio_fd = scheduler_fd()
+        runnable = _RunnableTasks()
+        descriptors = system.poll()
         descriptors.register(gate, select.POLLIN)
         self._wakeup = Wakeup()
         descriptors.register(self._wakeup.fileno(), select.POLLIN)
@@ -106,7 +110,8 @@ class Poller:
         if runnable or reactor.closed:
             self._poll()
             return not reactor.closed
-        gate_only, woken = [(reactor.fileno(), select.POLLIN)], (self._wakeup.fileno(), select.POLLIN)
+        gate_only = [(reactor.fileno(), select.POLLIN)]
+        woken = (self._wakeup.fileno(), select.POLLIN)
         deadline_s = trio.lowlevel.current_statistics().seconds_to_next_deadline
         end = system.monotonic() + min(BURST_MAX_S, deadline_s)
         while (left_s := end - system.monotonic()) > 0:

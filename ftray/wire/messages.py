@@ -429,16 +429,61 @@ NO_CANDIDATE = "no_candidate"
 """No head at the given endpoint has asked to be added yet."""
 
 ANY_MESSAGE = (
-    RegisterClient | GetDeathCause | ActorReady | Unregister | ClientReply | EnvironmentReady
-    | Registered | DeathCauseReply | LogLines | WorkerAssigned | CreateActor | ExitWorker | ClientQuery | GcsHello
-    | GcsCommand | GcsRead | GcsWatch | GcsResult | GcsChanges | GcsHeartbeat | StartActor | StopActor | JobEnded
-    | NodeFenced | GcsHeads | GcsFollower | GcsPing | GcsLoads | RaftPacket | ToolQuery | ToolReply | GroupMessage
-    | GcsUnwatch | GcsEndpoints | PeerMessage | TaskMessage | StoreMessage | LeaseMessage
-    | WaitMessage | FenceMessage
-    | ReportUsage | HasUnreadErrors | ReportUnreadErrors
-    | RecordHistory | ReportMetrics | ReportTasks | ReportTimeline | FlushMetrics | StateReplicaMessage | OwnerMessage
-    | LivenessMessage | NodeMessage | TraceEvents | CollectGarbage
-)  # fmt: skip
+    RegisterClient
+    | GetDeathCause
+    | ActorReady
+    | Unregister
+    | ClientReply
+    | EnvironmentReady
+    | Registered
+    | DeathCauseReply
+    | LogLines
+    | WorkerAssigned
+    | CreateActor
+    | ExitWorker
+    | ClientQuery
+    | GcsHello
+    | GcsCommand
+    | GcsRead
+    | GcsWatch
+    | GcsResult
+    | GcsChanges
+    | GcsHeartbeat
+    | StartActor
+    | StopActor
+    | JobEnded
+    | NodeFenced
+    | GcsHeads
+    | GcsFollower
+    | GcsPing
+    | GcsLoads
+    | RaftPacket
+    | ToolQuery
+    | ToolReply
+    | GroupMessage
+    | GcsUnwatch
+    | GcsEndpoints
+    | PeerMessage
+    | TaskMessage
+    | StoreMessage
+    | LeaseMessage
+    | WaitMessage
+    | FenceMessage
+    | ReportUsage
+    | HasUnreadErrors
+    | ReportUnreadErrors
+    | RecordHistory
+    | ReportMetrics
+    | ReportTasks
+    | ReportTimeline
+    | FlushMetrics
+    | StateReplicaMessage
+    | OwnerMessage
+    | LivenessMessage
+    | NodeMessage
+    | TraceEvents
+    | CollectGarbage
+)
 
 encode = msgspec.msgpack.Encoder().encode
 """Message -> header bytes."""

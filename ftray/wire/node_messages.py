@@ -240,9 +240,28 @@ class AvoidNode(Message, tag=151):
 
 
 NodeMessage = (
-    NodeHello | NodeLoad | GetNodeLoad | CopiesFreed | ClientDied | FromRemoteClient | ToRemoteClient
-    | LeasesEnded | FindObjects
-    | ObjectsFound | PromoteCopies | NodeRemoved | TakeObjects | ObjectsTaken | StartSuccessor | SuccessorStarted
+    NodeHello
+    | NodeLoad
+    | GetNodeLoad
+    | CopiesFreed
+    | ClientDied
+    | FromRemoteClient
+    | ToRemoteClient
+    | LeasesEnded
+    | FindObjects
+    | ObjectsFound
+    | PromoteCopies
+    | NodeRemoved
+    | TakeObjects
+    | ObjectsTaken
+    | StartSuccessor
+    | SuccessorStarted
     | OwnerReleased
-    | SuccessorLocation | DropCopies | SequencedMessage | LeaseUnreachable | PeerStates | AvoidNode | CheckOwners
-)  # fmt: skip
+    | SuccessorLocation
+    | DropCopies
+    | SequencedMessage
+    | LeaseUnreachable
+    | PeerStates
+    | AvoidNode
+    | CheckOwners
+)

@@ -112,6 +112,14 @@ class OwnersDecided(Message, tag=208):
 
 
 OwnerMessage = (
-    RecordObjects | RecordsHeld | CopyRecords | KeepRecords | RollCall | RollCallAnswer | BorrowersKnown
-    | RollCallProgress | LenderReport | OwnersDecided
-)  # fmt: skip
+    RecordObjects
+    | RecordsHeld
+    | CopyRecords
+    | KeepRecords
+    | RollCall
+    | RollCallAnswer
+    | BorrowersKnown
+    | RollCallProgress
+    | LenderReport
+    | OwnersDecided
+)

@@ -105,6 +105,15 @@ class Barrier(PeerQuery):
 
 
 PeerMessage = (
-    PeerHello | AddBorrowers | BorrowersAdded | RemoveBorrowers | ReturnsHeld | ResolveObjects | ObjectResolved
-    | PeerPing | PeerPong | PinForever | ObjectsLost
-)  # fmt: skip
+    PeerHello
+    | AddBorrowers
+    | BorrowersAdded
+    | RemoveBorrowers
+    | ReturnsHeld
+    | ResolveObjects
+    | ObjectResolved
+    | PeerPing
+    | PeerPong
+    | PinForever
+    | ObjectsLost
+)

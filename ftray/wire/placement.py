@@ -14,7 +14,10 @@ from ftray.exceptions import UsageValueError
 from ftray.wire.text import is_text
 from ftray.wire.values import Amounts, Count
 
-IN, NOT_IN, EXISTS, ABSENT = 0, 1, 2, 3
+IN = 0
+NOT_IN = 1
+EXISTS = 2
+ABSENT = 3
 NODE_ID_LABELS = ("ftray.io/node-id", "ray.io/node-id")
 """Labels that every node has, with its id in hexadecimal."""
 DRIVER_NODE_LABEL = "ftray.io/driver-node"

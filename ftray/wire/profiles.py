@@ -5,7 +5,8 @@ Role: pure data.
 
 from __future__ import annotations
 
-DURATION_S, DURATION_MAX_S = 5, 60
+DURATION_S = 5
+DURATION_MAX_S = 60
 RATE_MAX_HZ = 100
 PROCESSES_MAX = 128
 """In one profile, on all nodes together."""

@@ -56,7 +56,8 @@ log = logging.getLogger("ftray.wire")
 
 CANNOT_CONNECT = "cannot connect"
 """Starts the reason for which a link closes if it never connected."""
-EPOLLIN, EPOLLOUT = select.EPOLLIN, select.EPOLLOUT
+EPOLLIN = select.EPOLLIN
+EPOLLOUT = select.EPOLLOUT
 ACCEPT_PAUSE_MS = 100
 """How long accepting pauses after the process runs out of descriptors."""
 _BACKPRESSURED_ROLES = frozenset((ROLE_CLIENT, ROLE_PEER, ROLE_TASK))
@@ -247,9 +248,16 @@ class Reactor:
     """
 
     def __init__(
-        self, config: Config, token: bytes, cluster_id: bytes, lock: Any = None, name: str = "", tls_dir: str = "",
-        opened: bool = True, policy: Policy = log_error,
-    ) -> None:  # fmt: skip
+        self,
+        config: Config,
+        token: bytes,
+        cluster_id: bytes,
+        lock: Any = None,
+        name: str = "",
+        tls_dir: str = "",
+        opened: bool = True,
+        policy: Policy = log_error,
+    ) -> None:
         self._policy = policy
         self.tls_dir = tls_dir
         self._tls_quiet_until_ms = float("-inf")
@@ -408,9 +416,13 @@ class Reactor:
         return link
 
     def dial(
-        self, endpoint: str, role: int, handler: Handler, on_failed: Callable[[Link, str, bool], None],
+        self,
+        endpoint: str,
+        role: int,
+        handler: Handler,
+        on_failed: Callable[[Link, str, bool], None],
         process: bytes = b"",
-    ) -> Link:  # fmt: skip
+    ) -> Link:
         """Like `connect`, but queued messages survive connections that fail before the peer has answered.
 
         `process` names a process of the listening node. `on_failed(link, reason, refused)` is called for each failure,
@@ -443,7 +455,8 @@ class Reactor:
 
     def _connect(self, link: Link, endpoint: str) -> None:
         """Starts to connect a link. Raises OSError, ValueError."""
-        link.refused, link.endpoint = False, endpoint
+        link.refused = False
+        link.endpoint = endpoint
         link.handshake = self._client_handshake(link)
         family, address = parse_endpoint(endpoint)
         if family != socket.AF_UNIX:
@@ -685,7 +698,8 @@ class Reactor:
         if isinstance(handshake, ServerHandshake):
             self.unauthenticated.on_authenticated(link)
             accept_handler, link.accept_handler = link.accept_handler, None
-            link.role, link.process = handshake.role, handshake.process
+            link.role = handshake.role
+            link.process = handshake.process
             self._configure(link.sock, link.role)
             link.handler = accept_handler(link) if accept_handler is not None else None
             if link.handler is None:

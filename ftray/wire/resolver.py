@@ -68,14 +68,16 @@ class Names:
 
     def share(self, session_dir: str, saves: bool = False) -> None:
         """Starts from the answers of this session's node, which is the one process that `saves` them."""
-        self._shared_path, self._saves = f"{session_dir}/sockets/names.json", saves
+        self._shared_path = f"{session_dir}/sockets/names.json"
+        self._saves = saves
 
     def resolve(self, host: str) -> Resolution:
         """Returns what is known now, and refreshes it in the background."""
         if not is_name(host):
             return Resolution((host,))
         with self._lock:
-            known, now = self._hosts.get(host, Resolution()), system.monotonic()
+            known = self._hosts.get(host, Resolution())
+            now = system.monotonic()
             if known.pending_since is None and now >= known.ended + REFRESH_S:
                 try:
                     start_thread(f"lookup of {host}", self._refresh, host, known.addresses)
@@ -103,7 +105,8 @@ class Names:
         with self._lock:
             self._hosts[host] = self._hosts[host]._replace(addresses=before)
         try:
-            addresses, failure = self._look_up(host), ""
+            addresses = self._look_up(host)
+            failure = ""
         except Exception as error:
             addresses, failure = (), f"cannot resolve {host}: {getattr(error, 'strerror', None) or error}"
         with self._lock:

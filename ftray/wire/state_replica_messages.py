@@ -107,6 +107,15 @@ class ReplicaRefusal(Message, tag=239):
 
 
 StateReplicaMessage = (
-    ReplicaHello | WatchCandidates | ReplicaCandidates | ReadState | StateFound | WriteState | WriteAccepted | StatePart
-    | StateAck | ReplicaRefusal | PeekState
-)  # fmt: skip
+    ReplicaHello
+    | WatchCandidates
+    | ReplicaCandidates
+    | ReadState
+    | StateFound
+    | WriteState
+    | WriteAccepted
+    | StatePart
+    | StateAck
+    | ReplicaRefusal
+    | PeekState
+)

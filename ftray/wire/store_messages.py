@@ -308,9 +308,32 @@ class ResultMoved(Message, tag=251):
 
 
 StoreMessage = (
-    CreateObject | SealObject | AbortObject | PinObjects | ReleaseObjects | FreeObjects | ObjectCreated
-    | ObjectsPinned | StorePressure | FindCopies | CopiesFound | FileDamaged | OpenStore | ObjectsMoved
-    | ObjectsMovedAck | ResultsAbandoned
-    | PrefetchObjects | ObjectsPrefetched | ReplicateObjects | KeepCopies | CopiesKept | CountNodes | NodesCounted
-    | MoveResult | ResultMoved | TasksThrottled | ReadSlices | SlicesRead
-)  # fmt: skip
+    CreateObject
+    | SealObject
+    | AbortObject
+    | PinObjects
+    | ReleaseObjects
+    | FreeObjects
+    | ObjectCreated
+    | ObjectsPinned
+    | StorePressure
+    | FindCopies
+    | CopiesFound
+    | FileDamaged
+    | OpenStore
+    | ObjectsMoved
+    | ObjectsMovedAck
+    | ResultsAbandoned
+    | PrefetchObjects
+    | ObjectsPrefetched
+    | ReplicateObjects
+    | KeepCopies
+    | CopiesKept
+    | CountNodes
+    | NodesCounted
+    | MoveResult
+    | ResultMoved
+    | TasksThrottled
+    | ReadSlices
+    | SlicesRead
+)

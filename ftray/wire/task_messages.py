@@ -216,6 +216,19 @@ class StreamRead(Message, tag=82):
 
 
 TaskMessage = (
-    PushTask | PushActorTask | TaskDone | TaskReturns | TaskFailed | TasksReturned | TaskYield | RecallTasks
-    | CancelTask | CancelObject | StreamRead | CallsReturned | TaskClock | AttemptReport | PauseOutput
-)  # fmt: skip
+    PushTask
+    | PushActorTask
+    | TaskDone
+    | TaskReturns
+    | TaskFailed
+    | TasksReturned
+    | TaskYield
+    | RecallTasks
+    | CancelTask
+    | CancelObject
+    | StreamRead
+    | CallsReturned
+    | TaskClock
+    | AttemptReport
+    | PauseOutput
+)

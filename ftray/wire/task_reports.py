@@ -20,9 +20,15 @@ import msgspec
 from ftray.ids import BUNDLE, group_among, plain_resource
 from ftray.wire.filters import Filter, check_limit
 
-NORMAL_TASK, ACTOR_TASK, ACTOR_CREATION_TASK = "NORMAL_TASK", "ACTOR_TASK", "ACTOR_CREATION_TASK"
-PENDING_ARGS_AVAIL, PENDING_NODE_ASSIGNMENT = "PENDING_ARGS_AVAIL", "PENDING_NODE_ASSIGNMENT"
-SUBMITTED_TO_WORKER, RUNNING, FINISHED, FAILED = "SUBMITTED_TO_WORKER", "RUNNING", "FINISHED", "FAILED"
+NORMAL_TASK = "NORMAL_TASK"
+ACTOR_TASK = "ACTOR_TASK"
+ACTOR_CREATION_TASK = "ACTOR_CREATION_TASK"
+PENDING_ARGS_AVAIL = "PENDING_ARGS_AVAIL"
+PENDING_NODE_ASSIGNMENT = "PENDING_NODE_ASSIGNMENT"
+SUBMITTED_TO_WORKER = "SUBMITTED_TO_WORKER"
+RUNNING = "RUNNING"
+FINISHED = "FINISHED"
+FAILED = "FAILED"
 
 RAISED = "TASK_EXECUTION_EXCEPTION"
 _ERROR_TYPES = {
@@ -132,22 +138,52 @@ def site_of(
         resources = {plain_resource(name): amount for name, amount in resources.items()}
         resources.pop(BUNDLE, None)
     return Site(
-        actor_id.hex() or None, node_id.hex() or None, worker_id.hex() or None, pid or None, resources,
+        actor_id.hex() or None,
+        node_id.hex() or None,
+        worker_id.hex() or None,
+        pid or None,
+        resources,
         group_id.hex() if group_id else None,
-    )  # fmt: skip
+    )
 
 
 def task_row(
-    owner: Owner, site: Site, task_id: bytes, name: str, function: str, state: str, attempt: int, parent_id: bytes,
-    created_s: float, ended_s: float = 0.0, work_us: int | None = None,
-) -> TaskRow:  # fmt: skip
+    owner: Owner,
+    site: Site,
+    task_id: bytes,
+    name: str,
+    function: str,
+    state: str,
+    attempt: int,
+    parent_id: bytes,
+    created_s: float,
+    ended_s: float = 0.0,
+    work_us: int | None = None,
+) -> TaskRow:
     """Times are seconds since the epoch, and 0 if unknown."""
     return TaskRow(
-        task_id.hex(), name, function, ACTOR_TASK if site.actor_id else NORMAL_TASK, state, attempt, owner.job_id,
-        parent_id.hex() or None, site.actor_id, site.node_id, site.worker_id, site.pid, site.resources, site.group_id,
-        owner.node_id, owner.pid, owner.type, int(created_s * 1e3) or None,
-        None if work_us is None else int(ended_s * 1e3 - work_us / 1e3), int(ended_s * 1e3) or None, work_us,
-    )  # fmt: skip
+        task_id.hex(),
+        name,
+        function,
+        ACTOR_TASK if site.actor_id else NORMAL_TASK,
+        state,
+        attempt,
+        owner.job_id,
+        parent_id.hex() or None,
+        site.actor_id,
+        site.node_id,
+        site.worker_id,
+        site.pid,
+        site.resources,
+        site.group_id,
+        owner.node_id,
+        owner.pid,
+        owner.type,
+        int(created_s * 1e3) or None,
+        None if work_us is None else int(ended_s * 1e3 - work_us / 1e3),
+        int(ended_s * 1e3) or None,
+        work_us,
+    )
 
 
 class FinishedTasks(msgspec.Struct, array_like=True):
@@ -167,9 +203,18 @@ class FinishedTasks(msgspec.Struct, array_like=True):
     def row(self, index: int) -> TaskRow:
         name, function, site = self.kinds[self.kind_indices[index]]
         return task_row(
-            self.owner, site, self.task_ids[index], name, function, FINISHED, self.attempts[index],
-            self.parent_ids[index], self.created_s[index], self.ended_s[index], self.work_us[index],
-        )  # fmt: skip
+            self.owner,
+            site,
+            self.task_ids[index],
+            name,
+            function,
+            FINISHED,
+            self.attempts[index],
+            self.parent_ids[index],
+            self.created_s[index],
+            self.ended_s[index],
+            self.work_us[index],
+        )
 
 
 WORKER_LOST, RAISED_AND_RETRIED, OVERTAKEN = "LOST", "RAISED", "OVERTAKEN"

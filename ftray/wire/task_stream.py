@@ -21,7 +21,8 @@ COLUMNS = 500
 SEPARATE_COLUMNS = 3
 """A span of this width stays separate from its neighbours, unless they overlap."""
 _decode_finished = msgspec.msgpack.Decoder(FinishedTasks).decode
-_start, _end = attrgetter("start_s"), attrgetter("end_s")
+_start = attrgetter("start_s")
+_end = attrgetter("end_s")
 
 
 class Span(msgspec.Struct, array_like=True, gc=False):
@@ -50,12 +51,15 @@ def merged(spans: list[Span], column_s: float) -> list[Span]:
     """Sorts and changes the given spans."""
     spans.sort(key=_start)
     found: list[Span] = []
-    last, last_is_open, separate_s = None, False, column_s * SEPARATE_COLUMNS
+    last = None
+    last_is_open = False
+    separate_s = column_s * SEPARATE_COLUMNS
     for span in spans:
         is_open = span.count > 1 or span.busy_s < separate_s
         if last is None or span.start_s - last.end_s >= (column_s if is_open and last_is_open else -column_s):
             found.append(span)
-            last, last_is_open = span, is_open
+            last = span
+            last_is_open = is_open
             continue
         if span.end_s > last.end_s:
             last.end_s = span.end_s

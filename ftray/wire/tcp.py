@@ -39,7 +39,8 @@ STALL_CHECK_MS = 1_000
 
 TCP_RTO_MAX_MS = 44
 """The socket option that limits retransmission backoff, since Linux 6.15."""
-_BACKOFF_SHORTEST_MS, _BACKOFF_LONGEST_MS = 1_000, 120_000
+_BACKOFF_SHORTEST_MS = 1_000
+_BACKOFF_LONGEST_MS = 120_000
 _NEVER_MS = 2**31 - 1
 _TCP_INFO = Struct("=2xBB116xQ8xII")
 

@@ -33,7 +33,9 @@ RELOAD_RETRY_S = 5.0
 RENEW = "renew it (`ftray certs renew`)"
 _NO_CHECK_TIME = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME."""
-_NOT_YET_VALID, _EXPIRED, _WRONG_PURPOSE = 9, 10, 26
+_NOT_YET_VALID = 9
+_EXPIRED = 10
+_WRONG_PURPOSE = 26
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[\sA-Za-z0-9+/=]+-----END CERTIFICATE-----", re.ASCII)
 
 
@@ -96,7 +98,8 @@ def tls_folder(path: str) -> TlsFolder:
 
 def load(folder: str) -> Contexts:
     """Reads and checks the files. Raises TlsError."""
-    authority, certificate = os.path.join(folder, CA_FILE), os.path.join(folder, CERTIFICATE_FILE)
+    authority = os.path.join(folder, CA_FILE)
+    certificate = os.path.join(folder, CERTIFICATE_FILE)
     client, server, https = _contexts(folder)
     try:
         own = _meet(client, server)
@@ -195,13 +198,16 @@ def _remedy(path: str) -> str:
 
 
 def _contexts(folder: str) -> tuple[ssl.SSLContext, ssl.SSLContext, ssl.SSLContext]:
-    client, server = trusting(folder), trusting(folder, server_side=True)
+    client = trusting(folder)
+    server = trusting(folder, server_side=True)
     server.num_tickets = 0  # A resumed session would skip the check of the certificate.
     https = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     https.minimum_version = ssl.TLSVersion.TLSv1_2
     https.set_alpn_protocols(["http/1.1"])
-    certificate, key = os.path.join(folder, CERTIFICATE_FILE), os.path.join(folder, KEY_FILE)
-    chain, secret = read_certificates(certificate), read_pem(key)
+    certificate = os.path.join(folder, CERTIFICATE_FILE)
+    key = os.path.join(folder, KEY_FILE)
+    chain = read_certificates(certificate)
+    secret = read_pem(key)
     if "PRIVATE KEY-----" not in secret:
         raise TlsError(f"{key} holds no private key in PEM format (-----BEGIN PRIVATE KEY-----)")
 
@@ -241,7 +247,8 @@ def _in_memory(text: str) -> Iterator[str]:
 
 def _meet(client: ssl.SSLContext, server: ssl.SSLContext) -> dict[str, Any]:
     """Runs a handshake in memory, and returns the server's certificate. Raises ssl.SSLError."""
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    up = ssl.MemoryBIO()
+    down = ssl.MemoryBIO()
     ends = client.wrap_bio(down, up), server.wrap_bio(up, down, server_side=True)
     for end in ends * 3:
         with contextlib.suppress(ssl.SSLWantReadError):
@@ -251,7 +258,8 @@ def _meet(client: ssl.SSLContext, server: ssl.SSLContext) -> dict[str, Any]:
 
 def _diagnose(folder: str, error: ssl.SSLError) -> str:
     """Why a folder does not accept its own certificate."""
-    authority, certificate = os.path.join(folder, CA_FILE), os.path.join(folder, CERTIFICATE_FILE)
+    authority = os.path.join(folder, CA_FILE)
+    certificate = os.path.join(folder, CERTIFICATE_FILE)
     code = getattr(error, "verify_code", 0)
     if code == _WRONG_PURPOSE:
         return f"the certificate {certificate} must allow both server and client authentication: issue it with both"

@@ -27,7 +27,8 @@ from ftray.wire.tls_folder import RENEW, reason_of, tls_folder, verification_fai
 RECORD_BYTES = 16384
 BATCH_BYTES = 7 * RECORD_BYTES
 """Encrypted or read at a time. Below malloc's mmap threshold."""
-_ALERT, _HANDSHAKE = 0x15, 0x16
+_ALERT = 0x15
+_HANDSHAKE = 0x16
 
 
 class TlsSocket:
@@ -37,7 +38,9 @@ class TlsSocket:
     encrypted = True
 
     def __init__(self, sock: system.Socket, folder: str, server_side: bool) -> None:
-        self._sock, self._folder, self._server_side = sock, folder, server_side
+        self._sock = sock
+        self._folder = folder
+        self._server_side = server_side
         self._lock = system.Lock()
         """A link that moves between reactors is briefly used by two threads, and OpenSSL runs without the GIL."""
         self.restart()
@@ -69,14 +72,16 @@ class TlsSocket:
                 self._held += data
                 self._shake_hands()
                 return len(data)
-            sent, size = 0, len(data)
+            sent = 0
+            size = len(data)
             while sent < size:
                 if not self._unsent:
                     end = min(size, sent + BATCH_BYTES)
                     at = sent + self._session.write(data if size <= RECORD_BYTES and not sent else data[sent:end])
                     while at < end:
                         at += self._session.write(data[at:end])
-                    self._unsent, self._uncounted = self._outgoing.read(), end - sent
+                    self._unsent = self._outgoing.read()
+                    self._uncounted = end - sent
                 try:
                     count = self._sock.send(self._unsent)
                 except BlockingIOError:
@@ -118,7 +123,8 @@ class TlsSocket:
 
     def recv_into(self, view: memoryview) -> int:
         with self._lock:
-            at, size = 0, view.nbytes
+            at = 0
+            size = view.nbytes
             while not at:
                 try:
                     while at < size and self._established:

@@ -79,22 +79,48 @@ def introspector(core: Core) -> Introspector:
     from ftray.worker.diagnostics.introspection import Introspector  # few processes are queried
 
     return Introspector(
-        core.runtime, core.objects, core.submitter, core.actors, core.unfinished_tasks, core.canceller, core.execution,
+        core.runtime,
+        core.objects,
+        core.submitter,
+        core.actors,
+        core.unfinished_tasks,
+        core.canceller,
+        core.execution,
         core.raylet,
-    )  # fmt: skip
+    )
 
 
 def add_submission(core: Core, **types: Any) -> None:
     """Builds the submission layer of `core`. `types` are the `_type` arguments of `Submission`."""
     built = Submission(
-        core.runtime, core.raylet, core.gcs, core.liveness, core.peers, core.functions, core.objects, core.borrowing,
-        core.keepers, core.callbacks, core.callers, **types,
-    )  # fmt: skip
-    core.task_manager, core.submitter, core.actors = built.task_manager, built.submitter, built.actors
-    core.streams, core.groups, core.canceller = built.streams, built.groups, built.canceller
-    core.leases, core.failures, core.ownership_transfer = built.leases, built.failures, built.ownership_transfer
-    core.reconstruction, core.recovery = built.reconstruction, built.recovery
-    core.escapes, core.policy, core.garbage = built.escapes, built.policy, built.garbage
+        core.runtime,
+        core.raylet,
+        core.gcs,
+        core.liveness,
+        core.peers,
+        core.functions,
+        core.objects,
+        core.borrowing,
+        core.keepers,
+        core.callbacks,
+        core.callers,
+        **types,
+    )
+    core.task_manager = built.task_manager
+    core.submitter = built.submitter
+    core.actors = built.actors
+    core.streams = built.streams
+    core.groups = built.groups
+    core.canceller = built.canceller
+    core.leases = built.leases
+    core.failures = built.failures
+    core.ownership_transfer = built.ownership_transfer
+    core.reconstruction = built.reconstruction
+    core.recovery = built.recovery
+    core.escapes = built.escapes
+    core.policy = built.policy
+    core.garbage = built.garbage
     core.trimming = built.trimming
-    core.unfinished_tasks, core.progress_keeper = built.unfinished_tasks, built.progress_keeper
+    core.unfinished_tasks = built.unfinished_tasks
+    core.progress_keeper = built.progress_keeper
     core.progress_turns = built.progress_turns

@@ -98,9 +98,13 @@ class Core:
     ownership_transfer: Callable[[], OwnershipTransfer]
 
     def __init__(
-        self, runtime: Runtime, gcs: GcsAccess, objects_type: type[ObjectAccess] = ObjectAccess,
-        log_sink: LogSink = None, trace_sink: TraceSink = None,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        gcs: GcsAccess,
+        objects_type: type[ObjectAccess] = ObjectAccess,
+        log_sink: LogSink = None,
+        trace_sink: TraceSink = None,
+    ) -> None:
         self.runtime = runtime
         runtime.hooks = self
         self.execution: Execution | None = None
@@ -204,12 +208,18 @@ class Core:
 
     def _on_values_freed(self, entries: dict[bytes, Entry]) -> None:
         """Most small values concern no component, which is much cheaper to find out for many at once."""
-        objects, ids = self.objects, entries.keys()
+        objects = self.objects
+        ids = entries.keys()
         if (
-            self.runtime.observer is not None or self.checkpoints is not None or objects.sites or objects.irreplaceable
-            or self._freed_callbacks or not ids.isdisjoint(self.escapes.recorded.keys())
-            or not ids.isdisjoint(self.reconstruction.moved) or not ids.isdisjoint(self.actors.handles)
-        ):  # fmt: skip
+            self.runtime.observer is not None
+            or self.checkpoints is not None
+            or objects.sites
+            or objects.irreplaceable
+            or self._freed_callbacks
+            or not ids.isdisjoint(self.escapes.recorded.keys())
+            or not ids.isdisjoint(self.reconstruction.moved)
+            or not ids.isdisjoint(self.actors.handles)
+        ):
             for object_id, entry in entries.items():
                 self._on_freed(object_id, entry)
 
@@ -269,7 +279,8 @@ class Core:
         self.objects.owner_died(worker_id, endpoint or dialled, why)
 
     def _on_node_dead(self, message: NodeRemoved) -> None:
-        node_id, why = message.node_id, message.why
+        node_id = message.node_id
+        why = message.why
         self.objects.copies.nodes = 0
         self.policy.on_node_dead(node_id)
         processes = self.peers.processes_on(node_id) | self.liveness.processes_on(node_id)

@@ -71,12 +71,26 @@ class Execution:
     """The executing components of one worker. Built in its main thread."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
-        function_table: FunctionTable, objects: ObjectAccess, callbacks: Callbacks, submitter: TaskSubmitter,
-        actors: ActorSubmitter, canceller: TaskCanceller, ownership_transfer: Callable[[], OwnershipTransfer],
-        output: OutputCapture, report_tasks: Callable[[], None], keepers: Keepers, groups: GroupWatcher,
-        costs: OwnerCosts, scoreboard: Scoreboard | None,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        gcs: GcsAccess,
+        liveness: Liveness,
+        peers: Peers,
+        function_table: FunctionTable,
+        objects: ObjectAccess,
+        callbacks: Callbacks,
+        submitter: TaskSubmitter,
+        actors: ActorSubmitter,
+        canceller: TaskCanceller,
+        ownership_transfer: Callable[[], OwnershipTransfer],
+        output: OutputCapture,
+        report_tasks: Callable[[], None],
+        keepers: Keepers,
+        groups: GroupWatcher,
+        costs: OwnerCosts,
+        scoreboard: Scoreboard | None,
+    ) -> None:
         def start_tracing() -> None:
             from ftray.worker.diagnostics.tracing import trace_worker  # few jobs are traced
 
@@ -135,35 +149,88 @@ class Execution:
         self.callers = CrashedCallers(runtime, receiver, objects)
         migration = Migration(runtime, state, receiver)
         self.shutdown = shutdown = Shutdown(
-            runtime, state, receiver, replies, owned, migration, functions, events, output, raylet, submitter.leave,
-            lambda: ownership_transfer().hand_over(receiver.callers, owned.leaves_pins()), report,
-        )  # fmt: skip
+            runtime,
+            state,
+            receiver,
+            replies,
+            owned,
+            migration,
+            functions,
+            events,
+            output,
+            raylet,
+            submitter.leave,
+            lambda: ownership_transfer().hand_over(receiver.callers, owned.leaves_pins()),
+            report,
+        )
         self.runner = runner = TaskRunner(
             runtime, state, functions, arguments, results, replies, output, shutdown.install, clock, libraries
         )
         interrupts = TaskInterrupts(runtime, state, (TaskRunner.run.__code__, GeneratorRunner.run.__code__))
         cancels = CancelHandler(
-            runtime, state, receiver, replies, generators, owned, interrupts, functions, raylet, peers, canceller,
+            runtime,
+            state,
+            receiver,
+            replies,
+            generators,
+            owned,
+            interrupts,
+            functions,
+            raylet,
+            peers,
+            canceller,
             deferred,
-        )  # fmt: skip
+        )
         setup = JobSetup(runtime, raylet, functions, output, libraries, receiver.post, start_tracing)
         host = ActorHost(
-            runtime, state, receiver, arguments, results, replies, generators, deferred, callbacks,
-            shutdown.force_exit, output,
-        )  # fmt: skip
+            runtime,
+            state,
+            receiver,
+            arguments,
+            results,
+            replies,
+            generators,
+            deferred,
+            callbacks,
+            shutdown.force_exit,
+            output,
+        )
         startup = ActorStartup(
-            runtime, host, functions, arguments, replies, output, objects, raylet, libraries, start_durable, peers,
+            runtime,
+            host,
+            functions,
+            arguments,
+            replies,
+            output,
+            objects,
+            raylet,
+            libraries,
+            start_durable,
+            peers,
             scoreboard,
-        )  # fmt: skip
+        )
         awaited = AwaitedWork(runtime, gcs, submitter.dispatcher, actors, groups)
         needs = NeedsSearch(runtime, raylet, peers, awaited, owned.unfinished)
         TurnKeeper(runtime, state, receiver, replies, peers)
         self._idleness = Idleness(state, events, submitter.table.by_id, runtime.reactor)
         self._meter = UsageMeter(runtime, state, functions, raylet, events)
         self.executor = Executor(
-            runtime, state, receiver, runner, results, replies, owned, setup, migration, shutdown, deferred,
-            startup.create_actor, self._idleness.may_move, self._meter, pauses,
-        )  # fmt: skip
+            runtime,
+            state,
+            receiver,
+            runner,
+            results,
+            replies,
+            owned,
+            setup,
+            migration,
+            shutdown,
+            deferred,
+            startup.create_actor,
+            self._idleness.may_move,
+            self._meter,
+            pauses,
+        )
 
         interrupts.install()
         runtime.add_lock(receiver.reactor.lock)
@@ -198,10 +265,13 @@ class Execution:
 
     def spans(self, since_s: float) -> list[tuple[str, float, float, str, str]]:
         """For the task stream: the waits and fetches after a Unix time, and the unfinished runs."""
-        found, running, now_s = self.events.pauses(since_s), self.state.running, system.wall_time()
+        found = self.events.pauses(since_s)
+        running = self.state.running
+        now_s = system.wall_time()
         for task_id, start_ms in self.started_ms().items():
             push = running if running is not None and running.task_id.hex() == task_id else None
-            kind, name = "repeated" if push and push.attempt else "running", push and self.functions.task_name(push)
+            kind = "repeated" if push and push.attempt else "running"
+            name = push and self.functions.task_name(push)
             found.append((kind, start_ms / 1e3, now_s, name or "", task_id))
         return found
 

@@ -32,7 +32,9 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
     if core is None or not locked or core.runtime.closed or all(_are_streams(logger)):
         _deliver(logger, record)
         return
-    record.msg, record.args = record.getMessage(), None  # the arguments may change
+    # the arguments may change
+    record.msg = record.getMessage()
+    record.args = None
     core.callbacks.submit(partial(_deliver, logger, record))
 
 

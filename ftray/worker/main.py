@@ -105,10 +105,25 @@ def worker_main(start: WorkerStart) -> None:
     runtime.raylet_endpoint = start.raylet_endpoint
     scoreboard = map_scoreboard(start.arena_fd, start.scoreboard_offset) if start.scoreboard_offset else None
     core.execution = execution = Execution(
-        runtime, core.raylet, core.gcs, core.liveness, core.peers, core.functions, core.objects, core.callbacks,
-        core.submitter, core.actors, core.canceller, core.ownership_transfer, output, core.unfinished_tasks.report_exit,
-        core.keepers, core.groups, core.task_manager.costs, scoreboard,
-    )  # fmt: skip
+        runtime,
+        core.raylet,
+        core.gcs,
+        core.liveness,
+        core.peers,
+        core.functions,
+        core.objects,
+        core.callbacks,
+        core.submitter,
+        core.actors,
+        core.canceller,
+        core.ownership_transfer,
+        output,
+        core.unfinished_tasks.report_exit,
+        core.keepers,
+        core.groups,
+        core.task_manager.costs,
+        scoreboard,
+    )
     NAMES.share(start.session_dir)
     core.objects.attach(Arena(start.arena_fd, start.arena_bytes))
     core.peers.absent = start.is_successor

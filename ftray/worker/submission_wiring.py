@@ -65,12 +65,23 @@ class Submission:
     """The submission components of one driver or worker. Local mode passes subclasses as the `_type` arguments."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
-        functions: FunctionTable, objects: ObjectAccess, borrowing: Borrowing, keepers: Keepers, callbacks: Callbacks,
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        gcs: GcsAccess,
+        liveness: Liveness,
+        peers: Peers,
+        functions: FunctionTable,
+        objects: ObjectAccess,
+        borrowing: Borrowing,
+        keepers: Keepers,
+        callbacks: Callbacks,
         callers: Callable[[], Callers | None],
-        streams_type: type[StreamManager] = StreamManager, submitter_type: type[TaskSubmitter] = TaskSubmitter,
-        actors_type: type[ActorSubmitter] = ActorSubmitter, canceller_type: type[TaskCanceller] = TaskCanceller,
-    ) -> None:  # fmt: skip
+        streams_type: type[StreamManager] = StreamManager,
+        submitter_type: type[TaskSubmitter] = TaskSubmitter,
+        actors_type: type[ActorSubmitter] = ActorSubmitter,
+        canceller_type: type[TaskCanceller] = TaskCanceller,
+    ) -> None:
         def dispatch() -> None:
             self.submitter.dispatch()
 
@@ -95,9 +106,22 @@ class Submission:
             from ftray.succession.worker.ownership_transfer import OwnershipTransfer  # few processes need it
 
             return OwnershipTransfer(
-                runtime, raylet, gcs, liveness, peers, functions, dispatcher, logic, recovery, groups, actors, copies,
-                escapes, keepers, objects.send_frees,
-            )  # fmt: skip
+                runtime,
+                raylet,
+                gcs,
+                liveness,
+                peers,
+                functions,
+                dispatcher,
+                logic,
+                recovery,
+                groups,
+                actors,
+                copies,
+                escapes,
+                keepers,
+                objects.send_frees,
+            )
 
         def channels_to(worker_id: bytes) -> list[Link]:
             links = [submitter.channels.get(worker_id), *submitter.fences.channels_to(worker_id)]
@@ -106,9 +130,13 @@ class Submission:
 
         config = runtime.config
         dispatcher = TaskDispatcher(
-            TaskTable(), config.lease_want_max, config.pipeline_depth_max, config.pipeline_work_ms * 1000.0,
-            config.recall_after_ms * 1000.0, runtime.entries,
-        )  # fmt: skip
+            TaskTable(),
+            config.lease_want_max,
+            config.pipeline_depth_max,
+            config.pipeline_work_ms * 1000.0,
+            config.recall_after_ms * 1000.0,
+            runtime.entries,
+        )
         self.policy = policy = OwnerPolicy(dispatcher, runtime.entries)
         objects.on_result_stored = policy.on_stored
         objects.kept = KeptResults(runtime.entries, dispatcher.backpressure.stored.by_id)
@@ -133,9 +161,24 @@ class Submission:
         copied = CopiedResults(runtime, objects, dispatcher)
         timeouts = TaskTimeouts(runtime, raylet, dispatcher, retries, tasks, logic, copied)
         self.submitter: TaskSubmitter = submitter_type(
-            runtime, raylet, liveness, objects, peers, dispatcher, retries, streams, tasks, logic, recovery,
-            resolver, leases, attempts, copied, timeouts, on_lease_lost,
-        )  # fmt: skip
+            runtime,
+            raylet,
+            liveness,
+            objects,
+            peers,
+            dispatcher,
+            retries,
+            streams,
+            tasks,
+            logic,
+            recovery,
+            resolver,
+            leases,
+            attempts,
+            copied,
+            timeouts,
+            on_lease_lost,
+        )
         submitter = self.submitter
         oom = OomRetries(runtime, raylet, tasks, retries, submitter)
         fatal = FatalTasks(runtime, gcs, dispatcher, retries, tasks, dispatch)
@@ -157,9 +200,11 @@ class Submission:
         RollCallAnswers(runtime, raylet, liveness, peers, channels_to, callers, escapes.received)
         self.ownership_transfer: Callable[[], OwnershipTransfer] = ownership_transfer
 
-        peers.tasks, peers.on_awaited = dispatcher.tasks.by_id, submitter.on_awaited
+        peers.tasks = dispatcher.tasks.by_id
+        peers.on_awaited = submitter.on_awaited
         resubmitter.connect(streams, tasks, submitter, failures, actors)
-        objects.recovery, objects.reconstruction = recovery, logic
+        objects.recovery = recovery
+        objects.reconstruction = logic
         costs.lacks_machines = lambda: bool(actors.unfitted or groups.unfitted) or leases.lacks_machines()
         objects.describe = reasons.of_object
         register = raylet.router.register

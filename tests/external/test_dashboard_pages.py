@@ -97,7 +97,8 @@ def browser(scene):
 def opened(browser, url, token, look="light"):
     """A page that has followed a login link. It must throw nothing, and ask only its dashboard, without the token."""
     with browser.new_context(**LOOKS[look]) as context:
-        page, problems = context.new_page(), []
+        page = context.new_page()
+        problems = []
         page.on("pageerror", lambda error: problems.append(error.stack))
         page.on("console", lambda line: "Content Security" in line.text and problems.append(line.text))
         page.on("request", lambda r: (not r.url.startswith(url) or token in r.url) and problems.append(r.url))
@@ -210,7 +211,8 @@ def test_a_page_on_another_port_can_do_nothing(browser, scene):
 def test_markup_and_terminal_codes_stay_text(page, scene):
     actor = ftray.remote(num_cpus=0)(Cache).options(name=MARKUP).remote()
     ftray.get([actor.pid.remote(), ftray.remote(num_cpus=0)(featurize).options(name=MARKUP).remote(0)])
-    name, line = MARKUP.replace("\x1b", r"\x1b"), MARKUP.partition("\x1b")[0]
+    name = MARKUP.replace("\x1b", r"\x1b")
+    line = MARKUP.partition("\x1b")[0]
     for route, text in (("actors", name), ("tasks?state=FINISHED", name), (f"logs/{scene.ids['logs']}", line)):
         visit(page, route)
         expect(page.locator("main")).to_contain_text(text)

@@ -62,7 +62,8 @@ class Bucket:
 
     def __init__(self, server, folder):
         port, self.admin = server
-        self.proxy, self._folder = Proxy(port), folder
+        self.proxy = Proxy(port)
+        self._folder = folder
         self.path = f"{BUCKET}/team/{uuid.uuid4().hex}"
         self.url = f"s3://{self.path}"
 
@@ -216,7 +217,8 @@ def test_a_killed_job_has_merged_its_logs_and_lost_nothing(bucket):
 
 def test_a_program_that_ends_without_shutdown_stores_what_waits(bucket, tmp_path):
     """The endpoint has a name, whose lookup needs a thread pool that Python stops before its exit functions."""
-    bucket.proxy.fault, bucket.proxy.only = EXPIRED, ("PUT",)
+    bucket.proxy.fault = EXPIRED
+    bucket.proxy.only = ("PUT",)
     env = {"URL": bucket.url, "COUNT": "3", "AWS_ENDPOINT_URL": f"http://localhost:{bucket.proxy.port}"}
     ending = (
         "import atexit; from support.processes import wait_for_file; "

@@ -22,7 +22,8 @@ def session(request: pytest.FixtureRequest) -> Iterator[Any]:
     """A node with two CPUs; afterwards nothing of it may be left, neither held nor running nor on disk."""
     mark = uuid.uuid4().hex
     before = shm_files()
-    begin, entry = NodeProcess.begin, preloading.entry_for(request.module)
+    begin = NodeProcess.begin
+    entry = preloading.entry_for(request.module)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(MARK, mark)
         patch.setattr(NodeProcess, "begin", lambda node, spec: begin(node, {**spec, "worker_entry": entry}))

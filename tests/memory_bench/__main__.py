@@ -64,7 +64,8 @@ def measure_row(row: Row, systems: list[str], repeats: int, setup: Setup) -> rep
                 figures = measure(row, system, setup)
                 said = ", ".join(f"{name} {round(value, 4):,}" for name, value in figures.items())
             except MeasurementError as error:
-                figures, said = None, f"failed: {error}"
+                figures = None
+                said = f"failed: {error}"
             samples[system].append(figures)
             print(f"{row.name} on {system}: {said}", file=sys.stderr)
     return samples

@@ -52,7 +52,8 @@ def make_block(half: int, items: int, block_id: tuple[int]) -> np.ndarray:
 
 def halves(run: Run) -> None:
     """The mean squared difference of the two halves of an array of 3.2 GB."""
-    half, items = run.scaled_side(64), run.scaled_side(BLOCK_ITEMS)
+    half = run.scaled_side(64)
+    items = run.scaled_side(BLOCK_ITEMS)
     with measured(run):
         array = da.map_blocks(make_block, half, items, chunks=((items,) * 2 * half,), meta=np.empty(0))
         mean = ((array[: half * items] - array[half * items :]) ** 2).mean().compute()
@@ -67,7 +68,8 @@ def make_rows(rows: int, side: int, block_id: tuple[int, int]) -> np.ndarray:
 
 def rechunk(run: Run) -> None:
     """A square array of 1.2 GB, from blocks of rows to blocks of columns."""
-    blocks, width = run.scaled_side(48), 256
+    blocks = run.scaled_side(48)
+    width = 256
     side = blocks * width
     with measured(run):
         array = da.map_blocks(make_rows, width, side, chunks=((width,) * blocks, (side,)), meta=np.empty((0, 0)))
@@ -87,8 +89,10 @@ def make_partition(number: int, rows: int, all_rows: int, prime: int) -> pd.Data
 
 def make_frame(run: Run, prime: int = PRIMES[0]) -> tuple[dd.DataFrame, int]:
     """A frame of 17 million rows, whose keys are the rows' numbers in another order, and its length."""
-    partitions, rows = run.scaled_side(PARTITIONS), run.scaled_side(PARTITION_ROWS)
-    all_rows, meta = partitions * rows, make_partition(0, 0, 1, prime)
+    partitions = run.scaled_side(PARTITIONS)
+    rows = run.scaled_side(PARTITION_ROWS)
+    all_rows = partitions * rows
+    meta = make_partition(0, 0, 1, prime)
     return dd.from_map(make_partition, range(partitions), args=(rows, all_rows, prime), meta=meta), all_rows
 
 
@@ -132,7 +136,8 @@ def groupby(run: Run) -> None:
 
 def make_series(run: Run, seed: int) -> tuple[dd.DataFrame, int]:
     """Dask's example data for 200 days, with a partition for each day and a row for each second, and its length."""
-    days, start = run.scaled(200), pd.Timestamp("2000-01-01")
+    days = run.scaled(200)
+    start = pd.Timestamp("2000-01-01")
     frame = timeseries(start, start + pd.Timedelta(days=days), freq="1s", partition_freq="1D", seed=seed)
     return frame.reset_index(), days * 86_400
 

@@ -60,7 +60,8 @@ def run_child(
 ) -> dict[str, float]:
     """Runs `program REQUEST RESULT`, and returns the figures in the file RESULT. Raises MeasurementError."""
     with tempfile.TemporaryDirectory() as folder:
-        result, log = Path(folder, "result.json"), Path(folder, "output.log")
+        result = Path(folder, "result.json")
+        log = Path(folder, "output.log")
         command = [*program, json.dumps(request), str(result)]
         environment = {**_environment(folder, checkout), **(variables or {})}
         with log.open("wb") as output:

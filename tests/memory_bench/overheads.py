@@ -37,7 +37,8 @@ def wait_for_file(path: str) -> None:
 
 def in_flight(run: Run) -> None:
     """200,000 empty tasks without dependencies, a thousand at a time."""
-    api, batches = run.system.api, run.scaled(200)
+    api = run.system.api
+    batches = run.scaled(200)
     task = api.remote(nothing)
 
     def finish(count: int) -> int:
@@ -53,8 +54,10 @@ def chain(run: Run) -> None:
     """A chain of 2,000 tasks. Each task takes and returns an array of 1 MB."""
     import numpy as np
 
-    api, count = run.system.api, run.scaled(2_000)
-    task, ref = api.remote(plus_one), api.put(np.zeros(CHAIN_BYTES // 8))
+    api = run.system.api
+    count = run.scaled(2_000)
+    task = api.remote(plus_one)
+    ref = api.put(np.zeros(CHAIN_BYTES // 8))
     with run.measured(__name__, "numpy"):
         for _ in range(count):
             ref = task.remote(ref)
@@ -65,10 +68,13 @@ def chain(run: Run) -> None:
 def waiting(run: Run, dependent: bool) -> None:
     """A million empty tasks, none of which can run until all are submitted. They wait for a CPU, or if `dependent` for
     one argument."""
-    api, count = run.system.api, run.scaled(1_000_000)
-    task, gate = api.remote(nothing), api.remote(wait_for_file)
+    api = run.system.api
+    count = run.scaled(1_000_000)
+    task = api.remote(nothing)
+    gate = api.remote(wait_for_file)
     with tempfile.TemporaryDirectory() as folder, run.measured(__name__):
-        started, opened = time.perf_counter(), Path(folder, "open")
+        started = time.perf_counter()
+        opened = Path(folder, "open")
         gates = [gate.remote(str(opened)) for _ in range(CPUS)]
         arguments = gates[:1] if dependent else []
         refs = [task.remote(*arguments) for _ in range(count)]
@@ -82,7 +88,9 @@ def put(run: Run) -> None:
     """The median time of 30 puts of 100 MB, into memory that the store has used before."""
     import numpy as np  # not at the top, so that it is not part of the driver's memory in the other rows
 
-    api, block, times = run.system.api, np.arange(PUT_BYTES // 8), []
+    api = run.system.api
+    block = np.arange(PUT_BYTES // 8)
+    times = []
     with run.measured():
         for _ in range(WARM_PUTS + run.scaled(30)):
             ref = None

@@ -61,7 +61,8 @@ class Consumer:
 
 def windowed(api: Any, chain: Callable[[int], Any], count: int) -> list[Any]:
     """Submits the chains, each when fewer than `WINDOW` are unfinished. Returns their last references."""
-    refs, unfinished = [], []
+    refs = []
+    unfinished = []
     for number in range(count):
         if len(unfinished) == WINDOW:
             _, unfinished = api.wait(unfinished)
@@ -72,7 +73,8 @@ def windowed(api: Any, chain: Callable[[int], Any], count: int) -> list[Any]:
 
 def stages(run: Run, window: bool = False) -> None:
     """160 loads, then 160 maps, then 160 reductions."""
-    api, count = run.system.api, run.scaled(160)
+    api = run.system.api
+    count = run.scaled(160)
     load, double, total = map(api.remote, (load_block, double_block, sum_block))
     with run.measured(__name__):
         if window:
@@ -87,7 +89,8 @@ def stages(run: Run, window: bool = False) -> None:
 
 def pairs(run: Run, window: bool = False) -> None:
     """Two lists of 100 loads, combined in pairs."""
-    api, count = run.system.api, run.scaled(100)
+    api = run.system.api
+    count = run.scaled(100)
     load, combine = map(api.remote, (load_block, combine_blocks))
     with run.measured(__name__):
         if window:
@@ -103,8 +106,10 @@ def pairs(run: Run, window: bool = False) -> None:
 
 def actor(run: Run, window: bool = False) -> None:
     """160 loads for an actor that needs 50 ms for each."""
-    api, count = run.system.api, run.scaled(160)
-    load, consumer = api.remote(load_block), api.remote(Consumer).remote()
+    api = run.system.api
+    count = run.scaled(160)
+    load = api.remote(load_block)
+    consumer = api.remote(Consumer).remote()
     api.get(consumer.consume.remote(np.zeros(1)))
     with run.measured(__name__):
         if window:
@@ -118,7 +123,8 @@ def actor(run: Run, window: bool = False) -> None:
 
 def generator(run: Run, window: bool = False) -> None:
     """A generator task yields 120 small blocks, for tasks that need 50 ms for each."""
-    api, count = run.system.api, run.scaled(120)
+    api = run.system.api
+    count = run.scaled(120)
     generate, consume = map(api.remote, (generate_blocks, consume_block))
     with run.measured(__name__):
         blocks = generate.remote(count)
@@ -132,8 +138,10 @@ def generator(run: Run, window: bool = False) -> None:
 
 def actor_source(run: Run, window: bool = False) -> None:
     """An actor loads 120 small blocks, for tasks that need 50 ms for each."""
-    api, count = run.system.api, run.scaled(120)
-    source, consume = api.remote(Source).remote(), api.remote(consume_block)
+    api = run.system.api
+    count = run.scaled(120)
+    source = api.remote(Source).remote()
+    consume = api.remote(consume_block)
     api.get(source.__ray_ready__.remote())
 
     def chain(number: int) -> Any:
@@ -146,8 +154,10 @@ def actor_source(run: Run, window: bool = False) -> None:
 
 def wait_loop(run: Run, window: bool = False) -> None:
     """120 small loads, which the driver takes with `wait` and `get`. It needs 50 ms for each."""
-    api, count = run.system.api, run.scaled(120)
-    load, sums = api.remote(load_small), []
+    api = run.system.api
+    count = run.scaled(120)
+    load = api.remote(load_small)
+    sums = []
     with run.measured(__name__):
         loads = (load.remote(i) for i in range(count))
         unread = list(islice(loads, WINDOW if window else count))

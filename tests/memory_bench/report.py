@@ -68,7 +68,8 @@ def _seconds(figures: Mapping[str, Any]) -> str:
     if figures["failed"]:
         return "**failed**"
     digits = 4 if figures["seconds"] < 0.1 else 2
-    text, times = f"{figures['seconds']:.{digits}f}", [each["seconds"] for each in figures["samples"]]
+    text = f"{figures['seconds']:.{digits}f}"
+    times = [each["seconds"] for each in figures["samples"]]
     if len(times) > 1:
         text += f" ({min(times):.{digits}f} – {max(times):.{digits}f})"
     if "submit_seconds" in figures:

@@ -51,7 +51,8 @@ class Run:
         """Has the workers import `modules`. Then records the block's time, spilled bytes and peak private memory."""
         self.system.warm(modules)
         spilled_before = self.system.spilled_bytes()
-        sizes, done = [private_bytes()], threading.Event()
+        sizes = [private_bytes()]
+        done = threading.Event()
 
         def sample() -> None:
             while not done.wait(SAMPLE_S):

@@ -19,7 +19,8 @@ import ftray
 MB = 1_000_000
 BACKLOG_TASK_S = 0.1
 REBUILD_LIMIT_S = 10.0
-LEAF_S, PARENTS = 0.1, 8
+LEAF_S = 0.1
+PARENTS = 8
 SETTLE_S = 2.0
 
 
@@ -66,7 +67,8 @@ def _readers(count: int) -> list[Any]:
 
 def large_input(run: Run) -> None:
     """One call takes over half of the node's memory for 5 s. Thirty small calls fill the other three CPUs as long."""
-    task, count = ftray.remote(use_heap), run.scaled(30)
+    task = ftray.remote(use_heap)
+    count = run.scaled(30)
     with run.measured(__name__):
         sizes = ftray.get([task.remote(560 * MB, count / 6), *(task.remote(MB, 0.5) for _ in range(count))])
     check("sizes", sizes, [560 * MB, *[MB] * count])
@@ -88,7 +90,9 @@ def long_reader(run: Run) -> None:
 
 def actors_in_turn(run: Run) -> None:
     """Each of six actors is handed its twelve blocks before the next one gets any. The store holds twelve."""
-    task, readers, count = ftray.remote(load), _readers(6), run.scaled(12)
+    task = ftray.remote(load)
+    readers = _readers(6)
+    count = run.scaled(12)
     with run.measured(__name__):
         sizes = ftray.get([reader.read.remote(task.remote(2 * MB), 0.3) for reader in readers for _ in range(count)])
     check("sizes", sizes, [2 * MB] * 6 * count)
@@ -96,7 +100,9 @@ def actors_in_turn(run: Run) -> None:
 
 def beside_chains(run: Run) -> None:
     """Ten plain tasks in a row, beside four chains whose steps store 200 KB. The chains are not waited for."""
-    step, plain, count = ftray.remote(advance), ftray.remote(pause), run.scaled(10)
+    step = ftray.remote(advance)
+    plain = ftray.remote(pause)
+    count = run.scaled(10)
     with run.measured(__name__):
         ends = [bytes(200_000)] * 4
         for _ in range(3 * count):
@@ -107,7 +113,9 @@ def beside_chains(run: Run) -> None:
 
 def beside_blocked(run: Run) -> None:
     """An unrelated task of 3 s, behind 24 tasks that wait in `get` for one of 10 s. These are not waited for."""
-    task, waiter, seconds = ftray.remote(pause), ftray.remote(get_first), 3 * run.scale
+    task = ftray.remote(pause)
+    waiter = ftray.remote(get_first)
+    seconds = 3 * run.scale
     with run.measured(__name__):
         awaited = task.remote(10 * run.scale)
         waiters = [waiter.remote([awaited]) for _ in range(24)]
@@ -117,7 +125,8 @@ def beside_blocked(run: Run) -> None:
 
 def lost_result(run: Run) -> None:
     """The time from the kill of a node until its result is back, behind 10,000 tasks. It is cut off after 10 s."""
-    cluster, task = run.system.cluster, ftray.remote(num_returns=2)(load_and_locate)
+    cluster = run.system.cluster
+    task = ftray.remote(num_returns=2)(load_and_locate)
     with run.measured(__name__):
         own_id = ftray.get_runtime_context().get_node_id()
         node = next(each for each in cluster.worker_nodes if each.node_id != own_id)
@@ -154,7 +163,8 @@ def two_jobs(run: Run) -> None:
 
 def busy_job() -> None:
     """The driver of one job. It reads a period of time, and prints how many of its tasks started in it."""
-    address, parents = sys.argv[1], int(sys.argv[2])
+    address = sys.argv[1]
+    parents = int(sys.argv[2])
     ftray.init(address=address, log_to_driver=False)
     print("connected", flush=True)
     period = json.loads(input())
@@ -164,7 +174,8 @@ def busy_job() -> None:
 
 def run_leaves(begin: float, end: float) -> int:
     """Submits enough tasks to fill all CPUs until `end`."""
-    task, count = ftray.remote(leaf), ftray.cluster_resources()["CPU"] * (end - begin + SETTLE_S) / LEAF_S
+    task = ftray.remote(leaf)
+    count = ftray.cluster_resources()["CPU"] * (end - begin + SETTLE_S) / LEAF_S
     return sum(ftray.get([task.remote(begin, end) for _ in range(round(count))]))
 
 

@@ -37,10 +37,13 @@ def sort_pieces(*pieces: np.ndarray) -> Summary:
 
 def sort(run: Run, side: int, size_bytes: int) -> None:
     """`side` blocks by `side` ranges. The pieces have the same size at every scale."""
-    api, piece_keys = run.system.api, size_bytes // 8 // side**2
+    api = run.system.api
+    piece_keys = size_bytes // 8 // side**2
     side = run.scaled_side(side)
     block_keys = side * piece_keys
-    load, cut, reduce = api.remote(load_keys), api.remote(num_returns=side)(cut_keys), api.remote(sort_pieces)
+    load = api.remote(load_keys)
+    cut = api.remote(num_returns=side)(cut_keys)
+    reduce = api.remote(sort_pieces)
     with run.measured(__name__, "numpy.random"):
         blocks = [load.remote(i, block_keys) for i in range(side)]
         pieces = [cut.remote(block, side) for block in blocks]

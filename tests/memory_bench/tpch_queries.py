@@ -40,7 +40,10 @@ def pricing_summary(read: Read) -> pd.DataFrame:
 
 
 def shipping_priority(read: Read) -> pd.DataFrame:
-    customers, orders, items, day = read("customer"), read("orders"), read("lineitem"), pd.Timestamp("1995-03-15")
+    customers = read("customer")
+    orders = read("orders")
+    items = read("lineitem")
+    day = pd.Timestamp("1995-03-15")
     customers = customers[customers.c_mktsegment == "BUILDING"]
     orders = orders[orders.o_orderdate < day].merge(customers, left_on="o_custkey", right_on="c_custkey")
     items = _with_revenue(items[items.l_shipdate > day].merge(orders, left_on="l_orderkey", right_on="o_orderkey"))
@@ -49,7 +52,8 @@ def shipping_priority(read: Read) -> pd.DataFrame:
 
 
 def order_priority(read: Read) -> pd.DataFrame:
-    orders, items = read("orders"), read("lineitem")
+    orders = read("orders")
+    items = read("lineitem")
     late = items[items.l_commitdate < items.l_receiptdate][["l_orderkey"]].drop_duplicates()
     orders = orders[_during(orders.o_orderdate, "1993-07-01", 3)]
     orders = orders.merge(late, left_on="o_orderkey", right_on="l_orderkey")
@@ -57,7 +61,8 @@ def order_priority(read: Read) -> pd.DataFrame:
 
 
 def local_supplier_volume(read: Read) -> pd.DataFrame:
-    regions, orders = read("region"), read("orders")
+    regions = read("region")
+    orders = read("orders")
     nations = read("nation").merge(regions[regions.r_name == "ASIA"], left_on="n_regionkey", right_on="r_regionkey")
     customers = read("customer").merge(nations, left_on="c_nationkey", right_on="n_nationkey")
     orders = orders[_during(orders.o_orderdate, "1994-01-01", 12)]
@@ -75,7 +80,8 @@ def revenue_change(read: Read) -> pd.DataFrame:
 
 
 def returned_items(read: Read) -> pd.DataFrame:
-    orders, items = read("orders"), read("lineitem")
+    orders = read("orders")
+    items = read("lineitem")
     orders = orders[_during(orders.o_orderdate, "1993-10-01", 3)]
     items = items[items.l_returnflag == "R"].merge(orders, left_on="l_orderkey", right_on="o_orderkey")
     items = items.merge(read("customer"), left_on="o_custkey", right_on="c_custkey")

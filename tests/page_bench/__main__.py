@@ -32,7 +32,8 @@ PAGES = (
     "overview", "faults", "nodes", "autoscaler", "jobs", "tasks", "stream", "actors", "usage", "objects", "groups",
     "logs", "task", "node", "job",
 )  # fmt: skip
-TASKS, WORKERS = 100_000, 4
+TASKS = 100_000
+WORKERS = 4
 NO_HEARTBEATS = dict.fromkeys(("heartbeat_timeout_ms", "heartbeat_timeout_protected_ms"), 3_600_000)
 DRAW = """(route) => new Promise((done) => {
   const started = performance.now();
@@ -112,13 +113,15 @@ def main():
         page.wait_for_selector("main[aria-busy=false]", timeout=120_000)
         print("| page | median (ms) | range | the dashboard's CPU time (ms) |\n| --- | ---: | ---: | ---: |")
         for name in options.pages:
-            times, cpu_times = [], []
+            times = []
+            cpu_times = []
             for _ in range(1 + options.repeats):  # The first fills the stand-ins' caches.
                 page.evaluate(DRAW, "none")
                 before_s = sum(server.cpu_times()[:2])
                 times.append(page.evaluate(DRAW, routes.get(name, name)))
                 cpu_times.append(1000 * (sum(server.cpu_times()[:2]) - before_s))
-            middle, cpu = statistics.median(times[1:]), statistics.median(cpu_times[1:])
+            middle = statistics.median(times[1:])
+            cpu = statistics.median(cpu_times[1:])
             notices = " ".join(page.locator(".notices").inner_text().split())[:200]
             print(f"| {name} | {middle:,.0f} | {min(times[1:]):,.0f} – {max(times[1:]):,.0f} | {cpu:,.0f} |", notices)
 

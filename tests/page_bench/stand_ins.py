@@ -27,7 +27,9 @@ def with_full_window(payload, window_s, stride):
 
 class StandIn:
     def __init__(self, number, ids, ask):
-        self._number, self._ids, self._ask = number, ids, ask
+        self._number = number
+        self._ids = ids
+        self._ask = ask
         self._answers = {}
 
     def own(self, real_id):

@@ -87,12 +87,14 @@ def main() -> int:
     if options.publish:
         publish(read(options.publish))
         return 0
-    names, folder = set(options.names), options.out.resolve()
+    names = set(options.names)
+    folder = options.out.resolve()
     plan = [(section, row) for section in SECTIONS for row in section.rows]
     if unknown := names - {each.name for pair in plan for each in pair}:
         parser.error(f"no section or row is named {min(unknown)}: --help lists them")
 
-    about, began = setup(options.scale), time.monotonic()
+    about = setup(options.scale)
+    began = time.monotonic()
     results = resumed(read(folder / "benchmarks.json"), about) if options.resume else Results(ORIGIN, about, {})
     for section, row in plan:
         if row.name not in results.rows and (not names or names & {section.name, row.name}):

@@ -9,8 +9,12 @@ from html import escape
 from published_bench.results import Results, times
 from published_bench.rows import SECTIONS
 
-WIDTH, LINE, TOP = 640, 21, 62
-LABELS_END, MIDDLE, DOUBLING = 262, 452, 44
+WIDTH = 640
+LINE = 21
+TOP = 62
+LABELS_END = 262
+MIDDLE = 452
+DOUBLING = 44
 DOUBLINGS_MAX = 3
 """A longer bar is cut off, and ends in a point."""
 TITLE = "ftray's speed as a multiple of the best alternative's"
@@ -31,7 +35,8 @@ def _bar(y: int, title: str, speed: float) -> Iterator[str]:
 
 
 def chart(results: Results) -> str:
-    bars, y = [], TOP
+    bars = []
+    y = TOP
     for section in SECTIONS:
         speeds = [(row.title, speed) for row in section.rows if (speed := results.speed(row))]
         if section.whole_programs and speeds:

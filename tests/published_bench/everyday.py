@@ -117,7 +117,8 @@ def grid_search(run: Run) -> None:
 def short_loops(run: Run) -> None:
     from joblib import Parallel, delayed
 
-    loops, numbers = run.scaled(30), range(100)
+    loops = run.scaled(30)
+    numbers = range(100)
     with run.joblib_backend(), run.timed():
         found = [Parallel()(delayed(square)(number) for number in numbers) for _ in range(loops)]
     check("the squares", found, [[square(number) for number in numbers]] * loops)
@@ -153,7 +154,8 @@ def shared_table(run: Run) -> None:
         run.map_in_pool("map", look_up, keys)
         return
     with run.timed():
-        table, task = ftray.put(INHERITED_TABLE), ftray.remote(look_up)
+        table = ftray.put(INHERITED_TABLE)
+        task = ftray.remote(look_up)
         found = ftray.get([task.remote(key, table) for key in keys])
     check("the entries", found, [look_up(key) for key in keys])
 

@@ -50,7 +50,9 @@ def _figure(outcome: Outcome, unit: str) -> str:
 
 
 def _cells(row: Row, results: Results) -> list[str]:
-    outcomes, speeds, speed = results.rows[row.name], results.speeds(row), results.speed(row)
+    outcomes = results.rows[row.name]
+    speeds = results.speeds(row)
+    speed = results.speed(row)
     others = sorted((each for each in outcomes if each != "ftray"), key=lambda each: speeds.get(each, float("inf")))
     return [
         row.title,

@@ -60,7 +60,8 @@ def measure(program: str, systems: list[str], options: argparse.Namespace) -> Sa
                 figures = run_child([sys.executable, "-m", "spot_bench.child"], request, options.limit + START_S)
                 said = ", ".join(f"{name} {round(value, 3):,}" for name, value in figures.items())
             except MeasurementError as error:
-                figures, said = None, f"failed: {error}"
+                figures = None
+                said = f"failed: {error}"
             samples[system].append(figures)
             print(f"{program} on {system}: {said}", file=sys.stderr)
     return samples

@@ -68,7 +68,8 @@ class Fleet:
 
 
 def run(cluster: Cluster, request: dict[str, Any]) -> dict[str, float]:
-    fleet, steps = Fleet(cluster), max(2, round(STEPS * request["scale"]))
+    fleet = Fleet(cluster)
+    steps = max(2, round(STEPS * request["scale"]))
     cluster.get([cluster.submit(compute, number) for number in range(2 * WORKERS)])
     ended: Future[float] = Future()
 

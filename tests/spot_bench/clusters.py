@@ -21,7 +21,8 @@ from memory_bench.systems import NODE_MEMORY_BYTES, POLL_S
 
 from ftray.wire.domains import MACHINE_LABEL, MARKET_LABEL, SPOT
 
-HEAD_STORE_BYTES, WORKER_STORE_BYTES = 1_000_000_000, 500_000_000
+HEAD_STORE_BYTES = 1_000_000_000
+WORKER_STORE_BYTES = 500_000_000
 FAILURES_MAX = 1_000_000
 Add = Callable[[int, int], int]
 """Calls a counter with a sequence number and an amount, and returns its total."""
@@ -48,7 +49,8 @@ class Cluster(Protocol):
 
 class Counter:
     def __init__(self, step_s: float) -> None:
-        self.step_s, self.total = step_s, 0
+        self.step_s = step_s
+        self.total = 0
 
     def add(self, amount: int) -> int:
         time.sleep(self.step_s)
@@ -58,7 +60,8 @@ class Counter:
 
 class RayLike:
     def __init__(self, api: Any, cluster: Any, is_labelled: bool) -> None:
-        self._api, self._cluster = api, cluster
+        self._api = api
+        self._cluster = cluster
         self._market = {MARKET_LABEL: SPOT} if is_labelled else {}
         self._numbers = itertools.count()
         self._remote = functools.cache(api.remote(max_retries=-1))
@@ -171,7 +174,8 @@ class Dask:
         self._numbers = itertools.count()
 
     def add_worker(self) -> list[int]:
-        name, scheduler = f"worker-{next(self._numbers)}", self._client.cluster.scheduler
+        name = f"worker-{next(self._numbers)}"
+        scheduler = self._client.cluster.scheduler
         options = f"--name {name} --nthreads 1 --no-nanny --no-dashboard --host 127.0.0.1".split()
         process = subprocess.Popen([sys.executable, "-m", "distributed.cli.dask_worker", scheduler.address, *options])
         while name not in scheduler.aliases:

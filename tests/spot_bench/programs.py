@@ -14,7 +14,8 @@ from memory_bench.run import check
 from spot_bench.clusters import Cluster, Progress
 from spot_bench.losses import WORKERS
 
-STEPS, STEP_S = 100, 0.3
+STEPS = 100
+STEP_S = 0.3
 RESULT_BYTES = 1_000_000
 DIGEST_BYTES = 32
 
@@ -34,7 +35,8 @@ def compute(number: int, *inputs: bytes) -> bytes:
 
 def iterative(cluster: Cluster, steps: int) -> None:
     """100 rounds, each of which needs the four 1 MB results of the last"""
-    results, expected = [], []
+    results = []
+    expected = []
     for _ in range(steps):
         results = [cluster.submit(compute, number, *results) for number in range(WORKERS)]
         expected = [digest(number, *expected) for number in range(WORKERS)]

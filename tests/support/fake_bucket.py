@@ -24,7 +24,9 @@ def always(error, *operations):
 class FakeBucket:
     """`fault(operation, name)` is called before each request, and may raise or block."""
 
-    location, appends, concurrency = "fake://bucket/job", False, 4
+    location = "fake://bucket/job"
+    appends = False
+    concurrency = 4
 
     def __init__(self, files=None):
         self.files = {} if files is None else files

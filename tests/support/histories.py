@@ -35,11 +35,13 @@ def _choosers() -> dict[type[Model], Callable[[], Chooser]]:
         return rng.choice([("read", ()), ("write", (rng.randrange(3),)), ("cas", (rng.randrange(3), rng.randrange(3)))])
 
     def table(rng: Random, _: str) -> Call:
-        key, value = rng.choice("xy"), rng.randrange(2)
+        key = rng.choice("xy")
+        value = rng.randrange(2)
         return rng.choice([("get", (key,)), ("put", (key, value)), ("put_new", (key, value)), ("delete", (key,))])
 
     def actors(rng: Random, _: str) -> Call:
-        name, actor = rng.choice("nnm"), rng.choice(("a1", "a2"))
+        name = rng.choice("nnm")
+        actor = rng.choice(("a1", "a2"))
         return rng.choice([("create", (name, actor)), ("get", (name,)), ("kill", (name, actor))])
 
     def queue(rng: Random, _: str) -> Call:

@@ -19,10 +19,13 @@ from typing import TypeVar
 from ftray.chaos.machines import enter_network
 
 T = TypeVar("T")
-TUNSETIFF, IFF_TAP, IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
+TUNSETIFF = 0x400454CA
+IFF_TAP = 0x0002
+IFF_NO_PI = 0x1000
 RECORD_TYPES = {4: 1, 6: 28}
 """IP version -> A or AAAA."""
-RESPONSE, NXDOMAIN = 0x8580, 3
+RESPONSE = 0x8580
+NXDOMAIN = 3
 
 
 def in_network(pid: int, function: Callable[[], T]) -> T:
@@ -57,7 +60,8 @@ class NameServer:
 
 
 def _response(query: bytes, names: dict[str, str]) -> bytes:
-    labels, offset = [], 12
+    labels = []
+    offset = 12
     while length := query[offset]:
         labels.append(query[offset + 1 : offset + 1 + length].decode())
         offset += 1 + length

@@ -10,7 +10,8 @@ from collections.abc import Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-USER, PASSWORD = "ada", "s3cr3t-phrase"
+USER = "ada"
+PASSWORD = "s3cr3t-phrase"
 
 
 def build_wheel(

@@ -56,7 +56,8 @@ class Project:
             cache.unlink()
 
     def run(self, *arguments: str, fresh: bool = False) -> Run:
-        results, log = self.folder.with_name("results"), self.folder.with_name("log")
+        results = self.folder.with_name("results")
+        log = self.folder.with_name("log")
         variables = {
             "TEST_CLUSTER": self.address, "TEST_RESULTS": str(results),
             "FTRAY_CHECKPOINT_DIR": "" if fresh else str(self.checkpoints),

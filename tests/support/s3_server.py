@@ -113,7 +113,9 @@ class Proxy:
     """`fault` is None, "reset", "hang", or the status and code of an S3 error. `only` limits it to some verbs."""
 
     def __init__(self, port):
-        self._fault, self.only, self.latency_s = None, None, 0.0
+        self._fault = None
+        self.only = None
+        self.latency_s = 0.0
         self._changed = threading.Condition()
         self.requests = collections.Counter()
         """By verb and the name's extension."""
@@ -166,7 +168,8 @@ class Proxy:
         fault = None
         while data := client.recv(1 << 16):
             if request := _REQUEST.match(data):
-                verb, path = request[1].decode(), request[2].decode()
+                verb = request[1].decode()
+                path = request[2].decode()
                 self.requests[verb, os.path.splitext(path.partition("?")[0])[1]] += 1
                 fault = self.fault if self.only is None or verb in self.only else None
                 time.sleep(self.latency_s)

@@ -55,7 +55,8 @@ class ServiceThread:
 
 class _Proxy:
     def __init__(self, thread: ServiceThread, component: Any) -> None:
-        self.thread, self.component = thread, component
+        self.thread = thread
+        self.component = component
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self.component, name)

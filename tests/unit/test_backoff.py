@@ -6,7 +6,8 @@ from ftray.backoff import Backoff
 
 
 def test_pauses_grow_alike_by_count_and_from_the_last_one() -> None:
-    backoff, last = Backoff(10.0, 50.0), 0.0
+    backoff = Backoff(10.0, 50.0)
+    last = 0.0
     assert [backoff.pause(earlier) for earlier in range(5)] == [10, 20, 40, 50, 50]
     assert [last := backoff.after(last) for _ in range(5)] == [10, 20, 40, 50, 50]
 

@@ -13,9 +13,11 @@ LIMIT = 5
 
 def losses_until_verdict(times_ms=(300,), is_spot=False, is_announced=False, other_after_ms=None, limit=LIMIT):
     """None if the work survives 50 losses."""
-    deaths, losses = NodeDeaths(), Losses()
+    deaths = NodeDeaths()
+    losses = Losses()
     for number in range(1, 51):
-        node_id, now_ms = bytes([number]), number * 100_000.0
+        node_id = bytes([number])
+        now_ms = number * 100_000.0
         deaths.on_loss(losses, Loss(node_id, now_ms, times_ms[number % len(times_ms)]))
         deaths.on_death(node_id, now_ms, is_spot, is_announced)
         if other_after_ms is not None:
@@ -44,7 +46,8 @@ def test_doubts_delay_or_prevent_the_verdict(history, count):
 
 
 def test_a_lease_that_is_lost_on_a_live_node_does_not_count():
-    deaths, losses = NodeDeaths(), Losses()
+    deaths = NodeDeaths()
+    losses = Losses()
     for number in range(30):
         deaths.on_loss(losses, Loss(b"node", number * 1_000.0, 300.0))
     assert deaths.evidence(losses, LIMIT, 1) is None
@@ -64,13 +67,16 @@ def test_new_progress_clears_the_losses(digests, count):
 def test_kills_at_a_steady_pace_blame_no_long_task(nodes, gap_ms):
     """Each node has a task that never ends, and none has a label."""
     for seed in range(30):
-        rng, deaths, now_ms = random.Random(seed), NodeDeaths(), 0.0
+        rng = random.Random(seed)
+        deaths = NodeDeaths()
+        now_ms = 0.0
         losses = [Losses() for _ in range(nodes)]
         started_ms = [0.0] * nodes
         is_trial = [False] * nodes
         for number in range(19):
             now_ms += rng.uniform(*gap_ms)
-            victim, node_id = rng.randrange(nodes), bytes([number])
+            victim = rng.randrange(nodes)
+            node_id = bytes([number])
             deaths.on_death(node_id, now_ms, False, False)
             if now_ms < started_ms[victim]:
                 continue

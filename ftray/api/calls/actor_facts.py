@@ -152,11 +152,14 @@ def check_durable(options: Mapping[str, Any], asynchronous: bool, class_name: st
         return
     concurrency = options.get("max_concurrency")
     if options.get("concurrency_groups"):
-        cause, remedy = "concurrency_groups", "Remove that option"
+        cause = "concurrency_groups"
+        remedy = "Remove that option"
     elif concurrency is not None and concurrency > 1:
-        cause, remedy = f"max_concurrency={concurrency}", "Remove that option"
+        cause = f"max_concurrency={concurrency}"
+        remedy = "Remove that option"
     elif asynchronous and concurrency is None:
-        cause, remedy = "async methods that run concurrently", "Use plain methods"
+        cause = "async methods that run concurrently"
+        remedy = "Use plain methods"
     else:
         return
     if asynchronous:

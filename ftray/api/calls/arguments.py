@@ -44,8 +44,9 @@ def _serialize_for_record(core: Core, args: tuple[Any, ...], kwargs: dict[str, A
         log.warning(
             "the constructor arguments of detached actor %s have more than %s bytes, so they are kept as objects, and "
             "it cannot restart after a stop of the whole cluster or from a backup. Let the constructor load its data",
-            class_name, f"{limit:,}",
-        )  # fmt: skip
+            class_name,
+            f"{limit:,}",
+        )
     return packed
 
 

@@ -44,7 +44,8 @@ def check_nodes(core: Core, count: int, what: str) -> None:
 
 def keep_put(core: Core, object_id: bytes, count: int) -> None:
     """Waits for the copies of a value that was just put. Raises CopiesUnavailableError."""
-    copies, taken_before = core.objects.copies, 0
+    copies = core.objects.copies
+    taken_before = 0
     while True:
         try:
             return copies.keep_put(object_id, count)
@@ -57,8 +58,9 @@ def keep_put(core: Core, object_id: bytes, count: int) -> None:
         if able < count:
             logging.getLogger("ftray.worker").warning(
                 "put(copies=%d) waits for lost spot nodes to be replaced: start one, or set min_nodes if an autoscaler "
-                "launches them", count,
-            )  # fmt: skip
+                "launches them",
+                count,
+            )
         while copies.count_nodes() < count:
             system.sleep(REPLACEMENT_POLL_S)
 

@@ -108,7 +108,8 @@ def fallback_selectors(options: Mapping[str, Any], what: str) -> list[Mapping[st
 
 
 def _in_group(strategy: PlacementGroupSchedulingStrategy, needs: Mapping[str, float], what: str) -> Placing:
-    group, index = strategy.placement_group, strategy.placement_group_bundle_index
+    group = strategy.placement_group
+    index = strategy.placement_group_bundle_index
     assert group is not None
     if group.is_empty:
         raise UsageValueError(f"the placement group of {what} is an empty one")

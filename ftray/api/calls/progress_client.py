@@ -230,7 +230,8 @@ class KeeperClient:
 def _driver(core: Core) -> Address | None:
     job_id = core.runtime.job_id
     if job_id not in _process.drivers:
-        job, found = ask_gcs(core, "finding the job's driver", core.gcs.job, job_id), None
+        job = ask_gcs(core, "finding the job's driver", core.gcs.job, job_id)
+        found = None
         if job is not None and job.state is JobState.RUNNING:
             node = ask_gcs(core, "finding the job's driver", core.gcs.node, job.node_id)
             address = node.endpoint if node is not None and node.endpoint.startswith("tcp:") else ""

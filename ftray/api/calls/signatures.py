@@ -129,7 +129,8 @@ class Arity:
         self.signature = signature
         self._fitting: set[tuple[Any, ...]] = set()
         """Call shapes already validated: the positional count, then the keyword names."""
-        self.low, self.high = 0, sys.maxsize
+        self.low = 0
+        self.high = sys.maxsize
         if signature is None:
             return
         low = high = 0
@@ -140,9 +141,12 @@ class Arity:
             elif parameter.kind is parameter.VAR_POSITIONAL:
                 high = sys.maxsize
             elif parameter.kind is parameter.KEYWORD_ONLY and parameter.default is parameter.empty:
-                self.low, self.high = 1, 0  # no count is always valid: bind each call
+                # no count is always valid: bind each call
+                self.low = 1
+                self.high = 0
                 return
-        self.low, self.high = low, high
+        self.low = low
+        self.high = high
 
     def check(self, what: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raises TypeError that gives the callee (`what`), its signature, and the mismatch."""

@@ -33,7 +33,8 @@ class _LocalConnection(ClusterConnection):
     """Read-only."""
 
     def __init__(self, core: LocalCore) -> None:
-        self.address, self.timeout_s = ClusterAddress((), b""), TIMEOUT_S
+        self.address = ClusterAddress((), b"")
+        self.timeout_s = TIMEOUT_S
         self._core = core
 
     def read_all(self, table: Table, cached: bool = False, prefix: bytes = b"") -> dict[bytes, Any]:

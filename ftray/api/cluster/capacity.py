@@ -11,7 +11,9 @@ from ftray.wire.placement import LAUNCH_LABEL
 def reachable_cpus() -> float:
     """The cluster's CPUs once the autoscaler, if there is one, has launched all it may for work that needs only
     CPUs."""
-    core, key = running_core(), ("autoscaler", b"spec")  # As in `autoscaler/records.py`, which few need.
+    # As in `autoscaler/records.py`, which few need.
+    core = running_core()
+    key = ("autoscaler", b"spec")
     stored = ask_gcs(core, "counting the cluster's CPUs", core.gcs.read_kv, *key)
     cpus = [(node["Resources"].get("CPU", 0.0), LAUNCH_LABEL in node["Labels"]) for node in nodes() if node["Alive"]]
     present: float = sum(count for count, _ in cpus)

@@ -37,7 +37,8 @@ class Progress:
     """One `get`, or the calls of one `wait` loop."""
 
     def __init__(self, call: str, printer: OutputPrinter) -> None:
-        self._call, self._printer = call, printer
+        self._call = call
+        self._printer = printer
         self._context = contextvars.copy_context()
         self._started_s = system.monotonic()
         self._due_s = self._started_s + PERIOD_S
@@ -50,7 +51,8 @@ class Progress:
         self._sampled = self._broken = False
 
     def enter(self, refs: Sequence[Any], entries: Mapping[bytes, Any]) -> None:
-        self._refs, self._entries = refs, entries
+        self._refs = refs
+        self._entries = entries
         if self._view is not None:
             self._guarded(self._view.unhide)
         self.tick()
@@ -68,12 +70,14 @@ class Progress:
             self._guarded(self._view.hide)
         self._returned += len(ready)
         self._returned_failed += self._count(ready)[1]
-        self._refs, self._entries = (), {}
+        self._refs = ()
+        self._entries = {}
 
     def end(self) -> None:
         if self._view is not None:
             self._guarded(lambda: self._sample(ended=True))
-        self._refs, self._entries = (), {}
+        self._refs = ()
+        self._entries = {}
 
     def _count(self, refs: Sequence[Any]) -> tuple[int, int]:
         """How many are ready, and how many of those have failed. A generator counts once it is returned."""
@@ -87,7 +91,9 @@ class Progress:
         done, failed = self._count(self._refs)
         self._due_s = now_s + max(PERIOD_S / 2, (system.monotonic() - now_s) / SAMPLING_SHARE)
         self._sampled = True
-        done, failed, total = done + self._returned, failed + self._returned_failed, self._returned + len(self._refs)
+        done = done + self._returned
+        failed = failed + self._returned_failed
+        total = self._returned + len(self._refs)
         first_s, first_done = self._first = self._first or (now_s, done)
         if now_s - self._started_s >= DELAY_S:
             rate = (done - first_done) / (now_s - first_s) if done > first_done and now_s > first_s else 0.0

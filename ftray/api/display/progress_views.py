@@ -19,7 +19,8 @@ from ftray.api.display.screen import OutputLine
 from ftray.wire.text import colours_wanted
 
 LINE_PERIOD_S = 10.0
-BAR_COLUMNS_MIN, BAR_COLUMNS_MAX = 5, 30
+BAR_COLUMNS_MIN = 5
+BAR_COLUMNS_MAX = 30
 TEXT_COLUMNS = 56
 """Room for the text beside a bar, so that its width stays the same."""
 
@@ -77,7 +78,8 @@ class View:
 
 class LineView(View):
     def __init__(self, printer: OutputPrinter) -> None:
-        self._printer, self._due_s = printer, 0.0
+        self._printer = printer
+        self._due_s = 0.0
 
     def show(self, figures: Figures) -> None:
         if figures.ended or figures.elapsed_s >= self._due_s:
@@ -89,7 +91,9 @@ class TerminalView(View):
     def __init__(self, printer: OutputPrinter) -> None:
         from rich.console import Console
 
-        self._printer, self._key, self._text = printer, f"progress {id(self)}", ""
+        self._printer = printer
+        self._key = f"progress {id(self)}"
+        self._text = ""
         self._colours = colours_wanted(os.environ) is not False
         self._console = Console(
             file=sys.stderr,

@@ -68,7 +68,8 @@ class Screen:
         """Returns the text to write for `lines`. `columns` is the terminal width, or 0 for a non-terminal."""
         out: list[str] = []
         for line in lines:
-            label, source = self._prefix(line, colours), (abs(line.stream), line.worker)
+            label = self._prefix(line, colours)
+            source = (abs(line.stream), line.worker)
             if columns:
                 if line.stream < 0:
                     self._open[source] = label
@@ -90,7 +91,8 @@ class Screen:
     def _prefix(self, line: OutputLine, colours: bool) -> str:
         if not line.name:
             return line.text
-        label, end = f"({line.name} {line.worker})" if line.worker else f"({line.name})", ""
+        label = f"({line.name} {line.worker})" if line.worker else f"({line.name})"
+        end = ""
         if colours:
             colour = self._colours.setdefault(line.worker, PALETTE[len(self._colours) % len(PALETTE)])
             label = f"\x1b[{colour}m{label}{PLAIN}"

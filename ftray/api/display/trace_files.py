@@ -11,7 +11,8 @@ import os
 import threading
 from typing import Any
 
-EVENTS, TRACE = "events.jsonl", "trace.json"
+EVENTS = "events.jsonl"
+TRACE = "trace.json"
 EVENTS_MAX = 2_000_000
 """Further events are dropped, and the log's last line reports that."""
 
@@ -58,7 +59,8 @@ def trace_events(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
     for event in events:
         if "time" not in event:
             continue
-        name, pid = event["node"], event["pid"]
+        name = event["node"]
+        pid = event["pid"]
         if name not in nodes:
             nodes[name] = len(nodes) + 1
             made.append({"ph": "M", "name": "process_name", "pid": nodes[name], "args": {"name": f"node {name}"}})

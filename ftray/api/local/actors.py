@@ -84,9 +84,13 @@ class MethodCall(Call):
     def __init__(self, core: LocalCore, local_actor: LocalActor, task: TaskRecord, payload: bytes) -> None:
         message: Any = task
         super().__init__(
-            core, task, payload, Place(core, local_actor.needs, local_actor), local_actor.creation.environment,
+            core,
+            task,
+            payload,
+            Place(core, local_actor.needs, local_actor),
+            local_actor.creation.environment,
             lambda: local_actor.mode.method(message) if local_actor.mode is not None else _raise_exit,
-        )  # fmt: skip
+        )
         self.local_actor = local_actor
         self.own_name = f"{local_actor.creation.class_name}.{task.method}"
 
@@ -191,7 +195,8 @@ class LocalActors(ActorSubmitter):
 
     def exits(self, local_actor: LocalActor, task: TaskRecord, error: BaseException) -> None:
         """Handles a method that exited its actor. Call without the lock."""
-        core, actor_id = self.core, local_actor.creation.task_id
+        core = self.core
+        actor_id = local_actor.creation.task_id
         code = error.code if isinstance(error, SystemExit) else None
         how = f"a method called sys.exit({code!r})" if code else "exit_actor was called"
         cause = self._cause(local_actor, how)
@@ -219,7 +224,8 @@ class LocalActors(ActorSubmitter):
             self._construct(local_actor, record)
 
     def _construct(self, local_actor: LocalActor, record: ActorRecord) -> None:
-        core, creation = self.core, local_actor.creation
+        core = self.core
+        creation = local_actor.creation
         actor_id = creation.task_id
         local_actor.incarnation = record.incarnation
         self._release(local_actor)
@@ -255,7 +261,8 @@ class LocalActors(ActorSubmitter):
         local_actor = self.alive.pop(actor_id, None)
         if local_actor is None:
             return
-        core, calls = self.core, self.calls.get(actor_id)
+        core = self.core
+        calls = self.calls.get(actor_id)
         for task in self.unfinished():
             if calls is not None and task.actor is calls:
                 core.task_manager.fail(task, death_error(calls, task))
@@ -293,13 +300,21 @@ class ConstructorCall(Call):
     def __init__(self, core: LocalCore, local_actor: LocalActor) -> None:
         creation = local_actor.creation
         task = TaskRecord(
-            creation.task_id, FunctionInfo(b"", f"{creation.class_name}.__init__"), 0, 0, deps=local_actor.deps,
+            creation.task_id,
+            FunctionInfo(b"", f"{creation.class_name}.__init__"),
+            0,
+            0,
+            deps=local_actor.deps,
             attempt=local_actor.incarnation,
-        )  # fmt: skip
+        )
         super().__init__(
-            core, task, creation.args, Place(core, local_actor.needs, local_actor), creation.environment,
+            core,
+            task,
+            creation.args,
+            Place(core, local_actor.needs, local_actor),
+            creation.environment,
             lambda: core.function(creation.class_id),
-        )  # fmt: skip
+        )
         self.local_actor = local_actor
 
     def run(self) -> None:
@@ -324,9 +339,15 @@ class LocalCreator(ActorCreator):
     _actors: LocalActors
 
     def create(
-        self, creation: ActorCreation, register: RegisterActor, deps: Deps, holds: tuple[bytes, ...], wait: bool,
-        export: object = None, captured: tuple[bytes, ...] = (),
-    ) -> bytes:  # fmt: skip
+        self,
+        creation: ActorCreation,
+        register: RegisterActor,
+        deps: Deps,
+        holds: tuple[bytes, ...],
+        wait: bool,
+        export: object = None,
+        captured: tuple[bytes, ...] = (),
+    ) -> bytes:
         actors = self._actors
         actors.core.functions.keep(creation.class_id)
         actors.core.objects.wait_for_arguments(deps)

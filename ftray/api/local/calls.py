@@ -111,9 +111,14 @@ class Call:
     """One call and its retries. `find` returns the callable for each attempt."""
 
     def __init__(
-        self, core: LocalCore, task: TaskRecord, payload: bytes, here: Place, environment: str,
+        self,
+        core: LocalCore,
+        task: TaskRecord,
+        payload: bytes,
+        here: Place,
+        environment: str,
         find: Callable[[], Callable[..., Any]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.core = core
         self.task = task
         self.payload = payload
@@ -132,7 +137,8 @@ class Call:
 
     def is_ready(self) -> bool:
         """Waits for the arguments. If one has failed, fails the call and returns False."""
-        core, task = self.core, self.task
+        core = self.core
+        task = self.task
         failed = core.objects.wait_for_arguments(task.deps)
         if failed is not None:
             with core.runtime.lock:
@@ -234,7 +240,8 @@ class Call:
 
     def failed(self, error: BaseException) -> bool:
         """Handles an exception. Returns True to retry. Re-raises an error that is not meant for `get`."""
-        core, task = self.core, self.task
+        core = self.core
+        task = self.task
         allowed = task.retry_exceptions
         if allowed is not True and allowed:
             allowed = any(f"{c.__module__}.{c.__qualname__}" in allowed for c in type(error).__mro__)

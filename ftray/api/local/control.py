@@ -75,7 +75,8 @@ class LocalControl(GcsAccess):
 
     def _place(self, command: CreateGroup) -> None:
         """Places the group immediately: there is one node, and no other user of its resources."""
-        group_id, node_id = command.group_id, self.core.runtime.node_id
+        group_id = command.group_id
+        node_id = self.core.runtime.node_id
         if not self.state.store.placement_groups[group_id].attempt:
             for step in (
                 GroupPlacing(group_id, 0, dict.fromkeys(range(len(command.bundles)), node_id)),

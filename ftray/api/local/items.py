@@ -65,7 +65,8 @@ class Producer:
 
     def _store(self, item: Any) -> None:
         """Stores a yielded item. Raises SerializationError."""
-        core, task = self.call.core, self.call.task
+        core = self.call.core
+        task = self.call.task
         value = serialize(item, f"item {self.index}")
         data = value.to_bytes()
         with core.runtime.lock:
@@ -85,7 +86,8 @@ class Producer:
 
     def _end(self) -> None:
         self._fail()
-        core, task = self.call.core, self.call.task
+        core = self.call.core
+        task = self.call.task
         with core.runtime.lock:
             core.streams.ended(task, self.index)
         self.call.done()

@@ -50,7 +50,8 @@ class AsyncioLoop:
         self._thread.start()
 
     def _run(self) -> None:
-        asyncio, loop = self._asyncio, self._loop
+        asyncio = self._asyncio
+        loop = self._loop
         asyncio.set_event_loop(loop)
         loop.run_forever()
         left = asyncio.all_tasks(loop)

@@ -38,9 +38,12 @@ def begin(
     for `runtime_env` the errors of `packaging.pack_environment`."""
     core = LocalCore(config_from(os.environ, {**(system_config or {}), "inline_bytes_max": NO_LIMIT}))
     add_submission(
-        core, streams_type=LocalStreams, submitter_type=LocalSubmitter, actors_type=LocalActors,
+        core,
+        streams_type=LocalStreams,
+        submitter_type=LocalSubmitter,
+        actors_type=LocalActors,
         canceller_type=LocalCanceller,
-    )  # fmt: skip
+    )
     core.streams.core = core.submitter.core = core.actors.core = core.canceller.core = core
     core.objects.streams = core.streams
     core.runtime.namespace = namespace or os.urandom(16).hex()

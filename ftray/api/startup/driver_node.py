@@ -58,11 +58,20 @@ def driver_node_spec(address: str, environ: Mapping[str, str]) -> dict[str, Any]
     except ValueError as error:
         raise ValueError(f"FTRAY_NODE_ADVERTISE: {error}") from None
     return {
-        "head": False, "address": address.strip().removeprefix("ftray://"), "token": token, "lifeline": True,
-        "host": host or None, "port": int(port) if port else public_port, "advertise": advertise or None,
-        "num_cpus": 0, "num_gpus": 0, "memory": 0, "labels": {DRIVER_NODE_LABEL: "true"},
-        "join_timeout_ms": JOIN_TIMEOUT_MS, "config": {"idle_workers_extra": 0},
-    }  # fmt: skip
+        "head": False,
+        "address": address.strip().removeprefix("ftray://"),
+        "token": token,
+        "lifeline": True,
+        "host": host or None,
+        "port": int(port) if port else public_port,
+        "advertise": advertise or None,
+        "num_cpus": 0,
+        "num_gpus": 0,
+        "memory": 0,
+        "labels": {DRIVER_NODE_LABEL: "true"},
+        "join_timeout_ms": JOIN_TIMEOUT_MS,
+        "config": {"idle_workers_extra": 0},
+    }
 
 
 def join_error(address: str, error: NotStartedError) -> Exception:

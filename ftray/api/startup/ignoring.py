@@ -140,7 +140,8 @@ def _bracket(match: re.Match[str]) -> str:
     beyond = sorted((max(low, 128), high) for low, high in ranges if max(low, 128) <= high)
     if negated:
         plain = {chr(code) for code in range(128)} - plain
-        gaps, at = [], 128
+        gaps = []
+        at = 128
         for low, high in beyond:
             gaps.append((at, low - 1))
             at = max(at, high + 1)

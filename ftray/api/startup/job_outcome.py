@@ -62,7 +62,8 @@ def log_cost(runtime: Runtime) -> None:
         from ftray.history.costs import describe_cost
         from ftray.wire.tool_client import ToolClient
 
-        endpoint, tls_dir = runtime.raylet_endpoint, runtime.reactor.tls_dir
+        endpoint = runtime.raylet_endpoint
+        tls_dir = runtime.reactor.tls_dir
         with ToolClient(
             endpoint, runtime.token, runtime.cluster_id, timeout_s=REPORT_TIMEOUT_S, tls_dir=tls_dir
         ) as node:

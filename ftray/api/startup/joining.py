@@ -71,7 +71,8 @@ def join(
     worker_id = system.urandom(16)
     session_dir: str = info["session_dir"]
     endpoint = driver_socket(session_dir, worker_id)
-    token, cluster_id = bytes.fromhex(info["token"]), bytes.fromhex(info["cluster_id"])
+    token = bytes.fromhex(info["token"])
+    cluster_id = bytes.fromhex(info["cluster_id"])
     submitted = None
     if "FTRAY_JOB" in os.environ:
         from ftray.api.startup.submitted import JobLink
@@ -99,10 +100,19 @@ def join(
         core.raylet.connect(
             info["raylet_endpoint"],
             RegisterClient(
-                worker_id, system.getpid(), endpoint, True, b"", shown(" ".join(sys.argv))[:500], namespace,
-                log_to_driver, paths, cwd, trace is not None,
+                worker_id,
+                system.getpid(),
+                endpoint,
+                True,
+                b"",
+                shown(" ".join(sys.argv))[:500],
+                namespace,
+                log_to_driver,
+                paths,
+                cwd,
+                trace is not None,
             ),
-        )  # fmt: skip
+        )
         with core.runtime.lock:
             core.runtime.flush()
         answer = core.raylet.registered

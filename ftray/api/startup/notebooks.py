@@ -64,7 +64,8 @@ class Notebook:
         shell.events.register("post_run_cell", self._after_cell)
 
     def _before_cell(self, info: Any) -> None:
-        edited, core = self._modules.take_edited(), core_or_none()
+        edited = self._modules.take_edited()
+        core = core_or_none()
         if core is None:
             return
         if edited and core.runtime.config.follow_edited_modules:

@@ -92,11 +92,14 @@ class PackageStore(Protocol):
 
 class _GcsStore:
     def __init__(self, core: Core) -> None:
-        self._core, self.bytes_max, self.session = core, core.runtime.config.package_bytes_max, core.runtime.worker_id
+        self._core = core
+        self.bytes_max = core.runtime.config.package_bytes_max
+        self.session = core.runtime.worker_id
 
     def upload(self, field: str, full: str, data: bytes, suffix: str) -> str:
         """Uploads a package unless it exists, and returns its URI. Raises GcsUnavailableError, RuntimeEnvSetupError."""
-        core, digest = self._core, content_hash(data)
+        core = self._core
+        digest = content_hash(data)
         _use(core, digest)
         if ask_gcs(core, "uploading a runtime_env", core.gcs.read_kv, PACKAGES, digest) is None:
             log.info("%s: uploading %s (%d bytes)", field, full, len(data))

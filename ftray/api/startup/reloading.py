@@ -85,6 +85,7 @@ def use_edited_code(core: Core, modules: list[str]) -> str:
 
 def _present(plain: Any, modules: list[str], remote_type: type) -> Any:
     """The function or class that now has this one's name. A reload leaves `from module import name` with the old."""
-    module, name = getattr(plain, "__module__", None), getattr(plain, "__qualname__", "")
+    module = getattr(plain, "__module__", None)
+    name = getattr(plain, "__qualname__", "")
     found = getattr(sys.modules.get(module), name, None) if module in modules else None
     return found.__wrapped__ if isinstance(found, remote_type) else plain  # type: ignore[attr-defined]

@@ -60,7 +60,8 @@ class JobLink(msgspec.Struct, frozen=True):
         """Records the driver. Returns the environment of its tasks: `runtime_env` merged over the job's."""
         from ftray.worker.runtime.waiting import Answer
 
-        job_id, stored = core.runtime.job_id, Answer()
+        job_id = core.runtime.job_id
+        stored = Answer()
         driver = Driver(
             time.time_ns() // 1_000_000, job_id, os.getpid(), self.incarnation, core.checkpoints is not None
         )

@@ -59,7 +59,10 @@ def _classify(status: int, message: str) -> tuple[Failure, str]:
 
 class KubernetesProvider:
     def __init__(self, options: Options, access: ClusterAccess, client: Any, namespace: str) -> None:
-        self._options, self._access, self._client, self._namespace = options, access, client, namespace
+        self._options = options
+        self._access = access
+        self._client = client
+        self._namespace = namespace
 
     def launch(self, launch: Launch) -> None:
         owner_uid = None

@@ -285,7 +285,8 @@ def _tell_node(spec: Json) -> None:
 
 def machine_of(access: ClusterAccess, pod: Json) -> Machine | None:
     """None for a pod that this cluster did not create, such as a copy of one of its pods."""
-    name, labels = pod["metadata"]["name"], pod["metadata"].get("labels", {})
+    name = pod["metadata"]["name"]
+    labels = pod["metadata"].get("labels", {})
     launch_id = labels.get(LAUNCH_LABEL)
     if not launch_id or name != pod_name(access, launch_id) or not cluster_labels(access).items() <= labels.items():
         return None

@@ -37,7 +37,8 @@ STOP_TIMEOUT_S = 10.0
 KILL_TIMEOUT_S = 5.0
 POLL_S = 0.01
 OUTPUT_TAIL_BYTES = 2048
-_LOCK, _OUTPUT = "lock", "output"
+_LOCK = "lock"
+_OUTPUT = "output"
 
 
 class Options(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=True):
@@ -92,10 +93,16 @@ class LocalProvider:
         detach = "import os; os.fork() and os._exit(0); "  # Before the imports, since the launcher waits for it.
         with open(os.path.join(folder, _OUTPUT), "ab") as output:
             subprocess.run(
-                [*python, detach + code, folder, *launch.arguments], env=environment, stdin=subprocess.DEVNULL,
-                stdout=output, stderr=output, pass_fds=(lock,), start_new_session=True, timeout=SPAWN_TIMEOUT_S,
+                [*python, detach + code, folder, *launch.arguments],
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                pass_fds=(lock,),
+                start_new_session=True,
+                timeout=SPAWN_TIMEOUT_S,
                 check=False,
-            )  # fmt: skip
+            )
 
     def machines(self) -> list[Machine]:
         try:
@@ -146,7 +153,8 @@ def _ended(folder: str) -> Iterator[bool]:
 
 def _end(folder: str, signum: int, timeout_s: float) -> bool:
     """Signals the machine once, and removes its folder when it has ended. False on timeout."""
-    deadline, signalled = time.monotonic() + timeout_s, False
+    deadline = time.monotonic() + timeout_s
+    signalled = False
     while time.monotonic() < deadline:
         with _ended(folder) as ended:
             if ended:
@@ -180,7 +188,8 @@ def _process(folder: str) -> dict[str, Any] | None:
 
 
 def _reason(folder: str) -> str:
-    output, code = _tail(folder, _OUTPUT), _tail(folder, EXIT_CODE)
+    output = _tail(folder, _OUTPUT)
+    code = _tail(folder, EXIT_CODE)
     if "Error: " in output:
         return " ".join(output[output.rfind("\n", 0, output.rindex("Error: ")) + 1 :].removeprefix("Error: ").split())
     if code:

@@ -18,12 +18,14 @@ from pathlib import Path
 
 from ftray.session import dir_lock
 
-PROCESS, EXIT_CODE = "process", "exit-code"
+PROCESS = "process"
+EXIT_CODE = "exit-code"
 HOLDER_POLL_S = 1.0
 
 
 def main() -> None:
-    folder, pid = Path(sys.argv.pop(1)), os.getpid()
+    folder = Path(sys.argv.pop(1))
+    pid = os.getpid()
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # The head may ignore or block it.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     process = {"pid": pid, "start_ticks": dir_lock.start_ticks(pid), "processes": dir_lock.processes()}

@@ -37,7 +37,8 @@ def create(options: Options, access: ClusterAccess) -> SlurmProvider:
 
 class SlurmProvider:
     def __init__(self, options: Options, access: ClusterAccess) -> None:
-        self._options, self._access = options, access
+        self._options = options
+        self._access = access
         self._environ = slurm_jobs.clean_environment(os.environ)
         self._log_dir = os.path.abspath(os.path.expanduser(options.log_dir))
         self._lock = threading.Lock()

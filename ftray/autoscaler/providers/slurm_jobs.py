@@ -87,7 +87,8 @@ def settings_of(options: Options, node_type: NodeType) -> NodeOptions:
     own = msgspec.convert(node_type.options, NodeOptions)
     merged = {}
     for name in NodeOptions.__struct_fields__:
-        general, special = getattr(options, name), getattr(own, name)
+        general = getattr(options, name)
+        special = getattr(own, name)
         merged[name] = general + special if isinstance(special, tuple) else general if special is None else special
     return NodeOptions(**merged)
 
@@ -97,9 +98,18 @@ def clean_environment(environ: Mapping[str, str]) -> dict[str, str]:
     prefixes = ("SLURM_", "SLURMD_", "SBATCH_", "SRUN_", "SALLOC_", "SQUEUE_", "SCANCEL_", "PMI_", "PMIX_")
     kept = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT")
     names = (
-        "FTRAY_TOKEN", "FTRAY_ADDRESS", "FTRAY_SESSION_ROOT", "FTRAY_TLS_DIR", "TMPDIR", "HOSTNAME", "NOTIFY_SOCKET",
-        "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL",
-    )  # fmt: skip
+        "FTRAY_TOKEN",
+        "FTRAY_ADDRESS",
+        "FTRAY_SESSION_ROOT",
+        "FTRAY_TLS_DIR",
+        "TMPDIR",
+        "HOSTNAME",
+        "NOTIFY_SOCKET",
+        "CUDA_VISIBLE_DEVICES",
+        "HIP_VISIBLE_DEVICES",
+        "ROCR_VISIBLE_DEVICES",
+        "GPU_DEVICE_ORDINAL",
+    )
     return {
         name: value
         for name, value in environ.items()
@@ -124,7 +134,8 @@ def _notice_s(settings: NodeOptions) -> int:
 
 def _memory(node_type: NodeType) -> tuple[int, int] | None:
     """The bytes for tasks and for the store, in a node's usual proportion; None if the type sets neither."""
-    tasks, store = int(node_type.resources.get("memory", 0)), node_type.object_store_bytes or 0
+    tasks = int(node_type.resources.get("memory", 0))
+    store = node_type.object_store_bytes or 0
     if not tasks and not store:
         return None
     ratio = STORE_SHARE / HEAP_SHARE
@@ -139,17 +150,27 @@ def sbatch_command(name: str, node_type: NodeType, settings: NodeOptions, log_di
     if memory and not any(option.startswith(("--mem=", "--mem-per-")) for option in settings.sbatch_options):
         command.append(f"--mem={math.ceil(round(sum(memory) / (HEAP_SHARE + STORE_SHARE)) / MIB)}M")
     chosen = {
-        "partition": settings.partition, "account": settings.account, "qos": settings.qos,
-        "constraint": settings.constraint, "time": settings.time_limit,
-    }  # fmt: skip
+        "partition": settings.partition,
+        "account": settings.account,
+        "qos": settings.qos,
+        "constraint": settings.constraint,
+        "time": settings.time_limit,
+    }
     return [
         *command,
         *(f"--{option}={value}" for option, value in chosen.items() if value is not None),
         f"--chdir={directory}",
         *settings.sbatch_options,
-        "--nodes=1", "--ntasks=1", f"--job-name={name}", "--dependency=singleton", "--no-requeue", "--export=ALL",
-        f"--signal=B:USR1@{_notice_s(settings)}", f"--output={log_dir.replace('%', '%%')}/{LOG_NAME}", "--parsable",
-    ]  # fmt: skip
+        "--nodes=1",
+        "--ntasks=1",
+        f"--job-name={name}",
+        "--dependency=singleton",
+        "--no-requeue",
+        "--export=ALL",
+        f"--signal=B:USR1@{_notice_s(settings)}",
+        f"--output={log_dir.replace('%', '%%')}/{LOG_NAME}",
+        "--parsable",
+    ]
 
 
 def batch_script(python: Sequence[str], launch: Launch, settings: NodeOptions, log_dir: str) -> str:

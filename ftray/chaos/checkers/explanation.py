@@ -80,7 +80,8 @@ class Explanation:
 def explain(problem: Problem, found: Found, key: Hashable) -> Explanation:
     """The explanation of a search that found nothing."""
     assert found.blocked is not None
-    operations, model = problem.operations, problem.model
+    operations = problem.operations
+    model = problem.model
     culprit = operations[found.blocked]
     limit = problem.return_of[found.blocked]
     start = model.initial()

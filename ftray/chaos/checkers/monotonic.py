@@ -189,7 +189,8 @@ class _Check:
                 f"{counted(repeated, 'change')} would come twice"
             )
         self.lost_before(place, f"then it resumed after revision {each.after}")
-        self.next, self.seen = place, each.after
+        self.next = place
+        self.seen = each.after
 
     def snapshot(self, each: Snapshot) -> None:
         self.snapshots += 1
@@ -197,7 +198,8 @@ class _Check:
         if each.revision < self.seen:
             self.problems.append(f"it got a snapshot of revision {each.revision} when it was at {self.seen} already")
         if place < self.applied:
-            self.items, self.applied = dict(self.initial), 0
+            self.items = dict(self.initial)
+            self.applied = 0
         for change in self.log[self.applied : place]:
             if change.value is None:
                 self.items.pop(change.key, None)
@@ -211,7 +213,8 @@ class _Check:
                     f"in the snapshot of revision {each.revision}, {key!r} is {given.get(key)!r}, "
                     f"and by the log {self.items.get(key)!r}"
                 )
-        self.next, self.seen = place, each.revision
+        self.next = place
+        self.seen = each.revision
 
     def lost_before(self, place: int, context: str) -> None:
         """Reports the changes that the stream skipped before this index."""

@@ -183,22 +183,28 @@ class _Walk:
 
     def __init__(self, problem: Problem) -> None:
         self.problem = problem
-        self.after, self.before = [0] * len(problem.of_event), [0] * len(problem.of_event)
+        self.after = [0] * len(problem.of_event)
+        self.before = [0] * len(problem.of_event)
         last = 0
         for event in problem.links():
-            self.after[last], self.before[event] = event, last
+            self.after[last] = event
+            self.before[event] = last
             last = event
         self.before[0] = last
 
     def take(self, index: int) -> None:
-        after, before = self.after, self.before
+        after = self.after
+        before = self.before
         for event in (self.problem.call_of[index], self.problem.return_of[index]):
-            ahead, back = after[event], before[event]
-            after[back], before[ahead] = ahead, back
+            ahead = after[event]
+            back = before[event]
+            after[back] = ahead
+            before[ahead] = back
 
     def give_back(self, index: int) -> None:
         """Undoes the latest `take`."""
-        after, before = self.after, self.before
+        after = self.after
+        before = self.before
         for event in (self.problem.return_of[index], self.problem.call_of[index]):
             after[before[event]] = before[after[event]] = event
 
@@ -214,7 +220,8 @@ class _Walk:
         The iterator may be resumed once the list is restored. The arguments give the search's position, and whether the
         last ordered operation is unanswered.
         """
-        problem, after = self.problem, self.after
+        problem = self.problem
+        after = self.after
         event = after[0]
         while problem.is_call[event]:
             yield problem.of_event[event]
@@ -238,7 +245,8 @@ class _Walk:
 
     def _needed(self, state: State) -> set[State] | None:
         """The states that an unanswered operation would have to leave, so that an answered one fits; None: any."""
-        problem, event = self.problem, self.after[0]
+        problem = self.problem
+        event = self.after[0]
         needed = set()
         while problem.is_call[event]:
             index = problem.of_event[event]
@@ -260,8 +268,13 @@ def search(problem: Problem, start: State, steps_max: int, used: int = 0, limit:
 
     With `limit`, an order is enough that has all that was answered until that event.
     """
-    operations, model, walk = problem.operations, problem.model, _Walk(problem)
-    rank, bits, twin, return_of = problem.rank, problem.bits, problem.twin, problem.return_of
+    operations = problem.operations
+    model = problem.model
+    walk = _Walk(problem)
+    rank = problem.rank
+    bits = problem.bits
+    twin = problem.twin
+    return_of = problem.return_of
     if limit is None:
         limit = len(problem.of_event)
     left = sum(return_of[index] <= limit for index in problem.answered)
@@ -270,7 +283,9 @@ def search(problem: Problem, start: State, steps_max: int, used: int = 0, limit:
     is_known(memory, memory_key(0, 0, start), used)
     # Where the search stands: operations of ranks below `first` are all in the order, and of those from `first` on
     # the ones in `behind`.
-    state, first, behind = start, 0, 0
+    state = start
+    first = 0
+    behind = 0
     path: list[tuple[int, State, int, int, int, bool, Iterator[int]]] = []
     steps = furthest = 0
     states: list[State] = []
@@ -293,7 +308,8 @@ def search(problem: Problem, start: State, steps_max: int, used: int = 0, limit:
             if bit and path and bits[path[-1][0]]:
                 if model.apply(path[-1][1], operation.action, operation.arguments)[0] == following:
                     continue  # the unanswered one before it would have been for nothing
-            first_then, behind_then = first, behind
+            first_then = first
+            behind_then = behind
             if not bit:
                 behind_then |= 1 << (rank[index] - first)
                 while behind_then & 1:
@@ -306,7 +322,10 @@ def search(problem: Problem, start: State, steps_max: int, used: int = 0, limit:
                     break
                 continue
             path.append((index, state, first, behind, used, forced, choices))
-            state, first, behind, used = following, first_then, behind_then, used | bit
+            state = following
+            first = first_then
+            behind = behind_then
+            used = used | bit
             if not bit:
                 left -= return_of[index] <= limit
                 walk.take(index)
@@ -318,7 +337,8 @@ def search(problem: Problem, start: State, steps_max: int, used: int = 0, limit:
         if not in_vain:
             event = walk.first_return()
             if event > furthest:
-                furthest, states = event, []
+                furthest = event
+                states = []
             if event == furthest and len(states) < DEAD_ENDS_MAX and state not in states:
                 states.append(state)
         forced = True

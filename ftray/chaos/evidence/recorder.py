@@ -68,7 +68,9 @@ class Recorder(TaskObserver):
     def __init__(
         self, emit: Callable[[Fact], None], callee: Callable[[], str], guard: Guard, compares_variables: bool = True
     ) -> None:
-        self._emit, self._callee, self._guard = emit, callee, guard
+        self._emit = emit
+        self._callee = callee
+        self._guard = guard
         self._compares_variables = compares_variables
         self._known: set[tuple[Kind, str, str]] = set()
         self._files = 0

@@ -17,7 +17,10 @@ from typing import Any
 
 from ftray.chaos.evidence.own_code import is_users, is_users_module
 
-VISITED_MAX, ITEMS_MAX, DEPTH_MAX, BUFFER_BYTES_MAX = 300, 500, 6, 1 << 20
+VISITED_MAX = 300
+ITEMS_MAX = 500
+DEPTH_MAX = 6
+BUFFER_BYTES_MAX = 1 << 20
 _SCALARS = (type(None), bool, int, str, bytes)
 _RANDOM_NAMES = frozenset(
     ("random", "default_rng", "secrets", "urandom", "uuid1", "uuid4", "rand", "randn", "randperm")

@@ -31,16 +31,25 @@ PROBLEMS_SHOWN = 3
 @click.option("--transfers/--no-transfers", default=None, help="Whether durable accounts pay each other. [2 in 5]")
 @click.option("--show", is_flag=True, help="Print the programs instead of running them.")
 def main(
-    count: int, seed: int, faults: int, nodes: int, calls: int, store_mb: int, hang_s: float, transfers: bool | None,
+    count: int,
+    seed: int,
+    faults: int,
+    nodes: int,
+    calls: int,
+    store_mb: int,
+    hang_s: float,
+    transfers: bool | None,
     show: bool,
-) -> None:  # fmt: skip
+) -> None:
     """Run COUNT random programs while workers and nodes are killed, drained and frozen.
 
     A program that fails is written to random-program-SEED.py, and the exit code is 1.
     """
     logging.getLogger("ftray").setLevel(logging.ERROR)  # lost nodes are no news here
     shape = Shape(nodes=nodes, driver_cpus=1, store_bytes=store_mb << 20, calls=calls, durable=True)
-    trials, failed, made = None, [], 0
+    trials = None
+    failed = []
+    made = 0
     try:
         for each in range(seed, seed + count):
             rng = random.Random(each)

@@ -111,10 +111,12 @@ class Deposit(NamedTuple):
 def deposits_of(step: Account | Transfer) -> Iterator[Deposit]:
     ids = iter(step.children)
     for payment in step.payments:
-        sender, amount = step.payer, payment.amount
+        sender = step.payer
+        amount = payment.amount
         for hop, receiver in enumerate(payment.route):
             yield Deposit(next(ids), sender, receiver, amount, hop, payment, step)
-            sender, amount = receiver, (amount + 1) // 2
+            sender = receiver
+            amount = (amount + 1) // 2
 
 
 def deposits_until(program: Program, end: int) -> list[Deposit]:
@@ -140,9 +142,11 @@ def payment_arguments(step: Account | Transfer) -> Iterator[str]:
         if not first.hop:
             payment = first.payment
             how = {
-                "via": payment.via != "value" and f'"{payment.via}"', "padding": payment.padding,
-                "sleep": payment.sleep_ms / 1000, "receipt": payment.receipt_bytes,
-            }  # fmt: skip
+                "via": payment.via != "value" and f'"{payment.via}"',
+                "padding": payment.padding,
+                "sleep": payment.sleep_ms / 1000,
+                "receipt": payment.receipt_bytes,
+            }
             given = "".join(f", {key}={value}" for key, value in how.items() if value)
             yield f"dict(deposit={first.id}, amount={payment.amount}, route=[{', '.join(payment.route)}]{given})"
 

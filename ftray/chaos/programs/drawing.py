@@ -27,7 +27,8 @@ TIMEOUT_MS = 2_000
 """Added to the time that a task sleeps."""
 HANGS_MAX = 3
 TRANSFERS_SHARE = 0.4
-SLOW_SAVERS_MAX, SLOW_SAVE_MS = 2, 700
+SLOW_SAVERS_MAX = 2
+SLOW_SAVE_MS = 700
 PARTS_BYTES = (4 << 20) + 1_000
 """Progress of this size is sent in two parts."""
 
@@ -73,16 +74,23 @@ def with_hungry_tasks(rng: Random, program: Program) -> Program:
 
 def with_progress(rng: Random, program: Program) -> Program:
     """Lets some tasks save their progress. A few take so long that an attempt on a silent node meets its successor."""
-    steps, slow_left, large_left = list(program.steps), SLOW_SAVERS_MAX, int(program.shape.store_bytes > PARTS_BYTES)
+    steps = list(program.steps)
+    slow_left = SLOW_SAVERS_MAX
+    large_left = int(program.shape.store_bytes > PARTS_BYTES)
     able = [position for position, step in enumerate(steps) if isinstance(step, s.Call) and s.may_save(step)]
     for position in rng.sample(able, min(len(able), rng.choice((1, 2, 4)))):
-        call, saves = steps[position], rng.randint(1, 4)
+        call = steps[position]
+        saves = rng.randint(1, 4)
         assert isinstance(call, s.Call)
-        size, save_ms = rng.choice((0, 1_000, program.shape.inline_bytes + 1_000)), rng.choice((0, 5, 30))
+        size = rng.choice((0, 1_000, program.shape.inline_bytes + 1_000))
+        save_ms = rng.choice((0, 5, 30))
         if not call.timeout_ms and slow_left and rng.random() < 0.6:
-            slow_left, saves, save_ms = slow_left - 1, saves + 2, SLOW_SAVE_MS
+            slow_left = slow_left - 1
+            saves = saves + 2
+            save_ms = SLOW_SAVE_MS
         if not (call.timeout_ms or call.children) and large_left and rng.random() < 0.15:
-            large_left, size = 0, PARTS_BYTES
+            large_left = 0
+            size = PARTS_BYTES
         steps[position] = replace(call, saves=saves, saved_bytes=size, save_ms=save_ms)
     return Program(program.shape, tuple(steps))
 
@@ -101,14 +109,22 @@ class _DurableDrawer(Drawer):
         super().__init__(rng, shape)
         self._cycles = cycles
         moves: dict[Callable[[], object], float] = {
-            self._escape: 3, self._method: 2, self._keep: 2, self._recall: 1, self._caller: 0.7, self._enqueue: 1.5,
-        }  # fmt: skip
+            self._escape: 3,
+            self._method: 2,
+            self._keep: 2,
+            self._recall: 1,
+            self._caller: 0.7,
+            self._enqueue: 1.5,
+        }
         self._durable_move = Swarm(rng, moves)
         self._odds |= {
-            "durable_move": rng.uniform(0.15, 0.6), "durable": self._rate(0.85, 1.0), "logged": self._rate(0.5, 1.0),
-            "copies": self._rate(0.5, 0.7), "timeout": self._rate(0.35, 0.5),
+            "durable_move": rng.uniform(0.15, 0.6),
+            "durable": self._rate(0.85, 1.0),
+            "logged": self._rate(0.5, 1.0),
+            "copies": self._rate(0.5, 0.7),
+            "timeout": self._rate(0.35, 0.5),
             "checkpoint": self._rate(1.0, 0.9) * shape.checkpoints,
-        }  # fmt: skip
+        }
         self._made: dict[str, s.Actor] = {}
         self._kept: list[s.Call] = []
         self._queue: s.Queue | None = None
@@ -182,7 +198,8 @@ class _DurableDrawer(Drawer):
         inputs = [ref for ref in self._inputs() if not ref.box]
         may_cycle = self._cycles and actor is not None and actor.durable
         if may_cycle and "pass_box" in kinds and self._chance(0.6):
-            kind, inputs = "pass_box", self._submit(replace(self._draft("caller", [], actor), count=1), [])
+            kind = "pass_box"
+            inputs = self._submit(replace(self._draft("caller", [], actor), count=1), [])
         if kind == "pass_box" and inputs and actor is not None and (may_cycle or not inputs[0].from_actor):
             call = s.Call(self._next_id, kind, (s.Arg(inputs[0].name, nested=True),), actor=actor.defines[0])
         else:
@@ -227,7 +244,8 @@ class _DurableDrawer(Drawer):
 
     def _dequeue(self) -> None:
         assert self._queue is not None
-        item, step = self._queued.popleft(), s.Dequeue(self._next_id, self._queue.defines[0])
+        item = self._queued.popleft()
+        step = s.Dequeue(self._next_id, self._queue.defines[0])
         self._add(step)
         self._refs.append(Ref(step.defines[0], "opened", from_actor=item.from_actor, will_fail=item.will_fail))
 
@@ -253,7 +271,8 @@ class _DrawerWithTransfers(_DurableDrawer):
         """A transfer, and at times a call of another durable actor that is read-only or has a large result."""
         for step in self._transfers.transfer():
             self._add(step)
-        rng, durable = self._extra_rng, [actor for actor in self._actors if actor.durable]
+        rng = self._extra_rng
+        durable = [actor for actor in self._actors if actor.durable]
         if durable and rng.random() < 0.4:
             kind: s.Kind = "view" if rng.random() < 0.6 else "task"
             size = SIZE_MIN if kind == "view" and rng.random() < 0.5 else self._transfers.large_size()

@@ -19,12 +19,14 @@ class DurableHistories:
     def __init__(
         self, program: Program, expectations: Expectations, outcomes: Sequence[Outcome], runs: Mapping[int, int]
     ) -> None:
-        self._expectations, self._runs = expectations, runs
+        self._expectations = expectations
+        self._runs = runs
         self._calls = [step for step in program.steps if isinstance(step, Call)]
         self._longest: defaultdict[str, list[int]] = defaultdict(list)
         self._first_read: dict[int, int] = {}
         """A call -> the first read that got its value."""
-        makers, succeeded = program.makers(), {each.step for each in outcomes if not each.error}
+        makers = program.makers()
+        succeeded = {each.step for each in outcomes if not each.error}
         for step in program.steps:
             if isinstance(step, Read) and step.id in succeeded:
                 for name in step.refs:
@@ -32,7 +34,8 @@ class DurableHistories:
 
     def problems(self, asking: Call, history: list[int]) -> Iterator[str]:
         """`history` is the result of the call `asking`."""
-        actor, counts = asking.actor, Counter(history)
+        actor = asking.actor
+        counts = Counter(history)
         shorter, longer = sorted((history, self._longest[actor]), key=len)
         self._longest[actor] = longer
         if longer[: len(shorter)] != shorter:

@@ -55,9 +55,11 @@ class Expected(NamedTuple):
 
 def _all_of(parts: Iterable[Expected]) -> Expected:
     """The outcomes of something that needs all of these."""
-    value, errors = True, frozenset[str]()
+    value = True
+    errors = frozenset[str]()
     for part in parts:
-        value, errors = value and part.value, errors | part.errors
+        value = value and part.value
+        errors = errors | part.errors
     return Expected(value, errors)
 
 
@@ -71,7 +73,9 @@ def _exceeds(spent: int, budget: int) -> bool:
 
 class Expectations:
     def __init__(self, program: Program, faults: FaultSummary, runs: Sequence[Run] = ()) -> None:
-        self._program, self._faults, self._runs = program, faults, runs
+        self._program = program
+        self._faults = faults
+        self._runs = runs
         self._makers = program.makers()
         self._ranges = item_ranges(program)
         self._dequeued = program.dequeued()
@@ -81,7 +85,8 @@ class Expectations:
         self._known: dict[str, Expected] = {}
 
     def of_reads(self) -> dict[int, Expected]:
-        self._events, self._known = [], {}
+        self._events = []
+        self._known = {}
         expected = {}
         for step in self._program.steps:
             if isinstance(step, s.Cancel | s.Kill | s.Exit) or (
@@ -98,7 +103,8 @@ class Expectations:
 
     def of_abort(self) -> frozenset[str]:
         """What a step that is no read may raise."""
-        faults, steps = self._faults, self._program.steps
+        faults = self._faults
+        steps = self._program.steps
         errors = {*NO_ROOM * bool(faults.disk_full), *[NO_HEAD] * bool(faults.head_faults)}
         if any(isinstance(step, s.Put | s.Call) and step.copies > 1 for step in steps):
             errors |= self._of_copying().errors
@@ -230,7 +236,8 @@ class Expectations:
     def _planned(self, call: s.Call) -> Expected:
         """The exception that the call raises on purpose, or its timeout."""
         if call.timeout_ms:  # it raises nothing else
-            budget, faults = self.retries_of(call), self._faults
+            budget = self.retries_of(call)
+            faults = self._faults
             spent = call.hangs + faults.total + self.own_kills() * bool(faults.total) + ALWAYS * self.may_time_out(call)
             ends = not _exceeds(call.hangs, budget) or bool(faults.total)
             return Expected(
@@ -346,8 +353,10 @@ class Expectations:
     # --- actors -------------------------------------------------------------------------------------------------------
 
     def _of_method(self, call: s.Call, lost: bool, *, ordered: bool = True) -> Expected:
-        faults, name = self._faults, call.actor
-        actor, budget = self.actor(name), self.retries_of(call)
+        faults = self._faults
+        name = call.actor
+        actor = self.actor(name)
+        budget = self.retries_of(call)
         deaths = faults.worker_kills + self._restarts(name)
         spared = actor.where.place == "driver" or (not deaths and not actor.restarts and self._is_spared(actor))
         if not spared:

@@ -37,7 +37,8 @@ class Ledger:
     """Takes the outcomes of readings in the order of the program."""
 
     def __init__(self, program: Program, faults: FaultSummary) -> None:
-        self._program, self._faults = program, faults
+        self._program = program
+        self._faults = faults
         self._expectations = Expectations(program, faults)
         self._restarts = Counter(step.target for step in program.steps if isinstance(step, Kill))
         self._deposits: dict[int, Deposit] = {}
@@ -73,7 +74,8 @@ class Ledger:
             yield from self._check_sent(name)
             yield from self._check_order(name)
             yield from self._check_receipts(name)
-        total, opening = sum(each.balance for each in statements.values()), OPENING_BALANCE * len(statements)
+        total = sum(each.balance for each in statements.values())
+        opening = OPENING_BALANCE * len(statements)
         if isinstance(step, Audit) and total != opening and not any(map(self._failures, self._deposits.values())):
             yield "sum", f"the balances add up to {total}, not {opening}"
 
@@ -98,7 +100,8 @@ class Ledger:
 
     def _check_sent(self, name: str) -> Problems:
         """An account has run the driver's earlier calls, and has forwarded a part of what it has received."""
-        sent, received = self._sent(name), self._received(name)
+        sent = self._sent(name)
+        received = self._received(name)
         for deposit in self._deposits.values():
             if deposit.sender != name or deposit.id in sent:
                 continue
@@ -112,7 +115,8 @@ class Ledger:
 
     def _check_settled(self) -> Problems:
         for deposit in self._deposits.values():
-            sent, received = deposit.id in self._sent(deposit.sender), deposit.id in self._received(deposit.receiver)
+            sent = deposit.id in self._sent(deposit.sender)
+            received = deposit.id in self._received(deposit.receiver)
             if sent and not received and not self._failures(deposit):
                 yield "lost", f"{deposit} is lost: it was sent, and has not arrived"
             elif received and not sent and not self._may_give_up(deposit.sender):
@@ -124,8 +128,10 @@ class Ledger:
         if own != sorted(own):
             yield "reordered", f"{name} has run the driver's transfers out of order: it has sent the deposits {own}"
         for sender in self._latest:
-            sent, received = dict.fromkeys(self._sent(sender)), dict.fromkeys(self._received(name))
-            left, arrived = [each for each in sent if each in received], [each for each in received if each in sent]
+            sent = dict.fromkeys(self._sent(sender))
+            received = dict.fromkeys(self._received(name))
+            left = [each for each in sent if each in received]
+            arrived = [each for each in received if each in sent]
             if left != arrived:
                 yield "reordered", f"{sender} has sent the deposits {left}, and {name} has received them as {arrived}"
 
@@ -160,7 +166,8 @@ class Ledger:
 
     def _failures(self, deposit: Deposit) -> set[str]:
         """The errors with which a deposit may fail although both accounts live."""
-        faults, payment = self._faults, deposit.payment
+        faults = self._faults
+        payment = deposit.payment
         errors = {CRASHED} if self._may_give_up(deposit.sender) or self._may_give_up(deposit.receiver) else set()
         stored = self._expectations.is_stored(payment.padding)
         if faults.may_lose_all_copies and (stored or payment.via != "value"):

@@ -98,7 +98,8 @@ def _with_amounts(program: Program) -> Program:
 
 class Drawer:
     def __init__(self, rng: Random, shape: Shape) -> None:
-        self._rng, self._shape = rng, shape
+        self._rng = rng
+        self._shape = shape
         self._steps: list[Step] = []
         self._next_id = 1
         self._calls = 0
@@ -114,13 +115,34 @@ class Drawer:
         self._long_sleeps_left = int(rng.random() < 0.05)
 
         moves: dict[Callable[[], object], float] = {
-            self._task: 4, self._read: 1.5, self._drop: 2.5, self._pause: 0.8, self._put: 1, self._wait: 1,
-            self._chain: 0.7, self._diamond: 0.7, self._fan_out: 0.7, self._several: 1.5, self._stream: 1.5,
-            self._nested: 1, self._box: 1.5, self._method: 3, self._caller: 0.7, self._end_actor: 1.5,
-            self._scarce_actor: 0.4, self._group: 0.6, self._cancel: 0.6, self._exceed_store: 0.4,
-            self._group_actor: 0.3, self._dynamic: 0.6, self._stragglers: 0.2, self._prefetch: 0.5,
-            self._broadcast: 0.25, self._shuffle: 0.7, self._stages: 0.7,
-        }  # fmt: skip
+            self._task: 4,
+            self._read: 1.5,
+            self._drop: 2.5,
+            self._pause: 0.8,
+            self._put: 1,
+            self._wait: 1,
+            self._chain: 0.7,
+            self._diamond: 0.7,
+            self._fan_out: 0.7,
+            self._several: 1.5,
+            self._stream: 1.5,
+            self._nested: 1,
+            self._box: 1.5,
+            self._method: 3,
+            self._caller: 0.7,
+            self._end_actor: 1.5,
+            self._scarce_actor: 0.4,
+            self._group: 0.6,
+            self._cancel: 0.6,
+            self._exceed_store: 0.4,
+            self._group_actor: 0.3,
+            self._dynamic: 0.6,
+            self._stragglers: 0.2,
+            self._prefetch: 0.5,
+            self._broadcast: 0.25,
+            self._shuffle: 0.7,
+            self._stages: 0.7,
+        }
         self._move = Swarm(rng, moves, self._task, self._pause)
         self._focused = self._chance(FOCUSED_SHARE)
         if self._focused:
@@ -128,8 +150,12 @@ class Drawer:
             self._move = Swarm(rng, {self._task: 0.5, **dict.fromkeys(focus, 2.0)}, self._task, *focus)
         self._size_class = Swarm(rng, {"stored": 6, "tiny": 2, "small": 1, "edge": 1, "large": 0.4}, "stored")
         places: dict[s.Place, float] = {
-            "default": 2, "remote": 4 * bool(shape.remote), "spread": 2, "node": 3, "driver": 0.7,
-        }  # fmt: skip
+            "default": 2,
+            "remote": 4 * bool(shape.remote),
+            "spread": 2,
+            "node": 3,
+            "driver": 0.7,
+        }
         self._place = Swarm(rng, places)
         limits = self._chance(0.55)  # where all may be retried without limit, the verdict accepts the fewest errors
         self._retries = Swarm[int | None](
@@ -143,12 +169,22 @@ class Drawer:
         self._sleep_ms = Swarm(rng, {0: 5, 1: 1, 5: 1, 30: 1, 80: 0.3}, 0)
         self._arg_count = Swarm(rng, {1: 4, 0: 1, 2: 3, 4: 0.7}, 1)
         self._odds = {
-            "nested": self._rate(0.5, 0.3), "literal": self._rate(0.3, 0.15), "fails": self._rate(0.3, 0.15),
-            "consume": self._rate(0.7, 0.7), "recent": self._rate(0.7, 0.9), "recut": self._rate(0.2, 0.7),
-            "endless": self._rate(0.5, 0.4), "backpressure": self._rate(0.5, 0.7), "actor_stream": self._rate(0.4, 0.6),
-            "actor_box": self._rate(0.3, 0.5), "cpus": self._rate(0.3, 0.6), "override": self._rate(0.2, 0.3),
-            "max_calls": self._rate(0.2, 0.8), "lend": self._rate(0.6, 0.8), "priority": self._rate(0.3, 0.7),
-        }  # fmt: skip
+            "nested": self._rate(0.5, 0.3),
+            "literal": self._rate(0.3, 0.15),
+            "fails": self._rate(0.3, 0.15),
+            "consume": self._rate(0.7, 0.7),
+            "recent": self._rate(0.7, 0.9),
+            "recut": self._rate(0.2, 0.7),
+            "endless": self._rate(0.5, 0.4),
+            "backpressure": self._rate(0.5, 0.7),
+            "actor_stream": self._rate(0.4, 0.6),
+            "actor_box": self._rate(0.3, 0.5),
+            "cpus": self._rate(0.3, 0.6),
+            "override": self._rate(0.2, 0.3),
+            "max_calls": self._rate(0.2, 0.8),
+            "lend": self._rate(0.6, 0.8),
+            "priority": self._rate(0.3, 0.7),
+        }
 
     def draw(self) -> Program:
         while self._calls < self._shape.calls:
@@ -179,7 +215,8 @@ class Drawer:
         names += [each.call.defines[0] for each in self._streams if each.call.count != ENDLESS and self._chance(0.8)]
         rng.shuffle(names)
         again = [name for name in names if name.startswith("r") and self._chance(0.15)]
-        pause_odds, drop_odds = 1.5 / (len(names) + 1), self._rate(0.5, 1.0)
+        pause_odds = 1.5 / (len(names) + 1)
+        drop_odds = self._rate(0.5, 1.0)
         for position, name in enumerate(names + again):
             self._add(s.Read(self._next_id, (name,)))
             if (name not in again or position >= len(names)) and self._chance(drop_odds):
@@ -203,7 +240,8 @@ class Drawer:
 
     def _size(self, copies: int = 1) -> int:
         """The size of a value of which there will be so many."""
-        rng, inline = self._rng, self._shape.inline_bytes
+        rng = self._rng
+        inline = self._shape.inline_bytes
         size_class = self._size_class()
         near = rng.choice((-64, -33, -16, -1, 0, 1, 64))  # pickling adds some tens of bytes
         if size_class == "tiny":
@@ -379,7 +417,8 @@ class Drawer:
 
     def _shuffle(self) -> None:
         """Tasks with so many returns that these become slices of a container, and tasks that take one of each."""
-        rng, inputs = self._rng, self._inputs()
+        rng = self._rng
+        inputs = self._inputs()
         sizes = tuple(self._shape.inline_bytes + rng.randint(1, 999) for _ in range(SLICES))
         if not self._afford(2 * sum(sizes)):
             return
@@ -395,7 +434,8 @@ class Drawer:
 
     def _stages(self) -> None:
         """More results than a store takes, and only then their slow readers: the producers are throttled."""
-        size, count = self._shape.store_bytes // 4, self._rng.randint(5, 9)
+        size = self._shape.store_bytes // 4
+        count = self._rng.randint(5, 9)
         if self._shape.store_bytes > SMALL_STORE_BYTES or not self._afford(count * size):
             return
         actor = self._some_actor() if self._chance(0.6) else None  # first: a new one may drop references
@@ -426,7 +466,8 @@ class Drawer:
         self._consume(inputs)
 
     def _nested(self) -> None:
-        inputs, count = self._inputs(), self._up_to(1, 3)
+        inputs = self._inputs()
+        count = self._up_to(1, 3)
         self._spend(replace(self._draft("nested", inputs, copies=count + 1), count=count), inputs)
 
     def _box(self) -> None:
@@ -455,7 +496,8 @@ class Drawer:
 
     def _stream(self) -> None:
         actor = self._some_actor() if self._has("actor_stream") else None
-        inputs, count = self._inputs(), self._rng.randint(1, 8)
+        inputs = self._inputs()
+        count = self._rng.randint(1, 8)
         call = replace(self._draft("stream", inputs, actor, copies=count + 4), count=count)
         call = replace(call, sleep_ms=min(call.sleep_ms, 80))
         if actor is None or actor.style in EVENT_LOOPS:
@@ -469,14 +511,16 @@ class Drawer:
 
     def _dynamic(self) -> None:
         actor = self._some_actor() if self._has("actor_stream") else None
-        inputs, count = self._inputs(), self._rng.randint(1, 4)
+        inputs = self._inputs()
+        count = self._rng.randint(1, 4)
         call = self._draft("dynamic", inputs, actor, copies=count + 2)
         recut = self._rng.choice((1, -1)) if count > 1 and self._has("recut") else 0
         self._spend(replace(call, count=count, sleep_ms=min(call.sleep_ms, 80), recut=recut), inputs)
 
     def _advance(self, stream: _Stream) -> None:
         """Takes some items of a generator, and perhaps ends it."""
-        call, name = stream.call, stream.call.defines[0]
+        call = stream.call
+        name = stream.call.defines[0]
         left = 0 if call.recut else (8 if call.count == ENDLESS else call.count) - stream.taken
         for _ in range(min(left, self._rng.randint(1, 3))):
             step = s.Take(self._next_id, name)
@@ -560,14 +604,16 @@ class Drawer:
 
     def _caller(self) -> None:
         if actor := self._some_actor():
-            inputs, count = self._inputs(), self._up_to(1, 3)
+            inputs = self._inputs()
+            count = self._up_to(1, 3)
             self._spend(replace(self._draft("caller", inputs, actor, copies=count + 1), count=count), inputs)
 
     def _end_actor(self) -> None:
         if not self._actors:
             return
         actor = self._rng.choice(self._actors)
-        name, how = actor.defines[0], self._rng.choice(("drop", "kill", "restart", "restart", "exit"))
+        name = actor.defines[0]
+        how = self._rng.choice(("drop", "kill", "restart", "restart", "exit"))
         if actor.own_group:  # the end of the program retires it
             how = "restart"
         if how == "exit":

@@ -38,7 +38,8 @@ def item_ranges(program: Program) -> dict[int, range]:
 
 def expected_values(program: Program) -> dict[int, str]:
     """The digest that each read gives if it gives a value. Reads of an actor's history have none."""
-    ranges, dequeued = item_ranges(program), program.dequeued()
+    ranges = item_ranges(program)
+    dequeued = program.dequeued()
     values: dict[str, bytes] = {}  # of a box, what is inside; of an actor, what its constructor has computed
     streams: dict[str, tuple[Call, list[bytes]]] = {}
     digests: dict[int, str] = {}

@@ -151,5 +151,6 @@ def digest(value: object) -> str:
     for piece in pieces:
         if not isinstance(piece, bytes):
             return f"a {type(piece).__name__}"
-        size, checksum = size + len(piece), zlib.crc32(piece, checksum)
+        size = size + len(piece)
+        checksum = zlib.crc32(piece, checksum)
     return f"{size}:{checksum:08x}"

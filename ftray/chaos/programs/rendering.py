@@ -235,11 +235,18 @@ class _Renderer:
             yield f"[{arg.ref}]" if arg.nested else arg.ref or f"bytes({arg.size})"
 
     def _call(self, call: s.Call) -> str:
-        several, endless, puts = len(call.sizes) > 1, call.count == ENDLESS, call.kind == "put_box"
+        several = len(call.sizes) > 1
+        endless = call.count == ENDLESS
+        puts = call.kind == "put_box"
         flags = {
-            "returns": several, "endless": endless, "sleep": call.sleep_ms or call.hangs or call.saves,
-            "fails": call.fails, "recut": call.recut, "hangs": call.hangs, "progress": call.saves,
-        }  # fmt: skip
+            "returns": several,
+            "endless": endless,
+            "sleep": call.sleep_ms or call.hangs or call.saves,
+            "fails": call.fails,
+            "recut": call.recut,
+            "hangs": call.hangs,
+            "progress": call.saves,
+        }
         self._features.update((name for name, used in flags.items() if used), _HELPERS.get(call.kind, ()))
         function = "stream" if call.kind == "dynamic" else call.kind
         if call.actor:
@@ -264,13 +271,18 @@ class _Renderer:
         }
         loops = (call.saved_keys, call.saving_calls)
         how = {
-            "actor": call.handle, "count": 0 if endless else call.count, "padding": call.padding,
-            "sleep": call.sleep_ms / 1000, "fails": call.fails, "recut": call.recut, "hangs": call.hangs,
-            "copies": puts and call.copies > 1 and call.copies, "source": call.source and self._makers[call.source].id,
-            "progress": call.saves and (
-                call.saves, call.saved_bytes, call.save_ms / 1000, *(loops if any(loops) else ())
-            ),
-        }  # fmt: skip
+            "actor": call.handle,
+            "count": 0 if endless else call.count,
+            "padding": call.padding,
+            "sleep": call.sleep_ms / 1000,
+            "fails": call.fails,
+            "recut": call.recut,
+            "hangs": call.hangs,
+            "copies": puts and call.copies > 1 and call.copies,
+            "source": call.source and self._makers[call.source].id,
+            "progress": call.saves
+            and (call.saves, call.saved_bytes, call.save_ms / 1000, *(loops if any(loops) else ())),
+        }
         size = (
             []
             if call.kind in ("history", "pass_box", "recall")
@@ -312,7 +324,8 @@ class _Renderer:
         return _remote("Account", options, [str(account.id), *accounts.payment_arguments(account)])
 
     def _placement(self, step: s.Call | s.Actor | s.Queue | s.Account) -> dict[str, object]:
-        shape, where = self._program.shape, step.where
+        shape = self._program.shape
+        where = step.where
         # A task that is bound to one node must not wait for CPUs that actors and groups hold there.
         cpus = {"num_cpus": 0} if self._holds_cpus and isinstance(step, s.Call) else {}
         match where.place:
@@ -338,7 +351,8 @@ class _Renderer:
 def _actors_in_cycles(program: Program) -> list[str]:
     """Durable actors that keep a reference whose lineage may hold an actor's handle. By docs/reference/recovery.md
     such an actor "lives until it drops that reference", so the driver asks it to, before it drops its own handle."""
-    makers, dequeued = program.makers(), program.dequeued()
+    makers = program.makers()
+    dequeued = program.dequeued()
     with_handle: set[str] = set()
     actors: dict[str, None] = {}
     for step in program.steps:

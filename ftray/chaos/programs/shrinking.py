@@ -55,8 +55,10 @@ class _Search(Generic[F]):
     def __init__(
         self, program: Program, faults: list[F], fails: Callable[[Program, Sequence[F]], bool], budget: int
     ) -> None:
-        self.program, self.faults = program, faults
-        self._fails, self.budget = fails, budget
+        self.program = program
+        self.faults = faults
+        self._fails = fails
+        self.budget = budget
         self._known: dict[Program, list[tuple[list[F], bool]]] = {program: [(faults, True)]}  # F may be unhashable
 
     def holds(self, program: Program, faults: list[F]) -> bool:
@@ -74,7 +76,8 @@ class _Search(Generic[F]):
     def _try(self, program: Program, faults: list[F]) -> bool:
         if (program, faults) == (self.program, self.faults) or not self.holds(program, faults):
             return False
-        self.program, self.faults = program, faults
+        self.program = program
+        self.faults = faults
         return True
 
     def leave_out(self) -> None:

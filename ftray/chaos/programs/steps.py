@@ -25,9 +25,20 @@ SIZE_MIN = 16
 REMOTE_AMOUNT = 1_000.0
 
 Kind = Literal[
-    "task", "parts", "stream", "dynamic", "straggler", "nested", "caller", "put_box", "task_box", "pass_box", "history",
-    "recall", "view",
-]  # fmt: skip
+    "task",
+    "parts",
+    "stream",
+    "dynamic",
+    "straggler",
+    "nested",
+    "caller",
+    "put_box",
+    "task_box",
+    "pass_box",
+    "history",
+    "recall",
+    "view",
+]
 """What a call does with its arguments. A *box* is a list whose first element is a reference.
 
 task      returns one value for each of `sizes`
@@ -413,9 +424,30 @@ def _receivers(payments: Iterable[Payment]) -> tuple[str, ...]:
 
 
 Step = (
-    Put | Call | Actor | Group | Take | Open | Cancel | Kill | Exit | Drop | Read | Wait | Prefetch | Pause
-    | Queue | Enqueue | Dequeue | Account | Transfer | Collect | Inspect | Audit | Drill
-)  # fmt: skip
+    Put
+    | Call
+    | Actor
+    | Group
+    | Take
+    | Open
+    | Cancel
+    | Kill
+    | Exit
+    | Drop
+    | Read
+    | Wait
+    | Prefetch
+    | Pause
+    | Queue
+    | Enqueue
+    | Dequeue
+    | Account
+    | Transfer
+    | Collect
+    | Inspect
+    | Audit
+    | Drill
+)
 
 
 class Program(msgspec.Struct, frozen=True):

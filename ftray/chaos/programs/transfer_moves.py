@@ -30,7 +30,9 @@ class TransferDrawer:
     def __init__(self, rng: Random, shape: Shape, next_id: Callable[[], int]) -> None:
         self.left = rng.randint(3, min(TRANSFERS_MAX, 5 + shape.calls // 4))
         """The number of transfers that the program still lacks."""
-        self._rng, self._shape, self._next_id = rng, shape, next_id
+        self._rng = rng
+        self._shape = shape
+        self._next_id = next_id
         self._accounts: list[str] = []
         self._keepers: list[str] = []
         self._kills: Counter[str] = Counter()
@@ -40,9 +42,17 @@ class TransferDrawer:
         places: dict[s.Place, float] = {"node": 4, "remote": 2 * bool(shape.remote), "spread": 1, "default": 1}
         self._place = Swarm(rng, places, "node")
         most = {
-            "logged": 0.8, "detached": 0.8, "opening": 0.7, "chain": 0.6, "several": 0.6, "padding": 0.3,
-            "receipt": 0.3, "background": 0.7, "kill": 0.7, "inspect": 0.5,
-        }  # fmt: skip
+            "logged": 0.8,
+            "detached": 0.8,
+            "opening": 0.7,
+            "chain": 0.6,
+            "several": 0.6,
+            "padding": 0.3,
+            "receipt": 0.3,
+            "background": 0.7,
+            "kill": 0.7,
+            "inspect": 0.5,
+        }
         self._odds = {option: odds * rng.uniform(0.3, 1.0) * (rng.random() < 0.6) for option, odds in most.items()}
 
     def transfer(self) -> Iterator[Step]:
@@ -79,7 +89,8 @@ class TransferDrawer:
         return self._rng.random() < self._odds[option]
 
     def _account(self) -> s.Account:
-        rng, place = self._rng, self._place()
+        rng = self._rng
+        place = self._place()
         pays = self._accounts and self._has("opening")
         account = s.Account(
             self._next_id(),
@@ -93,7 +104,8 @@ class TransferDrawer:
 
     def _payment(self, sender: str, receiver: str, onward: list[str]) -> s.Payment:
         """The receiver may forward a part to one of `onward`: to the sender only if there is no third account."""
-        route, others = [receiver], [name for name in onward if name != receiver]
+        route = [receiver]
+        others = [name for name in onward if name != receiver]
         if others and self._has("chain"):
             route.append(self._rng.choice([name for name in others if name != sender] or others))
         return s.Payment(

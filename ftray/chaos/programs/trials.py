@@ -77,7 +77,8 @@ class Trials:
 
     def run(self, program: Program, faults: Sequence[Fault], hang_s: float = HANG_S) -> tuple[FaultSummary, list[str]]:
         """The faults that were made, and what went wrong: violations, a hang, leaks, or exceptions in nodes."""
-        self._injected, self._dead = Counter(), []
+        self._injected = Counter()
+        self._dead = []
         self._count += 1
         timers: list[threading.Timer] = []
 

@@ -31,7 +31,8 @@ def judge_resumed(
     A checkpoint may stand in for a task that would now fail. One that has been read must spare its task the run.
     """
     case = _Case(program, outcomes, runs, FaultSummary(), resumed=True)
-    makers, ran = program.makers(), {run.step for run in runs}
+    makers = program.makers()
+    ran = {run.step for run in runs}
     succeeded = {each.step for each in earlier if not each.error}
     read = [makers[name] for step in program.steps if step.id in succeeded for name in step.uses]
 
@@ -49,11 +50,18 @@ def judge_resumed(
 
 class _Case:
     def __init__(
-        self, program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], faults: FaultSummary,
+        self,
+        program: Program,
+        outcomes: Sequence[Outcome],
+        runs: Sequence[Run],
+        faults: FaultSummary,
         resumed: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._resumed = resumed
-        self._program, self._outcomes, self._runs, self._faults = program, outcomes, runs, faults
+        self._program = program
+        self._outcomes = outcomes
+        self._runs = runs
+        self._faults = faults
         self._expectations = Expectations(program, faults, runs)
         self._makers = program.makers()
         self._steps = {step.id: step for step in program.steps}
@@ -72,9 +80,11 @@ class _Case:
     # --- outcomes -----------------------------------------------------------------------------------------------------
 
     def check_outcomes(self) -> Iterator[Violation]:
-        values, expectations = expected_values(self._program), self._expectations.of_reads()
+        values = expected_values(self._program)
+        expectations = self._expectations.of_reads()
         seen: set[str] = set()  # variables that have been read, and cannot be lost
-        ledger, end = Ledger(self._program, self._faults), None
+        ledger = Ledger(self._program, self._faults)
+        end = None
         for outcome in self._outcomes:
             step = outcome.step
             if self._faults.driver_lost and outcome.error == NO_RAYLET:
@@ -123,7 +133,8 @@ class _Case:
         """
         call = self._makers[read.refs[0]]
         call = self._makers[call.target] if isinstance(call, Take) else call
-        size, right = value.partition(":")[0], expected.partition(":")[0]
+        size = value.partition(":")[0]
+        right = expected.partition(":")[0]
         if not (isinstance(call, Call) and self._counts[call.id] > 1 and size.isdigit()):
             return False
         return call.recut * (int(size) - int(right)) > 0
@@ -165,7 +176,8 @@ class _Case:
         texts = "".join(outcome.text for outcome in self._outcomes)
         for call in self._calls if not self._faults.total else ():
             if call.fails and f"step {call.id} fails" in texts and not self._restarts(call.actor):
-                runs, expected = self._counts[call.id], 1 + self._expectations.planned_retries(call)
+                runs = self._counts[call.id]
+                expected = 1 + self._expectations.planned_retries(call)
                 if runs < expected:
                     yield Violation("runs", call.id, f"failed after {runs} runs, but its retries allow {expected}")
 
@@ -226,7 +238,8 @@ class _Case:
 
     def _keeps_turn(self, run: Run) -> bool:
         """Whether a repeated call is in the caller's order, as it is unless it reconstructs or follows an exception."""
-        step, faults = self._steps.get(run.step), self._faults
+        step = self._steps.get(run.step)
+        faults = self._faults
         if not isinstance(step, Call) or step.fails or faults.disk_full:
             return False
         stored = step.recut or any(map(self._expectations.is_stored, (*step.sizes, step.padding)))

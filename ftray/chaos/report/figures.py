@@ -40,7 +40,8 @@ def done_by(samples: Sequence[Sample], what: str, at_ms: float) -> float:
         return float(getattr(samples[0], what)) if samples else 0.0
     if after == len(samples):
         return float(getattr(samples[-1], what))
-    before, later = samples[after - 1], samples[after]
+    before = samples[after - 1]
+    later = samples[after]
     part = (at_ms - before.at_ms) / (later.at_ms - before.at_ms)
     return float(getattr(before, what) + part * (getattr(later, what) - getattr(before, what)))
 
@@ -49,7 +50,8 @@ def rates(samples: Sequence[Sample], what: str, bins_max: int) -> list[Rate]:
     """The throughput from the first sample to the last, in equal intervals."""
     if not samples or samples[0].at_ms >= samples[-1].at_ms:
         return []
-    begin, end = samples[0].at_ms, samples[-1].at_ms
+    begin = samples[0].at_ms
+    end = samples[-1].at_ms
     count = max(1, min(bins_max, int((end - begin) / BIN_MS_MIN)))
     edges = [begin + (end - begin) * index / count for index in range(count + 1)]
     done = [done_by(samples, what, edge) for edge in edges]

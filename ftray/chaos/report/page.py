@@ -52,7 +52,8 @@ def render(run: Run, data_name: str) -> str:
         "head",
         tag("meta", charset="utf-8"),
         tag(
-            "meta", http_equiv="Content-Security-Policy",
+            "meta",
+            http_equiv="Content-Security-Policy",
             content="default-src 'none'; style-src 'unsafe-inline'; img-src data:",
         ),
         tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
@@ -60,7 +61,7 @@ def render(run: Run, data_name: str) -> str:
         tag("link", rel="icon", href="data:,"),
         tag("title", f"{run.suite}: {(run.undecided or OUTCOMES[run.outcome or 'broken'][1][2:]).lower()}"),
         tag("style", Markup(SHEET)),
-    )  # fmt: skip
+    )
     body = tag(
         "body",
         *_header(run),
@@ -81,7 +82,8 @@ def _header(run: Run) -> Iterable[Markup]:
     kind, words, more = OUTCOMES[run.outcome or "broken"]
     words = f"✓ {run.undecided}" if run.undecided else words
     if run.undecided and any(check.name == RESULTS and check.verdict == "undecided" for check in run.checks):
-        kind, words = "open", f"? {run.undecided}"
+        kind = "open"
+        words = f"? {run.undecided}"
     yield tag("h1", f"{run.tool}: {run.suite}")
     if run.about:
         yield tag("p", run.about, class_="quiet")
@@ -130,10 +132,11 @@ def _checks(checks: Sequence[Check]) -> Iterable[Markup]:
             lines = [tag("details", tag("summary", "more"), *lines)]
         rows.append(
             tag(
-                "li", tag("span", words, class_=f"verdict {kind}"),
+                "li",
+                tag("span", words, class_=f"verdict {kind}"),
                 tag("div", tag("strong", check.name), f": {check.text}", *lines),
             )
-        )  # fmt: skip
+        )
     yield tag("ul", *rows, class_="checks")
 
 
@@ -148,9 +151,13 @@ def _timeline(run: Run) -> Iterable[Markup]:
     yield tag("h2", "Timeline")
     key = tag(
         "figcaption",
-        tag("i", class_="key fault"), "fault ", tag("i", class_="key felt"), "until the interrupted work resumed ",
-        tag("i", class_="key gone"), "until the victim was restored",
-    )  # fmt: skip
+        tag("i", class_="key fault"),
+        "fault ",
+        tag("i", class_="key felt"),
+        "until the interrupted work resumed ",
+        tag("i", class_="key gone"),
+        "until the victim was restored",
+    )
     yield tag(
         "figure",
         key if run.faults else "",
@@ -159,7 +166,7 @@ def _timeline(run: Run) -> Iterable[Markup]:
         *_plot(run, "tasks", COUNTED[run.counted], length),
         *_plot(run, "writes", "Writes to the control service", length),
         _axis(length),
-    )  # fmt: skip
+    )
     yield tag("details", tag("summary", "The phases, as a table"), _phase_table(run))
     if run.faults:
         summary = tag("summary", f"{_count(len(run.faults), 'fault')}, as a table")
@@ -203,7 +210,8 @@ def _drawn(faults: Sequence[Fault], length: float, kind: str, end: Callable[[Fau
     """A bar from each fault to its `end`, or a mark if it has none."""
     found: dict[int, Markup] = {}
     for fault in faults:
-        at, until = fault.at_ms or 0.0, end(fault)
+        at = fault.at_ms or 0.0
+        until = end(fault)
         place = int(at / length * PLACES)
         if place in found or (kind != "fault" and ((until or at) - at) * PLACES < length):
             continue  # it would lie under a mark
@@ -227,17 +235,24 @@ def _plot(run: Run, what: str, title: str, length: float) -> Iterable[Markup]:
     points = [((rate.begin_ms + rate.end_ms) / 2 / length * 1000, 98 - rate.per_s / top * 96) for rate in found]
     line = "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
     total = getattr(run.samples[-1], what)
-    yield tag("div", f"{title} ", tag("span", f"up to {top:,.0f} per second, {total:,} in total", class_="quiet"),
-              class_="lane")  # fmt: skip
+    yield tag(
+        "div",
+        f"{title} ",
+        tag("span", f"up to {top:,.0f} per second, {total:,} in total", class_="quiet"),
+        class_="lane",
+    )
     hits = sorted({int((fault.at_ms or 0) / length * 1000) for fault in run.faults if fault.at_ms is not None})
     yield tag(
         "svg",
         tag("path", class_="hits", d="".join(f"M{x} 0V100" for x in hits)) if len(hits) <= ROWS_MAX else "",
         tag("path", class_=f"area {what}", d=f"M{points[0][0]:.1f} 98L{line}L{points[-1][0]:.1f} 98Z"),
         tag("path", class_=what, d=f"M{line}"),
-        class_="plot", viewBox="0 0 1000 100", preserveAspectRatio="none", role="img",
+        class_="plot",
+        viewBox="0 0 1000 100",
+        preserveAspectRatio="none",
+        role="img",
         aria_label=f"{title}: {_rates_by_phase(run, what)}",
-    )  # fmt: skip
+    )
 
 
 def _rates_by_phase(run: Run, what: str) -> str:
@@ -252,19 +267,24 @@ def _axis(length: float) -> Markup:
     return tag(
         "div",
         *(tag("span", f"{at:g} {unit}" if at else "0", style=f"left:{_percent(at * unit_ms, length)}") for at in ticks),
-        class_="axis", aria_hidden="true",
-    )  # fmt: skip
+        class_="axis",
+        aria_hidden="true",
+    )
 
 
 def _phase_table(run: Run) -> Markup:
     rows = []
     for phase in run.phases:
         both = [rate_in(run.samples, what, phase) for what in ("tasks", "writes")]
-        rows.append([
-            phase.name, PHASES.get(phase.name, ""), f"{phase.begin_ms / 1000:.1f} s",
-            "" if phase.end_ms is None else _time(phase.end_ms - phase.begin_ms),
-            *("" if rate is None else f"{rate:,.1f}" for rate in both),
-        ])  # fmt: skip
+        rows.append(
+            [
+                phase.name,
+                PHASES.get(phase.name, ""),
+                f"{phase.begin_ms / 1000:.1f} s",
+                "" if phase.end_ms is None else _time(phase.end_ms - phase.begin_ms),
+                *("" if rate is None else f"{rate:,.1f}" for rate in both),
+            ]
+        )
     heads = ["phase", "description", "start", "duration", f"{run.counted}/s", "writes/s"]
     return _table("phases", heads, rows, numbers=(2, 3, 4, 5))
 
@@ -294,11 +314,12 @@ def _recoveries(faults: Sequence[Fault]) -> Iterable[Markup]:
     most = max(count for _, _, count in buckets(times))
     rows = [
         tag(
-            "tr", tag("th", _between(begin, end), scope="row"),
+            "tr",
+            tag("th", _between(begin, end), scope="row"),
             tag("td", tag("i", style=f"width:{_percent(count * 0.75, most)}") if count else "", f"{count}"),
         )
         for begin, end, count in buckets(times)
-    ]  # fmt: skip
+    ]
     about = "Number of faults by recovery time, from just before the fault until the interrupted work resumed"
     yield tag("figure", tag("figcaption", about), tag("table", tag("tbody", *rows), class_="bars"))
     kinds = []
@@ -307,10 +328,16 @@ def _recoveries(faults: Sequence[Fault]) -> Iterable[Markup]:
         if felt:
             budget = alike[0].budget_ms
             over = sum(fault.budget_share > 1 for fault in alike)
-            kinds.append([
-                f"{kind} {target}", f"{len(felt)}", _time(statistics.median(felt)), _time(max(felt)),
-                "" if budget is None else _time(budget), "" if budget is None else f"{over}",
-            ])  # fmt: skip
+            kinds.append(
+                [
+                    f"{kind} {target}",
+                    f"{len(felt)}",
+                    _time(statistics.median(felt)),
+                    _time(max(felt)),
+                    "" if budget is None else _time(budget),
+                    "" if budget is None else f"{over}",
+                ]
+            )
     heads = ["fault", "count", "median", "max", "budget", "over budget"]
     yield _table("recovery times by kind", heads, kinds, numbers=(1, 2, 3, 4, 5))
     if any(fault.budget_ms is not None for fault in faults):

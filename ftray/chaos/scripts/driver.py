@@ -47,9 +47,15 @@ class ScriptDriver(Driver):
     processes start, and `aliases` the names that are particular to the cluster."""
 
     def __init__(
-        self, number: int, workload: WorkloadSpec, launch: Launch, environ: Mapping[str, str], folder: str,
-        inside: Callable[[], AbstractContextManager[None]] = nullcontext, aliases: Callable[[], Sequence[str]] = tuple,
-    ) -> None:  # fmt: skip
+        self,
+        number: int,
+        workload: WorkloadSpec,
+        launch: Launch,
+        environ: Mapping[str, str],
+        folder: str,
+        inside: Callable[[], AbstractContextManager[None]] = nullcontext,
+        aliases: Callable[[], Sequence[str]] = tuple,
+    ) -> None:
         super().__init__(number)
         self._workload = workload
         self._out, self._errors, self._checked, self._printed, self._logged, self._checkpoints = (
@@ -61,7 +67,8 @@ class ScriptDriver(Driver):
         self._environ = {**os.environ, **environ, checkpoint_copies.VARIABLE: str(self._checkpoints)}
         if workload.as_ray:
             self._environ |= child_variables(self._environ)
-        self._inside, self._aliases = inside, aliases
+        self._inside = inside
+        self._aliases = aliases
         self.ends_ms.append(clock_ms())
         self.running = False
         self.begin_ms = 0.0
@@ -89,7 +96,9 @@ class ScriptDriver(Driver):
         self._printed.write_bytes(b"")
         self._logged.write_bytes(b"")
         shutil.rmtree(self._checkpoints, ignore_errors=True)
-        self.begin_ms, self._end_ms, self._hang = clock_ms(), None, ()
+        self.begin_ms = clock_ms()
+        self._end_ms = None
+        self._hang = ()
         launcher = ["-c", CODE, msgspec.json.encode(self._launch).decode()]
         words = [*launcher, workload.module or workload.script, *workload.arguments]
         self._spawn(words, os.devnull, self._out, self._errors)
@@ -98,9 +107,14 @@ class ScriptDriver(Driver):
     def _spawn(self, words: Sequence[str], given: str | Path, output: Path, log: Path) -> None:
         with open(given, "rb") as stdin, output.open("wb") as out, log.open("wb") as errors, self._inside():
             self.process = subprocess.Popen(
-                [sys.executable, *words], stdin=stdin, stdout=out, stderr=out if output == log else errors,
-                env=self._environ, process_group=0, preexec_fn=signals.tied(signal.SIGKILL),
-            )  # fmt: skip
+                [sys.executable, *words],
+                stdin=stdin,
+                stdout=out,
+                stderr=out if output == log else errors,
+                env=self._environ,
+                process_group=0,
+                preexec_fn=signals.tied(signal.SIGKILL),
+            )
 
     def give_up(self, hang: Sequence[str]) -> None:
         """Ends a run that hangs as described."""
@@ -112,7 +126,8 @@ class ScriptDriver(Driver):
             return
         self._kill()
         if self.killed:
-            self.running, self.over = False, True
+            self.running = False
+            self.over = True
             return
         if self._end_ms is None and self._workload.check and not code:
             self._end_ms = clock_ms()
@@ -122,16 +137,22 @@ class ScriptDriver(Driver):
         objection: tuple[str, ...] = ()
         if self._end_ms is not None and code:
             text = f"{os.path.basename(self._workload.check)} ended with exit code {code}"
-            code, objection = 0, (text, *_tail(self._checked).splitlines()[-ERROR_LINES:])
-        ignore, aliases = self._workload.ignore, self._aliases()
+            code = 0
+            objection = (text, *_tail(self._checked).splitlines()[-ERROR_LINES:])
+        ignore = self._workload.ignore
+        aliases = self._aliases()
         chunks = itertools.chain(_chunks(self._out), _chunks(self._printed))
         logged = itertools.chain(_chunks(self._errors), _chunks(self._logged))
         observation = Observation(
-            code, content_of(chunks, ignore=ignore, aliases=aliases), _tail(self._logged) + _tail(self._errors),
+            code,
+            content_of(chunks, ignore=ignore, aliases=aliases),
+            _tail(self._logged) + _tail(self._errors),
             compared_files.read(self._workload.compare, os.getcwd(), ignore, aliases),
-            (end_ms - self.begin_ms) / 1000, self._hang, objection=objection,
+            (end_ms - self.begin_ms) / 1000,
+            self._hang,
+            objection=objection,
             log=log_of(logged, ignore=ignore, aliases=aliases),
-        )  # fmt: skip
+        )
         self.finished.append(Round(observation, self.begin_ms, end_ms))
         self.running = False
 

@@ -102,15 +102,21 @@ class ScriptEngine(Engine):
         return [*super()._hooks_of(name, trace), (HOOK, f"{name}:{self._root}")]
 
     def _driver(self, context: FaultContext, number: int) -> ScriptDriver:
-        home, own = context.home, (task_marks.HOOK, HOOK)
+        home = context.home
+        own = (task_marks.HOOK, HOOK)
         hooks = [hook for hook in context.cluster.hooks_of(home.name) if hook[0] not in own]
         unhooked = context.cluster.nodes if self._against else []
         in_workers = {node.node_id: self._hooks_of(node.name, context.trace.path) for node in unhooked}
         launch = Launch(hooks=hooks, worker_hooks=in_workers, watched=self._root)
         driver = ScriptDriver(
-            number, self.suite.workload, launch, self._environ(context), self._root,
-            functools.partial(context.cluster.inside, home.name), self._aliases,
-        )  # fmt: skip
+            number,
+            self.suite.workload,
+            launch,
+            self._environ(context),
+            self._root,
+            functools.partial(context.cluster.inside, home.name),
+            self._aliases,
+        )
         self._scripts.append(driver)
         return driver
 
@@ -154,7 +160,8 @@ class ScriptEngine(Engine):
         self._watch = Watch(self._root, triggers)
         self._snapshot.restore()
         others = (self._root, context.folder, sysconfig.get_path("purelib"), os.path.expanduser("~/.cache"))
-        files, workload = compared_files.Written(os.getcwd(), others), self.suite.workload
+        files = compared_files.Written(os.getcwd(), others)
+        workload = self.suite.workload
         self._start(driver)
         done = self._with_facts(self._await(context, driver, meanwhile))
         written = files.read(done.observation.facts, workload.compare, workload.ignore, self._aliases())
@@ -176,13 +183,15 @@ class ScriptEngine(Engine):
         return driver.finished.pop()
 
     def _end_if_hung(self, context: FaultContext, driver: ScriptDriver) -> None:
-        now_ms, workload = clock_ms(), self.suite.workload
+        now_ms = clock_ms()
+        workload = self.suite.workload
         if now_ms - self._looked_ms > LOOK_MS:
             self._looked_ms, started = now_ms, self._watch.started()
             if started != self._started and (self._repeating or started <= 2 * self._usual_calls):  # not polling
                 self._progress_ms = now_ms
             self._started = started
-        since_ms, limit_s = driver.begin_ms, workload.round_s
+        since_ms = driver.begin_ms
+        limit_s = workload.round_s
         if self._campaign is not None:
             faults = self._overlapping(driver.begin_ms, now_ms)
             ends_ms = [now_ms if each.until_ms is None else self._zero_ms + each.until_ms for each in faults]
@@ -239,7 +248,8 @@ class ScriptEngine(Engine):
     # --- faults by the clock ------------------------------------------------------------------------------------------
 
     def _inject_faults(self, context: FaultContext) -> None:
-        self._watch, self._repeating = Watch(self._root), True
+        self._watch = Watch(self._root)
+        self._repeating = True
         for driver in self._scripts:
             self._start(driver)
         try:
@@ -249,10 +259,12 @@ class ScriptEngine(Engine):
 
     def _overlapping(self, begin_ms: float, end_ms: float) -> list[Fault]:
         return [
-            fault for fault in self.run.faults
-            if fault.at_ms is not None and self._zero_ms + fault.at_ms <= end_ms
+            fault
+            for fault in self.run.faults
+            if fault.at_ms is not None
+            and self._zero_ms + fault.at_ms <= end_ms
             and (fault.until_ms is None or self._zero_ms + fault.until_ms >= begin_ms)
-        ]  # fmt: skip
+        ]
 
     def _hit_by(self, fault: Fault, text: str, begin_ms: float) -> Hit:
         nodes = {self._names[pid] for pid in fault.pids if pid in self._names}
@@ -360,7 +372,8 @@ class AimedEngine(ScriptEngine):
     def _new_cluster(self, trace: str) -> Iterator[Cluster]:
         """The driver's node has no resources, so that all work can be hit. Resources that the program declares exist
         once, because they may limit its concurrency."""
-        wish, spec = self._wish(), self.suite.cluster
+        wish = self._wish()
+        spec = self.suite.cluster
         declared = any(wish.node.get(name) is not None for name in ("num_cpus", "num_gpus", "resources"))
         node = {"num_cpus": max(spec.cpus * (2 if declared else 1), usable_cpus()), **wish.node}
         count = 1 if declared else spec.nodes
@@ -370,9 +383,14 @@ class AimedEngine(ScriptEngine):
         if declared:
             self._note(f"resources from the program's init(): {has}")
         with Cluster(
-            spec.heads, 0, config=wish.config, fsync=False, hooks=lambda name: self._hooks_of(name, trace),
-            object_store_bytes=int(node.get("object_store_memory") or spec.object_store_mb << 20), node_args=node,
-        ) as cluster:  # fmt: skip
+            spec.heads,
+            0,
+            config=wish.config,
+            fsync=False,
+            hooks=lambda name: self._hooks_of(name, trace),
+            object_store_bytes=int(node.get("object_store_memory") or spec.object_store_mb << 20),
+            node_args=node,
+        ) as cluster:
             cluster.add_node(0, wait=False, num_gpus=0, resources={}, labels={})
             for _ in range(count):
                 cluster.add_node(wait=False)

@@ -10,7 +10,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePath
 from typing import Any
 
-PROCESSES_MAX, THREADS_MAX, FRAMES_MAX, CALLS_MAX = 12, 4, 8, 5
+PROCESSES_MAX = 12
+THREADS_MAX = 4
+FRAMES_MAX = 8
+CALLS_MAX = 5
 _OURS = str(PurePath(__file__).parents[2]) + "/"
 _LIBRARIES = (_OURS, sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<")
 
@@ -21,7 +24,8 @@ def describe(pid: int, waited_s: float, pending: Sequence[Row], stacks: Sequence
     """`pending` and `stacks` have a row for each process of the cluster; `pid` is the driver's. The first line is the
     summary."""
     work = {row["pid"]: row["answer"] or {} for row in pending}
-    lines, where = [], ""
+    lines = []
+    where = ""
     rows = sorted(stacks, key=lambda row: (row["pid"] != pid, row["kind"] != "worker"))
     shown = [(row, list(_threads(row))) for row in rows]
     for row, threads in [each for each in shown if each[1] or each[0]["pid"] == pid or each[0]["dump"]][:PROCESSES_MAX]:

@@ -86,7 +86,8 @@ class _Notices(logging.Formatter):
 
 def _mark_notices() -> None:
     """Keeps ftray's own messages, which tell of each fault, apart from the program's log."""
-    handler, logger = logging.StreamHandler(), logging.getLogger("ftray")
+    handler = logging.StreamHandler()
+    logger = logging.getLogger("ftray")
     handler.setFormatter(_Notices())
     logger.addHandler(handler)
     logger.propagate = False
@@ -96,8 +97,11 @@ class _Sleep:
     """Stands in for `time.sleep`. Like that, it is pickled by name and does not become a method in a class."""
 
     def __init__(self, slept: Callable[[FrameType], None]) -> None:
-        self.__module__, self.__name__, self.__qualname__ = "time", "sleep", "sleep"
-        self._slept, self._sleep = slept, time.sleep
+        self.__module__ = "time"
+        self.__name__ = "sleep"
+        self.__qualname__ = "sleep"
+        self._slept = slept
+        self._sleep = time.sleep
 
     def __call__(self, seconds: float, /) -> None:
         self._slept(sys._getframe(1))

@@ -49,7 +49,8 @@ CURRENT = "calls"
 HOLDING = "holding"
 """Calls are held only while this file exists."""
 LOGGED_MAX = 20
-HOLD_S, POLL_S = 20.0, 0.01
+HOLD_S = 20.0
+POLL_S = 0.01
 
 
 class Trigger(msgspec.Struct, frozen=True):
@@ -135,9 +136,16 @@ class _Worker:
         self._logged[site, message.attempt] += 1
         if trigger is not None or self._logged[site, message.attempt] <= LOGGED_MAX:
             call = Call(
-                "start", site, callee, os.getpid(), self._node, actor_id, message.attempt, clock_ms(),
+                "start",
+                site,
+                callee,
+                os.getpid(),
+                self._node,
+                actor_id,
+                message.attempt,
+                clock_ms(),
                 triggered=trigger is not None,
-            )  # fmt: skip
+            )
             self._running[message.task_id] = call, trigger
             _append(self._folder / "log", call)
 
@@ -181,7 +189,8 @@ class _Observer(TaskObserver):
     """Passes the events of a process to the current run, and follows the harness from run to run."""
 
     def __init__(self, root: str, node: str) -> None:
-        self._link, self._node = os.path.join(root, CURRENT), node
+        self._link = os.path.join(root, CURRENT)
+        self._node = node
         self._lock = threading.Lock()
         self._folder = ""
         self._worker: _Worker | None = None
@@ -265,7 +274,8 @@ class Watch:
         (self._folder / HOLDING).touch()
         (self._folder / "link").symlink_to(self._folder)
         (self._folder / "link").replace(Path(root, CURRENT))
-        self._log, self._facts = GrowingFile(self._folder / "log"), GrowingFile(self._folder / "facts")
+        self._log = GrowingFile(self._folder / "log")
+        self._facts = GrowingFile(self._folder / "facts")
         self.calls: list[Call] = []
         self.triggered: list[Call] = []
 
@@ -299,11 +309,12 @@ class Watch:
             by_site.setdefault(call.site, []).append(call)
         return [
             Site(
-                name, min(limits.get(name, [calls[0].callee]), key=lambda each: (each.retries < 0, each.retries)),
+                name,
+                min(limits.get(name, [calls[0].callee]), key=lambda each: (each.retries < 0, each.retries)),
                 _counter_of(self._folder, name).stat().st_size,
                 statistics.median([call.took_ms for call in calls if call.event == "end"] or [0.0]),
                 max(call.attempt for call in calls),
                 statistics.mode([call.last_call for call in calls if call.last_call] or [""]),
             )
             for name, calls in by_site.items()
-        ]  # fmt: skip
+        ]

@@ -17,7 +17,9 @@ from ftray.chaos.verdicts.lines import is_about_recovery, number_of, row_of, wor
 from ftray.chaos.verdicts.observation import Content
 from ftray.chaos.verdicts.template import Mismatch, Template, tables_of
 
-SHOWN_LINES, SHOWN_CHARS, QUOTED_CHARS = 6, 160, 60
+SHOWN_LINES = 6
+SHOWN_CHARS = 160
+QUOTED_CHARS = 60
 RARE_MAX = 20
 
 
@@ -142,9 +144,10 @@ class Expectation:
         found = self._template.compare(content.lines)
         told = {words_of(line) for line in found.unexpected if is_about_recovery(line)}
         lost = [
-            line for line in found.missing
+            line
+            for line in found.missing
             if not is_about_recovery(line) and not any(words_of(line) <= words for words in told)
-        ]  # fmt: skip
+        ]
         if lost:
             shapes = {row_of(line).shape for line in lost}
             others = sorted(found.unexpected, key=lambda line: row_of(line).shape not in shapes)
@@ -168,7 +171,8 @@ class Expectation:
 
     def compare_printed(self, content: Content) -> Difference | None:
         """Finds lines of tasks and actors whose values were replaced. Repeated, added and lost lines are normal."""
-        missing, new = sorted(self.printed - set(content.printed)), sorted(set(content.printed) - self.printed)
+        missing = sorted(self.printed - set(content.printed))
+        new = sorted(set(content.printed) - self.printed)
         shapes = {row_of(line).shape for line in missing} & {row_of(line).shape for line in new}
         missing, new = ([line for line in lines if row_of(line).shape in shapes] for lines in (missing, new))
         return _shown(Mismatch(missing, new), self._first) if shapes else None
@@ -181,7 +185,8 @@ def _rare(lines: Sequence[str]) -> list[str]:
 
 
 def _shown(found: Mismatch, usual: Content) -> Difference:
-    missing, unexpected = found.missing, found.unexpected
+    missing = found.missing
+    unexpected = found.unexpected
     pairs = [_around_change(one, other, SHOWN_CHARS) for one, other in zip(missing[:SHOWN_LINES], unexpected)]
     details = ["- without faults, + with them"]
     for side, (sign, lines) in enumerate((("-", missing), ("+", unexpected))):

@@ -73,14 +73,17 @@ class _Effects:
         self.files = list(dict.fromkeys(x.rpartition("/")[2] for name in names for x in facts.of("file", name)))
         self.external = [each for name in names for each in facts.of("external", name)][:1]
         self.durable_calls = [
-            method for method in facts.of("call", callee.name)
+            method
+            for method in facts.of("call", callee.name)
             if callee.durable and facts.of("durable", method.rpartition(".")[0])
-        ]  # fmt: skip
+        ]
         """Those between durable actors, which take effect once if a repeated method makes them alike."""
         self.calls = [
-            method for name in names for method in facts.of("call", name)
+            method
+            for name in names
+            for method in facts.of("call", name)
             if name != callee.name or method not in self.durable_calls
-        ]  # fmt: skip
+        ]
 
     def __bool__(self) -> bool:
         return bool(self.files or self.external or self.calls)
@@ -112,8 +115,9 @@ def diagnose(finding: Finding, hits: Sequence[Hit], facts: Facts) -> Diagnosis:
     """`hits` are the faults of the failed run, in order."""
     suspects = [
         (hit, callee, _of_error(finding, callee) or _remedy(finding, hit, callee, facts))
-        for hit in reversed(hits) for callee in hit.callees
-    ]  # fmt: skip
+        for hit in reversed(hits)
+        for callee in hit.callees
+    ]
     if not suspects:
         return Diagnosis(RESULTS, finding.text, hits[-1].text if hits else "", "", _of_error(finding, None))
     hit, callee, remedy = max(suspects, key=lambda each: _suspicion(finding, each[1], each[2], facts))
@@ -174,7 +178,8 @@ def _held(name: str, effects: _Effects) -> str:
 
 
 def _of_actor(finding: Finding, callee: Callee, effects: _Effects, facts: Facts) -> list[str]:
-    name, outside = callee.name, _outside_state(callee.name, facts)
+    name = callee.name
+    outside = _outside_state(callee.name, facts)
     if not callee.restarts:
         text = f"{name} cannot restart: give it durable=True, or max_restarts and max_task_retries if it has no state"
         return [text, *outside]
@@ -193,7 +198,8 @@ def _of_actor(finding: Finding, callee: Callee, effects: _Effects, facts: Facts)
 
 
 def _of_durable_actor(finding: Finding, callee: Callee, effects: _Effects, facts: Facts) -> list[str]:
-    name, found = callee.name, _outside_state(callee.name, facts)
+    name = callee.name
+    found = _outside_state(callee.name, facts)
     found += [each.remedy for each in read_only_writes(facts) if each.culprit == callee.described()]
     if effects and finding.kind == "hang":
         found.append(_held(name, effects))
@@ -217,7 +223,8 @@ def _of_durable_actor(finding: Finding, callee: Callee, effects: _Effects, facts
 
 
 def _of_task(finding: Finding, hit: Hit, callee: Callee, effects: _Effects, facts: Facts) -> list[str]:
-    name, found = callee.name, []
+    name = callee.name
+    found = []
     if not callee.retries:
         return [
             f"{name} has max_retries=0, so its work was lost: allow retries" + f", and {IDEMPOTENT}" * bool(effects)

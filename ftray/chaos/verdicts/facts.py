@@ -11,9 +11,23 @@ from typing import Literal
 import msgspec
 
 Kind = Literal[
-    "file", "external", "call", "task", "variable", "state", "random", "pickling", "durable", "read_only",
-    "timeout", "waited", "deadline", "checkpoints", "unforwarded", "unwatched",
-]  # fmt: skip
+    "file",
+    "external",
+    "call",
+    "task",
+    "variable",
+    "state",
+    "random",
+    "pickling",
+    "durable",
+    "read_only",
+    "timeout",
+    "waited",
+    "deadline",
+    "checkpoints",
+    "unforwarded",
+    "unwatched",
+]
 """
 | kind | the callee | `what` |
 | --- | --- | --- |

@@ -26,10 +26,12 @@ from ftray.chaos.verdicts.observation import EMPTY, Content, Observation
 from ftray.chaos.verdicts.template import Template
 from ftray.tasks.unread_errors import GUTTER
 
-ERROR_LINES, ERROR_CHARS = 15, 200
+ERROR_LINES = 15
+ERROR_CHARS = 200
 TOTALS_MAX = 2
 """If a delay changes more lines than this, they follow the order of completion, like a running total."""
-OUTPUT, LOG = "the output", "the log (stderr)"
+OUTPUT = "the output"
+LOG = "the log (stderr)"
 _EXCEPTION = re.compile(r"(?:[\w.]+\.)?(\w*(?:Error|Exception|Interrupt|Exit|Empty|Full)\b(?:\(\w+\))?(?::.*)?)")
 _OUR_FRAME = re.compile(
     r'^  File "(?:.*/ftray/(?:api|worker|chaos|sim)/.*|<string>|<frozen runpy>)", .*\n(?:    .*\n)*', re.M
@@ -91,7 +93,8 @@ class Judge:
             self._drops_late = True
         else:
             self.references.append(observation)
-            self._expectations, self._late = None, self._late or lost
+            self._expectations = None
+            self._late = self._late or lost
 
     def add(self, trial: Trial) -> None:
         observation = trial.observation
@@ -237,9 +240,10 @@ class Judge:
         if doubt := files.doubt or self._doubt(disturbed):
             return Check(RESULTS, "undecided", NOT_CHECKED + doubt, details)
         compared = [
-            f"{name} ({each.compared})" for name, each in self._expected.items()
+            f"{name} ({each.compared})"
+            for name, each in self._expected.items()
             if each.compared and (name != LOG or (each.has_values and each.is_whole))
-        ]  # fmt: skip
+        ]
         compared += ["what tasks and actors print"] * self._by_prints + files.compared
         if not compared and not self._users_check and not asserts:
             silent = not any(each.output.size_bytes or each.log.size_bytes or each.files for each in self.references)

@@ -29,7 +29,8 @@ _VALUE = (
     rf"|(?<![\w.]){_NUMBER}(?: ?(?:{'|'.join(_UNITS_S)}))?(?!\w)"
     r"|\b[^\W\d]*+\d\w*+|\b[a-f]{6,}+\b"
 )
-_VALUES, _WORDS = re.compile(f"({_VALUE})"), re.compile(rf"({_VALUE}|\w++)")
+_VALUES = re.compile(f"({_VALUE})")
+_WORDS = re.compile(rf"({_VALUE}|\w++)")
 _PLAIN_NUMBER = re.compile(_NUMBER)
 _DURATION = re.compile(rf"({_NUMBER}) ?({'|'.join(_UNITS_S)})")
 _CLOCK = re.compile(r"(?:0?0:)?(\d\d):(\d\d(?:\.\d+)?)")
@@ -43,7 +44,8 @@ _PROCESSES_AFTER = re.compile(rf" (?:distinct |different |unique )?{_PROCESSES}(
 _NODES_USED = re.compile(r"\bnodes used[:= ]{1,3}$", re.IGNORECASE)
 _ON, _NODES = re.compile(r"\b(?:on|across) $"), re.compile(r" (?:distinct |different )?node(?:s\b|\(s\))")
 """A bare number of nodes may be that of a graph, and so a result."""
-_KEY_BEFORE, _KEY_AFTER = re.compile(r"[{,] ?['\"]?$"), re.compile(r"['\"]?: ")
+_KEY_BEFORE = re.compile(r"[{,] ?['\"]?$")
+_KEY_AFTER = re.compile(r"['\"]?: ")
 _PROCESS_WORD = re.compile(r"(?<![a-z])(?:pids?|workers?|process(?:es)?|nodes?)(?![a-z])", re.IGNORECASE)
 _RECOVERY_WORD = re.compile(
     r"(?<![a-z])(?:retr(?:y|ie)|attempt|restart|reconstruct|recover|resum|incarnation|duplicate)", re.IGNORECASE

@@ -28,9 +28,13 @@ SNIFFED_BYTES = 8192
 NOTICE = "(ftray) "
 """Starts each line that ftray itself writes to the driver's stderr."""
 _NOT_LOGGED = (
-    rf"^(?:\x1b\[[\d;]*m)*{re.escape(NOTICE.strip())}", r"(?:^| pid=\d+[^)]*\) )ftray(?:\.[\w.]+)? [A-Z]{4,8} ", r"\r.",
-    r"^\S+:\d+: \w*Warning: ", r"^$", rf"(?:^| pid=\d+[^)]*\) ){GUTTER.rstrip()}",
-)  # fmt: skip
+    rf"^(?:\x1b\[[\d;]*m)*{re.escape(NOTICE.strip())}",
+    r"(?:^| pid=\d+[^)]*\) )ftray(?:\.[\w.]+)? [A-Z]{4,8} ",
+    r"\r.",
+    r"^\S+:\d+: \w*Warning: ",
+    r"^$",
+    rf"(?:^| pid=\d+[^)]*\) ){GUTTER.rstrip()}",
+)
 """Lines of stderr that are no results: ftray's notices from the driver and from workers, progress bars, warnings."""
 
 _BARS = re.compile(
@@ -109,7 +113,8 @@ def content_of(
             break
     if b"\0" not in start[:SNIFFED_BYTES]:
         return _text(chain([start], chunks), [re.compile(each) for each in ignore], aliases)
-    digest, size_bytes = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    size_bytes = 0
     for chunk in chain([start], chunks):
         digest.update(chunk)
         size_bytes += len(chunk)
@@ -139,7 +144,10 @@ def _blocks(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _text(chunks: Iterable[bytes], ignore: Sequence[re.Pattern[str]], aliases: Sequence[str]) -> Content:
-    digest, size_bytes, count, checksum = hashlib.sha256(), 0, 0, 0
+    digest = hashlib.sha256()
+    size_bytes = 0
+    count = 0
+    checksum = 0
     head: list[bytes] = []
     tail: deque[list[bytes]] = deque(maxlen=2)
     tail_bytes: deque[int] = deque(maxlen=2)
@@ -159,7 +167,9 @@ def _text(chunks: Iterable[bytes], ignore: Sequence[re.Pattern[str]], aliases: S
         digest.update(joined)
         if size_bytes <= KEPT_BYTES and count < KEPT_LINES:
             head += lines[: KEPT_LINES - count]
-        size_bytes, count, checksum = size_bytes + len(joined), count + len(lines), checksum + sum(map(crc32, lines))
+        size_bytes = size_bytes + len(joined)
+        count = count + len(lines)
+        checksum = checksum + sum(map(crc32, lines))
         if tail and tail_bytes[-1] < KEPT_BYTES:
             tail[-1] += lines
             tail_bytes[-1] += len(joined)
@@ -170,9 +180,15 @@ def _text(chunks: Iterable[bytes], ignore: Sequence[re.Pattern[str]], aliases: S
     last = [line for lines in tail for line in lines[-KEPT_LINES:]][::-1]
     kept = head + _within_limits(last[: count - len(head)])[::-1]
     return Content(
-        size_bytes, digest.hexdigest() if count else "", False, tuple(map(_decoded, kept)), count - len(kept), checksum,
-        checksum - sum(map(crc32, kept)), tuple(sorted(map(_decoded, printed))),
-    )  # fmt: skip
+        size_bytes,
+        digest.hexdigest() if count else "",
+        False,
+        tuple(map(_decoded, kept)),
+        count - len(kept),
+        checksum,
+        checksum - sum(map(crc32, kept)),
+        tuple(sorted(map(_decoded, printed))),
+    )
 
 
 def _within_limits(lines: list[bytes]) -> list[bytes]:

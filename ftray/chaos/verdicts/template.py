@@ -105,11 +105,13 @@ class _Rules:
         self.varying = sorted(set(self.varying) - set(self.pooled))
         self.cells = [
             (column, row)
-            for column in self.varying if 1 < len(self.rows) <= MIXED_ROWS_MAX
+            for column in self.varying
+            if 1 < len(self.rows) <= MIXED_ROWS_MAX
             for index, row in enumerate(self.rows)
-            if "." not in row.values[column] and any("." in other.values[column] for other in self.rows)
+            if "." not in row.values[column]
+            and any("." in other.values[column] for other in self.rows)
             and all(table[index].values[column] == row.values[column] for table in tables)
-        ]  # fmt: skip
+        ]
         """Integers that are always there, in a column of varying floats."""
 
     @property
@@ -161,12 +163,14 @@ class _Rules:
                 got.sort(key=floats)
             left = right = 0
             while left < len(wanted) and right < len(got):
-                one, other = floats(wanted[left]), floats(got[right])
+                one = floats(wanted[left])
+                other = floats(got[right])
                 if all(
                     math.isclose(a, b, rel_tol=self.near[column][0], abs_tol=self.near[column][1])
                     for column, a, b in zip(near, one, other, strict=True)
                 ):
-                    left, right = left + 1, right + 1
+                    left = left + 1
+                    right = right + 1
                 elif one < other:
                     found.missing.append(wanted[left].line)
                     left += 1
@@ -184,7 +188,8 @@ class _Rules:
                 if counters and not self._differing([each for each in columns if each != counters[0]], table):
                     return Mismatch(reordered=True)  # such as "3 of 8 done: b.csv"
                 return found
-        wanted, got = self._pool(self.rows), self._pool(table)
+        wanted = self._pool(self.rows)
+        got = self._pool(table)
         if wanted != got:
             return Mismatch(self._having(self.rows, wanted - got), self._having(table, got - wanted))
         for column, row in self.cells:
@@ -212,7 +217,8 @@ def _tolerance(runs: Sequence[Sequence[str]], same: bool) -> tuple[float, float]
         return None
     spread = 0.0
     for alike in zip(*map(sorted, numbers), strict=True):
-        low, high = min(alike), max(alike)
+        low = min(alike)
+        high = max(alike)
         if not high - low < 0.005:  # a cent, or the reading of a clock
             return None
         if high - low > ROUNDING**1.5:
@@ -279,7 +285,8 @@ class Template:
 
     def _assigned(self, lines: Iterable[str]) -> tuple[list[tuple[_Rules, Row]], list[str]]:
         """The lines that have rules, and the others."""
-        known, others = [], []
+        known = []
+        others = []
         for line in lines:
             for words, level in enumerate(self._levels):
                 if level and (row := row_of(line, bool(words))).shape in level:
@@ -332,7 +339,8 @@ class Template:
 
 def _permuted(one: str, other: str) -> bool:
     """Whether two lines differ only in the order of a series of numbers, or of words."""
-    first, second = _SEPARATORS.split(one), _SEPARATORS.split(other)
+    first = _SEPARATORS.split(one)
+    second = _SEPARATORS.split(other)
     if sorted(first) != sorted(second):
         return False
     moved = [index for index, word in enumerate(first) if word != second[index]]
@@ -341,6 +349,7 @@ def _permuted(one: str, other: str) -> bool:
 
 def _masked(row: Row, columns: Sequence[int]) -> str:
     """A line with a star for each value of these columns."""
-    hidden, around = set(columns), row.shape.split(HOLE)
+    hidden = set(columns)
+    around = row.shape.split(HOLE)
     values = ["*" if column in hidden else value for column, value in enumerate(row.values)]
     return "".join(text + value for text, value in zip(around, [*values, ""], strict=True))

@@ -27,7 +27,8 @@ class Review:
 
 def review(references: Sequence[Observation], trials: Sequence[tuple[str, Observation]]) -> Review:
     """`trials` are the runs under faults, with their labels."""
-    found, left = Review(), []
+    found = Review()
+    left = []
     duration_s = max((each.duration_s for each in references), default=0.0)
     names = dict.fromkeys(name for each in references for name in each.written)
     for name in names:

@@ -57,15 +57,21 @@ _INFOS = (
     WorkloadInfo("groups", "tasks and an actor in a placement group", actors=True),
     WorkloadInfo("mixed", "all of the above and random programs, in turn", actors=True, sized=True),
     WorkloadInfo(
-        "random", "random programs, judged by the faults that hit each", actors=True, traced=False,
-        kinds=("kill", "freeze", "drain", "restart", "power"), stem="random_programs",
+        "random",
+        "random programs, judged by the faults that hit each",
+        actors=True,
+        traced=False,
+        kinds=("kill", "freeze", "drain", "restart", "power"),
+        stem="random_programs",
     ),
     WorkloadInfo(
-        "spot", "iterative tasks, a durable actor, escaped references, copied objects and saved progress", actors=True,
+        "spot",
+        "iterative tasks, a durable actor, escaped references, copied objects and saved progress",
+        actors=True,
         kinds=("kill", "preempt", "drain", "restart"),
     ),
     WorkloadInfo(
         "fragile", "actors, tasks and objects that cannot be recovered; any loss fails it", actors=True, recovers=False
     ),
-)  # fmt: skip
+)
 WORKLOADS = {info.name: info for info in _INFOS}

@@ -176,9 +176,10 @@ def _nodes_for(core: Core, site: Site) -> list[str | None]:
     if not core.runtime.endpoint:
         return []
     able = [
-        (bytes.fromhex(node["NodeID"]), node["Labels"]) for node in node_rows(core)
+        (bytes.fromhex(node["NodeID"]), node["Labels"])
+        for node in node_rows(core)
         if node["Alive"] and not is_driver_node(node["Labels"]) and all(map(node["Resources"].get, site.resources))
-    ]  # fmt: skip
+    ]
     if (where := site.where) is not None:
         for rule in (where.allows, where.prefers):
             able = [(node, labels) for node, labels in able if rule(node, labels_of(node, labels))] or able
@@ -203,7 +204,8 @@ def describe_actor(core: Core, actor_id: bytes, source: bytes, kind: type, argum
 def on_actor_found(core: Core, name: str, namespace: str, actor_id: bytes) -> None:
     """`get_actor` has succeeded. Nothing in the caller's code says what the actor's is."""
     checkpoints = checkpoints_of(core)
-    witness, caller = checkpoints.witness, caller_of(core)
+    witness = checkpoints.witness
+    caller = caller_of(core)
     if witness is None:
         return
     if actor_id not in witness.descriptions:

@@ -38,13 +38,16 @@ def hash_arguments(hasher: Fingerprinter, args: tuple[Any, ...], kwargs: dict[st
 def _environment_part(own: str, inherited: str, mentioned: set[str], with_files: bool = False) -> list[Any]:
     """What counts of a runtime environment: the task's own fields, installed packages, and the variables that its code
     names."""
-    environment, parent = decode(own), decode(inherited)
-    variables, before = environment.env_vars(), parent.env_vars()
+    environment = decode(own)
+    parent = decode(inherited)
+    variables = environment.env_vars()
+    before = parent.env_vars()
     counted = {"pip", "uv", *(("working_dir", "py_modules") if with_files else ())}
     fields = [
-        (name, repr(value)) for name, value in sorted(environment.items())
+        (name, repr(value))
+        for name, value in sorted(environment.items())
         if name not in ("env_vars", "config") and (name in counted or value != parent.get(name))
-    ]  # fmt: skip
+    ]
     return fields + [(name, x) for name, x in sorted(variables.items()) if name in mentioned or x != before.get(name)]
 
 

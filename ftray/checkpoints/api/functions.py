@@ -115,9 +115,12 @@ def _identity(hasher: Fingerprinter, value: Any) -> Identity:
 
 
 def bind(
-    core: Core, function: Any, options: Mapping[str, Any], shared: dict[Any, Any],
+    core: Core,
+    function: Any,
+    options: Mapping[str, Any],
+    shared: dict[Any, Any],
     make_remote: Callable[[Any, dict[str, Any]], Any],
-) -> Submitter | None:  # fmt: skip
+) -> Submitter | None:
     """The submitter of a remote function's calls; None in a job without a checkpoint directory. `shared` lasts for the
     session, and is common to the function's option sets."""
     marked = bool(options.get("checkpoint"))
@@ -128,8 +131,9 @@ def bind(
         shared["warned"] = True
         log.warning(
             "%s has checkpoint=True, but its results are not stored: the job has no checkpoint directory. Call "
-            "ftray.init(checkpoint_dir=...), or set FTRAY_CHECKPOINT_DIR", function.__qualname__,
-        )  # fmt: skip
+            "ftray.init(checkpoint_dir=...), or set FTRAY_CHECKPOINT_DIR",
+            function.__qualname__,
+        )
     return None
 
 
@@ -137,9 +141,15 @@ class Submitter:
     """Names the calls of one remote function with one set of options. `runner` is what to export, under `variant`."""
 
     def __init__(
-        self, core: Core, job: Job, function: Any, options: Mapping[str, Any], count: int, shared: dict[Any, Any],
+        self,
+        core: Core,
+        job: Job,
+        function: Any,
+        options: Mapping[str, Any],
+        count: int,
+        shared: dict[Any, Any],
         make_remote: Callable[[Any, dict[str, Any]], Any],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._core = core
         self._job = job
         self._checkpoints = _joined(core, job)
@@ -186,7 +196,10 @@ class Submitter:
 
     def set_environment(self, environment: str) -> None:
         """Completes the construction with the calls' packed runtime environment."""
-        core, code, source, hashers = self._core, self._code, self._source, self._hashers
+        core = self._core
+        code = self._code
+        source = self._source
+        hashers = self._hashers
         if code is None or source is None:
             return
         if (shared := self._shared.get((*self.variant, environment))) is None:
@@ -199,9 +212,13 @@ class Submitter:
             )
         evidence = source.name if self._version is None else b""
         self._function = Function(
-            self._name, code.classes, evidence,
-            lambda ref: hashers(hash_value).remote(ref), lambda ref: hashers(hash_first).remote(ref), *shared,
-        )  # fmt: skip
+            self._name,
+            code.classes,
+            evidence,
+            lambda ref: hashers(hash_value).remote(ref),
+            lambda ref: hashers(hash_first).remote(ref),
+            *shared,
+        )
 
     def _warn(self, topic: str, why: str) -> None:
         with self._core.runtime.lock:
@@ -254,7 +271,8 @@ class Submitter:
 
     def _submit(self, call: Call, task: TaskRecord, payload: bytes) -> None:
         core = self._core
-        call.task, call.payload = task, payload
+        call.task = task
+        call.payload = payload
         if core.runtime.endpoint:
             if call.inputs:
                 core.callbacks.prepare()
@@ -307,7 +325,8 @@ def number_actor(core: Core, creation: Any) -> None:
 
 def export_actor(core: Core, kind: type, options: Mapping[str, Any]) -> tuple[FunctionInfo, bytes] | None:
     """The class of an actor that a checkpointed task may use, in a form that makes it report, and its source."""
-    checkpoints, caller = checkpoints_of(core), caller_of(core)
+    checkpoints = checkpoints_of(core)
+    caller = caller_of(core)
     job = checkpoints.job
     if job is None or not system.owns_interpreter:
         return None
@@ -368,14 +387,16 @@ class Runner:
     def __init__(self, function: Any, name: str, qualname: str, job: Job, count: int, source: Source | None) -> None:
         self._reports_as = source and (source.name, source.site)
         self._function = function
-        self.__name__, self.__qualname__ = name, qualname
+        self.__name__ = name
+        self.__qualname__ = qualname
         self._job = job
         self._count = count
         self._makes_spares = is_url(job.location)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        core, witness = core_or_none(), self._witness
+        core = core_or_none()
+        witness = self._witness
         if core is None or witness is None:
             return
         witness.watcher.pending &= self._notes_before  # The roots of the function say more exactly what it has loaded.
@@ -390,11 +411,14 @@ class Runner:
             witness.open_actor(source, self._function, partial(substitute, None, first_release=True))
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        core, ticket, context = get_core(), args[-1], current_task.get()
+        core = get_core()
+        ticket = args[-1]
+        context = current_task.get()
         checkpoints = _joined(core, self._job)
         if ticket != NO_SCOPE and context is not None:
             context.scope = ticket
-        witness, source = self._witness, self._source
+        witness = self._witness
+        source = self._source
         if witness is None:
             return self._run(core, checkpoints, ticket, args, kwargs)
         outer, witness.running = witness.running, source
@@ -430,7 +454,8 @@ class Runner:
                 checkpoints.calls.warn(self.__qualname__, "result", results.BOUND_TO_SESSION)
                 core.runtime.flush()
             return values
-        room, stored = min(RECORD_BYTES, core.runtime.config.inline_bytes_max), []
+        room = min(RECORD_BYTES, core.runtime.config.inline_bytes_max)
+        stored = []
         stubs: list[tuple[int, Stub, Serialized]] = []
         for index, (value, each) in enumerate(zip(values, packed)):
             if each.size <= max(room, SMALL_BYTES):

@@ -17,7 +17,8 @@ from ftray.worker.core import Core
 
 def commit_basis(core: Core, function: str) -> bytes:
     """The basis of what the running task has done so far."""
-    checkpoints, source = checkpoints_of(core), caller_of(core)
+    checkpoints = checkpoints_of(core)
+    source = caller_of(core)
     assert checkpoints.job is not None
     if source is not None and checkpoints.witness is not None:
         checkpoints.witness.report(source)
@@ -27,7 +28,8 @@ def commit_basis(core: Core, function: str) -> bytes:
 
 def holds(core: Core, function: str, basis: bytes) -> bool:
     """Whether the running task may go on from an earlier run's progress. If so, its result depends on that basis."""
-    checkpoints, source = checkpoints_of(core), caller_of(core)
+    checkpoints = checkpoints_of(core)
+    source = caller_of(core)
     assert checkpoints.job is not None
     if source is None:
         why = obvious_verdicts().get(basis, "its evidence cannot be checked here")

@@ -15,7 +15,8 @@ _FIELDS = {"_idle_actors": "_idle", "_pending_submits": "_queue", "_next_task_in
 
 def open_to_subclasses(module: Any) -> None:
     pool_class = module.ActorPool
-    own_init, own_has_next = pool_class.__init__, pool_class.has_next
+    own_init = pool_class.__init__
+    own_has_next = pool_class.has_next
 
     @functools.wraps(own_init)
     def init(pool: Any, actors: Any) -> None:

@@ -107,7 +107,8 @@ def adopt_rays_cluster(module: Any) -> None:
                 if session_dir := self._started.pop().session_dir:
                     clean_session(session_dir)  # A killed node leaves its files.
 
-    Cluster.__module__, Cluster.__qualname__ = module.__name__, "Cluster"
+    Cluster.__module__ = module.__name__
+    Cluster.__qualname__ = "Cluster"
     module.Cluster = Cluster
 
 

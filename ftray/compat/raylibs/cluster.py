@@ -33,7 +33,8 @@ def node_records(timeout_s: float | None = None) -> list[NodeRecord]:
     """Raises GcsUnavailableError after the timeout."""
     if timeout_s is None:
         return _read("nodes") or []
-    core, answer = running_core(), Answer()
+    core = running_core()
+    answer = Answer()
     with core.runtime.lock:
         core.gcs.nodes(answer.give)
         core.runtime.flush()

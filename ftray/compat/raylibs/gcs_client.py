@@ -69,9 +69,13 @@ class GcsClient:
         return large_values.get(namespace, key)
 
     def internal_kv_put(
-        self, key: bytes, value: bytes, overwrite: bool = False, namespace: bytes | None = None,
+        self,
+        key: bytes,
+        value: bytes,
+        overwrite: bool = False,
+        namespace: bytes | None = None,
         timeout: float | None = None,
-    ) -> int:  # fmt: skip
+    ) -> int:
         """The number of keys that were added."""
         return int(not large_values.put(namespace, key, value, overwrite))
 
@@ -85,12 +89,15 @@ class GcsClient:
         states = import_module("ray.core.generated.gcs_pb2").GcsNodeInfo
         return {
             ftray.NodeID(node.node_id): NodeInfo(
-                states.ALIVE if node.state is NodeState.ALIVE else states.DEAD, host_of(node.endpoint), "",
-                dict(labels_of(node.node_id, node.labels)), dict(node.resources),
+                states.ALIVE if node.state is NodeState.ALIVE else states.DEAD,
+                host_of(node.endpoint),
+                "",
+                dict(labels_of(node.node_id, node.labels)),
+                dict(node.resources),
             )
             for node in cluster.node_records(timeout)
             if not is_driver_node(node.labels)
-        }  # fmt: skip
+        }
 
     def get_all_resource_usage(self, timeout: float | None = None) -> Any:
         return SimpleNamespace(resource_usage_data=SimpleNamespace(batch=self._free.get()))

@@ -30,7 +30,8 @@ def get(namespace: bytes | None, key: bytes) -> bytes | None:
     value = store._internal_kv_get(key, namespace=namespace)
     if value is None or not value.startswith(MARK):
         return value
-    digest, count = value[len(MARK) :][:DIGEST_BYTES], int(value[len(MARK) + DIGEST_BYTES :])
+    digest = value[len(MARK) :][:DIGEST_BYTES]
+    count = int(value[len(MARK) + DIGEST_BYTES :])
     prefix = _prefix(namespace, key) + digest
     whole = b"".join(store._internal_kv_get(b"%b%d" % (prefix, n), namespace=PARTS) or b"" for n in range(count))
     if sha256(whole).digest() != digest:
@@ -42,9 +43,11 @@ def put(namespace: bytes | None, key: bytes, value: bytes, overwrite: bool) -> b
     """Returns whether the key existed. Raises KeyValueStoreFullError, and then leaves the old value."""
     if not overwrite and store._internal_kv_exists(key, namespace=namespace):
         return True
-    prefix, parts = _prefix(namespace, key), {}
+    prefix = _prefix(namespace, key)
+    parts = {}
     if len(value) > PART_BYTES or value.startswith(MARK):
-        digest, view = sha256(value).digest(), memoryview(value)
+        digest = sha256(value).digest()
+        view = memoryview(value)
         starts = range(0, len(value), PART_BYTES)
         parts = {b"%b%b%d" % (prefix, digest, n): view[at : at + PART_BYTES] for n, at in enumerate(starts)}
         value = b"%b%b%d" % (MARK, digest, len(parts))

@@ -87,7 +87,8 @@ def _names_in(node: ast.AST) -> Iterator[str]:
     elif isinstance(node, ast.ImportFrom) and not node.level and f"{node.module}.".startswith("ray."):
         yield from (f"{node.module}.{alias.name}" for alias in node.names if alias.name != "*")
     elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load):
-        parts, base = [node.attr], node.value
+        parts = [node.attr]
+        base = node.value
         while isinstance(base, ast.Attribute):
             parts.insert(0, base.attr)
             base = base.value

@@ -27,10 +27,12 @@ class Probe:
     """Shares the result of a blocking check among concurrent requests."""
 
     def __init__(self, check: Callable[[], object], problem: str) -> None:
-        self._check, self.problem = check, problem
+        self._check = check
+        self.problem = problem
         self._lock = trio.Lock()
         self._thread = trio.CapacityLimiter(1)  # Slow API requests may occupy all shared threads.
-        self._passed, self._checked_s = False, -math.inf
+        self._passed = False
+        self._checked_s = -math.inf
 
     async def passes(self) -> bool:
         asked_s = trio.current_time()

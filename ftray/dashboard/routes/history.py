@@ -16,7 +16,8 @@ from ftray.admin.history import incidents, read_history
 from ftray.admin.metrics import utilization
 from ftray.dashboard.replies import int_param, json_reply
 
-LIMIT, LIMIT_MAX = 100, 100_000
+LIMIT = 100
+LIMIT_MAX = 100_000
 WINDOW_MAX_S = 10 * 365 * 86_400
 SAMPLES_WINDOW_S = 300
 
@@ -27,9 +28,11 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
         return json_reply({"events": read_history(connection, limit), "now_s": time.time()})
 
     def list_incidents(request: Request) -> Response:
-        limit, now_s = int_param(request, "limit", LIMIT, 0, LIMIT_MAX), time.time()
+        limit = int_param(request, "limit", LIMIT, 0, LIMIT_MAX)
+        now_s = time.time()
         since_s = now_s - int_param(request, "window_s", WINDOW_MAX_S, 1, WINDOW_MAX_S)
-        node_id, job_ids = request.query_params.get("node_id", ""), set(request.query_params.getlist("job_id"))
+        node_id = request.query_params.get("node_id", "")
+        job_ids = set(request.query_params.getlist("job_id"))
         found = [
             each
             for each in incidents(read_history(connection))

@@ -44,7 +44,8 @@ UPLOAD_BYTES_MAX = 1 << 40
 """For the guard. The endpoint applies the cluster's `package_bytes_max`."""
 LOGS_CHARS_MAX = 256 << 20
 WAIT_S_MAX = 30
-POLL_FIRST_S, POLL_MAX_S = 0.01, 0.25
+POLL_FIRST_S = 0.01
+POLL_MAX_S = 0.25
 TIDY_PERIOD_S = 5.0
 GONE_CODE = 1011
 
@@ -58,16 +59,21 @@ async def _call(function: Callable[..., T], *args: Any) -> T:
 class JobRoutes:
     def __init__(self, connection: ClusterConnection) -> None:
         self._connection = connection
-        self._table, self._logs = JobTable(connection), JobLogs(connection)
-        self._submitter, self._uploads = JobSubmitter(connection), Uploads(connection)
+        self._table = JobTable(connection)
+        self._logs = JobLogs(connection)
+        self._submitter = JobSubmitter(connection)
+        self._uploads = Uploads(connection)
         self._tidy_after_s = 0.0
 
     async def version(self, request: Request) -> Response:
         """`dashboards` lets ftray's client fail over to heads that its user did not name, and find the cluster."""
         reply: dict[str, Any] = {
-            "version": API_VERSION, "ray_version": RAY_VERSION, "ray_commit": "", "session_name": "ftray",
+            "version": API_VERSION,
+            "ray_version": RAY_VERSION,
+            "ray_commit": "",
+            "session_name": "ftray",
             "ftray_version": VERSION,
-        }  # fmt: skip
+        }
         if "dashboards" in request.query_params:
             found = await _call(find_dashboards, self._connection, True)
             reply["dashboards"] = [each.url for each in found if each.reachable]
@@ -167,7 +173,8 @@ class JobRoutes:
         began = trio.current_time()
         while True:
             chunk = await _call(self._logs.read, job_id, cursor, wait_s > 0)
-            waited_s, cursor = trio.current_time() - began, chunk.cursor
+            waited_s = trio.current_time() - began
+            cursor = chunk.cursor
             if chunk.text or chunk.done or (waited_s >= wait_s and not chunk.more):
                 return chunk
             if not chunk.more:
@@ -188,7 +195,8 @@ class JobRoutes:
             nursery.cancel_scope.cancel()
 
     async def _send_logs(self, socket: WebSocket, job_id: str, scope: trio.CancelScope) -> None:
-        chunk, code = JobLogChunk("", "", False, False), 1000
+        chunk = JobLogChunk("", "", False, False)
+        code = 1000
         with contextlib.suppress(WebSocketDisconnect):
             while not chunk.done:
                 try:
@@ -213,7 +221,8 @@ def _uri(request: Request) -> str:
 
 def routes(connection: ClusterConnection) -> list[BaseRoute]:
     jobs = JobRoutes(connection)
-    package, job = "/api/packages/{protocol}/{name:path}", "/api/jobs/{id:path}"
+    package = "/api/packages/{protocol}/{name:path}"
+    job = "/api/jobs/{id:path}"
     return [
         Route("/api/version", jobs.version),
         Route(package, jobs.has_package),

@@ -20,7 +20,8 @@ from ftray.dashboard.replies import int_param, json_reply, user_errors
 from ftray.gcs.state.rows import is_listed
 from ftray.gcs.state.tables import Table
 
-FILES, FILES_MAX = 1_000, 100_000
+FILES = 1_000
+FILES_MAX = 100_000
 LINES_MAX = 100_000
 _WORKER_FILE = re.compile(r"worker-([0-9]{1,10})\.")
 
@@ -48,7 +49,8 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     @user_errors()
     def read(request: Request) -> Response:
-        node_id, name = request.query_params.get("node_id"), request.query_params.get("file")
+        node_id = request.query_params.get("node_id")
+        name = request.query_params.get("file")
         if not node_id or not name:
             raise HTTPException(400, "name a log with the parameters node_id and file; /api/logs lists them")
         chunk = logs.read(

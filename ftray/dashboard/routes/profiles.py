@@ -23,7 +23,8 @@ from ftray.dashboard.replies import flag_param, int_param, json_reply, user_erro
 from ftray.dashboard.routes.state import NODE_TIMEOUT_S
 from ftray.wire.profiles import DURATION_MAX_S, DURATION_S
 
-ROWS, ROWS_MAX = 100, 1_000
+ROWS = 100
+ROWS_MAX = 1_000
 STACKS_MAX = 200
 """How many processes an answer shows."""
 PROFILES_MAX = 4
@@ -31,7 +32,8 @@ PROFILES_MAX = 4
 
 
 def routes(connection: ClusterConnection) -> list[BaseRoute]:
-    usage, state = ClusterUsage(connection, NODE_TIMEOUT_S), ClusterState(connection, NODE_TIMEOUT_S)
+    usage = ClusterUsage(connection, NODE_TIMEOUT_S)
+    state = ClusterState(connection, NODE_TIMEOUT_S)
     threads = trio.CapacityLimiter(PROFILES_MAX)
 
     def target_of(request: Request) -> profiles.Target:
@@ -39,7 +41,8 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     @user_errors()
     def top(request: Request) -> Response:
-        given, limit = request.query_params, int_param(request, "limit", ROWS, 1, ROWS_MAX)
+        given = request.query_params
+        limit = int_param(request, "limit", ROWS, 1, ROWS_MAX)
         chosen = given.get("sort", "memory"), given.getlist("job_id"), given.get("kind", "")
         return json_reply(usage.top(limit, *chosen, functions=not given.get("kind")))
 
@@ -50,8 +53,10 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     @user_errors()
     def stacks(request: Request) -> Response:
-        everything, answer = flag_param(request, "all"), profiles.stacks(connection, target_of(request))
-        keys, shown = ("kind", "pid", "node_id", "worker_id", "running", "error"), []
+        everything = flag_param(request, "all")
+        answer = profiles.stacks(connection, target_of(request))
+        keys = ("kind", "pid", "node_id", "worker_id", "running", "error")
+        shown = []
         for row in answer["processes"]:
             found = shown_threads(row, everything)
             if found or row["error"] or (row["kind"] == "actor" and not is_supervisor(row)):
@@ -61,7 +66,8 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
 
     async def profile(request: Request) -> Response:
         duration_s = int_param(request, "duration_s", DURATION_S, 1, DURATION_MAX_S)
-        options, gone = (flag_param(request, "cpu_only"), flag_param(request, "all")), threading.Event()
+        options = (flag_param(request, "cpu_only"), flag_param(request, "all"))
+        gone = threading.Event()
 
         @user_errors()
         def take() -> Response:

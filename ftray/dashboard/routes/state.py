@@ -35,7 +35,8 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
     def list_rows(request: Request) -> Response:
         answer = state.list(_kind(request), _filters(request), int_param(request, "limit", LIMIT, 0, LIMIT_MAX))
         state.add_explanations(_kind(request), answer)
-        rows, total = answer.pop("rows"), answer["total"]
+        rows = answer.pop("rows")
+        total = answer["total"]
         warning = "; ".join(map(describe_unanswered, answer["unanswered"]))
         counts = {"num_after_truncation": total, "num_filtered": total}
         result = {**answer, **counts, "result": rows, "partial_failure_warning": warning, "warnings": None}
@@ -60,14 +61,16 @@ def routes(connection: ClusterConnection) -> list[BaseRoute]:
         return json_reply(kill_actor(connection, request.path_params["id"], flag_param(request, "restart")))
 
     def status(request: Request) -> Response:
-        brief, answer = flag_param(request, "brief"), state.status()
+        brief = flag_param(request, "brief")
+        answer = state.status()
         return json_reply({name: answer[name] for name in BRIEF_KEYS} if brief else answer)
 
     def heads(request: Request) -> Response:
         return json_reply(read_heads(connection))
 
     def dashboards(request: Request) -> Response:
-        own_id, rows = (connection.address.session or {}).get("node_id"), []
+        own_id = (connection.address.session or {}).get("node_id")
+        rows = []
         for each in find_dashboards(connection, cached=True):
             node = connection.read(Table.NODES, bytes.fromhex(each.node_id), cached=True)
             about = {"hostname": node.hostname if node else "", "is_self": each.node_id == own_id}

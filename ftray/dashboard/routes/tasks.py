@@ -10,8 +10,10 @@ from ftray.admin.connection import ClusterConnection
 from ftray.admin.task_stream import read_attempts, read_stream
 from ftray.dashboard.replies import int_param, json_reply, user_errors
 
-WINDOW_S, WINDOW_MAX_S = 300, 86_400
-LANES, LANES_MAX = 50, 1_000
+WINDOW_S = 300
+WINDOW_MAX_S = 86_400
+LANES = 50
+LANES_MAX = 1_000
 
 
 def routes(connection: ClusterConnection) -> list[BaseRoute]:

@@ -57,8 +57,10 @@ class Callers:
         self.check_at_s = system.monotonic() + CHECK_S.first if self._absent else None
 
     def on_resume(self, link: Link, message: PushActorTask, payload: Any) -> None:
-        peer, number = link.peer, message.attempt
-        caller, unanswered = message.key or peer.worker_id, task_ids_in(payload)
+        peer = link.peer
+        number = message.attempt
+        caller = message.key or peer.worker_id
+        unanswered = task_ids_in(payload)
         with self._runtime.lock:
             known = self._log.callers.get(caller)
             forgotten = caller in self._liveness.dead and known is None and caller in self._numbers
@@ -71,7 +73,8 @@ class Callers:
                 del self._numbers[next(iter(self._numbers))]
             if caller in self._links:
                 self._links[caller].tag = STALE
-            self._links[caller], link.tag = link, caller
+            self._links[caller] = link
+            link.tag = caller
             self._absent.pop(caller, None)
             if caller in self._log.callers:
                 self._commits.forget(self._log.replies_to(caller, without=set(unanswered)))
@@ -96,7 +99,8 @@ class Callers:
             self._with_store.discard(caller)
             self._absent[caller] = system.monotonic() + CHECK_S.longest
             soon_s = system.monotonic() + CHECK_S.first
-            self._pause_s, self.check_at_s = CHECK_S.first, min(soon_s, self.check_at_s or soon_s)
+            self._pause_s = CHECK_S.first
+            self.check_at_s = min(soon_s, self.check_at_s or soon_s)
 
     def check(self) -> None:
         """Drops the absent callers that are dead or have no replies, once that is due."""

@@ -41,9 +41,16 @@ LEASE_WAIT_S = 0.01
 
 class Committer:
     def __init__(
-        self, runtime: Runtime, log: DurableLog, held: HeldState, kept: KeptReferences, receiver: TaskReceiver,
-        replies: ReplySender, liveness: Liveness, gcs: GcsAccess,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        log: DurableLog,
+        held: HeldState,
+        kept: KeptReferences,
+        receiver: TaskReceiver,
+        replies: ReplySender,
+        liveness: Liveness,
+        gcs: GcsAccess,
+    ) -> None:
         self._runtime = runtime
         self._log = log
         self._held = held
@@ -128,7 +135,9 @@ class Committer:
                 if call.refs:
                     self._reply_refs[call.key] = call.refs
                 for waiting in self._awaited.pop(call.key, ()) if self._awaited else ():
-                    waiting.caller, waiting.reply, waiting.refs = call.caller, call.reply, call.refs
+                    waiting.caller = call.caller
+                    waiting.reply = call.reply
+                    waiting.refs = call.refs
                     self._staged.append(waiting)
             self._staged.append(call)
         self.commit()
@@ -180,7 +189,9 @@ class Committer:
     def _on_held(self, dropped: list[Any], callbacks: list[Callable[[], None]]) -> None:
         for callback in callbacks:
             callback()
-        calls, self._sent, self._leased_until_s = self._sent or [], None, self._sent_s + LEASE_S
+        calls = self._sent or []
+        self._sent = None
+        self._leased_until_s = self._sent_s + LEASE_S
         for call in calls:
             self._answer(call)
             if call.refs and not call.caller:
@@ -198,7 +209,9 @@ class Committer:
         self._notify()
 
     def _answer(self, call: Call) -> None:
-        link, message, reply = call.link, call.message, call.reply
+        link = call.link
+        message = call.message
+        reply = call.reply
         if call.from_log:
             return  # its caller sends it again
         if call.refs and self._replies.is_read(link) and link.peer.worker_id not in self._liveness.dead:

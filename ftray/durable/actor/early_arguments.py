@@ -21,7 +21,8 @@ from ftray.worker.objects.refs import ObjectRef
 
 class EarlyArguments:
     def __init__(self, log: DurableLog, kept: KeptReferences, commits: Committer) -> None:
-        self._kept, self._commits = kept, commits
+        self._kept = kept
+        self._commits = commits
         self._refs: dict[bytes, list[ObjectRef[Any]]] = {}
         self._inherited = {*log.early.items, *(call.key for call in log.outgoing.items.values() if call.key)}
         self._reviews: list[tuple[PeerHello, list[bytes]]] = []

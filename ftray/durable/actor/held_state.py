@@ -25,12 +25,19 @@ class HeldState:
     """`on_ended(reason)` reports that a later incarnation has taken over. No callback follows it."""
 
     def __init__(
-        self, runtime: Runtime, gcs: GcsAccess, actor_id: bytes, incarnation: int, detached: bool,
+        self,
+        runtime: Runtime,
+        gcs: GcsAccess,
+        actor_id: bytes,
+        incarnation: int,
+        detached: bool,
         on_ended: Callable[[str], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.size_bytes = 0
         """That of the snapshot and the log."""
-        self._runtime, self._detached, self._on_ended = runtime, detached, on_ended
+        self._runtime = runtime
+        self._detached = detached
+        self._on_ended = on_ended
         self._directory = Directory(gcs.client, actor_id, runtime.raylet_endpoint)
         self._rank = worker_rank(incarnation, int(runtime.reactor.now_ms() * 1000))
         self._writer: ClientShell[StateWriter] | None = None
@@ -42,14 +49,17 @@ class HeldState:
         `on_open` gets the snapshot followed by the log, or nothing if there was no commit; and an error if the state is
         lost. The actor must not start then.
         """
-        reactor, directory, rank = self._runtime.reactor, self._directory, self._rank
+        reactor = self._runtime.reactor
+        directory = self._directory
+        rank = self._rank
 
         def on_found(found: Outcome) -> None:
             if found.fenced:
                 self._on_ended(found.error)
                 return
             entries = join(found.parts)
-            self.size_bytes, self._has_snapshot = sum(map(len, entries)), bool(entries)
+            self.size_bytes = sum(map(len, entries))
+            self._has_snapshot = bool(entries)
             if not found.error:
                 writer = StateWriter(directory.actor_id, directory.local, rank, found, self._detached, repairs=False)
                 self._writer = ClientShell(reactor, directory, writer, lambda outcome: self._on_ended(outcome.error))
@@ -68,7 +78,8 @@ class HeldState:
         size_bytes = len(data) if snapshot else self.size_bytes + len(data)
         if size_bytes > STATE_BYTES_MAX + extra_bytes:
             raise ValueError(f"the state has {size_bytes:,} bytes, and a durable actor may have {STATE_BYTES_MAX:,}")
-        self.size_bytes, self._has_snapshot = size_bytes, True
+        self.size_bytes = size_bytes
+        self._has_snapshot = True
         self._writer.commit_callbacks.append(on_done)
         self._writer.client.commit(data, snapshot)
         self._writer.run()

@@ -28,18 +28,25 @@ from ftray.worker.runtime.state import Runtime
 
 class LargeResults:
     def __init__(self, runtime: Runtime, objects: ObjectAccess, raylet: RayletClient, callers: Callers) -> None:
-        self._runtime, self._objects, self._raylet, self._callers = runtime, objects, raylet, callers
+        self._runtime = runtime
+        self._objects = objects
+        self._raylet = raylet
+        self._callers = callers
 
     def store(self, call: Call) -> int:
         """Completes the call's reply with the values in `call.large`. Returns the bytes that it has stored."""
-        large, call.large, reply, message = call.large or {}, None, call.reply, call.message
+        large = call.large or {}
+        call.large = None
+        reply = call.reply
+        message = call.message
         assert isinstance(reply, Reply)
         may_store = not (message.attempt or message.key or message.rerun) and self._callers.has_store(call.link)
         for index, value in large.items():
             if may_store and self._store(return_id(message.task_id, index), value, call.link.peer):
                 reply.stored[index] = call.link.peer.node_id, value.size
             else:
-                reply.values[index], may_store = value.to_bytes(), False
+                reply.values[index] = value.to_bytes()
+                may_store = False
         return sum(size for _, size in reply.stored.values())
 
     def _store(self, object_id: bytes, value: Serialized, caller: PeerHello) -> bool:

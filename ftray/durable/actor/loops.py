@@ -106,7 +106,8 @@ class AsyncioLoop:
 
     def idle(self, timeout_s: float | None) -> bool:
         selector = self._selector
-        selector.idle, selector.limit_s = True, timeout_s
+        selector.idle = True
+        selector.limit_s = timeout_s
         try:
             self._loop.run_forever()
         finally:
@@ -126,7 +127,8 @@ class TrioLoop:
 
     def __init__(self, calls_fd: int) -> None:
         self._calls_fd = calls_fd
-        self._loop_turn, self._main_turn = system.Lock(), system.Lock()
+        self._loop_turn = system.Lock()
+        self._main_turn = system.Lock()
         self._loop_turn.acquire()
         self._main_turn.acquire()
         self._is_running = self.has_tasks = False

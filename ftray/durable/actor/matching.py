@@ -68,9 +68,14 @@ class CallMatcher:
     """`renamed` maps the ids of objects in earlier incarnations to those in this one."""
 
     def __init__(
-        self, runtime: Runtime, objects: ObjectAccess, logic: OutgoingCalls[Any], commits: Committer, origins: Origins,
+        self,
+        runtime: Runtime,
+        objects: ObjectAccess,
+        logic: OutgoingCalls[Any],
+        commits: Committer,
+        origins: Origins,
         renamed: Mapping[bytes, bytes],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._runtime = runtime
         self._objects = objects
         self._logic = logic

@@ -69,9 +69,19 @@ class DurableMode:
     has_queued = False
 
     def __init__(
-        self, runtime: Runtime, host: ActorHost, spec: ActorCreation, receiver: TaskReceiver, content: DurableLog,
-        packer: OutcomePacker, runner: CallRunner, commits: Committer, callers: Callers, outbox: Outbox, stager: Stager,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        host: ActorHost,
+        spec: ActorCreation,
+        receiver: TaskReceiver,
+        content: DurableLog,
+        packer: OutcomePacker,
+        runner: CallRunner,
+        commits: Committer,
+        callers: Callers,
+        outbox: Outbox,
+        stager: Stager,
+    ) -> None:
         self._runtime = runtime
         self._host = host
         self._state = host.state
@@ -112,7 +122,8 @@ class DurableMode:
         self.serve()
 
     def serve(self) -> None:
-        host, state = self._host, self._state
+        host = self._host
+        state = self._state
         self._run_begun()
         while not state.exit_reason:
             item = host.next_call()
@@ -137,7 +148,8 @@ class DurableMode:
             self._wait_for_outgoing()
 
     def _idle(self) -> None:
-        host, callers = self._host, self._callers
+        host = self._host
+        callers = self._callers
         if self._blocked.methods:
             self._review_blocked()
         if len(self._batch) == 1 and (len(self._log.state) < LARGE_STATE_BYTES or not self._written):
@@ -162,7 +174,8 @@ class DurableMode:
             self._wait_for_calls()
 
     def _wait_for_calls(self) -> None:
-        runner, deadline = self._runner, self._blocked.next_deadline()
+        runner = self._runner
+        deadline = self._blocked.next_deadline()
         times = [self._callers.check_at_s, deadline and deadline[0], self._background_at_s if runner.changed else None]
         due_s = min([at_s for at_s in times if at_s is not None], default=None)
         timeout_s = None if due_s is None else min(max(0.0, due_s - system.monotonic()), 3600.0)
@@ -190,7 +203,9 @@ class DurableMode:
         self._drop_blocked()
 
     def _on_call(self, link: Link, message: PushActorTask, payload: Any) -> None:
-        host, task_id, caller = self._host, message.task_id, link.tag
+        host = self._host
+        task_id = message.task_id
+        caller = link.tag
         if host.deferred.backlogs:
             _borrowed = host.deferred.admit(link, message, payload, "")
             if _borrowed is None:
@@ -208,7 +223,8 @@ class DurableMode:
         stored = self._log.reply(owner, call.key)
         if stored is not None:
             self.stage()
-            call.caller, call.reply = link.peer.worker_id, stored
+            call.caller = link.peer.worker_id
+            call.reply = stored
             with self._runtime.lock:
                 self._commits.repeat(call)
             self._exit_if_asked(call)
@@ -320,7 +336,8 @@ class DurableMode:
             self._run_alone(Call(None, message, begun.payload, begun.caller))  # type: ignore[arg-type]
 
     def _run_alone(self, call: Call) -> None:
-        task_id, lock = call.message.task_id, self._runtime.lock
+        task_id = call.message.task_id
+        lock = self._runtime.lock
         self.stage()
         if self._log.suspects.get(task_id, 0) >= CRASHES_MAX + (call.from_log and not call.message.attempt):
             name = self._runner.methods.name(call.message.method)
@@ -329,7 +346,7 @@ class DurableMode:
                 f"the process of the durable actor died each time it ran this call of {name} ({CRASHES_MAX} times in a "
                 "row, with no other call). The call has had no effect on the state, and the actor serves other calls. "
                 "Look for a crash in the method, or a lack of memory.",
-            )  # fmt: skip
+            )
             self._refuse(call, error)
         elif not self._state.exit_reason:
             with lock:
@@ -344,7 +361,8 @@ class DurableMode:
     # --- blocked calls ------------------------------------------------------------------------------------------------
 
     def _resume_blocked(self) -> None:
-        blocked, progress = self._blocked, True
+        blocked = self._blocked
+        progress = True
         while progress and not self._state.exit_reason:
             progress = False
             for call in blocked.oldest():
@@ -400,7 +418,8 @@ class DurableMode:
 
     def _stage_between_calls(self) -> None:
         """Stages what background tasks have changed, and the outgoing calls that have begun or ended."""
-        outbox, started_s = self._outbox, system.monotonic()
+        outbox = self._outbox
+        started_s = system.monotonic()
         due, outbox.due = outbox.due, False
         if self._state.exit_code:
             return
@@ -424,7 +443,8 @@ class DurableMode:
             self._runner.restore(self._log)
         except FtrayError as failure:
             log.warning("%s", failure)
-            self._state.exit_code, self._state.exit_reason = 1, f"{ROLLBACK_FAILED}: {failure}"
+            self._state.exit_code = 1
+            self._state.exit_reason = f"{ROLLBACK_FAILED}: {failure}"
             return
         if len(batch) == 1:
             unsaved = SerializationError(f"{error} The call has had no effect on the state.", error.path)
@@ -454,7 +474,8 @@ class DurableMode:
 
     def _wait_for_outgoing(self) -> None:
         """The unfinished calls of an actor that ends are lost with it. Those of one that moves would run again."""
-        outbox, commits = self._outbox, self._commits
+        outbox = self._outbox
+        commits = self._commits
         commits.settle()
         names = outbox.wait_for_unfinished(MOVE_WAIT_S if self._is_moving else EXIT_WAIT_S)
         if outbox.logic.ended:
@@ -464,8 +485,11 @@ class DurableMode:
             log.warning(
                 "the durable actor %s ends, although %d of its calls have not ended within %.0f s, such as one of %s. "
                 "They may be lost. Keep its handle, or wait for them before it exits",
-                self._spec.class_name, len(names), EXIT_WAIT_S, names[0],
-            )  # fmt: skip
+                self._spec.class_name,
+                len(names),
+                EXIT_WAIT_S,
+                names[0],
+            )
 
     def running(self) -> Iterable[bytes]:
         context = self._runner.context

@@ -86,9 +86,13 @@ class Origins:
     `renamed` maps the ids of objects in earlier incarnations to those in this one."""
 
     def __init__(
-        self, runtime: Runtime, objects: ObjectAccess, committed: Container[bytes], actors: Container[bytes],
+        self,
+        runtime: Runtime,
+        objects: ObjectAccess,
+        committed: Container[bytes],
+        actors: Container[bytes],
         renamed: Mapping[bytes, bytes],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._runtime = runtime
         self._objects = objects
         self._committed = committed

@@ -55,7 +55,8 @@ class Submitted:
     __slots__ = ("former", "former_results", "owner", "payload", "refs", "task", "waits")
 
     def __init__(self, task: TaskRecord, payload: bytes, refs: list[ObjectRef[Any]], owner: tuple[bytes, str]) -> None:
-        self.task, self.payload = task, payload
+        self.task = task
+        self.payload = payload
         self.owner = owner
         """The process that has submitted it, and its endpoint."""
         self.refs = refs
@@ -71,17 +72,36 @@ class Outbox:
     """Implements `CallRecorder`. `wake` makes the main thread look at `due`."""
 
     def __init__(
-        self, runtime: Runtime, content: DurableLog, commits: Committer, references: LogReferences,
-        renamed: Mapping[bytes, bytes], objects: ObjectAccess, functions: FunctionTable, submitter: TaskSubmitter,
-        actors: ActorSubmitter, canceller: TaskCanceller, actor_id: bytes, class_name: str,
-        early: EarlyArguments, wake: Callable[[], None],
-    ) -> None:  # fmt: skip
-        self._runtime, self._log, self._commits, self._references = runtime, content, commits, references
+        self,
+        runtime: Runtime,
+        content: DurableLog,
+        commits: Committer,
+        references: LogReferences,
+        renamed: Mapping[bytes, bytes],
+        objects: ObjectAccess,
+        functions: FunctionTable,
+        submitter: TaskSubmitter,
+        actors: ActorSubmitter,
+        canceller: TaskCanceller,
+        actor_id: bytes,
+        class_name: str,
+        early: EarlyArguments,
+        wake: Callable[[], None],
+    ) -> None:
+        self._runtime = runtime
+        self._log = content
+        self._commits = commits
+        self._references = references
         self._objects = objects
         self._functions = functions
         self._early = early
-        self._submitter, self._actors, self._canceller = submitter, actors, canceller
-        self.actor_id, self.epoch, self._class_name, self._wake = actor_id, content.epoch, class_name, wake
+        self._submitter = submitter
+        self._actors = actors
+        self._canceller = canceller
+        self.actor_id = actor_id
+        self.epoch = content.epoch
+        self._class_name = class_name
+        self._wake = wake
         self._bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_HELD_STATE
         self.logic: OutgoingCalls[Submitted] = OutgoingCalls(content, self._bytes_max)
         self._origins = Origins(runtime, objects, references, actors.calls, renamed)
@@ -111,7 +131,8 @@ class Outbox:
         task.durable_caller = self.actor_id
         if task.key:  # it is restored
             return
-        task.key, task.held = task.task_id, True
+        task.key = task.task_id
+        task.held = True
         if len(task.holds) > 1 or self.logic.earlier:
             self._matcher.match(task, payload)
 
@@ -215,7 +236,8 @@ class Outbox:
             self._runtime.reactor.call_later(max(0.0, left_s) * 1e3 + 1, self._on_hold_timer)
 
     def _on_hold_timer(self) -> None:
-        self._hold_timer, since_s = False, self._held_since_s
+        self._hold_timer = False
+        since_s = self._held_since_s
         if since_s is not None and system.monotonic() < since_s + HOLD_S:
             self._release_later()
         elif since_s is not None and not self._is_staging:
@@ -233,7 +255,8 @@ class Outbox:
             if not held.ended:
                 self._matcher.before_leaving(held.task_id)
         step = self.logic.release_early(self._describe_early)
-        begun, self._begun = self.running[self._begun :], len(self.running)
+        begun = self.running[self._begun :]
+        self._begun = len(self.running)
         for call in begun:
             if call.payload is not None and call.key not in self._log.begun.items:
                 self._log.begun.set(call.key, BegunCall(call.caller, encode(call.message), bytes(call.payload)))
@@ -267,7 +290,8 @@ class Outbox:
     def plan(self) -> Plan[Submitted]:
         """Decides what the next commit has, and counts the references in it. Not under the lock."""
         with self._runtime.lock:
-            self.due, self._is_staging = False, True
+            self.due = False
+            self._is_staging = True
             if self._matcher.calls:
                 self._matcher.close()
             plan = self.logic.plan()
@@ -278,7 +302,9 @@ class Outbox:
     def stage(self, plan: Plan[Submitted] | None, calls: list[Call]) -> None:
         """Writes the plan to the log, in the same step as the effect of these incoming calls."""
         self.running.clear()
-        self._begun, self._is_staging, self._held_since_s = 0, False, None
+        self._begun = 0
+        self._is_staging = False
+        self._held_since_s = None
         if self.logic.uncommitted:  # a thread has made them since the plan
             self._request_staging()
         for actor_id in list(self._log.children.items) if self._log.children.items else ():
@@ -370,8 +396,10 @@ class Outbox:
                 "MiB (about 100,000 calls) for those that one method makes to durable actors before it returns. After "
                 "a crash, further ones may be lost or take effect twice. Make fewer calls at a time, or pass large "
                 "arguments with ftray.put",
-                self._class_name, self._bytes_max >> 20, EARLY_BYTES_MAX >> 20,
-            )  # fmt: skip
+                self._class_name,
+                self._bytes_max >> 20,
+                EARLY_BYTES_MAX >> 20,
+            )
 
     def _warn_of_unmatched(self, calls: list[EarlyCall]) -> None:
         more = f" and {len(calls) - 1} more" if len(calls) > 1 else ""
@@ -380,14 +408,18 @@ class Outbox:
             "made an equal call again. That call may have taken effect, beside any different one. A method that waits "
             "for a durable actor must make the same calls in each attempt, also those whose results it passes on: take "
             "times and random numbers as arguments, or derive them from get_call_id()",
-            self._class_name, calls[0].name, more,
-        )  # fmt: skip
+            self._class_name,
+            calls[0].name,
+            more,
+        )
 
 
 def _describe(item: Submitted) -> OutgoingCall:
     task = item.task.for_lineage(tuple(ref.binary() for ref in item.refs))
-    task.frame, task.args = b"", item.payload
+    task.frame = b""
+    task.args = item.payload
     task.durable_caller = b""  # It is this actor.
     packed = msgspec.msgpack.encode(pack_tasks([LineageEntry(task.task_id, task, 0, (), ALL_RETURNS)]))
-    actor_id, refs = b"" if task.actor is None else task.actor.actor_id, tuple(ref.wire() for ref in item.refs)
+    actor_id = b"" if task.actor is None else task.actor.actor_id
+    refs = tuple(ref.wire() for ref in item.refs)
     return OutgoingCall(packed, refs, task.key, actor_id, *item.owner, item.former, item.task.cancelled)

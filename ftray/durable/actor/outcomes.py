@@ -91,7 +91,8 @@ class OutcomePacker:
 
     def _drain(self, call: Call, iterator: Iterator[Any], is_cancelled: Callable[[], bool]) -> None:
         call.reply = reply = Reply(yielded=True)
-        count, size = call.message.num_returns, 0
+        count = call.message.num_returns
+        size = 0
         for index, item in enumerate(iterator):
             if index == count:
                 raise ValueError(f"num_returns is {count}, but the task yielded more values")
@@ -132,7 +133,8 @@ class OutcomePacker:
 
     def fail(self, call: Call, error: BaseException, name: str, final: bool = False) -> None:
         """Keeps what a generator has yielded, unless the error is `final`, which is never retried either."""
-        reply, error = call.reply, readable(error)
+        reply = call.reply
+        error = readable(error)
         if final or not isinstance(reply, Reply) or not reply.yielded:
             call.reply, call.refs, call.large = (reply := Reply()), None, None
         reply.error = task_error_payload(error, name, system.getpid(), self._node_id)
@@ -145,7 +147,8 @@ class OutcomePacker:
 
 def messages_of(call: Call) -> tuple[list[tuple[Message, bytes]], Message, bytes]:
     """A generator's items, and the final message with its payload."""
-    message, reply = call.message, call.reply
+    message = call.message
+    reply = call.reply
     task_id = message.task_id
     if isinstance(reply, bytes):
         return [], m.TaskDone(task_id, call.work_us), reply

@@ -55,7 +55,8 @@ class WriteCheck:
         log.error(
             "%s is declared read_only, but has changed %s. A crash would undo that change after its call was answered. "
             "Remove read_only=True, or leave a cache out of the state with `__getstate__`",
-            name, ", ".join(attributes),
-        )  # fmt: skip
+            name,
+            ", ".join(attributes),
+        )
         if self._runtime.observer is not None:
             self._runtime.observer.on_read_only_write(name, attributes)

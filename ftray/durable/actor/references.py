@@ -41,11 +41,22 @@ class LogReferences:
     """As a container, it has the ids of the objects. `actors` are the ids of the actors known here."""
 
     def __init__(
-        self, runtime: Runtime, objects: ObjectAccess, content: DurableLog, commits: Committer,
-        actors: Container[bytes], saves_values: bool, class_name: str,
-    ) -> None:  # fmt: skip
-        self._runtime, self._objects, self._log, self._commits = runtime, objects, content, commits
-        self._actors, self._saves_values, self._class_name = actors, saves_values, class_name
+        self,
+        runtime: Runtime,
+        objects: ObjectAccess,
+        content: DurableLog,
+        commits: Committer,
+        actors: Container[bytes],
+        saves_values: bool,
+        class_name: str,
+    ) -> None:
+        self._runtime = runtime
+        self._objects = objects
+        self._log = content
+        self._commits = commits
+        self._actors = actors
+        self._saves_values = saves_values
+        self._class_name = class_name
         self._bytes_max = runtime.config.held_state_bytes_max // SHARE_OF_HELD_STATE
         self._uses: Counter[bytes] = Counter()
         self._refs: dict[bytes, ObjectRef[Any]] = {}
@@ -76,11 +87,13 @@ class LogReferences:
             object_id = ref.binary()
             self._uses[object_id] += 1
             if object_id not in self._refs:
-                self._refs[object_id], self._new[object_id] = ref, None
+                self._refs[object_id] = ref
+                self._new[object_id] = None
 
     def remove(self, refs: Iterable[ObjectRef[Any]]) -> Refs:
         """The next record lacks these uses. Returns the references to release once it is held. Under the lock."""
-        left, released = list(refs), []
+        left = list(refs)
+        released = []
         while left:
             object_id = left.pop().binary()
             self._uses[object_id] -= 1
@@ -138,7 +151,8 @@ class LogReferences:
 
     def _request_values(self, refs: Refs, on_ready: Callable[[], None]) -> list[bytes]:
         """Returns the objects whose values the log lacks."""
-        load, unsaved = self._objects.ref_loader(None), []
+        load = self._objects.ref_loader(None)
+        unsaved = []
         for object_id in (ref.binary() for ref in refs if ref.binary()[:16] not in self._actors):
             if (saved := self._log.values.items.get(object_id)) is None:
                 unsaved.append(object_id)
@@ -165,7 +179,8 @@ class LogReferences:
     # --- values ------------------------------------------------------------------------------------------------------
 
     def _save(self, object_id: bytes, on_ready: Callable[[], None], wait: bool) -> None:
-        runtime, entry = self._runtime, self._runtime.entries[object_id]
+        runtime = self._runtime
+        entry = self._runtime.entries[object_id]
         if wait and entry.state is PENDING and object_id.endswith(PUT_INDEX):  # its owner has it, and will answer
             self._objects.wait_while_pending([object_id])
         with runtime.lock:
@@ -221,5 +236,6 @@ class LogReferences:
                 "the objects that the state of the detached durable actor %s refers to take more than %d MiB. Further "
                 "ones are not written to the heads' disks, and a power cycle of the whole cluster would lose them. "
                 "Raise the setting held_state_bytes_max, of which they may take a quarter, or keep them in files",
-                self._class_name, self._bytes_max >> 20,
-            )  # fmt: skip
+                self._class_name,
+                self._bytes_max >> 20,
+            )

@@ -50,13 +50,30 @@ class Restorer:
     """Fills `renamed`: former id -> present id. It holds the objects for as long as it lives."""
 
     def __init__(
-        self, runtime: Runtime, objects: ObjectAccess, content: DurableLog, outbox: Outbox, references: LogReferences,
-        kept: KeptReferences, functions: FunctionTable, submitter: TaskSubmitter, actors: ActorSubmitter,
-        groups: GroupWatcher, renamed: dict[bytes, bytes],
-    ) -> None:  # fmt: skip
-        self._runtime, self._objects, self._log, self._outbox = runtime, objects, content, outbox
-        self._references, self._kept, self._functions = references, kept, functions
-        self._submitter, self._actors, self._groups, self._renamed = submitter, actors, groups, renamed
+        self,
+        runtime: Runtime,
+        objects: ObjectAccess,
+        content: DurableLog,
+        outbox: Outbox,
+        references: LogReferences,
+        kept: KeptReferences,
+        functions: FunctionTable,
+        submitter: TaskSubmitter,
+        actors: ActorSubmitter,
+        groups: GroupWatcher,
+        renamed: dict[bytes, bytes],
+    ) -> None:
+        self._runtime = runtime
+        self._objects = objects
+        self._log = content
+        self._outbox = outbox
+        self._references = references
+        self._kept = kept
+        self._functions = functions
+        self._submitter = submitter
+        self._actors = actors
+        self._groups = groups
+        self._renamed = renamed
         self._borrow = objects.ref_loader(None)
         self._held: list[ObjectRef[Any]] = []
         self._orphans: dict[bytes, ObjectRef[Any]] = {}
@@ -122,7 +139,8 @@ class Restorer:
                 self._orphans.update(dict.fromkeys((*former, ref.binary()), ref))
 
     def _put(self, orphan: ObjectRef[Any]) -> None:
-        runtime, values = self._runtime, self._log.values
+        runtime = self._runtime
+        values = self._log.values
         saved = values.items[orphan.binary()]
         former = (*saved.former, orphan.binary())
         for object_id in former:
@@ -179,7 +197,8 @@ class Restorer:
 
     def _follow(self, task: TaskRecord, record: OutgoingCall, results: list[ObjectRef[Any]]) -> Outgoing[Submitted]:
         call = self._adopt(task, record)
-        call.item.former, call.item.owner = record.former, (record.owner, record.endpoint)
+        call.item.former = record.former
+        call.item.owner = (record.owner, record.endpoint)
         self._rename_results(call, results)
         self._end_after(call, results)
         with self._runtime.lock:
@@ -188,11 +207,19 @@ class Restorer:
 
     def _submit(self, former: TaskRecord, record: OutgoingCall) -> Outgoing[Submitted]:
         """Submits a call again, held back until the next commit."""
-        runtime, context = self._runtime, self._runtime.context()
+        runtime = self._runtime
+        context = self._runtime.context()
         task = msgspec.structs.replace(
-            former, task_id=context.prefix + context.counter().to_bytes(4, "little"), attempt=0, last_attempt=0,
-            unstarted=0, parent_id=context.task_id, created_s=system.wall_time(), key=record.key, held=True,
-        )  # fmt: skip
+            former,
+            task_id=context.prefix + context.counter().to_bytes(4, "little"),
+            attempt=0,
+            last_attempt=0,
+            unstarted=0,
+            parent_id=context.task_id,
+            created_s=system.wall_time(),
+            key=record.key,
+            held=True,
+        )
         call = self._adopt(task, record)
         call.item.former = (*record.former, Ref(former.task_id, record.owner, record.endpoint))
         # Others may hold a result under a former id. The successor that owns it reads the callee's stored reply, so the
@@ -215,7 +242,9 @@ class Restorer:
 
     def _end_after(self, call: Outgoing[Submitted], results: list[ObjectRef[Any]]) -> None:
         """The call stays in the log until these objects of other owners are ready."""
-        runtime, on_ended, task_id = self._runtime, self._outbox.on_ended, call.task_id
+        runtime = self._runtime
+        on_ended = self._outbox.on_ended
+        task_id = call.task_id
         with runtime.lock:
             for ref in results:
                 if (entry := runtime.entries[ref.binary()]).state is PENDING:

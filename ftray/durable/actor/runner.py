@@ -42,9 +42,15 @@ class CallRunner:
     `on_ref` loads the references in the log's state."""
 
     def __init__(
-        self, runtime: Runtime, host: ActorHost, spec: ActorCreation, codec: StateCodec, packer: OutcomePacker,
-        end_task: Callable[[Call], None], on_ref: Callable[[bytes, bytes, str], Any],
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        host: ActorHost,
+        spec: ActorCreation,
+        codec: StateCodec,
+        packer: OutcomePacker,
+        end_task: Callable[[Call], None],
+        on_ref: Callable[[bytes, bytes, str], Any],
+    ) -> None:
         self._runtime = runtime
         self._host = host
         self._spec = spec
@@ -82,14 +88,18 @@ class CallRunner:
         """Runs a call and sets its reply, unless it blocks or crashes the actor. `again`: it has run here before.
 
         `reads`: its method is read-only, so it is not logged. Raises ArgumentsPendingError."""
-        host, message = self._host, call.message
+        host = self._host
+        message = call.message
         context = self._context_of(message, again)
         started = host.state.started[message.task_id] = system.perf_counter()
         if host.detached and not call.from_log:
             host.on_detached_call(call.link, context, started)
         context.link = call.link
         variable = current_task.set(context)
-        call.reply, call.refs, call.digests, call.large = b"", None, None, None
+        call.reply = b""
+        call.refs = None
+        call.digests = None
+        call.large = None
         held = ran = failed = False
         data: bytes | None = None
         request = None
@@ -134,7 +144,8 @@ class CallRunner:
 
     def _note_background_tasks(self) -> None:
         if self.loop is not None and self.loop.has_tasks:
-            self.changed, self.logged = True, None
+            self.changed = True
+            self.logged = None
 
     def run_in_background(self, timeout_s: float | None) -> None:
         """Waits for a call while the background tasks run, at most for one of their steps."""
@@ -145,7 +156,8 @@ class CallRunner:
         except SystemExit as error:
             if not exit_uncleanly(self._host.state, error):
                 self._host.state.retire("a background task called sys.exit")
-        self.changed, self.logged = True, None
+        self.changed = True
+        self.logged = None
 
     def _context_of(self, message: PushActorTask, again: bool) -> TaskContext:
         prefix = b""
@@ -187,7 +199,8 @@ class CallRunner:
         return names is not None
 
     def _log(self, call: Call, data: bytes | None, context: TaskContext) -> None:
-        message, reply = call.message, call.reply
+        message = call.message
+        reply = call.reply
         used_cluster = self._runtime.cluster_used or context.counter() > 0  # A submission only takes an id.
         exits = isinstance(reply, Reply) and reply.exits
         if self.logged is None or data is None or call.refs or used_cluster or context.cancelled or exits:

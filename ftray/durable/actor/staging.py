@@ -38,13 +38,30 @@ EVICTED_BYTES_MIN = 1024
 
 class Stager:
     def __init__(
-        self, runtime: Runtime, spec: ActorCreation, receiver: TaskReceiver, content: DurableLog, codec: StateCodec,
-        runner: CallRunner, commits: Committer, callers: Callers, references: LogReferences, outbox: Outbox,
+        self,
+        runtime: Runtime,
+        spec: ActorCreation,
+        receiver: TaskReceiver,
+        content: DurableLog,
+        codec: StateCodec,
+        runner: CallRunner,
+        commits: Committer,
+        callers: Callers,
+        references: LogReferences,
+        outbox: Outbox,
         large: LargeResults,
-    ) -> None:  # fmt: skip
-        self._runtime, self._spec, self._receiver, self._log, self._codec = runtime, spec, receiver, content, codec
-        self._runner, self._commits, self._callers = runner, commits, callers
-        self._references, self._outbox, self._large = references, outbox, large
+    ) -> None:
+        self._runtime = runtime
+        self._spec = spec
+        self._receiver = receiver
+        self._log = content
+        self._codec = codec
+        self._runner = runner
+        self._commits = commits
+        self._callers = callers
+        self._references = references
+        self._outbox = outbox
+        self._large = large
         self._costs = CommitCosts(spec.class_name, spec.checkpoint_every)
         self._state_refs: list[Any] = []
         self.channels_changed = False
@@ -60,9 +77,12 @@ class Stager:
 
     def save(self, calls: list[Call], replies_bytes: int, cleared: bytes = b"", snapshot: bool = False) -> None:
         """Stages the instance's state with these replies. Raises SerializationError, and then has changed nothing."""
-        content, logged = self._log, self._runner.logged
+        content = self._log
+        logged = self._runner.logged
         self._runner.begin_batch()
-        state, refs, size = None, None, 0
+        state = None
+        refs = None
+        size = 0
         if logged is not None:
             size = len(content.state) + content.calls_bytes + sum(map(size_of_call, logged)) + replies_bytes
             snapshot |= len(content.calls) + len(logged) >= self._spec.checkpoint_every or size > CONTENT_BYTES_MAX
@@ -83,10 +103,17 @@ class Stager:
         self._stage(calls, size, None, None, None, cleared)
 
     def _stage(
-        self, calls: list[Call], size: int, state: bytes | None, refs: list[Any] | None, logged: list[Any] | None,
+        self,
+        calls: list[Call],
+        size: int,
+        state: bytes | None,
+        refs: list[Any] | None,
+        logged: list[Any] | None,
         cleared: bytes,
-    ) -> None:  # fmt: skip
-        commits, references, outbox = self._commits, self._references, self._outbox
+    ) -> None:
+        commits = self._commits
+        references = self._references
+        outbox = self._outbox
         if calls and calls[-1].large:
             size -= self._large.store(calls[-1])
         if size + self._log.replies_bytes > CONTENT_BYTES_MAX:
@@ -118,7 +145,8 @@ class Stager:
 
     def _make_room(self, size: int) -> None:
         """Waits for receipts, which are queued behind calls, until `size` more bytes fit beside the stored replies."""
-        receiver, callers = self._receiver, self._callers
+        receiver = self._receiver
+        callers = self._callers
         self.channels_changed = True
         while size + self._log.replies_bytes > CONTENT_BYTES_MAX:
             self._commits.settle()

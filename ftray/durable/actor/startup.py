@@ -54,16 +54,27 @@ class Submitters(NamedTuple):
 
 
 def start_durable(
-    runtime: Runtime, host: ActorHost, receiver: TaskReceiver, replies: ReplySender, objects: ObjectAccess,
-    raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, kept: KeptReferences, submitters: Submitters,
-    spec: ActorCreation, load_arguments: Callable[[], tuple[list[Any], dict[str, Any]]],
-) -> DurableMode:  # fmt: skip
+    runtime: Runtime,
+    host: ActorHost,
+    receiver: TaskReceiver,
+    replies: ReplySender,
+    objects: ObjectAccess,
+    raylet: RayletClient,
+    gcs: GcsAccess,
+    liveness: Liveness,
+    kept: KeptReferences,
+    submitters: Submitters,
+    spec: ActorCreation,
+    load_arguments: Callable[[], tuple[list[Any], dict[str, Any]]],
+) -> DurableMode:
     """Propagates the constructor's error. Raises FtrayError if the state cannot be saved or restored."""
-    state, name = host.state, spec.class_name
+    state = host.state
+    name = spec.class_name
     functions, tasks, actors, canceller, groups = submitters
 
     def on_replaced(reason: str) -> None:
-        state.exit_code, state.exit_reason = 1, reason
+        state.exit_code = 1
+        state.exit_reason = reason
         host.force_exit()
 
     held = HeldState(runtime, gcs, state.actor_id, state.incarnation, host.detached, on_replaced)
@@ -78,9 +89,21 @@ def start_durable(
     callers = Callers(runtime, log, commits, liveness, gcs)
     references = LogReferences(runtime, objects, log, commits, actors.calls, host.detached, name)
     runtime.outbox = outbox = Outbox(
-        runtime, log, commits, references, renamed, objects, functions, tasks, actors, canceller, state.actor_id, name,
-        EarlyArguments(log, kept, commits), host.wake,
-    )  # fmt: skip
+        runtime,
+        log,
+        commits,
+        references,
+        renamed,
+        objects,
+        functions,
+        tasks,
+        actors,
+        canceller,
+        state.actor_id,
+        name,
+        EarlyArguments(log, kept, commits),
+        host.wake,
+    )
     large = LargeResults(runtime, objects, raylet, callers)
     stager = Stager(runtime, spec, receiver, log, codec, runner, commits, callers, references, outbox, large)
     mode = DurableMode(runtime, host, spec, receiver, log, packer, runner, commits, callers, outbox, stager)
@@ -112,7 +135,8 @@ def _read(runtime: Runtime, held: HeldState, name: str) -> DurableLog:
         runtime.flush()
     block(runtime.reactor, answer.waiter, None)
     runtime.check_open()
-    entries, why_lost = answer.message, answer.payload
+    entries = answer.message
+    why_lost = answer.payload
     try:
         if why_lost:
             raise ValueError(why_lost)

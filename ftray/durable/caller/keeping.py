@@ -74,7 +74,8 @@ class Keepers:
 
     def change(self, keeper: bytes, add: list[bytes], remove: list[bytes], on_safe: Callable[[], None]) -> bool:
         """True if the added objects would survive this process now. Else `on_safe` is called when they would."""
-        table, escapes = self._runtime.table, self._runtime.escapes
+        table = self._runtime.table
+        escapes = self._runtime.escapes
         self.adopt(keeper, add)
         for object_id in remove:
             table.borrower_removed(object_id, keeper)
@@ -87,7 +88,8 @@ class Keepers:
 
     def adopt(self, keeper: bytes, object_ids: Iterable[bytes] = ()) -> None:
         """Adds a keeper's objects, and follows its actor."""
-        table, client = self._runtime.table, self._gcs.client
+        table = self._runtime.table
+        client = self._gcs.client
         for object_id in object_ids:
             table.borrower_added(object_id, keeper)
         if keeper in table.borrowed_by and keeper not in self._watched:

@@ -30,7 +30,9 @@ LARGE_BYTES = 16 << 10
 
 class Receipts:
     def __init__(self, runtime: Runtime, pump: Callable[[ActorCalls], None]) -> None:
-        self._runtime, self._reactor, self._pump = runtime, runtime.reactor, pump
+        self._runtime = runtime
+        self._reactor = runtime.reactor
+        self._pump = pump
         self._channel_numbers = itertools.count(1)
         self._scheduled: set[bytes] = set()
         self._in_items: dict[bytes, list[bytes]] = {}
@@ -40,7 +42,8 @@ class Receipts:
 
     def open(self, calls: ActorCalls) -> None:
         """Begins a new channel, before any call is pushed on it."""
-        outbox, number = self._runtime.outbox, next(self._channel_numbers)
+        outbox = self._runtime.outbox
+        number = next(self._channel_numbers)
         self._in_items.pop(calls.actor_id, None)
         if outbox is None:
             needed = [task.task_id for task in calls.queued()]

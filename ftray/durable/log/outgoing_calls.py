@@ -60,7 +60,10 @@ class Outgoing(Generic[T]):
     __slots__ = ("actor_id", "ended", "function_id", "item", "key", "phase", "repeatable", "size_bytes", "task_id")
 
     def __init__(self, task_id: bytes, key: bytes, actor_id: bytes, args_bytes: int, repeatable: bool, item: T) -> None:
-        self.task_id, self.key, self.actor_id, self.item = task_id, key, actor_id, item
+        self.task_id = task_id
+        self.key = key
+        self.actor_id = actor_id
+        self.item = item
         self.size_bytes = CALL_BYTES + args_bytes
         self.repeatable = repeatable
         self.function_id = b""
@@ -93,7 +96,8 @@ class OutgoingCalls(Generic[T]):
     """`bytes_max` limits the unfinished calls in the log."""
 
     def __init__(self, log: DurableLog, bytes_max: int) -> None:
-        self._log, self._bytes_max = log, bytes_max
+        self._log = log
+        self._bytes_max = bytes_max
         self.calls: dict[bytes, Outgoing[T]] = {}
         self.unfinished: set[bytes] = set()
         """The calls that the next incarnation would send again."""
@@ -161,7 +165,8 @@ class OutgoingCalls(Generic[T]):
     def release_early(self, describe: Callable[[T], EarlyCall]) -> Step[T]:
         """Records the calls that are held back. The shell adds the calls that are running to the same commit."""
         step: Step[T] = Step()
-        step.release, self.held = [x for x in self.held if not x.ended], []
+        step.release = [x for x in self.held if not x.ended]
+        self.held = []
         early = self._log.early
         for call in step.release:
             if call.phase is not Phase.MADE:

@@ -204,7 +204,8 @@ class Table(Generic[V]):
     __slots__ = ("_log", "_size_of", "changes", "items", "size_bytes")
 
     def __init__(self, log: DurableLog, size_of_item: Callable[[V], int]) -> None:
-        self._log, self._size_of = log, size_of_item
+        self._log = log
+        self._size_of = size_of_item
         self.items: dict[bytes, V] = {}
         self.changes: dict[bytes, V | None] = {}
         self.size_bytes = 0
@@ -299,7 +300,8 @@ class DurableLog:
             self.add_reply(caller, task_id, reply)
         for caller, address in record.callers.items():
             self.set_caller(caller, address)
-        self.suspects, self.epoch = record.suspects, record.epoch or self.epoch
+        self.suspects = record.suspects
+        self.epoch = record.epoch or self.epoch
         if (tables := record.tables) is not None:
             self.outgoing.apply(tables.outgoing)
             self.functions.apply(tables.functions)
@@ -317,7 +319,9 @@ class DurableLog:
     def set_state(self, state: bytes) -> None:
         if self.calls or state != self.state:
             self.state = self._change.state = state
-            self.calls, self._change.calls, self.calls_bytes = [], [], 0
+            self.calls = []
+            self._change.calls = []
+            self.calls_bytes = 0
 
     def add_calls(self, calls: Sequence[LoggedCall]) -> None:
         self.calls += calls
@@ -330,7 +334,8 @@ class DurableLog:
 
     def forget(self, task_ids: Iterable[bytes]) -> None:
         """Drops the replies of calls that will not be repeated."""
-        replies, change = self.replies, self._change
+        replies = self.replies
+        change = self._change
         for task_id in task_ids:
             stored = replies.pop(task_id, None)
             if stored is not None:
@@ -399,6 +404,10 @@ class DurableLog:
     def _take_tables(self, whole: bool) -> TableChanges:
         self.tables_changed = False
         return TableChanges(
-            self.outgoing.take(whole), self.functions.take(whole), self.early.take(whole), self.begun.take(whole),
-            self.values.take(whole), self.children.take(whole),
-        )  # fmt: skip
+            self.outgoing.take(whole),
+            self.functions.take(whole),
+            self.early.take(whole),
+            self.begun.take(whole),
+            self.values.take(whole),
+            self.children.take(whole),
+        )

@@ -65,7 +65,10 @@ class _Session:
     __slots__ = ("acked", "copy", "held", "link", "tag", "to_disk", "unreported")
 
     def __init__(self, link: Link, copy: Copy, tag: Tag, to_disk: bool) -> None:
-        self.link, self.copy, self.tag, self.to_disk = link, copy, tag, to_disk
+        self.link = link
+        self.copy = copy
+        self.tag = tag
+        self.to_disk = to_disk
         self.held = self.acked = self.unreported = 0
         """The last commit that is held. It is acknowledged at once, unless a backup has paused that."""
 
@@ -86,11 +89,19 @@ class StateReplica:
     """`candidates()` names the nodes that could be further replicas for this node's actors."""
 
     def __init__(
-        self, reactor: Reactor, services: Services, info: NodeInfo, status: NodeStatus,
-        candidates: Callable[[], h.ReplicaCandidates], directory: HeadDirectory | None,
-    ) -> None:  # fmt: skip
+        self,
+        reactor: Reactor,
+        services: Services,
+        info: NodeInfo,
+        status: NodeStatus,
+        candidates: Callable[[], h.ReplicaCandidates],
+        directory: HeadDirectory | None,
+    ) -> None:
         """Raises OSError if the `directory` cannot be listed."""
-        self._reactor, self._services, self._info, self._status = reactor, services, info, status
+        self._reactor = reactor
+        self._services = services
+        self._info = info
+        self._status = status
         self._candidates = candidates
         self.copies: dict[bytes, Copy] = {}
         self.sessions: dict[bytes, _Session] = {}
@@ -249,7 +260,8 @@ class StateReplica:
 
     def _greet(self, link: Link) -> None:
         if not self._loading:
-            info, has_disk = self._info, self._files is not None
+            info = self._info
+            has_disk = self._files is not None
             link.send(h.ReplicaHello(info.node_id, info.address, has_disk, self._status.draining, allows_peeks=True))
 
     def announce_candidates(self) -> None:
@@ -344,7 +356,8 @@ class StateReplica:
                     self.room.on_resized(0, copy.size_bytes)
 
     def _on_peek(self, link: Link, message: h.PeekState) -> None:
-        copy, peek = self.copies.get(message.actor_id), self._peeks.get(link)
+        copy = self.copies.get(message.actor_id)
+        peek = self._peeks.get(link)
         if message.fetch != (peek is not None):
             raise ProtocolError("a reader must ask for a copy once, and fetch only one that exists")
         if peek is not None:

@@ -36,7 +36,9 @@ from ftray.scheduling.budgets import journal_reserve_bytes
 
 log = logging.getLogger("ftray.raylet")
 
-FOLDER, SUFFIX, NEW_SUFFIX = "actors", ".state", ".new"
+FOLDER = "actors"
+SUFFIX = ".state"
+NEW_SUFFIX = ".new"
 IO_BYTES = 1 << 20
 SLACK_BYTES, GROWTH_MAX = 1 << 20, 3
 """A file is compacted when it exceeds this many times its state, plus the slack."""
@@ -68,11 +70,19 @@ class StateFiles:
     """`on_synced(copy, tag, number)` and `on_failed(copy, tag, reason)` report writes, under the reactor's lock."""
 
     def __init__(
-        self, services: Services, files: Files, gcs_dir: str, fsync: bool,
-        on_synced: Callable[[Copy, Tag, int], None], on_failed: Callable[[Copy, Tag, str], None],
-    ) -> None:  # fmt: skip
-        self._on_synced, self._on_failed = on_synced, on_failed
-        self._services, self._files, self._fsync = services, files, fsync
+        self,
+        services: Services,
+        files: Files,
+        gcs_dir: str,
+        fsync: bool,
+        on_synced: Callable[[Copy, Tag, int], None],
+        on_failed: Callable[[Copy, Tag, str], None],
+    ) -> None:
+        self._on_synced = on_synced
+        self._on_failed = on_failed
+        self._services = services
+        self._files = files
+        self._fsync = fsync
         self._folder = Path(gcs_dir, FOLDER)
         self._open: dict[bytes, _File] = {}
         self._has_folder = False
@@ -124,12 +134,16 @@ class StateFiles:
     def _read(self, actor_id: bytes, size_bytes_max: int) -> Copy:
         files = self._files
         fd = files.open(self._path(actor_id), os.O_RDONLY)
-        buffer, start, offset = b"", 0, 0
+        buffer = b""
+        start = 0
+        offset = 0
 
         def read(count: int) -> bytes:
             nonlocal buffer, start, offset
             while len(buffer) - start < count and (more := files.pread(fd, IO_BYTES, offset)):
-                buffer, start, offset = buffer[start:] + more, 0, offset + len(more)
+                buffer = buffer[start:] + more
+                start = 0
+                offset = offset + len(more)
             start += count
             return buffer[start - count : start]
 
@@ -146,7 +160,8 @@ class StateFiles:
         if file is None:
             file = self._open[copy.actor_id] = _File()
         if file.copy is not copy:
-            file.copy, file.tag = copy, None
+            file.copy = copy
+            file.tag = None
         if parts:
             if parts[0][0] & STARTS_SNAPSHOT:
                 file.pending.clear()
@@ -157,7 +172,8 @@ class StateFiles:
 
     def remove(self, actor_id: bytes) -> None:
         if (file := self._open.get(actor_id)) is not None:
-            file.copy, file.pending = None, []
+            file.copy = None
+            file.pending = []
             self._start(actor_id, file)
 
     def _start(self, actor_id: bytes, file: _File) -> None:
@@ -168,7 +184,8 @@ class StateFiles:
     async def _run(self, actor_id: bytes, file: _File) -> None:
         while file.busy:
             with self._services.locked():
-                copy, job = file.copy, self._next_job(actor_id, file)
+                copy = file.copy
+                job = self._next_job(actor_id, file)
                 tag, number = (copy.tag, copy.number) if copy is not None else ((b"", 0), 0)
                 state_bytes = copy.size_bytes if copy is not None else 0
             failure = await self._perform(file, job, state_bytes)
@@ -274,7 +291,8 @@ class StateFiles:
             self._files.close(fd)
 
     def _replace(self, actor_id: bytes, file: _File, commits: list[Commit]) -> None:
-        files, new = self._files, self._path(actor_id, NEW_SUFFIX)
+        files = self._files
+        new = self._path(actor_id, NEW_SUFFIX)
         files.make_directory(self._folder, False)
         try:
             fd = files.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
@@ -302,7 +320,8 @@ class StateFiles:
         for record in file_format.records(commits, offset):
             batch += record
             if len(batch) >= IO_BYTES:
-                offset, batch = self._write(fd, bytes(batch), offset), bytearray()
+                offset = self._write(fd, bytes(batch), offset)
+                batch = bytearray()
         return self._write(fd, bytes(batch), offset)
 
     def _write(self, fd: int, data: bytes, offset: int) -> int:
@@ -310,7 +329,8 @@ class StateFiles:
         while view:
             if not (written := self._files.pwrite(fd, view, offset)):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            view, offset = view[written:], offset + written
+            view = view[written:]
+            offset = offset + written
         return offset
 
     def _unlink(self, actor_id: bytes) -> None:

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from ftray.durable.replication.repair import Repair
 
 CANDIDATES_MAX = 16
-REVIEW_MS, DRAINING_REVIEW_MS = Backoff(50.0, 30_000.0), 200.0
+REVIEW_MS = Backoff(50.0, 30_000.0)
+DRAINING_REVIEW_MS = 200.0
 REPAIR_AFTER_MS = 300.0
 """An actor usually restarts sooner, and then needs no repair."""
 REPAIR_PAUSE_MS = 10_000.0
@@ -46,7 +47,8 @@ def replica_candidates(
     node_id: bytes, peers: PeerNodes, stays: Callable[[bytes], bool], gcs: GcsClient
 ) -> ReplicaCandidates:
     """The best nodes for a second copy of a state that this node has. Suspect ones come last."""
-    domains, suspects = peers.domains, peers.suspicion.suspects
+    domains = peers.domains
+    suspects = peers.suspicion.suspects
     staying = [x for x in peers.alive if stays(x)]
     ranked = domains.rank((x for x in staying if x not in suspects), (node_id,), node_id, CANDIDATES_MAX)
     stable: list[bytes] = []
@@ -74,11 +76,22 @@ class Upkeep:
     """`stays(node_id)` says whether another live node may keep copies."""
 
     def __init__(
-        self, reactor: Reactor, info: NodeInfo, status: NodeStatus, gcs: GcsClient, peers: PeerNodes,
-        replica: StateReplica, stays: Callable[[bytes], bool],
-    ) -> None:  # fmt: skip
-        self._reactor, self._info, self._status, self._gcs = reactor, info, status, gcs
-        self._peers, self._replica, self._stays = peers, replica, stays
+        self,
+        reactor: Reactor,
+        info: NodeInfo,
+        status: NodeStatus,
+        gcs: GcsClient,
+        peers: PeerNodes,
+        replica: StateReplica,
+        stays: Callable[[bytes], bool],
+    ) -> None:
+        self._reactor = reactor
+        self._info = info
+        self._status = status
+        self._gcs = gcs
+        self._peers = peers
+        self._replica = replica
+        self._stays = stays
         self._kept: dict[bytes, _Kept] = {}
         self._postponed: dict[bytes, None] = {}
         """The actors whose repairs wait for memory."""
@@ -110,7 +123,8 @@ class Upkeep:
             self._review_soon(actor_id)
 
     def _on_actor(self, change: Change) -> None:
-        kept, session = self._kept.get(change.key), self._replica.sessions.get(change.key)
+        kept = self._kept.get(change.key)
+        session = self._replica.sessions.get(change.key)
         if kept is None:
             return
         actor = kept.actor = change.record if isinstance(change.record, ActorRecord) else None
@@ -145,7 +159,8 @@ class Upkeep:
     def _decide(
         self, kept: _Kept, actor: ActorRecord | None, replicas: ReplicaSet | None, readable: bool = True
     ) -> None:
-        actor_id, kept.reviewing = kept.directory.actor_id, False
+        actor_id = kept.directory.actor_id
+        kept.reviewing = False
         copy = self._replica.copies[actor_id]
         if actor_id in self._replica.sessions:
             return
@@ -190,7 +205,9 @@ class Upkeep:
             self._review_soon(self._postponed.popitem()[0])
 
     def _needs_repair(self, kept: _Kept, replicas: ReplicaSet | None) -> bool:
-        now_ms, own, alive = self._reactor.now_ms(), self._info.node_id, self._peers.alive
+        now_ms = self._reactor.now_ms()
+        own = self._info.node_id
+        alive = self._peers.alive
         if now_ms < kept.repair_ms or (kept.repair is not None and not kept.repair.ended):
             return False
         if self._status.draining:

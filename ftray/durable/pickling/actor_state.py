@@ -78,7 +78,8 @@ def _reported_in(data: bytes) -> set[int]:
 class _StateUnpickler(pickle.Unpickler):
     def __init__(self, data: bytes, cls: type, find: Callable[[str, str], Any] | None) -> None:
         super().__init__(BytesIO(data))
-        self._cls, self._find = cls, find
+        self._cls = cls
+        self._find = find
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == (actor_class.__module__, actor_class.__name__):

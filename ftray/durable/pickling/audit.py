@@ -63,7 +63,8 @@ class Audit:
     """For one actor. It takes the present variables and threads as those that a restart brings back."""
 
     def __init__(self, cls: type, reach: Reach, reported: set[int]) -> None:
-        self._cls, self._user = cls, UserCode(cls)
+        self._cls = cls
+        self._user = UserCode(cls)
         self.reported = reported
         """A checksum of each finding that was logged, in this process or an earlier one."""
         methods = [(name, value) for base in cls.__mro__ for name, value in vars(base).items() if functions_in(value)]
@@ -161,7 +162,8 @@ class Audit:
             return
         paths, complete = paths_of(instance, [self._mutable[key] for key in keys])
         for key in keys:
-            value, variable = self._mutable[key], self._variables[key]
+            value = self._mutable[key]
+            variable = self._variables[key]
             # Without a path, it is a global of a function in the state.
             path = self._aliases[key] = paths.get(id(value), "" if complete else "a value in self")
             is_empty = type(value) in _CONTAINERS and not value

@@ -54,15 +54,27 @@ class View:
     __slots__ = ("address", "end", "item_bytes", "shape", "start", "strides", "value", "writable")
 
     def __init__(
-        self, value: Any, address: int, shape: Shape, strides: Shape, item_bytes: int, writable: bool,
+        self,
+        value: Any,
+        address: int,
+        shape: Shape,
+        strides: Shape,
+        item_bytes: int,
+        writable: bool,
         contiguous_bytes: int | None = None,
-    ) -> None:  # fmt: skip
-        self.value, self.address, self.shape, self.strides = value, address, shape, strides
-        self.item_bytes, self.writable = item_bytes, writable
+    ) -> None:
+        self.value = value
+        self.address = address
+        self.shape = shape
+        self.strides = strides
+        self.item_bytes = item_bytes
+        self.writable = writable
         if contiguous_bytes is not None:
-            self.start, self.end = address, address + contiguous_bytes
+            self.start = address
+            self.end = address + contiguous_bytes
             return
-        start, end = address, address + item_bytes
+        start = address
+        end = address + item_bytes
         for count, stride in zip(shape, strides):
             if stride < 0:
                 start += (count - 1) * stride
@@ -244,7 +256,8 @@ class MemoryTable:
 
     def table(self) -> list[Any]:
         """What loads as the table, and before it the calls that fill its blocks."""
-        table, steps = list(self.entries), list[Call]()
+        table = list(self.entries)
+        steps = list[Call]()
         if not self.shares:
             return table
         entries = [*table, *self.fixed]
@@ -309,9 +322,12 @@ def _overlap(one: View, other: View) -> bool:
 
 def _block(views: list[View], steps: list[Call]) -> tuple[Block, int]:
     """The block of a group, and the address of its first byte. Adds the calls that fill it to `steps`."""
-    start, end, alignment = views[0].start, 0, 0
+    start = views[0].start
+    end = 0
+    alignment = 0
     for view in views:
-        start, end = view.start if view.start < start else start, view.end if view.end > end else end
+        start = view.start if view.start < start else start
+        end = view.end if view.end > end else end
         alignment |= view.item_bytes & -view.item_bytes
     start -= start % min(1 << alignment.bit_length() - 1, ALIGNMENT_MAX)
     for view in views:

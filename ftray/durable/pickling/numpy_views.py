@@ -57,7 +57,8 @@ class _Array(View):
     __slots__ = ()
 
     def __init__(self, array: Any) -> None:
-        flags, address = array.flags.num, _pointer_at(id(array) + _DATA_OFFSET).value
+        flags = array.flags.num
+        address = _pointer_at(id(array) + _DATA_OFFSET).value
         size_bytes = array.nbytes if flags & _CONTIGUOUS else None
         writable = flags & _WRITABLE != 0
         View.__init__(self, array, address, array.shape, array.strides, array.itemsize, writable, size_bytes)
@@ -108,7 +109,8 @@ class Reducers:
     def __init__(self, table: MemoryTable, keeps_extra: Callable[[Any, str], bool]) -> None:
         self._table = table
         self._keeps_extra = keeps_extra
-        table.arrays, table.reducers[_ndarray] = (_bounds, _Array), _reduce_alone
+        table.arrays = (_bounds, _Array)
+        table.reducers[_ndarray] = _reduce_alone
 
     def reducer_for(self, kind: type) -> Callable[[Any], Any] | None:
         if kind is _ndarray:
@@ -123,10 +125,12 @@ class Reducers:
         return self._reduce_by_its_class
 
     def _reduce(self, array: Any) -> Any:
-        table, dtype = self._table, array.dtype
+        table = self._table
+        dtype = array.dtype
         if dtype.hasobject or dtype.metadata is not None:
             return self._reduce_objects(array)
-        flags, root = array.flags.num, array.base
+        flags = array.flags.num
+        root = array.base
         if root is not None:
             table.shares = True
             while type(root) is _ndarray and root.base is not None:
@@ -149,7 +153,8 @@ class Reducers:
 
     def _reduce_objects(self, array: Any) -> Any:
         """For elements that the state's own pickle must save."""
-        table, root = self._table, root_of(array)
+        table = self._table
+        root = root_of(array)
         if root is array:
             table.written[id(array)] = array
             if array.flags.forc and _is_writable(array):
@@ -178,7 +183,8 @@ class Reducers:
         return NotImplemented
 
     def _reduce_subclass(self, array: Any) -> Any:
-        kind, attributes = type(array), dict(getattr(array, "__dict__", ()))
+        kind = type(array)
+        attributes = dict(getattr(array, "__dict__", ()))
         reduced = None
         if isinstance(array, np.memmap):
             attributes = {name: value for name, value in attributes.items() if name not in _MAP_ATTRIBUTES}
@@ -208,9 +214,11 @@ class Reducers:
         return followed_by(reduced, array, steps + [method(array, "setflags", False)] * (not _is_writable(array)))
 
     def _reduce_map(self, whole: Any) -> Any:
-        table, path = self._table, whole.filename
+        table = self._table
+        path = whole.filename
         table.add_fixed(_Array(whole))
-        mode, order = "r" if whole.mode == "r" else "r+", "C" if whole.flags.c_contiguous else "F"
+        mode = "r" if whole.mode == "r" else "r+"
+        order = "C" if whole.flags.c_contiguous else "F"
         key = path, whole.dtype, mode, whole.offset, whole.shape, order
         if whole.nbytes <= MAP_COPY_BYTES_MAX:
             copy = Reduced(_ndarray.__reduce__(np.array(whole, order="K").view(np.memmap)))
@@ -232,6 +240,8 @@ def open_map(key: tuple[Any, ...], copy: Any) -> Any:
         why = error.strerror or str(error)
     log.warning(
         "a durable actor cannot map the file %r again (%s). It continues with a copy from its state, and its writes no "
-        "longer reach the file. Put the file on storage that all nodes share.", str(path), why,
-    )  # fmt: skip
+        "longer reach the file. Put the file on storage that all nodes share.",
+        str(path),
+        why,
+    )
     return copy

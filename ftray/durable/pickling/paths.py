@@ -19,8 +19,12 @@ _LEAVES = SCALARS | {bytearray, memoryview, FunctionType, ModuleType}
 
 def paths_of(instance: Any, wanted: list[Any]) -> tuple[dict[int, str], bool]:
     """The paths that were found, by id, and whether the whole state was searched."""
-    missing, found, complete = set(map(id, wanted)), dict[int, str](), True
-    ahead, seen, budget = deque([("self", instance, False)]), {id(instance): instance}, PARTS_MAX
+    missing = set(map(id, wanted))
+    found = dict[int, str]()
+    complete = True
+    ahead = deque([("self", instance, False)])
+    seen = {id(instance): instance}
+    budget = PARTS_MAX
     while ahead and missing and budget > 0:
         path, value, inside = ahead.popleft()
         if _has_only_scalars(value):
@@ -28,7 +32,8 @@ def paths_of(instance: Any, wanted: list[Any]) -> tuple[dict[int, str], bool]:
         inside = inside or type(value).__module__.startswith(("pandas", "numpy"))  # Their parts mean nothing to users.
         # One large container must leave room for the parts after it.
         parts = list(islice(parts_of(value), share := budget // 2 + 1))
-        budget, complete = budget - len(parts), complete and len(parts) < share
+        budget = budget - len(parts)
+        complete = complete and len(parts) < share
         for step, part in parts:
             if id(part) in seen or type(part) in SCALARS:
                 continue

@@ -16,7 +16,8 @@ from ftray.durable.pickling.reductions import loaded_by
 from ftray.durable.pickling.variables import MISSING, Reach, UserCode, Variable, attribute_of, global_of
 from ftray.serialization.reductions import Call
 
-_ACTOR, _MODULE = "actor", "module"
+_ACTOR = "actor"
+_MODULE = "module"
 _HOOKS = frozenset((
     "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__new__", "__getattr__", "__getattribute__",
 ))  # fmt: skip
@@ -44,7 +45,8 @@ class Sentinels:
     """The sentinels that one actor's state may have."""
 
     def __init__(self, cls: type, reach: Reach) -> None:
-        self._cls, self._user = cls, UserCode(cls)
+        self._cls = cls
+        self._user = UserCode(cls)
         self._names: dict[int, tuple[Any, Any, Variable]] = {}
         """By id: the sentinel, where to search for its variable, and that variable."""
         self._modules_searched = 0

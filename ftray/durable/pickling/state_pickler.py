@@ -87,10 +87,17 @@ class StatePickler(ValuePickler):
         self._table = MemoryTable()
         self._sink = _Sink(self._table)
         super().__init__(self._sink)
-        self._start = b"".join((
-            pickle.PROTO, bytes([PROTOCOL]), pickle.GLOBAL, f"{stand_in.__module__}\n{stand_in.__name__}\n".encode(),
-            pickle.EMPTY_TUPLE, pickle.REDUCE, _STORE,
-        ))  # fmt: skip
+        self._start = b"".join(
+            (
+                pickle.PROTO,
+                bytes([PROTOCOL]),
+                pickle.GLOBAL,
+                f"{stand_in.__module__}\n{stand_in.__name__}\n".encode(),
+                pickle.EMPTY_TUPLE,
+                pickle.REDUCE,
+                _STORE,
+            )
+        )
         self.memo = self._first_memo = {id(cls): (0, cls), id(TABLE): (1, TABLE)}
         self._table_pickler = pickle.Pickler(self._sink, PROTOCOL)
         self._table_pickler.dispatch_table = self._table.reducers
@@ -100,7 +107,8 @@ class StatePickler(ValuePickler):
         self._reducers: dict[type, Reducer | None] = {Call: None}
         """None leaves a type to pickle."""
         self._cells: dict[int, tuple[CellType, CellType]] = {}
-        self._extras, self._has_extras = True, False
+        self._extras = True
+        self._has_extras = False
 
     @property
     def losses(self) -> list[Loss]:
@@ -125,14 +133,17 @@ class StatePickler(ValuePickler):
             raise
 
     def _dump(self, instance: Any, bytes_max: int) -> tuple[list[Any], list[Any]]:
-        sink, table = self._sink, self._table
+        sink = self._sink
+        table = self._table
         refs: dict[Any, None] = {}
-        context.refs, sink.room_bytes = refs, bytes_max
+        context.refs = refs
+        sink.room_bytes = bytes_max
         self.dump(instance)
         if table.unsure and table.missed_anchors():
             written = table.written
             self.release()
-            table.written, sink.room_bytes = written, bytes_max
+            table.written = written
+            sink.room_bytes = bytes_max
             self.dump(instance)
         if not table.entries:
             if table.fixed:

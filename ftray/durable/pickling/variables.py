@@ -22,9 +22,10 @@ from ftray.serialization.sources import codes_of
 FUNCTIONS_MAX = 1_000
 MISSING = object()
 _LIBRARY_FOLDERS = (
-    os.path.dirname(os.__file__) + os.sep, os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep,
+    os.path.dirname(os.__file__) + os.sep,
+    os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep,
     "<frozen",
-)  # fmt: skip
+)
 _CachedFunction = type(functools.cache(len))
 
 
@@ -129,7 +130,9 @@ class Reach:
         self.functions: list[FunctionType] = []
         self.variables: dict[tuple[str, str, str], Variable] = {}
         self.names: set[str] = set()
-        self._cls, self._user, self._whole_classes = cls, UserCode(cls), whole_classes
+        self._cls = cls
+        self._user = UserCode(cls)
+        self._whole_classes = whole_classes
         self._ahead = list(roots)
         seen: set[int] = set()
         for value in self._ahead:

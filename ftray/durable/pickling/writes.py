@@ -36,7 +36,8 @@ def _chains(code: CodeType) -> list[Chain]:
     chains: dict[tuple[Any, Any], Chain] = {}
     last: tuple[str, Any] = ("", None)
     for step in dis.get_instructions(code):
-        name, place = step.opname, step.positions
+        name = step.opname
+        place = step.positions
         if place is not None and place.col_offset is not None:
             start = place.lineno, place.col_offset
             if name in _REBINDS or name in ("LOAD_GLOBAL", "LOAD_DEREF"):
@@ -60,7 +61,10 @@ class Writes:
     changes count."""
 
     def __init__(self, cls: type, own: Container[str], is_mutable: Callable[[Any], bool]) -> None:
-        self._cls, self._own, self._is_mutable, self._user = cls, own, is_mutable, UserCode(cls)
+        self._cls = cls
+        self._own = own
+        self._is_mutable = is_mutable
+        self._user = UserCode(cls)
 
     def of(self, functions: list[FunctionType]) -> Iterator[tuple[FunctionType, Variable]]:
         chains = [(each, chain) for each in functions for code in codes_of(each.__code__) for chain in _chains(code)]
@@ -79,7 +83,9 @@ class Writes:
         is_method = function.__qualname__.split(".")[-2:-1] in ([each.__name__] for each in self._cls.__mro__)
         value: Any
         if name == "type" and rest[:1] == [("CALL", "self")] and is_method:
-            variable, value, rest = None, self._cls, rest[1:]
+            variable = None
+            value = self._cls
+            rest = rest[1:]
         elif variable is not None:
             value = variable.value
         elif name in ("self", "cls") and is_method:
@@ -101,7 +107,8 @@ class Writes:
             elif (inner := self._variable_in(value, name)) is not None:
                 if operation in _SETS:
                     return inner
-                variable, value = inner, inner.value
+                variable = inner
+                value = inner.value
             elif not self._is_mutable(value):
                 return None
             elif operation in _CHANGES:

@@ -60,7 +60,10 @@ class ReplicaChoice:
         self.others: Sequence[str] | None = None
         """None until the local raylet has named some."""
         self._stable: Sequence[str] = ()
-        self._local, self._to_disk, self._keeps_local, self._had_disk = local, to_disk, keeps_local, had_disk
+        self._local = local
+        self._to_disk = to_disk
+        self._keeps_local = keeps_local
+        self._had_disk = had_disk
         self._open: dict[str, ReplicaHello | None] = {}
         """The links, oldest first; None until the replica has answered."""
         self._setbacks: dict[str, _Setback] = {}
@@ -94,7 +97,8 @@ class ReplicaChoice:
             self._heads_seen.clear()  # An only head gains a disk when others join it.
 
     def set_others(self, addresses: Sequence[str], stable: Sequence[str] = ()) -> None:
-        self.others, self._stable = addresses, stable
+        self.others = addresses
+        self._stable = stable
         known = {self._local, *self.heads, *addresses, *stable}
         self._setbacks = {address: each for address, each in self._setbacks.items() if address in known}
 
@@ -152,7 +156,8 @@ class ReplicaChoice:
 
     def _is_usable(self, address: str, wanted: dict[str, ReplicaHello | None], now_ms: float) -> bool:
         """One node may have several addresses."""
-        hello, taken = self._known_head(address), [each for each in wanted.values() if each is not None]
+        hello = self._known_head(address)
+        taken = [each for each in wanted.values() if each is not None]
         if address in wanted or any(each.address == address for each in taken):
             return False
         if hello is not None and any(each.node_id == hello.node_id for each in taken):

@@ -115,9 +115,20 @@ class Ended(Struct):
 
 
 Effect: TypeAlias = (
-    Dial | Send | SendParts | Close | SetTimer | ReadRecord | ReadNode | WriteRecord | ReadActor | Replan | CommitDone
-    | Warn | Ended
-)  # fmt: skip
+    Dial
+    | Send
+    | SendParts
+    | Close
+    | SetTimer
+    | ReadRecord
+    | ReadNode
+    | WriteRecord
+    | ReadActor
+    | Replan
+    | CommitDone
+    | Warn
+    | Ended
+)
 
 
 class StateClient(ABC, Generic[P]):
@@ -128,7 +139,10 @@ class StateClient(ABC, Generic[P]):
         self.effects: list[Effect] = []
         self.heads: tuple[str, ...] = ()
         """The addresses of the heads' nodes. The shell updates them before each event that has a time."""
-        self._transitions, self._actor_id, self._local, self._rank = transitions, actor_id, local, rank
+        self._transitions = transitions
+        self._actor_id = actor_id
+        self._local = local
+        self._rank = rank
 
     @abstractmethod
     def start(self, now_ms: float) -> None: ...

@@ -30,7 +30,8 @@ class Copy:
     )  # fmt: skip
 
     def __init__(self, actor_id: bytes, copy_id: bytes) -> None:
-        self.actor_id, self.copy_id = actor_id, copy_id
+        self.actor_id = actor_id
+        self.copy_id = copy_id
         self.fence = self.tag = NO_TAG
         """The highest that was admitted, and the one that wrote the parts."""
         self.parts: list[Part] = []
@@ -53,13 +54,19 @@ class Copy:
 
     def recover(self, read: Copy) -> None:
         """Takes the content of its file, which could not be read before."""
-        self.copy_id, self.tag, self.fence = read.copy_id, read.tag, max(self.fence, read.fence)
-        self.parts, self.number, self.size_bytes = read.parts, read.number, read.size_bytes
-        self.problem, self.may_recover = "", False
+        self.copy_id = read.copy_id
+        self.tag = read.tag
+        self.fence = max(self.fence, read.fence)
+        self.parts = read.parts
+        self.number = read.number
+        self.size_bytes = read.size_bytes
+        self.problem = ""
+        self.may_recover = False
 
     def abort(self) -> None:
         """Discards an incomplete commit."""
-        self._staged, self._staged_bytes = [], 0
+        self._staged = []
+        self._staged_bytes = 0
 
     @property
     def needed_bytes(self) -> int:
@@ -88,14 +95,19 @@ class Copy:
         """Makes the staged parts take effect, and returns them. Raises ValueError as `stage` does."""
         staged = self._staged
         if staged and staged[0][0] & STARTS_SNAPSHOT:
-            self.parts, self.size_bytes, self.tag = staged.copy(), self._staged_bytes, self.fence
-            self.problem, self.may_recover = "", False
+            self.parts = staged.copy()
+            self.size_bytes = self._staged_bytes
+            self.tag = self.fence
+            self.problem = ""
+            self.may_recover = False
         elif self.tag != self.fence:
             raise ValueError("a writer must begin with a snapshot")
         else:
             self.parts += staged
             self.size_bytes += self._staged_bytes
-        self.number, self._staged, self._staged_bytes = number, [], 0
+        self.number = number
+        self._staged = []
+        self._staged_bytes = 0
         return staged
 
 

@@ -20,7 +20,8 @@ class Directory:
     """`local` is the endpoint of this node's raylet. No callback runs after `close`."""
 
     def __init__(self, gcs: GcsClient, actor_id: bytes, local: str) -> None:
-        self.actor_id, self.local = actor_id, local
+        self.actor_id = actor_id
+        self.local = local
         self._gcs = gcs
         self._heads: tuple[str, ...] = ()
         self._closed = False

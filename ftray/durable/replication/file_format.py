@@ -19,9 +19,14 @@ import msgspec
 from ftray.durable.replication.copies import Copy, Tag
 from ftray.durable.replication.parts import PART_BYTES, STARTS_SNAPSHOT, Part, numbered
 
-MAGIC, VERSION = b"FTRAYACT", 1
-_PREAMBLE, _MARK, _RECORD, _CRC = Struct("<8sI"), Struct("<Q"), Struct("<IBQ"), Struct("<I")
-_MARKS_AT, _MARK_BYTES = _PREAMBLE.size + _CRC.size, _MARK.size + _CRC.size
+MAGIC = b"FTRAYACT"
+VERSION = 1
+_PREAMBLE = Struct("<8sI")
+_MARK = Struct("<Q")
+_RECORD = Struct("<IBQ")
+_CRC = Struct("<I")
+_MARKS_AT = _PREAMBLE.size + _CRC.size
+_MARK_BYTES = _MARK.size + _CRC.size
 RECORDS_AT = _MARKS_AT + 2 * _MARK_BYTES
 
 Commit = tuple[list[Part], int]
@@ -80,7 +85,8 @@ def parse(actor_id: bytes, read: Callable[[int], bytes], size_bytes_max: float =
         raise DamagedFileError("its header is missing or has a wrong checksum") from None
     if ids[0] != actor_id:
         raise DamagedFileError("it belongs to another actor")
-    copy, valid = Copy(actor_id, ids[1]), 0
+    copy = Copy(actor_id, ids[1])
+    valid = 0
     copy.admit(ids[2:])
     for flags, number, data, end in found:
         if flags & STARTS_SNAPSHOT and end <= synced:  # It is complete unless the file is damaged.

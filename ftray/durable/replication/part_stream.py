@@ -47,7 +47,8 @@ class PartStream:
             self._send_burst()
 
     def _send_burst(self) -> None:
-        link, queue = self._link, self._queue
+        link = self._link
+        queue = self._queue
         for _ in range(BURST_PARTS):
             if not queue or len(link.out) >= BURST_BYTES:
                 break

@@ -22,7 +22,8 @@ def split(data: bytes, is_snapshot: bool) -> list[Part]:
     first = STARTS_SNAPSHOT if is_snapshot else 0
     if len(data) <= PART_BYTES:
         return [(first, data)]
-    view, last = memoryview(data), len(data) - PART_BYTES
+    view = memoryview(data)
+    last = len(data) - PART_BYTES
     return [
         ((0 if at else first) | (CONTINUES if at < last else 0), view[at : at + PART_BYTES])
         for at in range(0, len(data), PART_BYTES)
@@ -42,7 +43,8 @@ def numbered(parts: list[Part], number: int) -> Iterator[tuple[Part, int]]:
 
 def join(parts: Iterable[Part]) -> list[bytes]:
     """The snapshot and the entries."""
-    entries, pieces = [], []
+    entries = []
+    pieces = []
     for flags, data in parts:
         pieces.append(data)
         if not flags & CONTINUES:

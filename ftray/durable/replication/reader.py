@@ -65,7 +65,8 @@ class StateReader(c.StateClient[Phase]):
         self.has_paused = False
         """It has found a copy in this round while the commits were paused."""
         self.parts: list[Part] = []
-        self._node_id, self._pauses = node_id, pauses
+        self._node_id = node_id
+        self._pauses = pauses
         self._replicas = ReplicaSet(VERSION, b"", (), 0)
         """The record of this round. It has no members before the first."""
         self._links: list[ReplicaLink] = []
@@ -76,11 +77,13 @@ class StateReader(c.StateClient[Phase]):
         """What became of the first members' copies, which are gone for good."""
         self._source: ReplicaLink | None = None
         self._awaits_others = False
-        self._pause_ms, self._warn_ms = PAUSE_MS.first, inf
+        self._pause_ms = PAUSE_MS.first
+        self._warn_ms = inf
 
     def check(self) -> None:
         """Raises AssertionError if an invariant is broken."""
-        phase, source = self.phase, self._source
+        phase = self.phase
+        source = self._source
         if phase in (Phase.PAUSED, Phase.FETCHING):
             assert source is not None and not source.closed and source in self._current()
         elif phase is not Phase.ENDED:
@@ -119,7 +122,11 @@ class StateReader(c.StateClient[Phase]):
             self._end(Outcome([], error=self._explain_loss()))
         else:
             self._enter(Phase.ASKING)
-            self._replicas, self._answers, self._silent, self._fates, self.has_paused = replicas, {}, {}, [], False
+            self._replicas = replicas
+            self._answers = {}
+            self._silent = {}
+            self._fates = []
+            self.has_paused = False
             addresses = [*map(self._address, replicas.members), *(self.heads if self._is_on_disk else ())]
             self._links = [self._dial(each) for each in dict.fromkeys(addresses)]
 
@@ -151,13 +158,15 @@ class StateReader(c.StateClient[Phase]):
         self._close(link)
         if link is self._source:
             self._enter(Phase.ASKING)
-            self._source, self.parts = None, []
+            self._source = None
+            self.parts = []
         self._answers.pop(link, None)
         self._silent[link.address] = reason
         self._review_answers()
 
     def _request(self, link: ReplicaLink, fetch: bool) -> None:
-        actor_id, rank = self._actor_id, self._rank
+        actor_id = self._actor_id
+        rank = self._rank
         request = ReadState(actor_id, rank, fetch) if rank else PeekState(actor_id, fetch, self._pauses)
         self.effects.append(c.Send(link, request))
 

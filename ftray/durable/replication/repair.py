@@ -23,10 +23,19 @@ class Repair:
     """`copy` is this node's. `on_freed` is called, perhaps twice, when the repair holds no memory beyond that copy."""
 
     def __init__(
-        self, reactor: Reactor, directory: Directory, node_id: bytes, rank: bytes, to_disk: bool,
-        copy: Copy, on_freed: Callable[[], None],
-    ) -> None:  # fmt: skip
-        self._reactor, self._directory, self._rank, self._to_disk = reactor, directory, rank, to_disk
+        self,
+        reactor: Reactor,
+        directory: Directory,
+        node_id: bytes,
+        rank: bytes,
+        to_disk: bool,
+        copy: Copy,
+        on_freed: Callable[[], None],
+    ) -> None:
+        self._reactor = reactor
+        self._directory = directory
+        self._rank = rank
+        self._to_disk = to_disk
         self._copy = copy
         self._on_freed = on_freed
         self._parts: list[Part] = []

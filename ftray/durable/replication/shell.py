@@ -40,7 +40,9 @@ class ClientShell(Generic[C]):
         self.client = client
         self.commit_callbacks: deque[Callable[[], None]] = deque()
         """One for each unfinished commit of a writer, oldest first."""
-        self._reactor, self._directory, self._on_ended = reactor, directory, on_ended
+        self._reactor = reactor
+        self._directory = directory
+        self._on_ended = on_ended
         self._connections: dict[c.ReplicaLink, _Connection] = {}
         self._timer: Timer | None = None
         self._is_over = False
@@ -54,7 +56,8 @@ class ClientShell(Generic[C]):
     def _disconnect(self) -> None:
         for connection in self._connections.values():
             connection.close()
-        self._connections, self._is_over = {}, True
+        self._connections = {}
+        self._is_over = True
         if self._timer is not None:
             self._timer.cancel()
 
@@ -79,7 +82,8 @@ class ClientShell(Generic[C]):
                 self._run_other(effect, self.client)
 
     def _run_other(self, effect: c.Effect, client: StateReader | StateWriter) -> None:
-        directory, report = self._directory, self.report
+        directory = self._directory
+        report = self.report
         match effect:
             case c.Dial(link):
                 self._connections[link] = _Connection(self._reactor, self, link)
@@ -121,7 +125,10 @@ class _Connection:
     __slots__ = ("_link", "_reactor", "_shell", "_silent", "_socket", "_timer", "stream")
 
     def __init__(self, reactor: Reactor, shell: ClientShell[Any], link: c.ReplicaLink) -> None:
-        self._reactor, self._shell, self._link, self._silent = reactor, shell, link, 0
+        self._reactor = reactor
+        self._shell = shell
+        self._link = link
+        self._silent = 0
         self._socket: Link | None = None
         try:
             self._socket = reactor.connect(link.address, ROLE_STATE_REPLICA, self, self._on_open)
@@ -158,7 +165,8 @@ class _Connection:
         self._shell.report(self._shell.client.on_failed, self._link, Failure.UNREACHABLE, reason)
 
     def on_message(self, socket: Link, message: Message, payload: bytes | bytearray) -> None:
-        self._silent, client = 0, self._shell.client
+        self._silent = 0
+        client = self._shell.client
         if type(message) is StateAck:
             client.on_ack(self._link, message.number)
             if client.effects:

@@ -73,13 +73,15 @@ class StateWriter(c.StateClient[Phase]):
         super().__init__(TRANSITIONS, actor_id, local, rank)
         self.shortfall = ""
         """Which replicas were missing last, and why."""
-        self._to_disk, self._repairs = to_disk, repairs
+        self._to_disk = to_disk
+        self._repairs = repairs
         self._announced_heads: tuple[str, ...] = ()
         self._choice = ReplicaChoice(local, to_disk, not repairs, found.had_disk)
         self._parts: list[Part] = found.parts
         self._number = self._done = 1
         """The last commit, and the last that is done. The state that was found counts as the first."""
-        self._serial, self._exposed = 0, ""
+        self._serial = 0
+        self._exposed = ""
         self._links: dict[str, ReplicaLink] = {}
         self._writing: list[ReplicaLink] = []
         """The open links that have been sent the state, oldest first. Effects share the list, so it is replaced."""
@@ -111,7 +113,8 @@ class StateWriter(c.StateClient[Phase]):
 
     def commit(self, data: bytes, is_snapshot: bool) -> None:
         self._number += 1
-        is_small, flags = len(data) <= PART_BYTES, STARTS_SNAPSHOT if is_snapshot else 0
+        is_small = len(data) <= PART_BYTES
+        flags = STARTS_SNAPSHOT if is_snapshot else 0
         parts: list[Part] = [(flags, data)] if is_small else split(data, is_snapshot)
         self.effects.append(c.SendParts(self._writing, parts, self._number))
         if not self._parts:

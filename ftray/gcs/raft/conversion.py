@@ -33,7 +33,8 @@ def convert(replica: SingleReplica, directory: Path, endpoint: str, fsync: bool,
 
     Raises GcsError or OSError; nothing has changed then.
     """
-    target, draft = directory / HEADS_JOURNAL_NAME, directory / f"{HEADS_JOURNAL_NAME}.draft"
+    target = directory / HEADS_JOURNAL_NAME
+    draft = directory / f"{HEADS_JOURNAL_NAME}.draft"
     if files.exists(target):
         raise FileExistsError(f"{directory} has the state of an earlier head: delete that folder, or move it away")
     replica.settle()

@@ -81,7 +81,8 @@ class Elections:
         self._votes_seen: set[bytes] = set()
 
     def set_voters(self, others: Collection[bytes], votes: bool) -> None:
-        self._voters, self.votes = frozenset(others), votes
+        self._voters = frozenset(others)
+        self.votes = votes
 
     def next_wake_ms(self) -> float:
         return self._lost_at_ms
@@ -95,7 +96,8 @@ class Elections:
         self._timeouts.on_leader_works()
         self._asked_ms.clear()
         self._withdrew_for.clear()
-        self._last_contact_ms, self._term = now_ms, term
+        self._last_contact_ms = now_ms
+        self._term = term
         self._promises = None
         self._granted = False
         self._lost_at_ms = NEVER_MS
@@ -125,13 +127,16 @@ class Elections:
         """Before each tick: stops the library from campaigning on its own, and requests pre-votes when due."""
         engine = self._engine
         if engine.term != self._term:
-            self._term, self._last_contact_ms = engine.term, -NEVER_MS
+            self._term = engine.term
+            self._last_contact_ms = -NEVER_MS
             self._withdrew_for.clear()
             self._timeouts.on_campaign()
             self._restart_timers(now_ms)
         if engine.leads:
             self._asked_ms.clear()
-            self._promises, self._lost_at_ms, self._granted = None, NEVER_MS, False
+            self._promises = None
+            self._lost_at_ms = NEVER_MS
+            self._granted = False
             return
         if not self.votes:
             if engine.election_due():
@@ -178,7 +183,8 @@ class Elections:
         has_recent_leader = engine.leads or (
             engine.leader is not None and now_ms - self._last_contact_ms < self._timeouts.silence_ms(now_ms)
         )
-        theirs, ours = (request.last_term, request.last_index), (engine.last_term, engine.last_index)
+        theirs = (request.last_term, request.last_index)
+        ours = (engine.last_term, engine.last_index)
         granted = request.term >= engine.term and theirs >= ours and not has_recent_leader and not self._granted
         if granted:
             self._delay_retry(now_ms)  # Two simultaneous candidates may both fail.

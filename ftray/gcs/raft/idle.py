@@ -35,9 +35,14 @@ class IdleHeartbeats:
     """Sends and acknowledges idle heartbeats."""
 
     def __init__(
-        self, engine: Engine, elections: Elections, leading: LeaderRole, pending: PendingRequests, raft_log: RaftLog,
+        self,
+        engine: Engine,
+        elections: Elections,
+        leading: LeaderRole,
+        pending: PendingRequests,
+        raft_log: RaftLog,
         now_ms: Callable[[], float],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._engine = engine
         self._elections = elections
         self._leader_role = leading
@@ -51,7 +56,8 @@ class IdleHeartbeats:
 
     def beat(self, send: Callable[[bytes, m.Append], object]) -> bool:
         """On an idle leader: sends heartbeats if they are due. False if a turn is needed."""
-        engine, pending = self._engine, self._pending
+        engine = self._engine
+        pending = self._pending
         if not self._leader_role.ready or pending.has_waiters or self._log.dirty:
             return False
         peers = engine.beat()
@@ -74,10 +80,14 @@ class IdleHeartbeats:
     def _answer_leader(self, peer: bytes, event: m.Append) -> m.Ack | bool | None:
         engine = self._engine
         if (
-            event.entries or event.commit > engine.commit_index or event.previous_index != engine.last_index
-            or event.previous_term != engine.last_term or event.term != engine.term or self._log.dirty
+            event.entries
+            or event.commit > engine.commit_index
+            or event.previous_index != engine.last_index
+            or event.previous_term != engine.last_term
+            or event.term != engine.term
+            or self._log.dirty
             or not engine.is_idle_follower_of(peer)
-        ):  # fmt: skip
+        ):
             return None
         self._elections.on_leader_contact(self._now_ms(), event.term)
         engine.postpone()
@@ -85,5 +95,6 @@ class IdleHeartbeats:
         self._unanswered += 1
         if ack == self._answered and self._unanswered < ACK_EVERY:
             return True
-        self._answered, self._unanswered = ack, 0
+        self._answered = ack
+        self._unanswered = 0
         return ack

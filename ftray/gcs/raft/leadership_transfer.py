@@ -57,7 +57,8 @@ class LeadershipTransfer:
 
     def rejection_reason(self, to: bytes, now_ms: float) -> str:
         """At the leader: why that head can't lead, or none can if `to` is empty; empty if it can."""
-        members, engine = self._log.members, self._engine
+        members = self._log.members
+        engine = self._engine
         if self.on:
             return "another leadership transfer is in progress: try again"
         if not to:
@@ -84,7 +85,8 @@ class LeadershipTransfer:
     def begin(self, now_ms: float, to: bytes = b"", reply: ReplyCallback | None = None) -> None:
         """On the leader: starts a transfer to that head, or any. `reply` is called when another head leads."""
         if not self.on:
-            self.on, self._to = True, to
+            self.on = True
+            self._to = to
             self._began_ms = now_ms
             if reply is not None:
                 self._pending.wait_for_leader(reply)
@@ -138,5 +140,6 @@ class LeadershipTransfer:
             self._end(Code.UNAVAILABLE, "this head stepped down, and no leader is elected yet")
 
     def _end(self, code: Code, message: str) -> None:
-        self.on, self._began_ms = False, NEVER_MS
+        self.on = False
+        self._began_ms = NEVER_MS
         self._pending.on_transfer_ended(code, message)

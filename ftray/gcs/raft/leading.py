@@ -105,7 +105,8 @@ class LeaderRole:
 
     def take_requests(self, ready: bool, now_ms: float) -> None:
         """Appends pending requests to the log, or rejects them."""
-        pending, engine = self._pending, self._engine
+        pending = self._pending
+        engine = self._engine
         if engine.leads and pending.begin_reads():
             engine.replicate_soon()
         if not ready:
@@ -176,10 +177,14 @@ class LeaderRole:
         """Whether an acknowledgement repeats the previous one. If so, records the contact."""
         engine = self._engine
         if (
-            not ack.success or ack.reset or not engine.leads or ack.term != engine.term
-            or ack.round > self._rounds.get(peer, 0) or ack.next_index != engine.match_index(peer) + 1
+            not ack.success
+            or ack.reset
+            or not engine.leads
+            or ack.term != engine.term
+            or ack.round > self._rounds.get(peer, 0)
+            or ack.next_index != engine.match_index(peer) + 1
             or self._sender.sends_to(peer)
-        ):  # fmt: skip
+        ):
             return False
         engine.record_contact(peer)
         return True
@@ -226,7 +231,8 @@ class LeaderRole:
         self._pending.end_reads(rounds[needed - 1] if needed else self._pending.round)
 
     def _advance_membership(self, now_ms: float) -> None:
-        members, engine = self._log.members, self._engine
+        members = self._log.members
+        engine = self._engine
         caught_up = [
             member.replica_id
             for member in members

@@ -122,7 +122,8 @@ def check_names(instance: object) -> None:
 
 
 _lib: Any = _load()
-_FOLLOWER, _LEADER = _lib._RAFT_STATE.FOLLOWER, _lib._RAFT_STATE.LEADER
+_FOLLOWER = _lib._RAFT_STATE.FOLLOWER
+_LEADER = _lib._RAFT_STATE.LEADER
 
 
 class PeerNode(_lib.Node):  # type: ignore[misc]
@@ -171,7 +172,9 @@ class _Transport(_lib.Transport):  # type: ignore[misc]
         self._log = log
 
     def send(self, node: PeerNode, message: dict[str, Any]) -> bool:
-        peer, owner, term = node.replica_id, self._owner, self._engine.term
+        peer = node.replica_id
+        owner = self._owner
+        term = self._engine.term
         out: m.PeerMessage
         match message["type"]:
             case "append_entries" if "prevLogIdx" in message:
@@ -182,15 +185,20 @@ class _Transport(_lib.Transport):  # type: ignore[misc]
                     self._engine.skip(peer, entries[0][1])
                     entries = ()  # the peer still needs a heartbeat
                 out = m.Append(
-                    term, owner.round, message["commit_index"], message["prevLogIdx"], message["prevLogTerm"],
+                    term,
+                    owner.round,
+                    message["commit_index"],
+                    message["prevLogIdx"],
+                    message["prevLogTerm"],
                     tuple(entries),
-                )  # fmt: skip
+                )
             case "append_entries":
                 self._engine.skip(peer)
                 owner.on_snapshot_needed(peer)
                 out = m.Ping(term, owner.round)
             case "next_node_idx":
-                next_index, reset = message["next_node_idx"], message["reset"]
+                next_index = message["next_node_idx"]
+                reset = message["reset"]
                 if reset and self._log[0][1] <= next_index <= self._engine.last_index:
                     next_index = self._log.first_of_term(next_index)  # back up by a term, not by one entry
                 out = m.Ack(term, owner.round_seen, next_index, reset, message["success"])
@@ -241,7 +249,8 @@ class _Raft(_lib.SyncObj):  # type: ignore[misc]
         if max_bytes is None:
             # No count: only the entry preceding a message's entries. `RaftLog.add` handles what follows it.
             return log[start : start + (1 if count is None else count)]  # type: ignore[no-any-return]
-        end, size = start, 0
+        end = start
+        size = 0
         while end < len(log):
             size += len(log[end][0])
             if size > BATCH_BYTES and end > start:
@@ -408,10 +417,17 @@ class Engine:
         """A leader of this term or a later one sends entries."""
         # Commit only entries known to match the leader's log.
         verified = event.previous_index + len(event.entries)
-        self._receive(peer, {
-            "type": "append_entries", "term": event.term, "commit_index": min(event.commit, verified),
-            "entries": event.entries, "prevLogIdx": event.previous_index, "prevLogTerm": event.previous_term,
-        })  # fmt: skip
+        self._receive(
+            peer,
+            {
+                "type": "append_entries",
+                "term": event.term,
+                "commit_index": min(event.commit, verified),
+                "entries": event.entries,
+                "prevLogIdx": event.previous_index,
+                "prevLogTerm": event.previous_term,
+            },
+        )
 
     def on_leader(self, peer: bytes, term: int) -> None:
         """Records contact with a leader of this or a later term, without touching the log."""
@@ -428,15 +444,26 @@ class Engine:
             # Of several rejections in flight, only the first says how far to back up. The later ones only report a gap:
             # moving forward to it would repeat the same messages forever.
             next_index = min(next_index, self._raft._SyncObj__raftNextIndex.get(self.node(peer), next_index))
-        self._receive(peer, {
-            "type": "next_node_idx", "reset": ack.reset, "success": ack.success, "next_node_idx": next_index,
-        })  # fmt: skip
+        self._receive(
+            peer,
+            {
+                "type": "next_node_idx",
+                "reset": ack.reset,
+                "success": ack.success,
+                "next_node_idx": next_index,
+            },
+        )
 
     def on_vote_request(self, peer: bytes, event: m.VoteRequest) -> None:
-        self._receive(peer, {
-            "type": "request_vote", "term": event.term, "last_log_index": event.last_index,
-            "last_log_term": event.last_term,
-        })  # fmt: skip
+        self._receive(
+            peer,
+            {
+                "type": "request_vote",
+                "term": event.term,
+                "last_log_index": event.last_index,
+                "last_log_term": event.last_term,
+            },
+        )
 
     def on_vote(self, peer: bytes, term: int) -> None:
         self._receive(peer, {"type": "response_vote", "term": term})
@@ -449,19 +476,26 @@ class Engine:
 
         Returns None if there is more to do, or nothing.
         """
-        raft, last_index = self._raft, self.last_index
-        now, period = self._clock(), raft._SyncObj__conf.appendEntriesPeriod
+        raft = self._raft
+        last_index = self.last_index
+        now = self._clock()
+        period = raft._SyncObj__conf.appendEntriesPeriod
         if (
-            not self.leads or now <= raft._SyncObj__newAppendEntriesTime or raft._SyncObj__readonlyNodes
-            or raft._SyncObj__raftLastApplied != last_index or raft._SyncObj__raftCommitIndex != last_index
-        ):  # fmt: skip
+            not self.leads
+            or now <= raft._SyncObj__newAppendEntriesTime
+            or raft._SyncObj__readonlyNodes
+            or raft._SyncObj__raftLastApplied != last_index
+            or raft._SyncObj__raftCommitIndex != last_index
+        ):
             return None
-        voters, times = raft._SyncObj__otherNodes, raft._SyncObj__lastResponseTime
+        voters = raft._SyncObj__otherNodes
+        times = raft._SyncObj__lastResponseTime
         silent_since = now - raft._SyncObj__conf.leaderFallbackTimeout
         if 1 + sum(times[node] > silent_since for node in voters) <= (len(voters) + 1) / 2:
             return None  # it steps down
         linked = [node for node in voters if node in raft._SyncObj__connectedNodes]
-        next_index, match_index = raft._SyncObj__raftNextIndex, raft._SyncObj__raftMatchIndex
+        next_index = raft._SyncObj__raftNextIndex
+        match_index = raft._SyncObj__raftMatchIndex
         if any(next_index[node] != last_index + 1 or match_index[node] != last_index for node in linked):
             return None
         raft._SyncObj__newAppendEntriesTime = now + period
@@ -473,7 +507,8 @@ class Engine:
         `next_needed` is where to resume. Unless the peer appears to have all entries, the library keeps requesting
         snapshot data for 30 ms.
         """
-        node, next_index = self.node(peer), self._raft._SyncObj__raftNextIndex
+        node = self.node(peer)
+        next_index = self._raft._SyncObj__raftNextIndex
         self._skipped.setdefault(node, next_index[node] if next_needed is None else next_needed)
         next_index[node] = self.last_index + 1
 
@@ -491,7 +526,8 @@ class Engine:
 
     def append(self, command: bytes) -> tuple[int, int]:
         """At the leader: adds an entry to the log, to be sent with the next tick. Returns its index and term."""
-        index, term = self.last_index + 1, self.term
+        index = self.last_index + 1
+        term = self.term
         self._log.add(command, index, term)
         self.replicate_soon()
         return index, term
@@ -502,7 +538,8 @@ class Engine:
 
     def record_contact(self, peer: bytes) -> None:
         """On the leader: records contact with the peer, even without an acknowledgement."""
-        node, times = self.node(peer), self._raft._SyncObj__lastResponseTime
+        node = self.node(peer)
+        times = self._raft._SyncObj__lastResponseTime
         if node in times:
             now_ms = self._now_ms()
             self._timeouts.ack_gaps.add(now_ms - times[node] * 1000.0, now_ms)
@@ -552,7 +589,8 @@ class Engine:
         raft._SyncObj__otherNodes = {self.node(peer) for peer in voters}
         raft._SyncObj__readonlyNodes = {self.node(peer) for peer in learners}
         known = raft._SyncObj__otherNodes | raft._SyncObj__readonlyNodes
-        next_index, match_index = raft._SyncObj__raftNextIndex, raft._SyncObj__raftMatchIndex
+        next_index = raft._SyncObj__raftNextIndex
+        match_index = raft._SyncObj__raftMatchIndex
         times = raft._SyncObj__lastResponseTime
         for node in known:
             next_index.setdefault(node, self.last_index + 1)

@@ -147,8 +147,11 @@ class RaftLog:
                     self._replay_entry(record)
                 elif record.kind == META:
                     meta = _decode_meta(record.payload)
-                    self.term, self.commit, self.vote = record.term, record.index, meta.vote or None
-                    self.first_members, self.first_index = meta.members, meta.members_index
+                    self.term = record.term
+                    self.commit = record.index
+                    self.vote = meta.vote or None
+                    self.first_members = meta.members
+                    self.first_index = meta.members_index
                     self.active = meta.active
                 else:
                     raise JournalVersionError(
@@ -169,7 +172,8 @@ class RaftLog:
             if record.index != 1:
                 raise ValueError("the log begins in the middle")
         else:
-            first, last = self._entries[0][1], self._entries[-1][1]
+            first = self._entries[0][1]
+            last = self._entries[-1][1]
             if not first < record.index <= last + 1:
                 raise ValueError(f"it follows entry {last} of a log that begins with {first}")
             self._cut_after(record.index - 1)
@@ -191,7 +195,8 @@ class RaftLog:
         """Appends an entry, unless it is already present."""
         entries = self._entries
         if entries:
-            first, last = entries[0][1], entries[-1][1]
+            first = entries[0][1]
+            last = entries[-1][1]
             if index <= last:
                 if index < first or entries[index - first][2] == term:
                     return
@@ -215,7 +220,9 @@ class RaftLog:
 
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:
         if term != self.term or voted_for != self.vote:
-            self.term, self.vote, self._meta_due = term, voted_for, True
+            self.term = term
+            self.vote = voted_for
+            self._meta_due = True
 
     def getCurrentTerm(self) -> int:
         return self.term
@@ -263,7 +270,10 @@ class RaftLog:
         return self.first_members, self.first_index
 
     def set_first_members(self, members: Table, index: int, active: bool) -> None:
-        self.first_members, self.first_index, self.active, self._meta_due = members, index, active, True
+        self.first_members = members
+        self.first_index = index
+        self.active = active
+        self._meta_due = True
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -346,7 +356,8 @@ class RaftLog:
     def first_of_term(self, index: int) -> int:
         """The first uncommitted entry with the term of entry `index`."""
         first = self._entries[0][1]
-        term, floor = self._entries[index - first][2], max(first, self.commit) + 1
+        term = self._entries[index - first][2]
+        floor = max(first, self.commit) + 1
         while index > floor and self._entries[index - 1 - first][2] == term:
             index -= 1
         return index

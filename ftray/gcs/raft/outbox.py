@@ -37,7 +37,9 @@ class Outbox:
     def take_all(self) -> list[Item]:
         """Everything, when the whole log is durable."""
         items = [*self._syncing, *self._waiting, *self._new]
-        self._syncing, self._waiting, self._new = [], [], []
+        self._syncing = []
+        self._waiting = []
+        self._new = []
         return items
 
     def on_sync_started(self) -> None:

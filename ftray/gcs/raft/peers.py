@@ -79,9 +79,15 @@ class Peers:
     """One replica's peer links, and cluster formation."""
 
     def __init__(
-        self, owner: PeerCallbacks, raft_log: RaftLog, cluster_id: bytes, endpoint: str, heads: Iterable[str],
-        boot: int, joining: bool,
-    ) -> None:  # fmt: skip
+        self,
+        owner: PeerCallbacks,
+        raft_log: RaftLog,
+        cluster_id: bytes,
+        endpoint: str,
+        heads: Iterable[str],
+        boot: int,
+        joining: bool,
+    ) -> None:
         self._owner = owner
         self._log = raft_log
         self._cluster_id = cluster_id
@@ -186,15 +192,17 @@ class Peers:
         if hello.version != PEER_VERSION:
             peer.hello = hello
             self._refuse(
-                link, f"{hello.endpoint} speaks version {hello.version} of the heads' protocol, {self._endpoint} "
+                link,
+                f"{hello.endpoint} speaks version {hello.version} of the heads' protocol, {self._endpoint} "
                 f"{PEER_VERSION}: install the same version of ftray on both",
-            )  # fmt: skip
+            )
         elif hello.cluster_id != self._cluster_id:
             peer.hello = hello
             self._refuse(
-                link, f"{hello.endpoint} belongs to cluster {hello.cluster_id.hex()}, {self._endpoint} to "
+                link,
+                f"{hello.endpoint} belongs to cluster {hello.cluster_id.hex()}, {self._endpoint} to "
                 f"{self._cluster_id.hex()}: start both with the same FTRAY_TOKEN and directories of that cluster",
-            )  # fmt: skip
+            )
         elif hello.replica_id == self.me:
             self._drop(link, "the link connects this head to itself")
         elif reason := self._rollbacks.rejection_reason(hello):
@@ -255,7 +263,8 @@ class Peers:
     def _validate(self, link: Link, peer: _Peer) -> None:
         hello = peer.hello
         assert hello is not None
-        members, index = self._log.members, self._log.members_index
+        members = self._log.members
+        index = self._log.members_index
         has_newer_table = (
             hello.active
             and hello.members_index > index
@@ -368,10 +377,20 @@ class Peers:
     def _hello(self) -> Hello:
         raft_log = self._log
         return Hello(
-            PEER_VERSION, self._cluster_id, self.me, self._endpoint, self._boot, self._heads, raft_log.members,
-            raft_log.members_index, raft_log.active, self._joining and find(raft_log.members, self.me) is None,
-            raft_log.term, raft_log[-1][1] if len(raft_log) else 0, commands.EDITION,
-        )  # fmt: skip
+            PEER_VERSION,
+            self._cluster_id,
+            self.me,
+            self._endpoint,
+            self._boot,
+            self._heads,
+            raft_log.members,
+            raft_log.members_index,
+            raft_log.active,
+            self._joining and find(raft_log.members, self.me) is None,
+            raft_log.term,
+            raft_log[-1][1] if len(raft_log) else 0,
+            commands.EDITION,
+        )
 
 
 def check_heads(raft_log: RaftLog, endpoint: str, heads: Sequence[str], join: bool) -> None:

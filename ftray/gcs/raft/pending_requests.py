@@ -137,7 +137,8 @@ class PendingRequests:
 
     def refuse_reads(self) -> None:
         """Fails all reads: this replica does not lead."""
-        reads, self.reads = [*self.reads, *(each for _, each in self._reading)], []
+        reads = [*self.reads, *(each for _, each in self._reading)]
+        self.reads = []
         self._reading = []
         for confirmed in reads:
             self._call(partial(confirmed, False))

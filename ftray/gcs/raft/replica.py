@@ -144,7 +144,8 @@ class RaftReplica:
 
     @property
     def leader_hint(self) -> str:
-        engine, elections = self.engine, self._elections
+        engine = self.engine
+        elections = self._elections
         if engine is None or elections is None or not (engine.leads or elections.has_recent_leader(self._now_ms())):
             return ""  # the library keeps naming the last leader, possibly forever
         member = membership.find(self.raft_log.members, engine.leader) if engine.leader is not None else None
@@ -308,9 +309,11 @@ class RaftReplica:
         if self.engine is None or self._elections is None or self._leader_role is None:
             return NEVER_MS
         return min(
-            self.engine.next_wake_ms(), self._elections.next_wake_ms(), self._leader_role.next_wake_ms(self._now_ms()),
+            self.engine.next_wake_ms(),
+            self._elections.next_wake_ms(),
+            self._leader_role.next_wake_ms(self._now_ms()),
             self._snapshot_writer.next_wake_ms,
-        )  # fmt: skip
+        )
 
     def flush(self) -> None:
         """Handles queued events, ticks Raft, syncs, and sends.
@@ -348,7 +351,9 @@ class RaftReplica:
         for link, event in inbound:
             self._deliver(link, event, now_ms)
             self._follow_table()
-        engine, elections, leading = self.engine, self._elections, self._leader_role
+        engine = self.engine
+        elections = self._elections
+        leading = self._leader_role
         if engine is not None and elections is not None and leading is not None:
             # A sole voter commits whatever is in its log, so it ticks only when that is durable. After a background
             # sync it commits before it takes more.
@@ -435,7 +440,9 @@ class RaftReplica:
             case m.Refused():
                 self._peers.on_refused(link, event)
             case _:
-                sender, engine, elections = self._peers.sender(link, event), self.engine, self._elections
+                sender = self._peers.sender(link, event)
+                engine = self.engine
+                elections = self._elections
                 leading = self._leader_role
                 if sender is not None and engine is not None and elections is not None and leading is not None:
                     if isinstance(event, (m.Ack, m.SnapshotAck)):
@@ -460,9 +467,13 @@ class RaftReplica:
                 engine.on_timeout_now(peer, event.term)
 
     def _follow(
-        self, engine: Engine, elections: Elections, peer: bytes, event: m.Append | m.Ping | m.SnapshotPart,
+        self,
+        engine: Engine,
+        elections: Elections,
+        peer: bytes,
+        event: m.Append | m.Ping | m.SnapshotPart,
         now_ms: float,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Handles a message from the leader of any term."""
         if event.term < engine.term:
             # Otherwise it would not learn that its term is over, and this replica could never follow it.
@@ -534,7 +545,8 @@ class RaftReplica:
     def _follow_table(self) -> None:
         """Updates the engine with the log's membership."""
         members = self.raft_log.members
-        engine, elections = self.engine, self._elections
+        engine = self.engine
+        elections = self._elections
         if members is self._table or engine is None or elections is None:
             return
         self._table = members
@@ -552,9 +564,18 @@ class RaftReplica:
             self.engine = Engine(self, self.raft_log, self.replica_id, self._now_ms, self._rng, self._timeouts)
             self._elections = Elections(self.engine, self._rng, self._timeouts, self.on_send)
             self._leader_role = LeaderRole(
-                self.endpoint, self.replica_id, self.engine, self.raft_log, self.pending, self._sender,
-                lambda: self.state, self._follow_table, self.value_bytes_max, self._peers.older_than, self._timeouts,
-            )  # fmt: skip
+                self.endpoint,
+                self.replica_id,
+                self.engine,
+                self.raft_log,
+                self.pending,
+                self._sender,
+                lambda: self.state,
+                self._follow_table,
+                self.value_bytes_max,
+                self._peers.older_than,
+                self._timeouts,
+            )
             self._leader_role.stopping = self._resigning
             self._idle = IdleHeartbeats(
                 self.engine, self._elections, self._leader_role, self.pending, self.raft_log, self._now_ms
@@ -566,7 +587,8 @@ class RaftReplica:
             self.engine.connected(peer)
 
     def on_peer_lost(self, peer: bytes) -> None:
-        engine, elections = self.engine, self._elections
+        engine = self.engine
+        elections = self._elections
         self._sender.drop(peer)
         if engine is not None and elections is not None:
             engine.disconnected(peer)

@@ -60,7 +60,8 @@ class RollbackDetector:
         if known is None or message.term < known.term:
             return
         if message.term > known.term:
-            known.term, known.index = message.term, 0
+            known.term = message.term
+            known.index = 0
         if type(message) is Append:
             known.index = max(known.index, message.previous_index + len(message.entries))
         elif type(message) is Ack and message.success and message.term == self._log.term:
@@ -96,8 +97,10 @@ class RollbackDetector:
         elif known.boot != hello.boot:
             returns = known.boots.pop(hello.boot, -1) + 1
             known.boots[known.boot] = known.returns
-            known.boot, known.returns = hello.boot, returns
+            known.boot = hello.boot
+            known.returns = returns
             if len(known.boots) > BOOTS_KEPT:
                 del known.boots[next(iter(known.boots))]
         if hello.term > known.term:  # it may never have acknowledged its entries
-            known.term, known.index = hello.term, 0
+            known.term = hello.term
+            known.index = 0

@@ -157,7 +157,8 @@ class Receiver:
         """The whole snapshot after the last chunk, else the bytes received. Damage restarts the transfer."""
         if part.index != self._index or part.crc != self._crc:
             self.reset()
-            self._index, self._crc = part.index, part.crc
+            self._index = part.index
+            self._crc = part.crc
         if part.offset == self._received and part.data:
             self._parts.append(part.data)
             self._received += len(part.data)
@@ -170,5 +171,7 @@ class Receiver:
         return data
 
     def reset(self) -> None:
-        self._index, self._crc, self._received = -1, 0, 0
+        self._index = -1
+        self._crc = 0
+        self._received = 0
         self._parts.clear()

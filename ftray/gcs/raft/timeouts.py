@@ -44,7 +44,8 @@ class PeakGap:
     def add(self, gap_ms: float, now_ms: float) -> None:
         value_ms = self.value_ms(now_ms)
         if gap_ms > value_ms:
-            self._peak_ms, self._at_ms = min(gap_ms, 2 * value_ms + GAP_STEP_MS, GAP_MAX_MS), now_ms
+            self._peak_ms = min(gap_ms, 2 * value_ms + GAP_STEP_MS, GAP_MAX_MS)
+            self._at_ms = now_ms
 
 
 class Timeouts:

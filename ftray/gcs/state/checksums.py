@@ -19,7 +19,9 @@ def joined_crc(first: int, second: int, second_bytes: int) -> int:
 
     Also `zlib.crc32(part, first)` from `second = zlib.crc32(part)`.
     """
-    power, factor = _ONE, 1 << 23  # x**0, x**8
+    # x**0, x**8
+    power = _ONE
+    factor = 1 << 23
     while second_bytes:
         if second_bytes & 1:
             power = _product(power, factor)

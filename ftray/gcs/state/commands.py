@@ -425,13 +425,46 @@ class ForgetClients(Command, frozen=True, tag=90):
 
 
 AnyCommand = (
-    RegisterNode | MarkNodeDead | DrainNode | AddJob | FinishJob | KvPut | KvDelete | JobKvPut
-    | RegisterActor | RegisterActorWhere | ActorPlacing | ActorAlive | ActorDied | ActorOutOfScope | KillActor
-    | ActorUnplaced | ActorMoved | ActorUnschedulable | WorkerDied | OwnerMoved | CreateGroup | CreateGroupWhere
-    | GroupPlacing | BundlesPrepared | BundlesRefused | BundlesCommitted | BundlesReturned | RemoveGroup
-    | GroupInfeasible | ForgetClients | ActorLoadFailed | ParkUnschedulable | RestartActor | RegisterRestoredActor
-    | ExpectLoad | HoldKey | ReleaseKeys | RegisterLateActor | CreateLateGroup
-)  # fmt: skip
+    RegisterNode
+    | MarkNodeDead
+    | DrainNode
+    | AddJob
+    | FinishJob
+    | KvPut
+    | KvDelete
+    | JobKvPut
+    | RegisterActor
+    | RegisterActorWhere
+    | ActorPlacing
+    | ActorAlive
+    | ActorDied
+    | ActorOutOfScope
+    | KillActor
+    | ActorUnplaced
+    | ActorMoved
+    | ActorUnschedulable
+    | WorkerDied
+    | OwnerMoved
+    | CreateGroup
+    | CreateGroupWhere
+    | GroupPlacing
+    | BundlesPrepared
+    | BundlesRefused
+    | BundlesCommitted
+    | BundlesReturned
+    | RemoveGroup
+    | GroupInfeasible
+    | ForgetClients
+    | ActorLoadFailed
+    | ParkUnschedulable
+    | RestartActor
+    | RegisterRestoredActor
+    | ExpectLoad
+    | HoldKey
+    | ReleaseKeys
+    | RegisterLateActor
+    | CreateLateGroup
+)
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(AnyCommand).decode

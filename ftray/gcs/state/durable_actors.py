@@ -101,9 +101,13 @@ class DurableActors:
         return effects
 
     def fail_over(
-        self, state: GcsState, suspects: Collection[bytes], most_are: bool, placement: Placement,
+        self,
+        state: GcsState,
+        suspects: Collection[bytes],
+        most_are: bool,
+        placement: Placement,
         is_connected: Callable[[bytes], bool],
-    ) -> list[Effect]:  # fmt: skip
+    ) -> list[Effect]:
         """Ends the incarnations that can go on elsewhere, unless most nodes are suspect: the fault may be here."""
         if not self._keys or most_are:
             return []

@@ -25,12 +25,18 @@ class FreeNodes:
         self._named: set[bytes] = set()
 
     def find(
-        self, wanted: Iterable[RoomWanted], loads: Mapping[bytes, Mapping[str, float]],
-        records: Mapping[bytes, NodeRecord], unusable: Iterable[bytes], now_ms: float,
-    ) -> list[bytes]:  # fmt: skip
+        self,
+        wanted: Iterable[RoomWanted],
+        loads: Mapping[bytes, Mapping[str, float]],
+        records: Mapping[bytes, NodeRecord],
+        unusable: Iterable[bytes],
+        now_ms: float,
+    ) -> list[bytes]:
         """`loads` has the free resources of each node. `unusable` is read only for a scan."""
         if now_ms >= self._scanned_ms + SCAN_MS:
-            self._scanned_ms, self._by_resource, self._named = now_ms, {}, set(unusable)
+            self._scanned_ms = now_ms
+            self._by_resource = {}
+            self._named = set(unusable)
             for node_id, available in loads.items():
                 for name, amount in available.items():
                     if amount > 0:

@@ -139,7 +139,9 @@ def bundles_committed(store: Store, command: c.BundlesCommitted) -> None:
 
 def bundles_gone(store: Store, command: c.BundlesRefused | c.BundlesReturned) -> None:
     """The node holds nothing of the attempt: its bundles were returned or lost."""
-    group_id, attempt, node_id = command.group_id, command.attempt, command.node_id
+    group_id = command.group_id
+    attempt = command.attempt
+    node_id = command.node_id
     group = _known(store, group_id)
     if any((left.node_id, left.attempt) == (node_id, attempt) for left in group.leftovers):
         store.put(groups.returned(group, node_id, attempt))
@@ -231,9 +233,10 @@ def _group(store: Store, group_id: bytes, attempt: int) -> GroupRecord:
 
 def _bundles(group: GroupRecord, attempt: int, node_id: bytes) -> list[Bundle]:
     return [
-        bundle for bundle in group.bundles
+        bundle
+        for bundle in group.bundles
         if bundle.node_id == node_id and bundle.attempt == attempt and bundle.state is not BundleState.UNPLACED
-    ]  # fmt: skip
+    ]
 
 
 def _held(store: Store, group_id: bytes, attempt: int, node_id: bytes) -> tuple[GroupRecord, list[Bundle]]:

@@ -42,7 +42,9 @@ FAILURES_FREE = 1
 """Consecutive failed attempts that are retried at once; later retries back off exponentially."""
 RETRY_DELAY_MS = Backoff(50.0, 2_000.0)
 
-_PREPARE, _COMMIT, _RETURN = "prepare", "commit", "return"
+_PREPARE = "prepare"
+_COMMIT = "commit"
+_RETURN = "return"
 NodeRequest = tuple[str, bytes, int]
 """A request: its kind, the node, and the attempt."""
 _Key = tuple[bytes, int, int]
@@ -199,7 +201,9 @@ class GroupManager:
             self._placement.release(key)
         for key in tracked.offers - offered:
             self._placement.withdraw(key)
-        tracked.holds, tracked.offers, tracked.kind = set(held), offered, None
+        tracked.holds = set(held)
+        tracked.offers = offered
+        tracked.kind = None
         self._dirty[group_id] = None
 
     def _forget(self, group_id: bytes) -> None:
@@ -221,7 +225,9 @@ class GroupManager:
     def plan(self, state: GcsState, now_ms: float) -> list[Effect]:
         """Returns the effects that are due. Call it after events, and by `next_wake_ms`."""
         self.claim_for_repairs(state, now_ms)
-        effects, self._queued, self._repairs.effects = self._queued + self._repairs.effects, [], []
+        effects = self._queued + self._repairs.effects
+        self._queued = []
+        self._repairs.effects = []
         dirty, self._dirty = self._dirty, {}
         for group_id in dirty:
             group = state.group(group_id)
@@ -305,7 +311,8 @@ class GroupManager:
         if tracked.proposed == group.attempt:
             return
         if tracked.waits != group.attempt:
-            first, tracked.waits = tracked.waits < 0, group.attempt
+            first = tracked.waits < 0
+            tracked.waits = group.attempt
             tracked.failures += not first
             delays = tracked.failures - FAILURES_FREE
             if delays > 0:
@@ -313,7 +320,9 @@ class GroupManager:
                 why = f": {group.cause.reason}" if group.cause is not None else ""
                 tracked.reason = f"{tracked.failures} attempts have failed, the next one is delayed{why}"
         elif group.missing and group.missing == tracked.reason and group.group_id in self._waiting:
-            tracked.report_ms, self._due_ms = None, None  # the reason is recorded, and nothing else has changed
+            # the reason is recorded, and nothing else has changed
+            tracked.report_ms = None
+            self._due_ms = None
             return
         self._waiting[group.group_id] = None
         self._search_due[group.group_id] = None
@@ -325,7 +334,8 @@ class GroupManager:
         cost = 0
         self._due_ms = None
         for group_id in list(self._search_due):
-            group, tracked = state.group(group_id), self._tracked[group_id]
+            group = state.group(group_id)
+            tracked = self._tracked[group_id]
             if group is None or group.state not in WAITING_GROUP or group_id in self._dirty:
                 del self._search_due[group_id]  # changed: reconsidered when the change is handled
                 continue
@@ -360,8 +370,11 @@ class GroupManager:
         self._search_ms = now_ms + SEARCH_RETRY_MS if self._search_due else 0.0
 
     def _propose(self, group: GroupRecord, tracked: _Tracked, nodes: dict[int, bytes], effects: list[Effect]) -> None:
-        tracked.proposed, tracked.proposal = group.attempt, nodes
-        tracked.due_ms, tracked.report_ms, tracked.reason = 0.0, None, "is being placed"
+        tracked.proposed = group.attempt
+        tracked.proposal = nodes
+        tracked.due_ms = 0.0
+        tracked.report_ms = None
+        tracked.reason = "is being placed"
         for index, node_id in nodes.items():
             key = (group.group_id, index, group.attempt)
             self._placement.hold(key, node_id, to_units(group.bundles[index].resources))

@@ -78,7 +78,8 @@ class _Capacity(msgspec.Struct, eq=False):
 
     def pressure(self, asked: Units) -> float:
         """The resulting utilization of the scarcest requested resource."""
-        total, free = self.total, self.free
+        total = self.total
+        free = self.free
         used = (1 - (free[name] - amount) / total[name] for name, amount in asked.items())
         return round(max(used, default=0.0), 4)
 
@@ -364,7 +365,8 @@ def _search(kinds: list[_Kind], rooms: list[_Capacity], strategy: Strategy) -> d
         state = (at, tuple(sorted(left.values())))
         if state in seen:
             return False
-        asked, tried = bundles[at][0], set()
+        asked = bundles[at][0]
+        tried = set()
         order = sorted(rooms, key=lambda room: room.bundles if strategy is Strategy.SPREAD else not room.bundles)
         for room in order:
             visits += 1

@@ -85,9 +85,10 @@ class GroupRepairs:
         if self._evictions:
             held = {(bundle.node_id, bundle.attempt) for bundle in group.bundles} if group is not None else set()
             self._evictions = [
-                each for each in self._evictions
+                each
+                for each in self._evictions
                 if each.victim.group_id != group_id or (each.victim.node_id, each.victim.attempt) in held
-            ]  # fmt: skip
+            ]
         damaged = self._damaged.get(group_id)
         if group is None or group.state is not GroupState.RESCHEDULING or proposed:
             if damaged is not None:
@@ -155,7 +156,8 @@ class GroupRepairs:
         if self._pass is None:
             if not self._damaged or not (stale or self._wake_ms <= now_ms):
                 return False
-            self._pass, stale = self._run_pass(state, now_ms), False
+            self._pass = self._run_pass(state, now_ms)
+            stale = False
         spent = 0
         for cost in self._pass:
             spent += cost
@@ -252,4 +254,5 @@ class GroupRepairs:
         for index, node_id in nodes.items():
             units = to_units(group.bundles[index].resources)
             self._placement.hold((group.group_id, index, group.attempt), node_id, units)
-        damaged.claim, damaged.ready = nodes, ready
+        damaged.claim = nodes
+        damaged.ready = ready

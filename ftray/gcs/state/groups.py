@@ -147,7 +147,8 @@ def lost(
     This aborts an attempt in progress, and live nodes must return its other bundles.
     """
     given_up = group.state is GroupState.PREPARING
-    bundles, left = [], group
+    bundles = []
+    left = group
     if given_up:
         left = _with_leftovers(group, lambda bundle: bundle.state in UNDECIDED and not gone(bundle), alive)
     for bundle in group.bundles:
@@ -164,9 +165,8 @@ REMOVED_BUNDLES_MAX = 16
 def returned(group: GroupRecord, node_id: bytes, attempt: int | None = None) -> GroupRecord:
     """The node holds nothing of this attempt any more (None: of any)."""
     leftovers = [
-        left for left in group.leftovers
-        if left.node_id != node_id or (attempt is not None and left.attempt != attempt)
-    ]  # fmt: skip
+        left for left in group.leftovers if left.node_id != node_id or (attempt is not None and left.attempt != attempt)
+    ]
     if len(leftovers) == len(group.leftovers):
         return group
     return _over(replace(group, leftovers=leftovers))

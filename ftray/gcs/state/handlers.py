@@ -255,12 +255,15 @@ def register_actor(store: Store, command: c.RegisterActor) -> Value:
     if command.owner_worker_id is not None:
         check_owner(store, command.owner_worker_id, command.owner_node_id)
     check_may_create(store, command.job_id, command.owner_worker_id, isinstance(command, c.RegisterLateActor))
-    incarnation, leftover = 0, None
+    incarnation = 0
+    leftover = None
     if known is not None:
         reason = "the task that created it ran again, and created it anew"
         failures.end_actor(store, known, DeathKind.OWNER_DIED, DeathCauseRecord(reason=reason))
         known = store.actors[known.actor_id]
-        incarnation, leftover = known.incarnation, known.leftover  # Raised when it ended.
+        # Raised when it ended.
+        incarnation = known.incarnation
+        leftover = known.leftover
     store.put(
         ActorRecord(
             command.actor_id,
@@ -406,7 +409,8 @@ def restart_actor(store: Store, command: c.RestartActor) -> Value:
         return actor.incarnation
     reason = "restored from a backup" if command.restored else "restarted by request"
     if command.code is not None:
-        actor, reason = _with_code(store, actor, command.code), "restarted with new code"
+        actor = _with_code(store, actor, command.code)
+        reason = "restarted with new code"
     actor = lifecycle.restarted(actor, DeathCauseRecord(what=actor.class_name, reason=reason))
     store.put(actor)
     return actor.incarnation

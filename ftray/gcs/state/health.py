@@ -74,7 +74,8 @@ class Suspicion:
 
     def check(self, now_ms: float) -> list[bytes]:
         """Returns the nodes that have just become suspect."""
-        self._listened_ms, self.checked_ms = self._clock_ms(now_ms), now_ms
+        self._listened_ms = self._clock_ms(now_ms)
+        self.checked_ms = now_ms
         limit_ms = self._listened_ms - self.late_ms
         found = [x for x, last_ms in self._heartbeat_ms.items() if last_ms <= limit_ms and x not in self.suspects]
         self.suspects.update(dict.fromkeys(found))
@@ -158,7 +159,9 @@ class NodeHealth:
         if tracked is None:
             return False
         self._suspicion.on_heartbeat(node_id, now_ms)
-        tracked.heartbeat_ms, tracked.excused_ms, tracked.restarts = now_ms, 0.0, 0
+        tracked.heartbeat_ms = now_ms
+        tracked.excused_ms = 0.0
+        tracked.restarts = 0
         tracked.connected = True
         tracked.firewalled = tracked.firewalled or tracked.refused_alive
         tracked.proof = ""
@@ -201,7 +204,8 @@ class NodeHealth:
         isolated = silent > max(heard, 1)
         if stalled or (self._isolated and not isolated and heard > self._responsive):
             self._restart_timeouts()
-        self._isolated, self._responsive = isolated, heard
+        self._isolated = isolated
+        self._responsive = heard
         listeners = {each.record.endpoint: each for each in self._nodes.values() if each.connected}
         for node_id, tracked in self._nodes.items():
             if tracked.declared:
@@ -222,7 +226,8 @@ class NodeHealth:
         return effects
 
     def next_wake_ms(self) -> float:
-        suspicion, first_ms = self._suspicion, self._began_ms + ABSENT_MS
+        suspicion = self._suspicion
+        first_ms = self._began_ms + ABSENT_MS
         due_ms = suspicion.checked_ms + suspicion.period_ms
         return min(due_ms, first_ms) if suspicion.checked_ms < first_ms else due_ms
 
@@ -248,9 +253,11 @@ class NodeHealth:
     def _timeout(self, tracked: _Tracked, silent_ms: float) -> str:
         """The cause of death if the node's timeout has expired, else ''."""
         counted_ms = silent_ms - tracked.excused_ms
-        setting, limit_ms = "heartbeat_timeout_ms", self.timeout_ms
+        setting = "heartbeat_timeout_ms"
+        limit_ms = self.timeout_ms
         if self.protected_ms > limit_ms <= counted_ms and (self._isolated or self._is_protected(tracked.record)):
-            setting, limit_ms = "heartbeat_timeout_protected_ms", self.protected_ms
+            setting = "heartbeat_timeout_protected_ms"
+            limit_ms = self.protected_ms
         return f"no heartbeat for {silent_ms:.0f} ms ({setting} is {limit_ms:.0f})" if counted_ms >= limit_ms else ""
 
     def _is_protected(self, node: NodeRecord) -> bool:

@@ -77,7 +77,8 @@ def _groups(store: Store) -> Iterator[str]:
         if group.detached != (group.owner_worker_id is None):
             yield f"{who} must be detached or have an owner"
         if not group.detached:
-            job, maker = store.jobs.get(group.job_id), store.actors.get(group.owner_actor_id)
+            job = store.jobs.get(group.job_id)
+            maker = store.actors.get(group.owner_actor_id)
             if (job is None or job.state is JobState.FINISHED) and (maker is None or maker.state is ActorState.DEAD):
                 yield f"{who} outlives its job, and is neither detached nor created by a live actor"
 
@@ -96,7 +97,8 @@ def _bundles(store: Store, group: GroupRecord, who: str) -> Iterator[str]:
     wrong = breaks_strategy(group.strategy, nodes)
     if wrong:
         yield f"{who}: {wrong}"
-    unplaced, undecided = BundleState.UNPLACED in states, bool(states.intersection(UNDECIDED))
+    unplaced = BundleState.UNPLACED in states
+    undecided = bool(states.intersection(UNDECIDED))
     committing = BundleState.COMMITTING in states
     sound = {
         GroupState.PENDING: states == {BundleState.UNPLACED} and not group.made,

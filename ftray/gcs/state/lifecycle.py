@@ -140,7 +140,9 @@ def moved(actor: ActorRecord, cause: DeathCauseRecord) -> ActorRecord:
 
 def load_failed(actor: ActorRecord, cause: DeathCauseRecord) -> ActorRecord:
     """An incarnation could not load the saved state: RESTARTING for free, or PARKED if that keeps happening."""
-    state, kind, count = step(actor, ActorEvent.LOAD_FAIL), DeathKind.CREATION_FAILED, actor.failed_loads + 1
+    state = step(actor, ActorEvent.LOAD_FAIL)
+    kind = DeathKind.CREATION_FAILED
+    count = actor.failed_loads + 1
     actor = _next_incarnation(replace(actor, state=state, kind=kind, cause=cause, failed_loads=count))
     return parked(actor, Parked.FAILED, kind, cause) if count >= LOADS_MAX else actor
 

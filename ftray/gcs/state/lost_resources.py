@@ -93,7 +93,8 @@ def off_heads(
     resources: Mapping[str, float], where: Where | None, heads: tuple[str, ...], types: Iterable[Launchable]
 ) -> Where | None:
     """An actor's constraints without `heads`, if it names no node and a launched node with CPUs could host it."""
-    asked, given = to_units(resources), where or Where()
+    asked = to_units(resources)
+    given = where or Where()
     able = (each.resources.get("CPU") and _fits(each, b"", asked, where) for each in types)
     if not heads or "CPU" in asked or given.node or not any(able):
         return where

@@ -90,9 +90,12 @@ class ActorManager:
     )  # fmt: skip
 
     def __init__(
-        self, state: GcsState, is_connected: Callable[[bytes], bool], infeasible_after_ms: float = INFEASIBLE_AFTER_MS,
+        self,
+        state: GcsState,
+        is_connected: Callable[[bytes], bool],
+        infeasible_after_ms: float = INFEASIBLE_AFTER_MS,
         fatal_node_losses: int = 0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._fatal = FatalConstructors(fatal_node_losses)
         self.is_connected = is_connected
         """Whether a node has a link to the leader."""
@@ -138,7 +141,8 @@ class ActorManager:
 
     def set_launchable(self, types: tuple[Launchable, ...]) -> None:
         """Actors that one of the autoscaler's node types fits wait for it."""
-        self._lost.launchable, self._capacity_freed = types, True
+        self._lost.launchable = types
+        self._capacity_freed = True
 
     def on_result(self, command: AnyCommand, result: Result) -> None:
         """The result of a submitted command. A rejected one is reconsidered in the next plan.
@@ -160,7 +164,9 @@ class ActorManager:
 
         Earlier requests are resent, unwanted actors are stopped, and missing ones are reported dead.
         """
-        here, self._capacity_freed = set(hosted), True  # A durable actor may have waited for it.
+        # A durable actor may have waited for it.
+        here = set(hosted)
+        self._capacity_freed = True
         store = state.store
         for actor in store.actors_on(node_id):
             if actor.state is ActorState.ALIVE and (actor.actor_id, actor.incarnation) not in here:
@@ -236,7 +242,8 @@ class ActorManager:
         room = self._capacity_freed or self.placement.changes != self._seen
         if self._waiting and (room or self._is_due(now_ms)):
             to_reconcile.update(self._waiting)
-        self._capacity_freed, self._seen = False, self.placement.changes
+        self._capacity_freed = False
+        self._seen = self.placement.changes
         to_reconcile.update(self._dirty)
         self._dirty.clear()
         for actor_id in to_reconcile:
@@ -289,7 +296,9 @@ class ActorManager:
                 yield ToNode(left.node_id, stop)
             tracked.reason = "waits until its previous process has exited" if actor.state in WAITING else ""
         elif actor.parked:
-            tracked.reason, tracked.infeasible_ms, tracked.reported = "", None, False
+            tracked.reason = ""
+            tracked.infeasible_ms = None
+            tracked.reported = False
         elif actor.state in WAITING:
             if tracked.proposed != actor.incarnation:
                 yield from self._place(state, actor, tracked, now_ms, no_room)
@@ -298,9 +307,15 @@ class ActorManager:
             tracked.reason = "is being started"
             if _once(tracked, "start", actor.incarnation, False):
                 start = StartActor(
-                    actor.actor_id, actor.incarnation, actor.job_id, actor.resources, actor.class_name,
-                    actor.owner_worker_id or b"", restarts_left(actor), actor.where,
-                )  # fmt: skip
+                    actor.actor_id,
+                    actor.incarnation,
+                    actor.job_id,
+                    actor.resources,
+                    actor.class_name,
+                    actor.owner_worker_id or b"",
+                    restarts_left(actor),
+                    actor.where,
+                )
                 yield ToNode(actor.node_id, start, actor.creation)
         else:
             tracked.reason = ""
@@ -354,7 +369,9 @@ class ActorManager:
                 node_id = self.placement.choose(asked, actor.owner_node_id, Where(hard=wanted.hard), crashed_on)
         if node_id is not None:
             tracked.proposed = actor.incarnation
-            tracked.infeasible_ms, tracked.reported, tracked.reason = None, False, "is being placed"
+            tracked.infeasible_ms = None
+            tracked.reported = False
+            tracked.reason = "is being placed"
             self.placement.hold(actor.actor_id, node_id, asked)
             self._waiting.pop(actor.actor_id, None)
             self._fatal.on_placed(actor.actor_id, node_id, now_ms)
@@ -368,20 +385,24 @@ class ActorManager:
         if group_id is not None:
             group = state.group(group_id)  # not removed, or the actor would have ended with it
             if group is not None and group.state is not GroupState.CREATED:
-                tracked.infeasible_ms, tracked.reported = None, False
+                tracked.infeasible_ms = None
+                tracked.reported = False
                 tracked.reason = f"waits until its placement group {group_id.hex()} is ready" + (
                     f", which can't be placed: {group.missing}" if group.missing else ""
                 )
                 return
         if not missing:
-            tracked.infeasible_ms, tracked.reported = None, False
+            tracked.infeasible_ms = None
+            tracked.reported = False
             silent = self.placement.silent()
             tracked.reason = "waits until other actors or placement groups release resources" + (
                 f", or until the {silent} silent nodes respond" if silent else ""
             )
             return
         if awaited := self._lost.reason(actor.resources, actor.where):
-            tracked.infeasible_ms, tracked.reported, tracked.reason = None, False, awaited
+            tracked.infeasible_ms = None
+            tracked.reported = False
+            tracked.reason = awaited
             return
         tracked.reason = missing = self._lost.explained(missing)
         if tracked.infeasible_ms is None:

@@ -24,7 +24,8 @@ def job_over(store: Store, job_id: bytes) -> None:
     mark = kv_key(USERS, job_id)
     if mark not in store.kv:
         return
-    users, packages = kv_key(USERS, b""), kv_key(PACKAGES, b"")
+    users = kv_key(USERS, b"")
+    packages = kv_key(PACKAGES, b"")
     others: set[bytes] = set()
     parts: list[tuple[bytes, bytes]] = []
     to_delete = []

@@ -28,7 +28,8 @@ from heapq import heapify, heappop, heappush
 from ftray.wire.placement import LabelRule, Where, is_driver_node, labels_of
 
 UNITS = 10_000
-CPU, GPU = "CPU", "GPU"
+CPU = "CPU"
+GPU = "GPU"
 RANKINGS_MAX = 16
 """Kinds of requests whose ranking is kept. Each change of a node is noted in all of them."""
 
@@ -138,7 +139,8 @@ class _Ranking:
             candidates += filter(None, [self._best()])
             self._ranks[best] = rank
             heappush(self._heap, rank)
-        asked, spreads = self._asked, self._spreads
+        asked = self._asked
+        spreads = self._spreads
         return min(self.allowed[x].rank(x, asked, x == prefer, x.hex() == crashed_on, spreads) for x in candidates)[-1]
 
     def _refresh(self) -> None:
@@ -190,7 +192,9 @@ class Placement:
             for held_at, asked in self._holds.values():
                 if held_at == node_id:
                     node.count(asked, 1)
-        node.own, node.total, node.labels = own, dict(own), labels
+        node.own = own
+        node.total = dict(own)
+        node.labels = labels
         for offered_at, offered in self._offers.values():
             if offered_at == node_id:
                 _add(node.total, offered, 1)
@@ -207,7 +211,8 @@ class Placement:
         if node is not None:
             reported = {} if avoided else to_units(available)
             if node.silent or reported != node.reported or avoided != node.avoided:
-                node.reported, node.avoided = reported, avoided
+                node.reported = reported
+                node.avoided = avoided
                 self._rerank(node_id)
             if node.silent:
                 node.silent = False
@@ -301,10 +306,11 @@ class Placement:
         if where is not None and named and not where.soft:
             nodes = {named: nodes[named]} if named in nodes else {}
         able = {
-            node_id: node for node_id, node in nodes.items()
+            node_id: node
+            for node_id, node in nodes.items()
             if node.could_hold(asked)
             if not is_driver_node(node.labels) or (where is not None and where.names(node_id))
-        }  # fmt: skip
+        }
         if where is None:
             return able
         able = {node_id: node for node_id, node in able.items() if where.allows(node_id, node.labels)}
@@ -360,7 +366,8 @@ class Placement:
         node = self._nodes[node_id]
         if node.silent or node.leaving:
             return dict.fromkeys(names, 0)
-        used, last_report = node.used, node.reported if reported else None
+        used = node.used
+        last_report = node.reported if reported else None
         if last_report is None:
             return {name: node.own.get(name, 0) - used.get(name, 0) for name in names}
         return {name: min(node.own.get(name, 0) - used.get(name, 0), last_report.get(name, 0)) for name in names}

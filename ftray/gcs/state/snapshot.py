@@ -80,7 +80,8 @@ class StateSnapshot:
     head_bytes = _HEAD.size
 
     def __init__(self, cluster_id: bytes, revision: int, store: Store, sessions: Sessions) -> None:
-        ids, last = list(sessions.last), list(sessions.last.values())
+        ids = list(sessions.last)
+        last = list(sessions.last.values())
         self._fields: list[object] = [
             cluster_id,
             revision,

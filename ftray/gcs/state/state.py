@@ -60,9 +60,11 @@ def admit(command: c.AnyCommand, value_bytes_max: int = VALUE_BYTES_MAX, command
     """
     carrier = command.code if isinstance(command, c.RestartActor) else command
     if isinstance(command, _PUTS) and len(command.value) > value_bytes_max:
-        size, what = len(command.value), f"the value of key {command.key[:80]!r} (namespace {command.namespace[:80]!r})"
+        size = len(command.value)
+        what = f"the value of key {command.key[:80]!r} (namespace {command.namespace[:80]!r})"
     elif isinstance(command, c.RegisterActor) and len(command.creation) > value_bytes_max:
-        size, what = len(command.creation), f"the class and arguments of actor {command.class_name[:80]}"
+        size = len(command.creation)
+        what = f"the class and arguments of actor {command.class_name[:80]}"
     else:
         value = command.value if isinstance(command, _PUTS) else getattr(carrier, "creation", b"")
         rest_bytes = command_bytes - len(value)

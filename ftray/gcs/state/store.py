@@ -102,7 +102,9 @@ class Store:
         if table is Table.KV:
             self.user_bytes += user_keys.bytes_of(record) - user_keys.bytes_of(old)
         if before != after:
-            had, has = set(before), set(after)  # A placement group has a key for each of its nodes.
+            # A placement group has a key for each of its nodes.
+            had = set(before)
+            has = set(after)
             for index_key in before:
                 if index_key not in has:
                     members = self._index[index_key]

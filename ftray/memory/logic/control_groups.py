@@ -122,7 +122,8 @@ def cpus_allowed(read: Read, groups: Iterable[Group], usable: int) -> int:
             quota, period = (read(f"{group.directory}/cpu.cfs_{name}_us") or "" for name in ("quota", "period"))
         else:
             quota, _, period = (read(f"{group.directory}/cpu.max") or "").partition(" ")
-        share, of = _number(quota), _number(period)
+        share = _number(quota)
+        of = _number(period)
         if share is not None and of:
             least = min(least, share / of)
     return max(1, int(least))

@@ -107,7 +107,8 @@ class HeapEstimates:
             function, sample = self._measured.pop(lease_id)
             history = self._history_of(function)
             self._count_small_tasks(function, history)
-            sample.size_bytes, sample.has_ended = peak_bytes, True
+            sample.size_bytes = peak_bytes
+            sample.has_ended = True
             history.put_last(sample)
             self._update(function, history)
 

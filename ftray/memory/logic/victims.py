@@ -19,7 +19,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-MIB, GIB = 1 << 20, 1 << 30
+MIB = 1 << 20
+GIB = 1 << 30
 IDLE_BYTES_MIN = 128 << 20
 """An idle worker with less memory than this is not worth killing."""
 SPARED_FACTOR = 8

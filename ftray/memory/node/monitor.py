@@ -47,11 +47,20 @@ FAR_PERCENT = 30.0
 
 class MemoryMonitor:
     def __init__(
-        self, reactor: Reactor, clients: Clients, processes: Processes, leases: Leases, actors: Actors,
+        self,
+        reactor: Reactor,
+        clients: Clients,
+        processes: Processes,
+        leases: Leases,
+        actors: Actors,
         supervisor: WorkerSupervisor,
-    ) -> None:  # fmt: skip
-        self._reactor, self._clients, self._processes = reactor, clients, processes
-        self._leases, self._actors, self._supervisor = leases, actors, supervisor
+    ) -> None:
+        self._reactor = reactor
+        self._clients = clients
+        self._processes = processes
+        self._leases = leases
+        self._actors = actors
+        self._supervisor = supervisor
         self.on_acknowledged: Event[[bytes]] = Event()
         """The lease owner of this worker expects its end."""
         self._gauge = MemoryGauge(0)
@@ -123,7 +132,8 @@ class MemoryMonitor:
 
     def _list_processes(self) -> dict[int, None]:
         """The pids of the workers and library servers. It also notes which of them share libraries."""
-        servers, processes = self._leases.preloading.pids.values(), [x for x in self._processes.by_id.values() if x.pid]
+        servers = self._leases.preloading.pids.values()
+        processes = [x for x in self._processes.by_id.values() if x.pid]
         self._preloaded = {*servers, *(process.pid for process in processes if process.server_id)}
         return dict.fromkeys((*(process.pid for process in processes), *servers))
 
@@ -138,7 +148,8 @@ class MemoryMonitor:
 
     def _check(self) -> float:
         self._gauge.limit_bytes = self._reactor.config.memory_limit_bytes
-        preloading, pids = self._leases.preloading, self._list_processes()
+        preloading = self._leases.preloading
+        pids = self._list_processes()
         usage = self.last = self._gauge.read(pids, self._preloaded)
         threshold = self._reactor.config.memory_threshold_percent
         if self._leases.by_id or is_short(usage, threshold):
@@ -169,10 +180,16 @@ class MemoryMonitor:
             retriable = actor.restartable if actor is not None else lease is not None and lease.retriable
             found.append(
                 Candidate(
-                    worker.worker_id, client.pid, "" if idle else self._supervisor.activity(client), client.since_ms,
-                    retriable, idle, self.size_of(client.pid), worker.owns or worker.state is State.KEEPING,
+                    worker.worker_id,
+                    client.pid,
+                    "" if idle else self._supervisor.activity(client),
+                    client.since_ms,
+                    retriable,
+                    idle,
+                    self.size_of(client.pid),
+                    worker.owns or worker.state is State.KEEPING,
                 )
-            )  # fmt: skip
+            )
         return found
 
     def _kill_one(self, usage: Usage, threshold: float) -> None:
@@ -185,7 +202,8 @@ class MemoryMonitor:
             return
         self._nothing_to_kill = False
         reason = explain(usage, threshold, victim, candidates)
-        self._victim, self._reason = self._processes.by_id.get(victim.worker_id), reason
+        self._victim = self._processes.by_id.get(victim.worker_id)
+        self._reason = reason
         self.kills += 1
         self._leases.pool.retire(victim.worker_id)  # If its lease ends before the kill, it must not get another.
         self._leases.scheduler.heap.on_kill()

@@ -51,7 +51,8 @@ class Archive(FailsAlone):
     """The handlers of queries raise ValueError for bad arguments."""
 
     def __init__(self, reactor: Reactor, info: NodeInfo) -> None:
-        self._reactor, self._info = reactor, info
+        self._reactor = reactor
+        self._info = info
         self._store = ArchiveStore(min(TOTAL_BYTES_MAX, archive_memory_bytes(info.memory_bytes)))
         self._sources: dict[str, _Source] = {}
         self._dials_left = DIALS_PER_TICK
@@ -74,7 +75,8 @@ class Archive(FailsAlone):
         if not self._info.head:
             for node_id in list(self._sources):
                 self._drop(node_id, "this node is no head any more")
-        now_ms, self._dials_left = self._reactor.now_ms(), DIALS_PER_TICK
+        now_ms = self._reactor.now_ms()
+        self._dials_left = DIALS_PER_TICK
         for source in islice([each for each in self._sources.values() if each.due_ms <= now_ms], DIALS_PER_TICK):
             self._dial(source, now_ms)
 
@@ -82,7 +84,9 @@ class Archive(FailsAlone):
         self._dials_left -= 1
         if source.link is not None:
             source.link.close("the node has sent no samples")
-        source.link, source.due_ms, source.dials = None, now_ms + SILENCE_MS, source.dials + 1
+        source.link = None
+        source.due_ms = now_ms + SILENCE_MS
+        source.dials = source.dials + 1
         try:
             source.link = link = self._reactor.connect(source.endpoint, ROLE_TOOL, self)
         except (OSError, ValueError):
@@ -100,7 +104,8 @@ class Archive(FailsAlone):
             self._store.add(source.node_id, _decode_update(payload), system.wall_time())
         except ValueError as error:
             raise ProtocolError(f"an invalid copy of logs and samples: {error}") from None
-        source.due_ms, source.dials = self._reactor.now_ms() + SILENCE_MS, 0
+        source.due_ms = self._reactor.now_ms() + SILENCE_MS
+        source.dials = 0
 
     def on_closed(self, link: Link, reason: str) -> None:
         source: _Source = link.tag
@@ -111,7 +116,8 @@ class Archive(FailsAlone):
 
     def on_files(self, query: Query) -> None:
         """Replies with the matching files of the nodes, those heard from last first."""
-        store, glob = self._store, glob_of(query)
+        store = self._store
+        glob = glob_of(query)
         nodes = sorted(query.argument("node_ids", list[str]), key=store.heard_s, reverse=True)
         found = (store.log(x, name, False) for x in nodes for name in store.names(x) if fnmatchcase(name, glob))
         query.reply_encoded(msgspec.msgpack.encode(list(islice(found, FILES_LISTED_MAX))))
@@ -123,7 +129,9 @@ class Archive(FailsAlone):
         query.reply_encoded(msgspec.msgpack.encode((self._store.heard_s(node_id), found)))
 
     def on_samples(self, query: Query) -> None:
-        window_s, stride = query.argument("window_s", float), max(1, query.argument("stride", int))
-        now_s, nodes = system.wall_time(), dict.fromkeys(query.argument("node_ids", list[str]))
+        window_s = query.argument("window_s", float)
+        stride = max(1, query.argument("stride", int))
+        now_s = system.wall_time()
+        nodes = dict.fromkeys(query.argument("node_ids", list[str]))
         found = [each for node_id in nodes if (each := self._store.samples(node_id, window_s, stride, now_s))]
         query.reply_encoded(msgspec.msgpack.encode(found))

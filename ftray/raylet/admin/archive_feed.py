@@ -21,7 +21,9 @@ from ftray.raylet.base.query_server import Query
 from ftray.raylet.cluster.peers import PeerNodes
 from ftray.wire.archive import FILE_BYTES_MAX, Known, Piece, Update
 
-NODE_TICK_BYTES, CLUSTER_TICK_BYTES, TICK_BYTES_MIN = 128 << 10, 4 << 20, 2 << 10
+NODE_TICK_BYTES = 128 << 10
+CLUSTER_TICK_BYTES = 4 << 20
+TICK_BYTES_MIN = 2 << 10
 BURST_TICKS = 8
 """For how many ticks a quiet node may save up."""
 SAMPLES_PER_UPDATE = 30
@@ -39,7 +41,9 @@ class _Head(msgspec.Struct):
 
 class ArchiveFeed:
     def __init__(self, directory: str, is_head: bool, peers: PeerNodes, utilization: Utilization) -> None:
-        self._directory, self._peers, self._utilization = directory, peers, utilization
+        self._directory = directory
+        self._peers = peers
+        self._utilization = utilization
         self._tails = LogTails()
         self._heads: list[_Head] = []
         self._polled = dict.fromkeys(("raylet.log", "dashboard.log") if is_head else ("raylet.log",), 0)

@@ -74,7 +74,8 @@ class LogTails:
             self.size_bytes += FILE_OVERHEAD_BYTES
         self.files[name] = tail
         tail.data += data
-        tail.end, tail.changed_s = tail.end + len(data), now_s
+        tail.end = tail.end + len(data)
+        tail.changed_s = now_s
         self.size_bytes += len(data)
         self.changes += 1
         self._cut(tail, FILE_BYTES_MAX)
@@ -113,7 +114,8 @@ class LogTails:
         ]
         pieces: list[Piece] = []
         for index, (size, name) in enumerate(sorted(due)):
-            tail, share = self.files[name], max(size_bytes_max // (len(due) - index), PIECE_BYTES_MIN)
+            tail = self.files[name]
+            share = max(size_bytes_max // (len(due) - index), PIECE_BYTES_MIN)
             if min(size, share) > size_bytes_max:
                 return pieces, False
             data = bytes(tail.data[len(tail.data) - size if size <= share else _line_start(tail.data, share) :])
@@ -144,7 +146,8 @@ class ArchiveStore:
     """A head's copies, by the hexadecimal id of the node. Times are on the head's clock."""
 
     def __init__(self, size_bytes_max: int = TOTAL_BYTES_MAX, dead_max: int = DEAD_NODES_MAX) -> None:
-        self._size_bytes_max, self._dead_max = size_bytes_max, dead_max
+        self._size_bytes_max = size_bytes_max
+        self._dead_max = dead_max
         self._nodes: dict[str, _Node] = {}
         self._dead: dict[str, None] = {}
         self.size_bytes = 0
@@ -165,7 +168,9 @@ class ArchiveStore:
             raise ValueError("its samples are not finite")
         node = self._nodes.get(node_id) or self._nodes.setdefault(node_id, _Node())
         self.size_bytes -= node.size_bytes
-        node.heard_s, node.skew_s, node.samples_end = now_s, update.now_s - now_s, update.samples_end
+        node.heard_s = now_s
+        node.skew_s = update.now_s - now_s
+        node.samples_end = update.samples_end
         node.samples += update.samples
         for piece in update.pieces:
             node.logs.add(piece, now_s)
@@ -208,8 +213,10 @@ class ArchiveStore:
         """Each `stride`-th sample of the window, counted from the newest. None if there is none."""
         if (node := self._nodes.get(node_id)) is None:
             return None
-        data, size = node.samples, PACKED.size
-        starts, now_s = range(0, len(data), size), now_s + node.skew_s
+        data = node.samples
+        size = PACKED.size
+        starts = range(0, len(data), size)
+        now_s = now_s + node.skew_s
         first = bisect_right(starts, now_s - window_s, key=lambda at: PACKED.unpack_from(data, at)[0])
         if not (chosen := starts[first:][::-stride][::-1]):
             return None

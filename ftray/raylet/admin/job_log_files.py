@@ -30,7 +30,9 @@ class JobLogFiles:
     """The logs in one folder. Methods block, raise OSError, and must not run concurrently."""
 
     def __init__(self, folder: str, logs_max: int = LOGS_MAX, total_bytes_max: int = TOTAL_BYTES_MAX) -> None:
-        self._folder, self._logs_max, self._total_bytes_max = folder, logs_max, total_bytes_max
+        self._folder = folder
+        self._logs_max = logs_max
+        self._total_bytes_max = total_bytes_max
         self._logs: dict[str, list[_Segment]] = {}
         """Least recently written first."""
         self._total_bytes = 0

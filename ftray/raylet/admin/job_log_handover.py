@@ -21,17 +21,24 @@ from ftray.wire.reactor import Reactor
 
 log = logging.getLogger("ftray.raylet")
 
-CONNECT_TIMEOUT_S, TIMEOUT_S = 2.0, 5.0
+CONNECT_TIMEOUT_S = 2.0
+TIMEOUT_S = 5.0
 
 
 class Handover:
     """`use_files(work)` runs blocking work on `files`, in turn with the node's queries."""
 
     def __init__(
-        self, reactor: Reactor, services: Services, files: JobLogFiles,
+        self,
+        reactor: Reactor,
+        services: Services,
+        files: JobLogFiles,
         use_files: Callable[[Callable[[], Any]], Awaitable[Any]],
-    ) -> None:  # fmt: skip
-        self._reactor, self._services, self._files, self._use_files = reactor, services, files, use_files
+    ) -> None:
+        self._reactor = reactor
+        self._services = services
+        self._files = files
+        self._use_files = use_files
 
     async def run(self, heads: Sequence[str], on_progress: Callable[[int], None]) -> None:
         """Tries the heads in turn. `on_progress` gets the number of logs that are left."""

@@ -34,7 +34,11 @@ class JobLogQueries:
     def __init__(
         self, reactor: Reactor, services: Services, info: NodeInfo, status: NodeStatus, gcs: GcsClient
     ) -> None:
-        self._reactor, self._services, self._info, self._status, self._gcs = reactor, services, info, status, gcs
+        self._reactor = reactor
+        self._services = services
+        self._info = info
+        self._status = status
+        self._gcs = gcs
         size_bytes_max = TOTAL_BYTES_MAX
         with contextlib.suppress(OSError):
             if disk_bytes := system.disk_bytes(info.session_dir):
@@ -46,9 +50,11 @@ class JobLogQueries:
 
     def handlers(self) -> dict[str, Callable[[Query], None]]:
         return {
-            "job_log_write": self._on_write, "job_log_read": self._on_read, "job_log_delete": self._on_delete,
+            "job_log_write": self._on_write,
+            "job_log_read": self._on_read,
+            "job_log_delete": self._on_delete,
             "job_log_offer": self._on_offer,
-        }  # fmt: skip
+        }
 
     def remaining(self, here: NodeContents, ending_jobs: Set[bytes]) -> NodeContents:
         return here._replace(job_logs=len(self._files) if self._unsent is None else self._unsent)

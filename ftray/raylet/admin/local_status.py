@@ -25,18 +25,37 @@ from ftray.scheduling.bundles import BundleToken
 
 class LocalStatus:
     def __init__(
-        self, info: NodeInfo, gcs: GcsClient, clients: Clients, processes: Processes, store: StoreService,
-        pulls: PullManager, leases: Leases, actors: Actors, groups: PlacementGroups, demand: ClusterDemand,
-        supervisor: WorkerSupervisor, exposed: Callable[[], list[str]],
-    ) -> None:  # fmt: skip
+        self,
+        info: NodeInfo,
+        gcs: GcsClient,
+        clients: Clients,
+        processes: Processes,
+        store: StoreService,
+        pulls: PullManager,
+        leases: Leases,
+        actors: Actors,
+        groups: PlacementGroups,
+        demand: ClusterDemand,
+        supervisor: WorkerSupervisor,
+        exposed: Callable[[], list[str]],
+    ) -> None:
         self._exposed = exposed
-        self._info, self._gcs, self._clients, self._processes = info, gcs, clients, processes
-        self._store, self._pulls, self._leases, self._actors = store, pulls, leases, actors
-        self._groups, self._demand, self._supervisor = groups, demand, supervisor
+        self._info = info
+        self._gcs = gcs
+        self._clients = clients
+        self._processes = processes
+        self._store = store
+        self._pulls = pulls
+        self._leases = leases
+        self._actors = actors
+        self._groups = groups
+        self._demand = demand
+        self._supervisor = supervisor
 
     def snapshot(self, running: dict[bytes, str], idle_actors: Collection[bytes] = ()) -> dict[str, Any]:
         """This node's own status, with the tasks that its workers reported in `running`."""
-        info, scheduler = self._info, self._leases.scheduler
+        info = self._info
+        scheduler = self._leases.scheduler
         throttled = sorted({name for client in self._clients.by_id.values() for name in client.throttled})
         return {
             "node": {

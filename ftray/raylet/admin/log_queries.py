@@ -30,7 +30,8 @@ def glob_of(query: Query) -> str:
 
 class LogQueries:
     def __init__(self, services: Services, directory: str) -> None:
-        self._services, self._directory = services, directory
+        self._services = services
+        self._directory = directory
         self._readers = trio.Semaphore(READERS_MAX)
 
     def on_list(self, query: Query) -> None:
@@ -49,9 +50,13 @@ class LogQueries:
         arguments = query.arguments
         try:
             chunk = read_chunk(
-                self._directory, arguments.get("file", ""), arguments.get("lines"), arguments.get("offset", 0),
-                arguments.get("cursor"), arguments.get("size_bytes_max", CHUNK_BYTES),
-            )  # fmt: skip
+                self._directory,
+                arguments.get("file", ""),
+                arguments.get("lines"),
+                arguments.get("offset", 0),
+                arguments.get("cursor"),
+                arguments.get("size_bytes_max", CHUNK_BYTES),
+            )
         except FileNotFoundError:
             return None
         return {**chunk._asdict(), "data": base64.b64encode(chunk.data).decode()}

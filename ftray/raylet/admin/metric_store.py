@@ -52,12 +52,14 @@ class MetricStore:
             elif (entry := self._entry(worker_id, series, now_ms)) is None:
                 self._own[DROPPED] += 1
             else:
-                entry.changed_ms, kept = now_ms, entry.series
+                entry.changed_ms = now_ms
+                kept = entry.series
                 summed = metric.kind != "gauge"
                 kept.values = [old + new for old, new in zip(kept.values, series.values)] if summed else series.values
 
     def _entry(self, worker_id: bytes, series: Series, now_ms: float) -> _Entry | None:
-        metric, gauge = series.metric, series.metric.kind == "gauge"
+        metric = series.metric
+        gauge = series.metric.kind == "gauge"
         key = (metric._replace(description=""), series.labels, worker_id if gauge else b"")
         if key not in self._entries:
             if not self._budget.take(metric) and not (self._evict(now_ms) and self._budget.take(metric)):

@@ -31,12 +31,26 @@ REPLY_MS = 300.0
 
 class NodeMetrics:
     def __init__(
-        self, reactor: Reactor, clients: Clients, store: StoreService, pulls: PullManager, leases: Leases,
-        memory: MemoryMonitor, utilization: Utilization, queries: WorkerQueries, router: Router[Client], info: NodeInfo,
-    ) -> None:  # fmt: skip
+        self,
+        reactor: Reactor,
+        clients: Clients,
+        store: StoreService,
+        pulls: PullManager,
+        leases: Leases,
+        memory: MemoryMonitor,
+        utilization: Utilization,
+        queries: WorkerQueries,
+        router: Router[Client],
+        info: NodeInfo,
+    ) -> None:
         self._info = info
-        self._reactor, self._clients, self._store, self._pulls = reactor, clients, store, pulls
-        self._leases, self._memory, self._queries = leases, memory, queries
+        self._reactor = reactor
+        self._clients = clients
+        self._store = store
+        self._pulls = pulls
+        self._leases = leases
+        self._memory = memory
+        self._queries = queries
         self._reported = MetricStore()
         self._utilization = utilization
         router.register_with_payload(ReportMetrics, self._on_report)

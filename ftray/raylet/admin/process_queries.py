@@ -40,12 +40,28 @@ class ProcessQueries:
     """The handlers raise ValueError for an unknown `pid`."""
 
     def __init__(
-        self, reactor: Reactor, services: Services, node_id: bytes, clients: Clients, store: StoreService,
-        actors: Actors, supervisor: WorkerSupervisor, memory: MemoryMonitor, queries: WorkerQueries, timeline: Timeline,
-    ) -> None:  # fmt: skip
-        self._reactor, self._services, self._node_id = reactor, services, node_id
-        self._clients, self._store, self._timeline = clients, store, timeline
-        self._actors, self._supervisor, self._memory, self._queries = actors, supervisor, memory, queries
+        self,
+        reactor: Reactor,
+        services: Services,
+        node_id: bytes,
+        clients: Clients,
+        store: StoreService,
+        actors: Actors,
+        supervisor: WorkerSupervisor,
+        memory: MemoryMonitor,
+        queries: WorkerQueries,
+        timeline: Timeline,
+    ) -> None:
+        self._reactor = reactor
+        self._services = services
+        self._node_id = node_id
+        self._clients = clients
+        self._store = store
+        self._timeline = timeline
+        self._actors = actors
+        self._supervisor = supervisor
+        self._memory = memory
+        self._queries = queries
         self._ledger = UsageLedger()
 
     @cached_property
@@ -71,7 +87,8 @@ class ProcessQueries:
 
     def _sample(self, pid: int, size_bytes: int, pause_s: float = 0.0) -> None:
         """Subprocesses count for the running task, unless the worker already had some before it."""
-        worker, now_s = self._ledger.worker(pid), system.perf_counter()
+        worker = self._ledger.worker(pid)
+        now_s = system.perf_counter()
         worker.add_size(now_s, process_bytes(pid) if worker.has_children else size_bytes)
         if now_s >= worker.sampled_s + pause_s:
             subprocesses = () if worker.has_children else self._memory.subprocesses(pid)
@@ -108,7 +125,8 @@ class ProcessQueries:
     def on_stack(self, query: Query) -> None:
         """The arguments `ids` (of workers) and `job_ids` select the processes that match either."""
         clients = self._selected(query)
-        ids, job_ids = query.argument("ids", list[str], []), query.argument("job_ids", list[str], [])
+        ids = query.argument("ids", list[str], [])
+        job_ids = query.argument("job_ids", list[str], [])
         if "ids" in query.arguments:
             clients = [x for x in clients if x.worker_id.hex() in ids or x.job_id.hex() in job_ids]
         finish = partial(self._services.start, self._dump_stacks, query)
@@ -131,8 +149,10 @@ class ProcessQueries:
         return {"node_id": self._node_id.hex(), "processes": rows}
 
     def _process(self, reply: Reply) -> dict[str, Any]:
-        client, actor = self._clients.by_id.get(reply.worker_id), self._actors.in_worker(reply.worker_id)
-        running, said = "", reply.answer
+        client = self._clients.by_id.get(reply.worker_id)
+        actor = self._actors.in_worker(reply.worker_id)
+        running = ""
+        said = reply.answer
         if client is not None and not reply.driver:  # the node knows only a worker's lease, not its task
             answer = said if actor is None else None
             running = str(answer.get("running", "")) if answer is not None else self._supervisor.activity(client)

@@ -80,9 +80,12 @@ async def run_spy(targets: list[dict[str, Any]], timeout_s: float, **options: An
     request = {"targets": targets, "timeout_s": timeout_s, "folders": folders, "scope": _ptrace_scope(), **options}
     try:
         process = await trio.lowlevel.open_process(
-            [sys.executable, "-I", "-S", _SCRIPT, json.dumps(request)], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-            start_new_session=True, cwd="/",
-        )  # fmt: skip
+            [sys.executable, "-I", "-S", _SCRIPT, json.dumps(request)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+            cwd="/",
+        )
     except (OSError, RuntimeError) as error:
         raise ValueError(f"py-spy cannot be started: {error}") from None
     assert process.stdin is not None and process.stdout is not None
@@ -131,8 +134,10 @@ async def _record(request: _Request, clients: list[Client]) -> dict[str, Any]:
 
 class Profiles:
     def __init__(self, services: Services, clients: Clients, memory: MemoryMonitor, queries: WorkerQueries) -> None:
-        self._services, self._clients = services, clients
-        self._memory, self._queries = memory, queries
+        self._services = services
+        self._clients = clients
+        self._memory = memory
+        self._queries = queries
         self._running: dict[trio.CancelScope, Link] = {}
         self._dumping = trio.CapacityLimiter(2)
 

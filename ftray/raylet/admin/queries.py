@@ -39,15 +39,32 @@ class StateQueries:
     """The handlers raise ValueError for bad arguments."""
 
     def __init__(
-        self, gcs: GcsClient, clients: Clients, loads: LoadReports, leases: Leases, actors: Actors,
-        demand: ClusterDemand, queries: WorkerQueries, reclaimer: Reclaimer, local: LocalStatus, far: FarNodes,
-        info: NodeInfo, peers: PeerNodes,
-    ) -> None:  # fmt: skip
+        self,
+        gcs: GcsClient,
+        clients: Clients,
+        loads: LoadReports,
+        leases: Leases,
+        actors: Actors,
+        demand: ClusterDemand,
+        queries: WorkerQueries,
+        reclaimer: Reclaimer,
+        local: LocalStatus,
+        far: FarNodes,
+        info: NodeInfo,
+        peers: PeerNodes,
+    ) -> None:
         self._info = info
         self._peers = peers
-        self._gcs, self._clients, self._loads, self._leases = gcs, clients, loads, leases
-        self._actors, self._demand, self._queries = actors, demand, queries
-        self._reclaimer, self._local, self._far = reclaimer, local, far
+        self._gcs = gcs
+        self._clients = clients
+        self._loads = loads
+        self._leases = leases
+        self._actors = actors
+        self._demand = demand
+        self._queries = queries
+        self._reclaimer = reclaimer
+        self._local = local
+        self._far = far
 
     def on_resources(self, query: Query) -> None:
         """Replies with the cluster's total and free resources, after reclaiming those of finished work. The

@@ -71,7 +71,9 @@ def _bounded(timeout_s: float) -> float:
 
 class QueryRelay:
     def __init__(self, reactor: Reactor, info: NodeInfo, peers: PeerNodes) -> None:
-        self._reactor, self._info, self._peers = reactor, info, peers
+        self._reactor = reactor
+        self._info = info
+        self._peers = peers
         self._pending: dict[NodeQuery, Link] = {}
 
     def on_query(self, query: Query) -> None:

@@ -25,11 +25,20 @@ POLL_MS = 2.0
 
 class Reclaimer:
     def __init__(
-        self, reactor: Reactor, clients: Clients, processes: Processes, leases: Leases, actors: Actors,
+        self,
+        reactor: Reactor,
+        clients: Clients,
+        processes: Processes,
+        leases: Leases,
+        actors: Actors,
         queries: WorkerQueries,
-    ) -> None:  # fmt: skip
-        self._reactor, self._clients, self._processes = reactor, clients, processes
-        self._leases, self._actors, self._queries = leases, actors, queries
+    ) -> None:
+        self._reactor = reactor
+        self._clients = clients
+        self._processes = processes
+        self._leases = leases
+        self._actors = actors
+        self._queries = queries
 
     def reclaim(self, requester: bytes, exit_wait_ms: float, done: Callable[[], None]) -> None:
         """Calls `done` once the resources are reclaimed. Earlier messages of the client `requester` come first."""

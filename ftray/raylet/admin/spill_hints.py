@@ -27,9 +27,14 @@ REPLY_MS = 60_000.0
 
 class SpillHints:
     def __init__(
-        self, node_id: bytes, clients: Clients, store: StoreService, queries: WorkerQueries, calls: NodeCalls,
+        self,
+        node_id: bytes,
+        clients: Clients,
+        store: StoreService,
+        queries: WorkerQueries,
+        calls: NodeCalls,
         notices: DriverNotices,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._node_id = node_id
         self._clients = clients
         self._store = store

@@ -32,7 +32,9 @@ POLL_S = 0.02
 OUTPUT_BYTES_MAX = 64 << 20
 STACKS_MAX = 20_000
 """For all targets together. The rarest are dropped."""
-THREADS_MAX, DEPTH_MAX, NAME_CHARS_MAX = 200, 200, 300
+THREADS_MAX = 200
+DEPTH_MAX = 200
+NAME_CHARS_MAX = 300
 _THREAD = re.compile(r'(?:Process (\d+) )?Thread \S+ "(.*)"', re.DOTALL)
 
 
@@ -110,8 +112,10 @@ class _Run:
     """One py-spy."""
 
     def __init__(self, program: str, request: dict[str, Any], target: dict[str, Any]) -> None:
-        self._request, self._pid = request, target["pid"]
-        self._output, self._errors = tempfile.TemporaryFile(), tempfile.TemporaryFile()
+        self._request = request
+        self._pid = target["pid"]
+        self._output = tempfile.TemporaryFile()
+        self._errors = tempfile.TemporaryFile()
         words = ["--pid", str(self._pid), "--nonblocking", "--full-filenames"]
         stdout: IO[bytes] = self._errors
         if request["duration_s"]:
@@ -119,8 +123,10 @@ class _Run:
             words += ["--duration", str(request["duration_s"]), "--rate", str(request["rate_hz"])]
             words += ["--idle"] * request["idle"] + ["--subprocesses"] * target["subprocesses"]
         else:
-            words, stdout = ["dump", *words, "--json"], self._output
-        parent, prctl = os.getpid(), ctypes.CDLL(None).prctl
+            words = ["dump", *words, "--json"]
+            stdout = self._output
+        parent = os.getpid()
+        prctl = ctypes.CDLL(None).prctl
 
         def confine() -> None:
             prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
@@ -131,9 +137,13 @@ class _Run:
                 resource.setrlimit(resource.RLIMIT_FSIZE, (OUTPUT_BYTES_MAX, OUTPUT_BYTES_MAX))
 
         self.process = subprocess.Popen(
-            [program, *words], stdin=subprocess.DEVNULL, stdout=stdout, stderr=self._errors,
-            pass_fds=(self._output.fileno(),), preexec_fn=confine,
-        )  # fmt: skip
+            [program, *words],
+            stdin=subprocess.DEVNULL,
+            stdout=stdout,
+            stderr=self._errors,
+            pass_fds=(self._output.fileno(),),
+            preexec_fn=confine,
+        )
 
     def result(self) -> dict[str, Any]:
         self.process.kill()
@@ -151,7 +161,8 @@ class _Run:
 
 def main(request: dict[str, Any]) -> list[dict[str, Any]]:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    targets, deadline = request["targets"], time.monotonic() + request["timeout_s"]
+    targets = request["targets"]
+    deadline = time.monotonic() + request["timeout_s"]
     if (program := find_py_spy(request["folders"])) is None:
         return [{"error": "py-spy is not installed on its node: run `pip install py-spy` there"}] * len(targets)
     try:

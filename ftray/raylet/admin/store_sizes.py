@@ -18,7 +18,10 @@ REPLY_MS = 5_000.0
 
 class StoreSizes:
     def __init__(self, node_id: bytes, store: StoreService, loads: LoadReports, alive: Container[bytes]) -> None:
-        self._node_id, self._store, self._loads, self._alive = node_id, store, loads, alive
+        self._node_id = node_id
+        self._store = store
+        self._loads = loads
+        self._alive = alive
         self._reported: dict[bytes, tuple[int, int]] = {}
 
     def on_load(self, node_id: bytes, message: NodeLoad) -> None:

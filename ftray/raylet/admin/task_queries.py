@@ -26,10 +26,17 @@ _decode_report = msgspec.msgpack.Decoder(TaskReport).decode
 
 class TaskQueries:
     def __init__(
-        self, router: Router[Client], clients: Clients, actors: Actors, queries: WorkerQueries, failed_max: int,
+        self,
+        router: Router[Client],
+        clients: Clients,
+        actors: Actors,
+        queries: WorkerQueries,
+        failed_max: int,
         costs: JobCosts,
-    ) -> None:  # fmt: skip
-        self._clients, self._actors, self._queries = clients, actors, queries
+    ) -> None:
+        self._clients = clients
+        self._actors = actors
+        self._queries = queries
         self._costs = costs
         self.store = TaskStore(failed_max, clients.by_id)
         router.register_with_payload(ReportTasks, self._on_report)
@@ -41,7 +48,8 @@ class TaskQueries:
 
     def on_tasks(self, query: Query) -> None:
         """With the argument `job_id`, the counts of ended tasks are that job's. Raises ValueError."""
-        selected, job_id = TaskQuery.of(query.arguments), str(query.arguments.get("job_id", ""))
+        selected = TaskQuery.of(query.arguments)
+        job_id = str(query.arguments.get("job_id", ""))
         clients = dict(self._clients.by_id)
 
         @query.later

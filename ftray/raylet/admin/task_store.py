@@ -60,7 +60,8 @@ class TaskStore:
 
     def select(self, query: TaskQuery) -> tuple[list[TaskRow], int]:
         """The newest `query.limit` matching failed tasks, as many finished ones, and the number of all that match."""
-        failed, finished = Selection(query), Selection(query)
+        failed = Selection(query)
+        finished = Selection(query)
         if not query.limit and finished.takes_all:
             return [], len(self._failed) + self._finished_count
         failed.add_rows(reversed(self._failed))
@@ -75,17 +76,26 @@ class TaskStore:
     def attempts(self, task_id: str) -> list[AttemptRow]:
         """The reported attempts of a task, and those that finished it as any other task is finished."""
         found = [row for row in self._attempts if row.task_id == task_id]
-        reported, wanted = {row.attempt_number for row in found}, bytes.fromhex(task_id)
+        reported = {row.attempt_number for row in found}
+        wanted = bytes.fromhex(task_id)
         for tasks in (_decode_finished(encoded) for _, encoded in self._finished if wanted in encoded):
             rows = (tasks.row(index) for index, each in enumerate(tasks.task_ids) if each == wanted)
             found += [
                 AttemptRow(
-                    task_id, row.name, row.attempt_number, FINISHED, "", row.node_id or "", row.worker_id or "",
-                    row.worker_pid or 0, row.start_time_ms or 0, row.end_time_ms or 0,
+                    task_id,
+                    row.name,
+                    row.attempt_number,
+                    FINISHED,
+                    "",
+                    row.node_id or "",
+                    row.worker_id or "",
+                    row.worker_pid or 0,
+                    row.start_time_ms or 0,
+                    row.end_time_ms or 0,
                 )
                 for row in rows
                 if row.attempt_number not in reported
-            ]  # fmt: skip
+            ]
         return found
 
     def snapshot(self) -> tuple[list[bytes], list[TaskRow], list[AttemptRow]]:

@@ -25,7 +25,8 @@ from ftray.wire.task_reports import AttemptRow, TaskRow
 
 EVENTS_MAX = 100_000
 EXITS_MAX = 10_000
-PAUSES_MAX, WORKER_PAUSES_MAX = 10_000, 1_000
+PAUSES_MAX = 10_000
+WORKER_PAUSES_MAX = 1_000
 REPLY_MS = 400.0
 _PAUSES = {"wait": "waiting", "fetch": "fetching"}
 _Span = tuple[str, float, float, str, str]
@@ -35,11 +36,19 @@ _decode_events = msgspec.json.Decoder(list[dict[str, Any]]).decode
 
 class Timeline:
     def __init__(
-        self, services: Services, node_id: bytes, router: Router[Client], clients: Clients, queries: WorkerQueries,
+        self,
+        services: Services,
+        node_id: bytes,
+        router: Router[Client],
+        clients: Clients,
+        queries: WorkerQueries,
         tasks: TaskStore,
-    ) -> None:  # fmt: skip
-        self._services, self._node_id, self._clients = services, node_id.hex(), clients
-        self._queries, self._tasks = queries, tasks
+    ) -> None:
+        self._services = services
+        self._node_id = node_id.hex()
+        self._clients = clients
+        self._queries = queries
+        self._tasks = tasks
         self._merging = trio.StrictFIFOLock()
         self._pauses: deque[tuple[int, _Span]] = deque(maxlen=PAUSES_MAX)
         """The waits and fetches of workers that are gone, with their process."""
@@ -68,7 +77,8 @@ class Timeline:
         self._exits.append({"time_us": int(system.wall_time() * 1e6), "pid": client.pid, "what": activity})
 
     def describe(self) -> dict[str, Any]:
-        left, now_us = list(map(json.loads, self._events)), int(system.wall_time() * 1e6)
+        left = list(map(json.loads, self._events))
+        now_us = int(system.wall_time() * 1e6)
         return {"left": left, "ended": list(self._exits), "now_us": now_us, "node_pid": system.getpid()}
 
     def on_stream(self, query: Query) -> None:
@@ -84,9 +94,14 @@ class Timeline:
         self._queries.ask(workers, "spans", {"since_s": since_s}, REPLY_MS, on_replies)
 
     def _stream(
-        self, since_s: float, replies: list[Reply], pauses: list[tuple[int, _Span]], finished: list[bytes],
-        failed: list[TaskRow], attempts: list[AttemptRow],
-    ) -> Any:  # fmt: skip
+        self,
+        since_s: float,
+        replies: list[Reply],
+        pauses: list[tuple[int, _Span]],
+        finished: list[bytes],
+        failed: list[TaskRow],
+        attempts: list[AttemptRow],
+    ) -> Any:
         from ftray.wire.task_stream import NodeStream, Stream  # Few nodes need it.
 
         stream = Stream(since_s)

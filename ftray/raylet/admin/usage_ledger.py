@@ -78,7 +78,9 @@ class UsageLedger:
                 self.tasks[task.task_id] = used
                 if len(self.tasks) > TASKS_MAX:
                     self.tasks.popitem(last=False)
-        worker.at_s, worker.cpu_s, worker.has_children = report.at_s, report.cpu_s, report.has_children
+        worker.at_s = report.at_s
+        worker.cpu_s = report.cpu_s
+        worker.has_children = report.has_children
         worker.base_bytes = report.private_bytes
         worker.sizes = [each for each in worker.sizes if each[0] > report.at_s]
 

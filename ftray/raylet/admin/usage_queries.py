@@ -56,11 +56,24 @@ class UsageQueries:
     """`activity` names a worker's function as far as the node knows it. `sample(pid, size)` updates the ledger."""
 
     def __init__(
-        self, services: Services, clients: Clients, actors: Actors, memory: MemoryMonitor, queries: WorkerQueries,
-        ledger: UsageLedger, activity: Callable[[Client], str], sample: Callable[[int, int], None],
-    ) -> None:  # fmt: skip
-        self._services, self._clients, self._actors, self._memory = services, clients, actors, memory
-        self._queries, self._ledger, self._activity, self._sample = queries, ledger, activity, sample
+        self,
+        services: Services,
+        clients: Clients,
+        actors: Actors,
+        memory: MemoryMonitor,
+        queries: WorkerQueries,
+        ledger: UsageLedger,
+        activity: Callable[[Client], str],
+        sample: Callable[[int, int], None],
+    ) -> None:
+        self._services = services
+        self._clients = clients
+        self._actors = actors
+        self._memory = memory
+        self._queries = queries
+        self._ledger = ledger
+        self._activity = activity
+        self._sample = sample
         self._rates: dict[Client, _Rate] = {}
 
     def on_query(self, query: Query) -> None:
@@ -69,7 +82,8 @@ class UsageQueries:
             request = msgspec.convert(query.arguments, _Request)
         except msgspec.ValidationError as error:
             raise ValueError(f"invalid query for usage: {error}") from None
-        jobs, ids = frozenset(map(bytes.fromhex, request.job_ids)), frozenset(map(bytes.fromhex, request.ids or ()))
+        jobs = frozenset(map(bytes.fromhex, request.job_ids))
+        ids = frozenset(map(bytes.fromhex, request.ids or ()))
         clients = [
             client
             for client in self._clients.by_id.values()
@@ -107,7 +121,8 @@ class UsageQueries:
         self._memory.find_subprocesses()
         if request.limit:
             await self._prepare_rates(clients)
-        rows, running = [], []
+        rows = []
+        running = []
         for client in clients:
             await trio.lowlevel.checkpoint()
             function, task_id = self._running(client, replies.get(client.worker_id))
@@ -160,7 +175,9 @@ class UsageQueries:
         await trio.sleep(max(0.0, ready_s - system.perf_counter()))
 
     def _row(self, client: Client, size_bytes: int, function: str, task_id: str, used: Used | None) -> dict[str, Any]:
-        now_s, cpu_s, rate = system.perf_counter(), self._cpu_s(client), self._rates.get(client)
+        now_s = system.perf_counter()
+        cpu_s = self._cpu_s(client)
+        rate = self._rates.get(client)
         if rate is not None and (rate.percent is None or now_s - rate.at_s >= WINDOW_MIN_S):
             percent = 100 * max(0.0, cpu_s - rate.cpu_s) / max(WINDOW_MIN_S, now_s - rate.at_s)
             rate = self._rates[client] = _Rate(now_s, cpu_s, round(percent, 1))

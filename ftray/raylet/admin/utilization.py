@@ -49,10 +49,13 @@ class Counters(NamedTuple):
         named = (line.strip().rpartition(":") for line in net_dev.splitlines())
         links = [rest.split() for name, _, rest in named if name and not _VIRTUAL_INTERFACE.match(name)]
         return cls(
-            sum(cpu) - sum(cpu[3:5]), sum(cpu),  # the fourth and fifth are idle and waiting for I/O
-            SECTOR_BYTES * sum(int(x[5]) for x in disks), SECTOR_BYTES * sum(int(x[9]) for x in disks),
-            sum(int(x[0]) for x in links), sum(int(x[8]) for x in links),
-        )  # fmt: skip
+            sum(cpu) - sum(cpu[3:5]),
+            sum(cpu),  # the fourth and fifth are idle and waiting for I/O
+            SECTOR_BYTES * sum(int(x[5]) for x in disks),
+            SECTOR_BYTES * sum(int(x[9]) for x in disks),
+            sum(int(x[0]) for x in links),
+            sum(int(x[8]) for x in links),
+        )
 
 
 def _counters() -> Counters:
@@ -64,12 +67,16 @@ class Utilization:
     def __init__(
         self, services: Services, info: NodeInfo, scheduler: LeaseScheduler, store: StoreService, memory: MemoryMonitor
     ) -> None:
-        self._services, self._info = services, info
-        self._scheduler, self._store, self._memory = scheduler, store, memory
+        self._services = services
+        self._info = info
+        self._scheduler = scheduler
+        self._store = store
+        self._memory = memory
         self._gauge = MemoryGauge(0)
         self._samples: deque[bytes] = deque(maxlen=SAMPLES_KEPT)
         self._taken = 0
-        self._sampled_s, self._counters = system.monotonic(), _counters()
+        self._sampled_s = system.monotonic()
+        self._counters = _counters()
         self._rates = [0.0] * 5
         self._gpu_loads: list[float] = []
         if info.gpus.ids and system.owns_interpreter:
@@ -92,7 +99,8 @@ class Utilization:
             except OSError:  # out of descriptors
                 return
             self._taken += 1
-            self._sampled_s, self._counters = system.monotonic(), counters
+            self._sampled_s = system.monotonic()
+            self._counters = counters
 
     def current(self) -> Sample:
         """Raises ValueError if the process has no descriptor left."""
@@ -113,7 +121,9 @@ class Utilization:
     def on_query(self, query: Query) -> None:
         """Replies with the samples of the last `window_s`, and a new one. With `stride`, they are packed, and only each
         such sample is sent."""
-        window_s, stride, now = query.argument("window_s", float), query.argument("stride", int, 0), self.current()
+        window_s = query.argument("window_s", float)
+        stride = query.argument("stride", int, 0)
+        now = self.current()
         samples = [each for each in self._samples if PACKED.unpack(each)[0] > now.time_s - window_s]
         samples.append(PACKED.pack(*now))
         if stride > 0:
@@ -128,15 +138,33 @@ class Utilization:
             percent = round(min(100.0, 100.0 * busy / ticks), 1) if ticks else 0.0
             self._rates = [percent, *(each // max(elapsed_s, RATE_WINDOW_S) for each in moved)]
         percent, read, written, received, sent = self._rates
-        memory, store = self._memory.last or self._gauge.read(()), self._store.table.stats()
+        memory = self._memory.last or self._gauge.read(())
+        store = self._store.table.stats()
         try:
             disk, free = system.disk_bytes(self._info.session_dir), system.free_disk_bytes(self._info.session_dir)
         except OSError:  # The folder has been deleted.
             disk = free = 0
-        total, available = self._scheduler.total, self._scheduler.available
-        cpus, gpus = total.get("CPU", 0.0), total.get("GPU", 0.0)
+        total = self._scheduler.total
+        available = self._scheduler.available
+        cpus = total.get("CPU", 0.0)
+        gpus = total.get("GPU", 0.0)
         return Sample(
-            system.wall_time(), percent, memory.used_bytes, memory.limit_bytes, disk - free, disk, read, written,
-            received, sent, sum(self._gpu_loads), len(self._gpu_loads), store.used_bytes, store.capacity_bytes,
-            cpus - available.get("CPU", 0.0), cpus, gpus - available.get("GPU", 0.0), gpus,
-        )  # fmt: skip
+            system.wall_time(),
+            percent,
+            memory.used_bytes,
+            memory.limit_bytes,
+            disk - free,
+            disk,
+            read,
+            written,
+            received,
+            sent,
+            sum(self._gpu_loads),
+            len(self._gpu_loads),
+            store.used_bytes,
+            store.capacity_bytes,
+            cpus - available.get("CPU", 0.0),
+            cpus,
+            gpus - available.get("GPU", 0.0),
+            gpus,
+        )

@@ -26,9 +26,14 @@ REPLY_MS = 250.0
 
 class LocalFacts:
     def __init__(
-        self, info: NodeInfo, clients: Clients, leases: Leases, actors: Actors, usage: UsageReports,
+        self,
+        info: NodeInfo,
+        clients: Clients,
+        leases: Leases,
+        actors: Actors,
+        usage: UsageReports,
         queries: WorkerQueries,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._info = info
         self._clients = clients
         self._leases = leases

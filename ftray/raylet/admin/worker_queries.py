@@ -49,9 +49,13 @@ class WorkerQueries:
         router.register_with_payload(ClientReply, self._on_reply)
 
     def ask(
-        self, clients: Collection[Client], what: str, arguments: dict[str, Any], timeout_ms: float,
+        self,
+        clients: Collection[Client],
+        what: str,
+        arguments: dict[str, Any],
+        timeout_ms: float,
         done: Callable[[list[Reply]], object],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Gathers the replies to one of the queries of `worker/diagnostics/introspection.py`."""
         self.gather(clients, lambda number: ClientQuery(number, what, arguments), timeout_ms, done)
 

@@ -35,7 +35,9 @@ STORE_WAIT_MS = 10_000.0
 
 class AutoscalerHost(FailsAlone, GcsObserver):
     def __init__(self, server: GcsServer, services: Services, info: NodeInfo, history: HistoryWriter) -> None:
-        self._services, self._info, self._history = services, info, history
+        self._services = services
+        self._info = info
+        self._history = history
         self.create_provider: CreateProvider | None = None
         """The simulator sets its own."""
         self._leader: Leader | None = None
@@ -77,7 +79,8 @@ class AutoscalerHost(FailsAlone, GcsObserver):
 
     def on_leading(self, leader: Leader | None) -> None:
         self._stop()
-        self._leader, self._failure = leader, ""
+        self._leader = leader
+        self._failure = ""
         self._start()
 
     def _on_changes(self, changes: Sequence[Change]) -> None:
@@ -91,9 +94,14 @@ class AutoscalerHost(FailsAlone, GcsObserver):
             from ftray.raylet.autoscaling.service import AutoscalerService
 
             self._service = AutoscalerService(
-                self._server, self._leader, self._services, self._info, self._history,
-                self.create_provider, self._on_failed,
-            )  # fmt: skip
+                self._server,
+                self._leader,
+                self._services,
+                self._info,
+                self._history,
+                self.create_provider,
+                self._on_failed,
+            )
             self._service.start()
 
     def _stop(self) -> None:

@@ -24,7 +24,8 @@ from ftray.wire.usage import Launchable, NodeUsage
 
 log = logging.getLogger("ftray.autoscaler")
 
-USAGE, DRAIN = 1, 2
+USAGE = 1
+DRAIN = 2
 RECONNECT_MS = 500.0
 DRAIN_DEADLINE_S = 1e9
 """Work that reaches a node just before its drain may finish."""
@@ -32,7 +33,9 @@ DRAIN_DEADLINE_S = 1e9
 
 class NodeLinks(FailsAlone):
     def __init__(self, reactor: Reactor, info: NodeInfo, on_changed: Callable[[], None]) -> None:
-        self._reactor, self._info, self._on_changed = reactor, info, on_changed
+        self._reactor = reactor
+        self._info = info
+        self._on_changed = on_changed
         self.usage: dict[bytes, NodeUsage] = {}
         self._query = ToolQuery(USAGE, "usage", {"node_types": []})
         self._endpoints: dict[bytes, str] = {}
@@ -77,7 +80,8 @@ class NodeLinks(FailsAlone):
         except (OSError, ValueError):
             self._reactor.call_later(RECONNECT_MS, partial(self._connect, node_id))
             return
-        self._links[node_id], self._nodes[link] = link, node_id
+        self._links[node_id] = link
+        self._nodes[link] = node_id
         link.send(self._query)
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:

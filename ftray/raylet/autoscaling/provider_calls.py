@@ -29,7 +29,8 @@ class ProviderCalls:
     """The first call creates the provider."""
 
     def __init__(self, services: Services, create: Callable[[], Provider]) -> None:
-        self._services, self._create = services, create
+        self._services = services
+        self._create = create
         self._provider: Provider | None = None
         self._threads = trio.CapacityLimiter(THREADS_MAX)
 

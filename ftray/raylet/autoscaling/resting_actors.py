@@ -54,19 +54,32 @@ def _idleness(payload: bytes | None) -> _Idleness:
 
 class RestingActors:
     def __init__(
-        self, info: NodeInfo, clients: Clients, leases: Leases, actors: Actors, groups: PlacementGroups,
-        memory: MemoryMonitor, ask: Ask,
-    ) -> None:  # fmt: skip
-        self._info, self._clients, self._leases, self._actors, self._groups = info, clients, leases, actors, groups
-        self._memory, self._ask = memory, ask
+        self,
+        info: NodeInfo,
+        clients: Clients,
+        leases: Leases,
+        actors: Actors,
+        groups: PlacementGroups,
+        memory: MemoryMonitor,
+        ask: Ask,
+    ) -> None:
+        self._info = info
+        self._clients = clients
+        self._leases = leases
+        self._actors = actors
+        self._groups = groups
+        self._memory = memory
+        self._ask = ask
         self._answers: dict[bytes, _Idleness] = {}
         """The last ones, by worker."""
         self._resting: Resting | None = None
 
     def ask(self, then: Callable[[], None]) -> None:
         def on_replies(replies: Sequence[Reply]) -> None:
-            before, now = self._answers, {each.worker_id: _idleness(each.payload) for each in replies}
-            self._answers, self._resting = now, None
+            before = self._answers
+            now = {each.worker_id: _idleness(each.payload) for each in replies}
+            self._answers = now
+            self._resting = None
             if now and now == before and all(each.since_s is not None for each in now.values()):
                 try:
                     size = sum(process_bytes(each.pid) for each in replies)
@@ -89,7 +102,8 @@ class RestingActors:
 
     def _only_actors(self) -> list[Client]:
         """The workers of this node's actors, if all are restartable and the node has nothing else."""
-        hosted, clients = self._actors.hosted.values(), self._clients.by_id
+        hosted = self._actors.hosted.values()
+        clients = self._clients.by_id
         if LAUNCH_LABEL not in self._info.labels or self._leases.by_id or self._groups.bundles.held():
             return []
         if any(each.driver for each in clients.values()):

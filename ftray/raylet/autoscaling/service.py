@@ -53,7 +53,8 @@ T = TypeVar("T")
 STEP_MS, STEP_MS_EACH, STEP_MAX_MS = 10.0, 0.1, 300.0
 """The delay of a step, which grows with the records that it reads."""
 DECISIONS_MAX = 50
-_SPEC, _REQUEST = kv_key(NAMESPACE, records.SPEC_KEY), kv_key(NAMESPACE, records.REQUEST_KEY)
+_SPEC = kv_key(NAMESPACE, records.SPEC_KEY)
+_REQUEST = kv_key(NAMESPACE, records.REQUEST_KEY)
 _SURVEYED = (Table.NODES, Table.ACTORS, Table.PLACEMENT_GROUPS)
 
 
@@ -61,12 +62,24 @@ class AutoscalerService:
     """Calls `on_failed(reason)` when it can't go on; its host then closes it."""
 
     def __init__(
-        self, server: GcsServer, leader: Leader, services: Services, info: NodeInfo, history: HistoryWriter,
-        create: CreateProvider | None, on_failed: Callable[[str], None],
-    ) -> None:  # fmt: skip
-        self._server, self._leader, self._services, self._info, self._history = server, leader, services, info, history
-        self._create, self._on_failed = create or create_provider, on_failed
-        self._reactor, self._replica = server.reactor, server.replica
+        self,
+        server: GcsServer,
+        leader: Leader,
+        services: Services,
+        info: NodeInfo,
+        history: HistoryWriter,
+        create: CreateProvider | None,
+        on_failed: Callable[[str], None],
+    ) -> None:
+        self._server = server
+        self._leader = leader
+        self._services = services
+        self._info = info
+        self._history = history
+        self._create = create or create_provider
+        self._on_failed = on_failed
+        self._reactor = server.reactor
+        self._replica = server.replica
         self._nodes = NodeLinks(self._reactor, info, self._step_soon)
         self._step_later = Debounced(self._reactor, self._guarded(self._step)).schedule
         self._timer: Timer | None = None
@@ -126,7 +139,8 @@ class AutoscalerService:
         self._commit(KvPut(NAMESPACE, records.ORIGIN_KEY, records.encode(origin)), partial(self._load, origin))
 
     def _load(self, origin: Origin) -> None:
-        prefix, rows = kv_key(NAMESPACE, records.LAUNCH_PREFIX), self._replica.state.store.kv
+        prefix = kv_key(NAMESPACE, records.LAUNCH_PREFIX)
+        rows = self._replica.state.store.kv
         found = [
             records.decode(rows[key].value, LaunchRecord) for key in sorted(x for x in rows if x.startswith(prefix))
         ]
@@ -138,11 +152,15 @@ class AutoscalerService:
         stored = self._read(records.SPEC_KEY, StoredSpec)
         if stored is None:
             raise FtrayError("its configuration was deleted")
-        info, types = self._info, launchable(stored)
+        info = self._info
+        types = launchable(stored)
         access = ClusterAccess(
-            name=stored.spec.name, cluster_id=info.cluster_id.hex(), token=info.token.hex(),
-            tls_dir=info.tls_dir or None, session_root=os.path.dirname(info.session_dir),
-        )  # fmt: skip
+            name=stored.spec.name,
+            cluster_id=info.cluster_id.hex(),
+            token=info.token.hex(),
+            tls_dir=info.tls_dir or None,
+            session_root=os.path.dirname(info.session_dir),
+        )
         self._provider = ProviderCalls(self._services, partial(self._create, stored.spec, access))
         self._leader.actors.set_launchable(types)
         self._nodes.announce(types)
@@ -175,7 +193,8 @@ class AutoscalerService:
     def _step(self) -> None:
         if (scaler := self._scaler) is None:
             return
-        store, now_ms = self._replica.state.store, self._reactor.now_ms()
+        store = self._replica.state.store
+        now_ms = self._reactor.now_ms()
         tables = store.nodes.values(), store.actors.values(), store.placement_groups.values()
         found = survey(*tables, self._nodes.usage, self._request, launchable(scaler.stored))
         for effect in scaler.step(found, now_ms, system.wall_time()):

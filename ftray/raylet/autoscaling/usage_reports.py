@@ -24,11 +24,21 @@ BATCH_MS = 100.0
 
 class UsageReports:
     def __init__(
-        self, reactor: Reactor, clients: Clients, leases: Leases, actors: Actors, groups: PlacementGroups,
-        demand: ClusterDemand, resting: RestingActors,
-    ) -> None:  # fmt: skip
+        self,
+        reactor: Reactor,
+        clients: Clients,
+        leases: Leases,
+        actors: Actors,
+        groups: PlacementGroups,
+        demand: ClusterDemand,
+        resting: RestingActors,
+    ) -> None:
         self._resting = resting
-        self._clients, self._leases, self._actors, self._groups, self._demand = clients, leases, actors, groups, demand
+        self._clients = clients
+        self._leases = leases
+        self._actors = actors
+        self._groups = groups
+        self._demand = demand
         self._queries: dict[Link, Query] = {}
         """A deposed leader's may stay for a while."""
         self._sent: NodeUsage | None = None
@@ -41,7 +51,8 @@ class UsageReports:
         types = msgspec.convert(query.arguments.get("node_types"), tuple[Launchable, ...])
         self._demand.set_launchable(types)
         self.launchable = types
-        self._queries[query.link], self._sent = query, None
+        self._queries[query.link] = query
+        self._sent = None
         self._send()
 
     def on_disconnected(self, link: Link) -> None:

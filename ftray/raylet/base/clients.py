@@ -66,8 +66,12 @@ class Client:
         self.link: Any = link
         self.node_id = node_id
         """The node of a remote client; empty for a local one."""
-        self.worker_id, self.pid, self.endpoint = hello.worker_id, hello.pid, hello.endpoint
-        self.driver, self.entrypoint, self.log_to_driver = hello.driver, hello.entrypoint, hello.log_to_driver
+        self.worker_id = hello.worker_id
+        self.pid = hello.pid
+        self.endpoint = hello.endpoint
+        self.driver = hello.driver
+        self.entrypoint = hello.entrypoint
+        self.log_to_driver = hello.log_to_driver
         self.explains_waits = hello.explains_waits
         self.generation = 0
         """Of a successor, see `succession/logic/generations.py`."""

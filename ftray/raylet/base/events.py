@@ -28,7 +28,8 @@ class Debounced:
     """Runs `action` once for all the calls of `schedule` that precede it."""
 
     def __init__(self, reactor: Reactor, action: Callable[[], None]) -> None:
-        self._reactor, self._action = reactor, action
+        self._reactor = reactor
+        self._action = action
         self._due = False
 
     def schedule(self, delay_ms: float = 0) -> None:
@@ -47,7 +48,8 @@ class Periodic:
     timers, because a task that sleeps costs two passes through trio's scheduler each time."""
 
     def __init__(self, reactor: Reactor, action: Callable[[], None], needed: Callable[[], object]) -> None:
-        self._action, self._needed = action, needed
+        self._action = action
+        self._needed = needed
         self._timer = Debounced(reactor, self._run)
         self._period_ms = 0.0
 

@@ -25,13 +25,15 @@ from ftray.wire.reactor import Reactor
 log = logging.getLogger("ftray.raylet")
 
 DELAY_MS = 50.0
-BURST, PERIOD_MS = 10, 2_000.0
+BURST = 10
+PERIOD_MS = 2_000.0
 _RELEASES = {each.subject: kind for kind, each in COUNTED.items() if each.effect == RELEASED}
 
 
 class HistoryWriter:
     def __init__(self, reactor: Reactor, gcs: GcsClient) -> None:
-        self._reactor, self._gcs = reactor, gcs
+        self._reactor = reactor
+        self._gcs = gcs
         self._buffer = Buffer()
         self._rate = WriteRate(BURST, PERIOD_MS)
         self._scheduled = False

@@ -28,7 +28,8 @@ ACCOUNTS_MAX = 2_000
 
 class JobCosts:
     def __init__(self, reactor: Reactor, gcs: GcsClient) -> None:
-        self._reactor, self._gcs = reactor, gcs
+        self._reactor = reactor
+        self._gcs = gcs
         self._accounts: dict[bytes, tuple[bytes, Account]] = {}
         """By job, the least recently changed first: the key and the account."""
         self._unwritten: dict[bytes, tuple[bytes, Account]] = {}

@@ -34,7 +34,9 @@ class RotatedFile:
     __slots__ = ("_bytes_max", "_fd", "_files_max", "path", "sizes")
 
     def __init__(self, path: str, bytes_max: int, files_max: int) -> None:
-        self.path, self._bytes_max, self._files_max = path, bytes_max, files_max
+        self.path = path
+        self._bytes_max = bytes_max
+        self._files_max = files_max
         self._fd = -1
         self.sizes: list[int] = []
         """The bytes in each of its files, newest first."""
@@ -102,7 +104,9 @@ class NodeLog(logging.Handler):
 
     def __init__(self, path: str, bytes_max: int, files_max: int) -> None:
         super().__init__()
-        self._path, self._bytes_max, self._files_max = path, bytes_max, files_max
+        self._path = path
+        self._bytes_max = bytes_max
+        self._files_max = files_max
         self._redirect()
 
     def _redirect(self) -> None:

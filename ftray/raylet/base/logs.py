@@ -45,7 +45,8 @@ LINE_OVERHEAD_BYTES = 200
 DROPPED_REPORT_MS = 100
 MARKER = b"\x01ftray-task:"
 MARKER_BYTES_MAX = 4096
-STDOUT, STDERR = 1, 2
+STDOUT = 1
+STDERR = 2
 
 OPEN_FIRST_MS, OPEN_AGAIN_MS = 100, 1_000
 """The delay before an unterminated line is forwarded, and between its updates."""
@@ -110,7 +111,8 @@ class LineSplitter:
             start = self._rest.rfind(b"\x01")  # possibly an incomplete marker
             keep = len(self._rest) - start if start >= 0 else 0
             cut = len(self._rest) - (keep if keep < MARKER_BYTES_MAX else 0)
-            line, self._rest = self._rest[:cut], self._rest[cut:]
+            line = self._rest[:cut]
+            self._rest = self._rest[cut:]
             self._add(line, lines)
         return lines
 
@@ -188,7 +190,9 @@ class LogHub:
     def __init__(
         self, reactor: Reactor, directory: str, find_job: Callable[[bytes, Callable[[bool], None]], None]
     ) -> None:
-        self.directory, self._reactor, self._find_job = directory, reactor, find_job
+        self.directory = directory
+        self._reactor = reactor
+        self._find_job = find_job
         self._held: dict[bytes, _Held] = {}
         self._ended = EndedLogs()
         self._outlets: dict[bytes, _Outlet] = {}
@@ -361,5 +365,6 @@ class LogHub:
             if stream.fd >= 0:
                 self._lines(logs, stream, stream.splitter.finish())
                 self._end(stream)
-        config, files = self._reactor.config, [stream.file for stream in logs.streams]
+        config = self._reactor.config
+        files = [stream.file for stream in logs.streams]
         self._ended.add(logs.pid, files, config.log_ended_files_max, config.log_ended_bytes_max)

@@ -54,7 +54,8 @@ class Services:
             try:
                 yield
             finally:
-                self._nursery, self.stopping = None, True
+                self._nursery = None
+                self.stopping = True
                 for scope in self._threads:
                     scope.deadline = trio.current_time() + THREADS_STOP_S
                 nursery.cancel_scope.cancel()

@@ -81,7 +81,8 @@ class Admission:
     """`heads` and `nodes` are the endpoints of the other members."""
 
     def __init__(self, reactor: Reactor, services: Services, heads: Sequence[str], nodes: Sequence[str]) -> None:
-        self._reactor, self._services = reactor, services
+        self._reactor = reactor
+        self._services = services
         self._heads = list(heads)
         self._nodes = [each for each in dict.fromkeys(nodes) if each not in heads][:MEMBERS_ASKED]
 

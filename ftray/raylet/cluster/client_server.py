@@ -35,11 +35,24 @@ class ClientServer:
     """A registered link's `peer` is its `Client`."""
 
     def __init__(
-        self, reactor: Reactor, info: NodeInfo, status: NodeStatus, clients: Clients, processes: Processes,
-        pool: WorkerPool, jobs: Jobs, relay: ClientRelay,
-    ) -> None:  # fmt: skip
-        self._reactor, self._info, self._status, self._clients = reactor, info, status, clients
-        self._processes, self._pool, self._jobs, self._relay = processes, pool, jobs, relay
+        self,
+        reactor: Reactor,
+        info: NodeInfo,
+        status: NodeStatus,
+        clients: Clients,
+        processes: Processes,
+        pool: WorkerPool,
+        jobs: Jobs,
+        relay: ClientRelay,
+    ) -> None:
+        self._reactor = reactor
+        self._info = info
+        self._status = status
+        self._clients = clients
+        self._processes = processes
+        self._pool = pool
+        self._jobs = jobs
+        self._relay = relay
         self.router: Router[Client] = Router("a client")
         self.router.register(Unregister, self._on_unregister)
         self.on_worker_registered: Event[[Client]] = Event()
@@ -90,10 +103,21 @@ class ClientServer:
     def _reply(self, client: Client, namespace: str, error: str, gcs_unavailable: bool) -> None:
         info = self._info
         registered = Registered(
-            info.node_id, client.job_id, info.cluster_id, info.arena_bytes, info.gcs_endpoints, info.session_dir,
-            info.resources, namespace, error, gcs_unavailable, client.endpoint,
-            takes_reports=True, collects_garbage=True, explains_waits=True,
-        )  # fmt: skip
+            info.node_id,
+            client.job_id,
+            info.cluster_id,
+            info.arena_bytes,
+            info.gcs_endpoints,
+            info.session_dir,
+            info.resources,
+            namespace,
+            error,
+            gcs_unavailable,
+            client.endpoint,
+            takes_reports=True,
+            collects_garbage=True,
+            explains_waits=True,
+        )
         client.link.send(registered, msgspec.msgpack.encode(self._reactor.config))
         self._relay.send_suspects(client)
         if error:

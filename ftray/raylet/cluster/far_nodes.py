@@ -21,7 +21,10 @@ OnSuspects = Callable[[Collection[bytes]], None]
 
 class FarNodes:
     def __init__(self, reactor: Reactor, gcs: GcsClient, peers: PeerNodes, loads: LoadReports) -> None:
-        self._reactor, self._gcs, self._peers, self._loads = reactor, gcs, peers, loads
+        self._reactor = reactor
+        self._gcs = gcs
+        self._peers = peers
+        self._loads = loads
         self.unanswered = 0
         """The searches since the last answer."""
         self._surveys: list[OnSuspects] = []

@@ -36,7 +36,10 @@ class _Requests:
     """Those of one kind."""
 
     def __init__(self, reactor: Reactor, gcs: GcsClient, clients: Clients, space: bool) -> None:
-        self._reactor, self._gcs, self._clients, self._space = reactor, gcs, clients, space
+        self._reactor = reactor
+        self._gcs = gcs
+        self._clients = clients
+        self._space = space
         self._key = b"space" if space else b"resources"
         self._told_ms = self._heard_ms = -inf
         self._publishes = self._writing = False

@@ -45,11 +45,22 @@ class JobSettings(msgspec.Struct, array_like=True):
 
 class Jobs:
     def __init__(
-        self, reactor: Reactor, info: NodeInfo, gcs: GcsClient, clients: Clients, peers: PeerNodes, logs: LogHub,
+        self,
+        reactor: Reactor,
+        info: NodeInfo,
+        gcs: GcsClient,
+        clients: Clients,
+        peers: PeerNodes,
+        logs: LogHub,
         traces: Traces,
-    ) -> None:  # fmt: skip
-        self._reactor, self._info, self._gcs, self._clients = reactor, info, gcs, clients
-        self._peers, self._logs, self._traces = peers, logs, traces
+    ) -> None:
+        self._reactor = reactor
+        self._info = info
+        self._gcs = gcs
+        self._clients = clients
+        self._peers = peers
+        self._logs = logs
+        self._traces = traces
         self.on_job_ended: Event[[bytes]] = Event()
         """May be emitted more than once for a job."""
         self.on_remote_job: Event[[bytes]] = Event()

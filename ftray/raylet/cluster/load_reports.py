@@ -29,10 +29,15 @@ class LoadReports:
     """`measure(asked)` returns this node's load."""
 
     def __init__(
-        self, reactor: Reactor, status: NodeStatus, peers: PeerNodes,
+        self,
+        reactor: Reactor,
+        status: NodeStatus,
+        peers: PeerNodes,
         measure: Callable[[bool], NodeLoad],
-    ) -> None:  # fmt: skip
-        self._reactor, self._links, self._measure = reactor, peers.inbound, measure
+    ) -> None:
+        self._reactor = reactor
+        self._links = peers.inbound
+        self._measure = measure
         self._peers = peers
         self.on_received: Event[[bytes, NodeLoad]] = Event()
         self.queries = PeerQueries(reactor, always_answered=True)
@@ -52,7 +57,8 @@ class LoadReports:
         self.queries.start(peers, lambda peer: peer.link.send(GetNodeLoad()) if peer.link else None, done, timeout_ms)
 
     def on_report(self, peer: Peer, message: NodeLoad) -> None:
-        peer.needs_us, peer.recent.acknowledged = message.needs_link, message.acknowledged
+        peer.needs_us = message.needs_link
+        peer.recent.acknowledged = message.acknowledged
         self.on_received.emit(peer.node_id, message)
         if message.asked:
             self.queries.on_reply(peer)
@@ -80,5 +86,6 @@ class LoadReports:
 
     def _send(self, link: Link, load: NodeLoad) -> None:
         peers = self._peers
-        needs_link, acknowledged = peers.declare_need(link.peer), peers.received.get(link.peer, 0)
+        needs_link = peers.declare_need(link.peer)
+        acknowledged = peers.received.get(link.peer, 0)
         link.send(replace(load, needs_link=needs_link, acknowledged=acknowledged))

@@ -35,18 +35,32 @@ class Membership:
     """
 
     def __init__(
-        self, reactor: Reactor, gcs: GcsClient, about: Callable[[int], RegisterNode],
-        available: Callable[[], Mapping[str, float]], *, beat_share: Callable[[], float],
-        is_avoided: Callable[[], bool], on_registered: Callable[[bool], None], on_refused: Callable[[str], None],
-        on_fenced: Callable[[str], None], incarnation: int = 1,
-    ) -> None:  # fmt: skip
+        self,
+        reactor: Reactor,
+        gcs: GcsClient,
+        about: Callable[[int], RegisterNode],
+        available: Callable[[], Mapping[str, float]],
+        *,
+        beat_share: Callable[[], float],
+        is_avoided: Callable[[], bool],
+        on_registered: Callable[[bool], None],
+        on_refused: Callable[[str], None],
+        on_fenced: Callable[[str], None],
+        incarnation: int = 1,
+    ) -> None:
         self.registered = False
         """It has registered at least once."""
         self.incarnation = incarnation
         """A node draws a new id at each start, so only `rejoin` increments this."""
-        self._on_registered, self._on_refused, self._on_fenced = on_registered, on_refused, on_fenced
-        self._reactor, self._gcs, self._about, self._available = reactor, gcs, about, available
-        self._beat_share, self._is_avoided = beat_share, is_avoided
+        self._on_registered = on_registered
+        self._on_refused = on_refused
+        self._on_fenced = on_fenced
+        self._reactor = reactor
+        self._gcs = gcs
+        self._about = about
+        self._available = available
+        self._beat_share = beat_share
+        self._is_avoided = is_avoided
         self._registering = self._lost = self._stopping = False
         self._accepted = -1
         """The incarnation that the GCS has accepted."""
@@ -68,7 +82,8 @@ class Membership:
             if self._lost:
                 self._lost = False
                 log.info("connected to the GCS again")
-            first, self.registered = not self.registered, True
+            first = not self.registered
+            self.registered = True
             self._on_registered(first)
             if first:
                 self._beat = self._reactor.call_later(0, self._beat_now)

@@ -26,7 +26,8 @@ class Outlook:
         self.on_changed: Event[[]] = Event()
 
     def on_record(self, record: NodeRecord) -> None:
-        domain, now_ms = domain_of(record.endpoint, record.labels, record.resources), self._reactor.now_ms()
+        domain = domain_of(record.endpoint, record.labels, record.resources)
+        now_ms = self._reactor.now_ms()
         if domain.is_stable or is_driver_node(record.labels):
             return
         if record.state is NodeState.ALIVE:

@@ -10,14 +10,17 @@ from ftray.wire.reactor import Reactor
 
 class _Query:
     def __init__(self, waiting: set[bytes], send: Callable[[Peer], None], done: Callable[[], object]) -> None:
-        self.waiting, self.send, self.done = waiting, send, done
+        self.waiting = waiting
+        self.send = send
+        self.done = done
 
 
 class PeerQueries:
     """The pending queries of one kind. With `always_answered`, one that has timed out stays to match late replies."""
 
     def __init__(self, reactor: Reactor, always_answered: bool) -> None:
-        self._reactor, self._always_answered = reactor, always_answered
+        self._reactor = reactor
+        self._always_answered = always_answered
         self._queries: list[_Query] = []
 
     def start(

@@ -51,12 +51,25 @@ class PeerServer:
     until the successors of dead nodes' owners are known."""
 
     def __init__(
-        self, reactor: Reactor, node_id: bytes, clients: Clients, peers: PeerNodes, jobs: Jobs, owners: ObjectOwners,
-        succession: NodeSuccession, when_decided: Callable[[Callable[[], object]], None],
-    ) -> None:  # fmt: skip
-        self._reactor, self._node_id, self._clients = reactor, node_id, clients
-        self._peers, self._jobs, self._owners = peers, jobs, owners
-        self._lives, self._has_moved, self._when_decided = succession.lives, succession.owners.has_moved, when_decided
+        self,
+        reactor: Reactor,
+        node_id: bytes,
+        clients: Clients,
+        peers: PeerNodes,
+        jobs: Jobs,
+        owners: ObjectOwners,
+        succession: NodeSuccession,
+        when_decided: Callable[[Callable[[], object]], None],
+    ) -> None:
+        self._reactor = reactor
+        self._node_id = node_id
+        self._clients = clients
+        self._peers = peers
+        self._jobs = jobs
+        self._owners = owners
+        self._lives = succession.lives
+        self._has_moved = succession.owners.has_moved
+        self._when_decided = when_decided
         self.router: Router[Link] = Router("another node")
         self.client_router: Router[Client] = Router("a client of another node")
         self.on_hello: Event[[Link, dict[bytes, tuple[int, ...]]]] = Event()
@@ -85,8 +98,10 @@ class PeerServer:
             raise ProtocolError("a node's first message must be NodeHello with its id")
         if not message.incarnation:
             raise ProtocolError(too_old(f"node {short(message.node_id)}"))
-        node_id, links = message.node_id, self._peers.inbound
-        why, peer = self._peers.dead.get(node_id), self._peers.alive.get(node_id)
+        node_id = message.node_id
+        links = self._peers.inbound
+        why = self._peers.dead.get(node_id)
+        peer = self._peers.alive.get(node_id)
         if message.to_node not in (b"", self._node_id):
             why = "it expects the node that had this address before"
         elif message.to_incarnation < self._peers.incarnation:
@@ -98,7 +113,8 @@ class PeerServer:
             return
         link.peer = node_id
         self._peers.acquainted.add(node_id)
-        former, links[node_id] = links.get(node_id), link
+        former = links.get(node_id)
+        links[node_id] = link
         if former is not None:
             former.close("the node has reconnected")
         self._release_clients(node_id, keep=message.leases)

@@ -84,7 +84,9 @@ class ProxyLink:
     """A link to a client through its node. Messages are lost while a link is broken; `NodeHello` resynchronizes."""
 
     def __init__(self, peers: PeerNodes, node_id: bytes, worker_id: bytes) -> None:
-        self._peers, self._node_id, self._worker_id = peers, node_id, worker_id
+        self._peers = peers
+        self._node_id = node_id
+        self._worker_id = worker_id
 
     def send(self, message: Message, payload: bytes | bytearray | memoryview = b"") -> None:
         self._peers.notify(self._node_id, ToRemoteClient(self._worker_id, encode(message)), payload)
@@ -104,12 +106,20 @@ class PeerNodes:
     """
 
     def __init__(
-        self, reactor: Reactor, node_id: bytes, status: NodeStatus,
-        greeting: Callable[[bytes], Iterable[Message]], take_senders: Callable[[], Container[str]],
+        self,
+        reactor: Reactor,
+        node_id: bytes,
+        status: NodeStatus,
+        greeting: Callable[[bytes], Iterable[Message]],
+        take_senders: Callable[[], Container[str]],
         needed: Callable[[], Iterable[bytes]],
-    ) -> None:  # fmt: skip
-        self._reactor, self._node_id, self._status = reactor, node_id, status
-        self._greeting, self._take_senders, self._needed = greeting, take_senders, needed
+    ) -> None:
+        self._reactor = reactor
+        self._node_id = node_id
+        self._status = status
+        self._greeting = greeting
+        self._take_senders = take_senders
+        self._needed = needed
         self.started = False
         self.incarnation = 1
         """This node's."""
@@ -286,7 +296,8 @@ class PeerNodes:
         for link in (peer.link, self.inbound.pop(peer.node_id, None)):
             if link is not None:
                 link.close("neither node needs the link")
-        peer.link, peer.recent = None, _NOTHING_SENT
+        peer.link = None
+        peer.recent = _NOTHING_SENT
         self.on_disconnected.emit(peer)
         self.on_unlinked.emit(peer)
 
@@ -294,14 +305,16 @@ class PeerNodes:
 
     def on_fenced(self, incarnation: int) -> None:
         """This incarnation's links end with it. The next one dials again."""
-        self.incarnation, reason = incarnation + 1, "this node was fenced"
+        self.incarnation = incarnation + 1
+        reason = "this node was fenced"
         for peer in list(self.linked.values()):
             if (link := peer.link) is not None:
                 link.close(reason)
                 self.on_closed(link, reason)
 
     def _on_change(self, change: Change) -> None:
-        node_id, record = change.key, change.record if isinstance(change.record, NodeRecord) else None
+        node_id = change.key
+        record = change.record if isinstance(change.record, NodeRecord) else None
         if record is not None:
             self._note_domain(record)
             self.on_record.emit(record)
@@ -371,7 +384,8 @@ class PeerNodes:
 
     def _check(self) -> None:
         suspicion = self.suspicion
-        now_ms, senders = self._reactor.now_ms(), self._take_senders()
+        now_ms = self._reactor.now_ms()
+        senders = self._take_senders()
         for peer in self.linked.values():
             if peer.address in senders and peer.node_id not in suspicion.suspects:
                 suspicion.on_heartbeat(peer.node_id, now_ms)  # on a slow link a transfer delays the heartbeats

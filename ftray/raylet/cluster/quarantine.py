@@ -22,7 +22,9 @@ REASON_CHARS_MAX = 300
 
 class Quarantine:
     def __init__(self, reactor: Reactor, node_id: bytes, peers: PeerNodes) -> None:
-        self._reactor, self._node_id, self._peers = reactor, node_id, peers
+        self._reactor = reactor
+        self._node_id = node_id
+        self._peers = peers
         self.reason = ""
         self.on_changed: Event[[str]] = Event()
         """Emitted with the reason when the node becomes avoided, and with '' when that ends."""
@@ -49,6 +51,7 @@ class Quarantine:
             self.on_changed.emit(self.reason)
 
     def _end(self) -> None:
-        self.reason, self._timer = "", None
+        self.reason = ""
+        self._timer = None
         log.info("this node is no longer avoided")
         self.on_changed.emit("")

@@ -57,12 +57,25 @@ class ClientRelay:
     """`when_decided(then, node_id)` delays a call until the successors of dead nodes' owners are known."""
 
     def __init__(
-        self, reactor: Reactor, info: NodeInfo, clients: Clients, peers: PeerNodes, liveness: Liveness,
-        owners: Owners, leases: RemoteLeases, when_decided: Callable[[Callable[[], object], bytes], None],
+        self,
+        reactor: Reactor,
+        info: NodeInfo,
+        clients: Clients,
+        peers: PeerNodes,
+        liveness: Liveness,
+        owners: Owners,
+        leases: RemoteLeases,
+        when_decided: Callable[[Callable[[], object], bytes], None],
         outlook: Outlook,
-    ) -> None:  # fmt: skip
-        self._info, self._clients, self._peers, self._outlook = info, clients, peers, outlook
-        self._liveness, self._owners, self._leases, self._when_decided = liveness, owners, leases, when_decided
+    ) -> None:
+        self._info = info
+        self._clients = clients
+        self._peers = peers
+        self._outlook = outlook
+        self._liveness = liveness
+        self._owners = owners
+        self._leases = leases
+        self._when_decided = when_decided
         self.on_prefetched: Event[[bytes, Client, ObjectsPrefetched]] = Event()
         self.output_queries = PeerQueries(reactor, always_answered=False)
         self._workers: OrderedDict[bytes, bytes] = OrderedDict()
@@ -118,7 +131,8 @@ class ClientRelay:
 
     def request_last_output(self, driver: Client, done: Callable[[], object]) -> None:
         """Calls `done` when the nodes have sent the output of the driver's workers. All that have any are linked."""
-        request, peers = m.Unregister("the driver exits"), self._peers.linked.values()
+        request = m.Unregister("the driver exits")
+        peers = self._peers.linked.values()
         self.output_queries.start(peers, lambda peer: self._peers.forward(peer, driver, request), done, LAST_OUTPUT_MS)
 
     def on_client_gone(self, client: Client, has_successor: bool) -> None:
@@ -133,7 +147,8 @@ class ClientRelay:
     # --- from other nodes --------------------------------------------------------------------------------------------
 
     def on_reply(self, peer: Peer, reply: ToRemoteClient, payload: bytes) -> None:
-        client, node_id = self._clients.by_id.get(reply.worker_id), peer.node_id
+        client = self._clients.by_id.get(reply.worker_id)
+        node_id = peer.node_id
         message = decode_payload(m.decode, reply, reply.header)
         if not isinstance(message, RELAYED):
             raise ProtocolError(f"only a process's own node sends it {type(message).__name__}")

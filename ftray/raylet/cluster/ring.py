@@ -24,7 +24,8 @@ class Ring:
         del self._ids[bisect_left(self._ids, node_id)]
 
     def neighbours(self, each_side: int) -> list[bytes]:
-        ids, at = self._ids, bisect_left(self._ids, self._own)
+        ids = self._ids
+        at = bisect_left(self._ids, self._own)
         if len(ids) <= 2 * each_side:
             return list(ids)
         return [ids[position % len(ids)] for position in range(at - each_side, at + each_side)]

@@ -76,11 +76,22 @@ class NodeControl(Protocol):
 
 class NodeDrain:
     def __init__(
-        self, reactor: Reactor, services: Services, status: NodeStatus, control: NodeControl, clients: Clients,
-        demand: ClusterDemand, parts: Sequence[Drainable],
-    ) -> None:  # fmt: skip
-        self._reactor, self._services, self._status, self._control = reactor, services, status, control
-        self._clients, self._demand, self._parts = clients, demand, parts
+        self,
+        reactor: Reactor,
+        services: Services,
+        status: NodeStatus,
+        control: NodeControl,
+        clients: Clients,
+        demand: ClusterDemand,
+        parts: Sequence[Drainable],
+    ) -> None:
+        self._reactor = reactor
+        self._services = services
+        self._status = status
+        self._control = control
+        self._clients = clients
+        self._demand = demand
+        self._parts = parts
         self.on_started: Event[[]] = Event()
         self.progress = DrainProgress()
         self._planner: d.Drain | None = None
@@ -93,9 +104,13 @@ class NodeDrain:
         return self._demand.has_staying_peer() and bool(self._contents(with_drivers=False).left())
 
     def begin(
-        self, reason: str, tasks_ms: float, limit_ms: float, done: Callable[[str], None],
+        self,
+        reason: str,
+        tasks_ms: float,
+        limit_ms: float,
+        done: Callable[[str], None],
         wait_for_drivers: bool = True,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Drains the node within these times from now, and stops it. `done` gets an error, or '' once the drain runs.
 
         A running drain adopts the new deadlines.
@@ -104,7 +119,8 @@ class NodeDrain:
 
         def adopt_deadlines(planner: d.Drain) -> None:
             planner.tasks_ms = self._status.task_deadline_ms = now_ms + tasks_ms
-            planner.limit_ms, self._wait_for_drivers = now_ms + limit_ms, wait_for_drivers
+            planner.limit_ms = now_ms + limit_ms
+            self._wait_for_drivers = wait_for_drivers
 
         def on_declared(result: Result) -> None:
             if not result.ok:
@@ -133,7 +149,8 @@ class NodeDrain:
 
     def _contents(self, with_drivers: bool) -> d.NodeContents:
         jobs = [client.job_id for client in self._clients.by_id.values() if client.driver]
-        here, ending_jobs = d.NodeContents(drivers=len(jobs) if with_drivers else 0), set(() if with_drivers else jobs)
+        here = d.NodeContents(drivers=len(jobs) if with_drivers else 0)
+        ending_jobs = set(() if with_drivers else jobs)
         for part in self._parts:
             here = part.remaining(here, ending_jobs)
         return here
@@ -148,7 +165,8 @@ class NodeDrain:
 
     def _poll(self, planner: d.Drain) -> float:
         """Returns the time until the next poll, in ms."""
-        progress, here = self.progress, self._contents(self._wait_for_drivers)
+        progress = self.progress
+        here = self._contents(self._wait_for_drivers)
         before = progress.left, progress.staying
         effects = planner.plan(here, self._demand.view.staying(), self._reactor.now_ms())
         for part in self._parts:
@@ -180,7 +198,8 @@ class NodeDrain:
     # --- the CLI -----------------------------------------------------------------------------------------------------
 
     def on_drain_query(self, query: Query) -> None:
-        deadline_s, reason = query.arguments.get("deadline_s"), query.arguments.get("reason", "by request")
+        deadline_s = query.arguments.get("deadline_s")
+        reason = query.arguments.get("reason", "by request")
         if not isinstance(deadline_s, int | float) or isinstance(deadline_s, bool) or not deadline_s >= 0:
             raise ValueError(f"deadline_s must be a non-negative number of seconds, not {deadline_s!r}")
         again = self._status.draining

@@ -38,11 +38,24 @@ class ObjectMigration:
     """A `Drainable`."""
 
     def __init__(
-        self, reactor: Reactor, node_id: bytes, clients: Clients, peers: PeerNodes, store: StoreService,
-        pulls: PullManager, copies: RemoteCopies, owners: Owners,
-    ) -> None:  # fmt: skip
-        self._reactor, self._node_id, self._clients, self._peers = reactor, node_id, clients, peers
-        self._store, self._pulls, self._copies, self._owners = store, pulls, copies, owners
+        self,
+        reactor: Reactor,
+        node_id: bytes,
+        clients: Clients,
+        peers: PeerNodes,
+        store: StoreService,
+        pulls: PullManager,
+        copies: RemoteCopies,
+        owners: Owners,
+    ) -> None:
+        self._reactor = reactor
+        self._node_id = node_id
+        self._clients = clients
+        self._peers = peers
+        self._store = store
+        self._pulls = pulls
+        self._copies = copies
+        self._owners = owners
         self.on_refused: Event[[bytes]] = Event()
         self._unacknowledged: dict[bytes, tuple[bytes, float]] = {}
         """Moved objects -> their new node, and when their owners were notified."""

@@ -39,12 +39,28 @@ class WorkerEviction:
     """A `Drainable`."""
 
     def __init__(
-        self, reactor: Reactor, status: NodeStatus, clients: Clients, processes: Processes, setups: WorkerSetups,
-        leases: Leases, actors: Actors, groups: PlacementGroups, owners: Owners, view: ClusterView,
-    ) -> None:  # fmt: skip
-        self._reactor, self._status, self._clients, self._processes = reactor, status, clients, processes
-        self._setups, self._leases, self._actors, self._groups = setups, leases, actors, groups
-        self._owners, self._view = owners, view
+        self,
+        reactor: Reactor,
+        status: NodeStatus,
+        clients: Clients,
+        processes: Processes,
+        setups: WorkerSetups,
+        leases: Leases,
+        actors: Actors,
+        groups: PlacementGroups,
+        owners: Owners,
+        view: ClusterView,
+    ) -> None:
+        self._reactor = reactor
+        self._status = status
+        self._clients = clients
+        self._processes = processes
+        self._setups = setups
+        self._leases = leases
+        self._actors = actors
+        self._groups = groups
+        self._owners = owners
+        self._view = view
         self._why = ""
         self._marked: set[bytes] = set()
         """Workers that are interrupted once their lease owners have acknowledged."""
@@ -59,13 +75,16 @@ class WorkerEviction:
             actor.token: _is_movable(actor) for actor in hosted if actor.job_id not in ending_jobs or not actor.owner
         }
         owners = {
-            worker.worker_id for worker in self._leases.pool.workers.values()
+            worker.worker_id
+            for worker in self._leases.pool.workers.values()
             if (worker.owns or worker.state is State.KEEPING)
-            and worker.state is not State.BUSY and worker.job_id not in ending_jobs
+            and worker.state is not State.BUSY
+            and worker.job_id not in ending_jobs
         } | {
-            client.worker_id for client in self._clients.by_id.values()
+            client.worker_id
+            for client in self._clients.by_id.values()
             if not client.driver and client.job_id not in ending_jobs and self._is_exiting(client)
-        }  # fmt: skip
+        }
         return here._replace(
             tasks=[lease.lease_id for lease in self._leases.by_id.values() if lease.job_id not in ending_jobs],
             actors=actors,

@@ -76,9 +76,15 @@ class HostedActor:
     )  # fmt: skip
 
     def __init__(self, message: StartActor, creation: bytes) -> None:
-        self.actor_id, self.incarnation, self.job_id = message.actor_id, message.incarnation, message.job_id
-        self.class_name, self.owner, self.restartable = message.class_name, message.owner, message.restartable
-        self.resources, self.where, self.creation = message.resources, message.where, creation
+        self.actor_id = message.actor_id
+        self.incarnation = message.incarnation
+        self.job_id = message.job_id
+        self.class_name = message.class_name
+        self.owner = message.owner
+        self.restartable = message.restartable
+        self.resources = message.resources
+        self.where = message.where
+        self.creation = creation
         self.token = (message.actor_id, message.incarnation)
         self.stage = Stage.QUEUED
         self.durable = False
@@ -97,12 +103,26 @@ class HostedActor:
 
 class Actors:
     def __init__(
-        self, reactor: Reactor, status: NodeStatus, gcs: GcsClient, clients: Clients, processes: Processes,
-        exits: ExitRecords, environments: Environments, setups: WorkerSetups, leases: Leases,
-    ) -> None:  # fmt: skip
-        self._reactor, self._status, self._gcs, self._clients = reactor, status, gcs, clients
-        self._processes, self._exits, self._environments = processes, exits, environments
-        self._setups, self._leases = setups, leases
+        self,
+        reactor: Reactor,
+        status: NodeStatus,
+        gcs: GcsClient,
+        clients: Clients,
+        processes: Processes,
+        exits: ExitRecords,
+        environments: Environments,
+        setups: WorkerSetups,
+        leases: Leases,
+    ) -> None:
+        self._reactor = reactor
+        self._status = status
+        self._gcs = gcs
+        self._clients = clients
+        self._processes = processes
+        self._exits = exits
+        self._environments = environments
+        self._setups = setups
+        self._leases = leases
         self._start_failures = StartFailures(gcs)
         self.hosted: dict[tuple[bytes, int], HostedActor] = {}
         self._incarnations: dict[bytes, dict[int, HostedActor]] = {}
@@ -370,7 +390,9 @@ class Actors:
         self._leases.pool.retire(client.worker_id)
         self._leases.scheduler.end_lease(actor.lease_id)
         self._leases.dispatch_soon()
-        actor.stage, actor.worker_id, actor.gpus = Stage.QUEUED, b"", ()
+        actor.stage = Stage.QUEUED
+        actor.worker_id = b""
+        actor.gpus = ()
         actor.lease_id = client.lease_id = 0
 
     def on_worker_gone(self, client: Client) -> int:

@@ -57,11 +57,25 @@ BURST = 8
 
 class ClusterDemand:
     def __init__(
-        self, reactor: Reactor, info: NodeInfo, status: NodeStatus, clients: Clients, traces: Traces, peers: PeerNodes,
-        store: StoreService, leases: Leases, gcs: GcsClient, far: FarNodes,
-    ) -> None:  # fmt: skip
-        self._info, self._status, self._clients, self._traces = info, status, clients, traces
-        self._peers, self._store, self._leases = peers, store, leases
+        self,
+        reactor: Reactor,
+        info: NodeInfo,
+        status: NodeStatus,
+        clients: Clients,
+        traces: Traces,
+        peers: PeerNodes,
+        store: StoreService,
+        leases: Leases,
+        gcs: GcsClient,
+        far: FarNodes,
+    ) -> None:
+        self._info = info
+        self._status = status
+        self._clients = clients
+        self._traces = traces
+        self._peers = peers
+        self._store = store
+        self._leases = leases
         self.view = ClusterView(info.node_id)
         self._lost_resources = LostResources()
         self._demands = Demands(self.view, leases.scheduler.held, self._lost_resources.reason)
@@ -313,16 +327,19 @@ class ClusterDemand:
                 self._review_soon()
 
     def own_load(self, asked: bool, avoided: str) -> NodeLoad:
-        scheduler, used = self._leases.scheduler, round(self._store.used_share, 2)
+        scheduler = self._leases.scheduler
+        used = round(self._store.used_share, 2)
         sizes = self._store.capacity_and_free() if asked else None
-        awaiting, heap = self._awaiting_here(), scheduler.heap.report()
+        awaiting = self._awaiting_here()
+        heap = scheduler.heap.report()
         return NodeLoad(scheduler.total, scheduler.available, used, asked, avoided, awaiting, True, sizes, heap)
 
     def report_own(self) -> None:
         self._own_changed = False
         scheduler = self._leases.scheduler
         self.view.label(self._info.node_id, self._info.labels)
-        used, heap = self._store.used_share, scheduler.heap.report()
+        used = self._store.used_share
+        heap = scheduler.heap.report()
         self._has_news |= self.view.report(self._info.node_id, scheduler.total, scheduler.available, used, heap)
 
     def missing(self, resources: Mapping[str, float]) -> str:
@@ -399,7 +416,8 @@ class ClusterDemand:
         impossible = self._demands.impossible
         while impossible:
             key, missing = impossible.popitem()
-            client, where = self._clients.by_id.get(key[0]), self._declared[key].where
+            client = self._clients.by_id.get(key[0])
+            where = self._declared[key].where
             if client is not None and key in self._demands.awaiting:
                 client.link.send(LeaseInfeasible(key[1], missing, waits=True))
             elif client is not None:
@@ -411,7 +429,8 @@ class ClusterDemand:
         client = self._clients.by_id.get(level.key[0])
         if client is None:
             return
-        peers, traces = self._peers.alive, self._traces
+        peers = self._peers.alive
+        traces = self._traces
         demand = self._message(level, arguments)
         if level.last:
             self._declared.pop(level.key, None)
@@ -428,7 +447,15 @@ class ClusterDemand:
             return LeaseDemand(level.key[1], 0, last=True)
         first = self._declared[level.key]
         return LeaseDemand(
-            first.class_id, level.leases, first.resources, first.name, first.environment, first.retriable,
-            spread=first.spread and bool(self._peers.alive), arguments=dict(arguments),
-            priority=self._demands.priority_of(level.key), heap_bytes=first.heap_bytes, takes_fences=first.takes_fences,
-        )  # fmt: skip
+            first.class_id,
+            level.leases,
+            first.resources,
+            first.name,
+            first.environment,
+            first.retriable,
+            spread=first.spread and bool(self._peers.alive),
+            arguments=dict(arguments),
+            priority=self._demands.priority_of(level.key),
+            heap_bytes=first.heap_bytes,
+            takes_fences=first.takes_fences,
+        )

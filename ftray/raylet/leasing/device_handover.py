@@ -63,9 +63,15 @@ class _Waiter(msgspec.Struct):
 
 class DeviceHandover:
     def __init__(
-        self, reactor: Reactor, node_id: bytes, clients: Clients, processes: Processes, pool: WorkerPool,
-        scheduler: LeaseScheduler, dispatch_soon: Callable[[], None],
-    ) -> None:  # fmt: skip
+        self,
+        reactor: Reactor,
+        node_id: bytes,
+        clients: Clients,
+        processes: Processes,
+        pool: WorkerPool,
+        scheduler: LeaseScheduler,
+        dispatch_soon: Callable[[], None],
+    ) -> None:
         self._reactor = reactor
         self._node_id = node_id
         self._clients = clients

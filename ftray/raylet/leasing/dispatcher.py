@@ -27,11 +27,24 @@ RETRY_MS = 50
 
 class Dispatcher:
     def __init__(
-        self, reactor: Reactor, status: NodeStatus, clients: Clients, processes: Processes, leases: Leases,
-        actors: Actors, groups: PlacementGroups, demand: ClusterDemand,
-    ) -> None:  # fmt: skip
-        self._reactor, self._status, self._clients, self._processes = reactor, status, clients, processes
-        self._leases, self._actors, self._groups, self._demand = leases, actors, groups, demand
+        self,
+        reactor: Reactor,
+        status: NodeStatus,
+        clients: Clients,
+        processes: Processes,
+        leases: Leases,
+        actors: Actors,
+        groups: PlacementGroups,
+        demand: ClusterDemand,
+    ) -> None:
+        self._reactor = reactor
+        self._status = status
+        self._clients = clients
+        self._processes = processes
+        self._leases = leases
+        self._actors = actors
+        self._groups = groups
+        self._demand = demand
         self.on_dispatched: Event[[]] = Event()
         """Free resources may have changed."""
         self._retry = Debounced(reactor, leases.dispatch_soon)
@@ -41,7 +54,9 @@ class Dispatcher:
             return
         if self._groups.bundles.returning:
             self._groups.finish_returns()
-        now_ms, pool, scheduler = self._reactor.now_ms(), self._leases.pool, self._leases.scheduler
+        now_ms = self._reactor.now_ms()
+        pool = self._leases.pool
+        scheduler = self._leases.scheduler
         grants_max = UNSERVED_MAX - pool.requests if now_ms < self._status.task_deadline_ms else 0
         for grant in scheduler.dispatch(now_ms, grants_max):
             if isinstance(grant, Grant):

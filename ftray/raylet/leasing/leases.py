@@ -47,13 +47,30 @@ IDLE_EXIT = "idle"
 
 class Leases:
     def __init__(
-        self, reactor: Reactor, info: NodeInfo, status: NodeStatus, clients: Clients, traces: Traces,
-        processes: Processes, pool: WorkerPool, scheduler: LeaseScheduler, pulls: PullManager, setups: WorkerSetups,
+        self,
+        reactor: Reactor,
+        info: NodeInfo,
+        status: NodeStatus,
+        clients: Clients,
+        traces: Traces,
+        processes: Processes,
+        pool: WorkerPool,
+        scheduler: LeaseScheduler,
+        pulls: PullManager,
+        setups: WorkerSetups,
         preloading: Preloading,
-    ) -> None:  # fmt: skip
-        self._reactor, self._info, self._status, self._clients, self._traces = reactor, info, status, clients, traces
-        self._processes, self._pulls, self._setups = processes, pulls, setups
-        self.pool, self.scheduler, self.preloading = pool, scheduler, preloading
+    ) -> None:
+        self._reactor = reactor
+        self._info = info
+        self._status = status
+        self._clients = clients
+        self._traces = traces
+        self._processes = processes
+        self._pulls = pulls
+        self._setups = setups
+        self.pool = pool
+        self.scheduler = scheduler
+        self.preloading = preloading
         self.on_dispatch_due: Event[[]] = Event()
         self.dispatch_soon = Debounced(reactor, self.on_dispatch_due.emit).schedule
         self.on_lease_lost: Event[[TaskLease]] = Event()
@@ -355,7 +372,9 @@ class Leases:
         meaning = use.environment.resolved if use.environment is not None else ""
         assigned = m.WorkerAssigned(worker.job_id, environment=meaning, num_cpus=use.num_cpus)
         if job is not None:
-            assigned.sys_path, assigned.cwd, assigned.namespace = job.sys_path, job.cwd, job.namespace
+            assigned.sys_path = job.sys_path
+            assigned.cwd = job.cwd
+            assigned.namespace = job.namespace
         if self._info.gpus.ids:
             assigned.gpu_variables, assigned.gpu_ids = self._info.gpus.shown(gpus)
         for kind, on_node in self._info.accelerators.items():
@@ -409,11 +428,20 @@ class Leases:
         """The scheduler has allocated a lease's resources: requests a worker for it."""
         owner = self._clients.owner(grant.client)
         retriable = owner is None or grant.class_id not in owner.not_retriable
-        cpus, environment = cpus_of(grant.resources), self._setups.of_class(owner, grant.class_id)
+        cpus = cpus_of(grant.resources)
+        environment = self._setups.of_class(owner, grant.class_id)
         lease = self.by_id[grant.lease_id] = TaskLease(
-            grant.lease_id, grant.client, grant.class_id, grant.job_id, retriable, cpus, grant.gpus, environment,
-            grant.heap_bytes, backfill_ms=grant.backfill_ms,
-        )  # fmt: skip
+            grant.lease_id,
+            grant.client,
+            grant.class_id,
+            grant.job_id,
+            retriable,
+            cpus,
+            grant.gpus,
+            environment,
+            grant.heap_bytes,
+            backfill_ms=grant.backfill_ms,
+        )
         self._request_worker_for(lease)
 
     def _request_worker_for(self, lease: TaskLease) -> None:
@@ -452,11 +480,18 @@ class Leases:
         self.on_granting.emit(lease, owner)
         owner.link.send(
             m.LeaseGranted(
-                lease.class_id, lease.lease_id, client.worker_id, client.endpoint, node_id, client.pid, once,
+                lease.class_id,
+                lease.lease_id,
+                client.worker_id,
+                client.endpoint,
+                node_id,
+                client.pid,
+                once,
                 left_ms=(ends_s - system.wall_time()) * 1000.0 if ends_s else None,
-                fenceable=lease.scoreboard is not None, backfill_ms=lease.backfill_ms,
+                fenceable=lease.scoreboard is not None,
+                backfill_ms=lease.backfill_ms,
             )
-        )  # fmt: skip
+        )
         lease.is_granted = True
         self.on_sent.emit(lease, client)
 

@@ -32,8 +32,12 @@ KINDS_ASKED = 16
 
 class NodeSearch:
     def __init__(self, gcs: GcsClient, peers: PeerNodes, far: FarNodes, demands: Demands) -> None:
-        self._gcs, self._peers, self._far, self._demands = gcs, peers, far, demands
-        self._waited_ms, self._move_ms = 0.0, MOVE_MS.first
+        self._gcs = gcs
+        self._peers = peers
+        self._far = far
+        self._demands = demands
+        self._waited_ms = 0.0
+        self._move_ms = MOVE_MS.first
         self._first_kind = 0
         self._groups: dict[bytes, list[bytes] | None] = {}
         """Watched placement groups, with their nodes once they are known."""
@@ -58,19 +62,23 @@ class NodeSearch:
 
     def on_checked(self, elapsed_ms: float) -> bool:
         """Returns whether to divide again."""
-        view, waiting = self._demands.view, self._demands.waiting()
+        view = self._demands.view
+        waiting = self._demands.waiting()
         view.age(elapsed_ms)
         self._follow_groups([request for request, _, _ in waiting])
         wanted = [
-            RoomWanted(request.amounts(), where, count) for request, where, count in waiting
+            RoomWanted(request.amounts(), where, count)
+            for request, where, count in waiting
             if view.has_unwatched(request, where)
-        ]  # fmt: skip
+        ]
         unaided = bool(wanted) and self._far.unanswered > 1
         if wanted:
             first = self._first_kind = (self._first_kind + KINDS_ASKED) % len(wanted)
             self._far.find_room((wanted[first:] + wanted[:first])[:KINDS_ASKED])
         if not waiting:
-            self._waited_ms, self._move_ms, view.queue_start = 0.0, MOVE_MS.first, 0
+            self._waited_ms = 0.0
+            self._move_ms = MOVE_MS.first
+            view.queue_start = 0
             return False
         self._waited_ms += elapsed_ms
         if self._waited_ms < self._move_ms and not unaided:

@@ -36,8 +36,12 @@ class PlacementGroups:
     def __init__(
         self, reactor: Reactor, status: NodeStatus, gcs: GcsClient, clients: Clients, leases: Leases, actors: Actors
     ) -> None:
-        self._reactor, self._status, self._gcs = reactor, status, gcs
-        self._clients, self._leases, self._actors = clients, leases, actors
+        self._reactor = reactor
+        self._status = status
+        self._gcs = gcs
+        self._clients = clients
+        self._leases = leases
+        self._actors = actors
         self.bundles = NodeBundles(leases.scheduler, gcs.node_id)
         self._fenced = False
         """Until the node rejoins, requests are for its previous incarnation."""

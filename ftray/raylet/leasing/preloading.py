@@ -73,8 +73,12 @@ class Preloading:
     def __init__(
         self, reactor: Reactor, info: NodeInfo, gcs: GcsClient, clients: Clients, processes: Processes, pool: WorkerPool
     ) -> None:
-        self._reactor, self._info, self._gcs = reactor, info, gcs
-        self._clients, self._processes, self._pool = clients, processes, pool
+        self._reactor = reactor
+        self._info = info
+        self._gcs = gcs
+        self._clients = clients
+        self._processes = processes
+        self._pool = pool
         self._planner = Planner(0, 0)
         self.uses: dict[bytes, Use] = {}
         """The latest of each worker."""
@@ -93,7 +97,8 @@ class Preloading:
     @property
     def _is_on(self) -> bool:
         config = self._reactor.config  # A node adopts the cluster's when it joins.
-        self._planner.servers_max, self._planner.idle_ms = config.preload_servers_max, config.preload_idle_ms
+        self._planner.servers_max = config.preload_servers_max
+        self._planner.idle_ms = config.preload_idle_ms
         return bool(config.preload_libraries) and system.owns_interpreter
 
     # --- workers that are needed -------------------------------------------------------------------------------------
@@ -181,7 +186,8 @@ class Preloading:
 
     def on_worker_gone(self, worker_id: bytes) -> None:
         self._importing.discard(worker_id)
-        use, profile = self.uses.pop(worker_id, None), self._importers.pop(worker_id, None)
+        use = self.uses.pop(worker_id, None)
+        profile = self._importers.pop(worker_id, None)
         if use is not None and profile is not None and self._is_running(use.job_id):
             self._planner.on_importer_gone(profile, use.work, self._reactor.now_ms())
             self._run_effects()
@@ -193,12 +199,14 @@ class Preloading:
         if self._info.address and count < SHARED_MAX:
             self._shared[use.job_id] = count + 1
             modules = tuple(self._planner.jobs[use.job_id].by_code[use.code])
-            key, value = content_hash(use.code.encode()), msgspec.msgpack.encode(SharedImports(use.code, modules))
+            key = content_hash(use.code.encode())
+            value = msgspec.msgpack.encode(SharedImports(use.code, modules))
             self._gcs.command(JobKvPut(use.job_id, IMPORTS, use.job_id + key, value, True), lambda result: None)
 
     def on_remote_job(self, job_id: bytes) -> None:
         if self._is_on:
-            learn, prefix = partial(self._learn_shared, job_id), kv_key(IMPORTS, job_id)
+            learn = partial(self._learn_shared, job_id)
+            prefix = kv_key(IMPORTS, job_id)
             self._gcs.read_all(Table.KV, learn, lambda code, text: None, cached=True, prefix=prefix)
 
     def _learn_shared(self, job_id: bytes, records: dict[bytes, Record]) -> None:
@@ -216,7 +224,8 @@ class Preloading:
             self.pids[report.server_id] = report.pid
             size_bytes = limit_bytes = 0
             with contextlib.suppress(OSError):  # out of descriptors
-                size_bytes, limit_bytes = process_bytes(report.pid), self._limit_bytes()
+                size_bytes = process_bytes(report.pid)
+                limit_bytes = self._limit_bytes()
             log.info("library server %d (pid %d) is ready, with %d MB", report.server_id, report.pid, size_bytes >> 20)
             for module, error in report.skipped.items():
                 log.info("%s is not preloaded: %s", module, error)
@@ -268,7 +277,8 @@ class Preloading:
         return (job := self._clients.jobs.get(job_id)) is not None and not job.ended
 
     def _advance(self) -> None:
-        planner, now_ms = self._planner, self._reactor.now_ms()
+        planner = self._planner
+        now_ms = self._reactor.now_ms()
         is_quiet = not self._importing and not self._pool.requests
         planner.advance(now_ms, planner.is_waiting_for_cpu(now_ms) and is_quiet and self._has_free_cpu())
         self._run_effects()

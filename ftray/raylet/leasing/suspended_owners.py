@@ -18,7 +18,8 @@ class SuspendedOwners:
     """`is_waiting(lease_id)` says whether a lease's worker lends its CPU by itself."""
 
     def __init__(self, scheduler: LeaseScheduler, is_waiting: Callable[[int], bool]) -> None:
-        self._scheduler, self._is_waiting = scheduler, is_waiting
+        self._scheduler = scheduler
+        self._is_waiting = is_waiting
         self._demands: dict[bytes, dict[int, int]] = {}
         """By owner and class, the number of leases that were wanted."""
         self.lent: dict[int, bytes] = {}

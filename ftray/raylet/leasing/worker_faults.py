@@ -17,7 +17,10 @@ STDERR_CHARS_MAX = 1_000
 
 class WorkerFaults:
     def __init__(self, node_id: bytes, status: NodeStatus, exits: ExitRecords, history: HistoryWriter) -> None:
-        self._node_id, self._status, self._exits, self._history = node_id, status, exits, history
+        self._node_id = node_id
+        self._status = status
+        self._exits = exits
+        self._history = history
 
     def on_worker_gone(self, worker: Client, activity: str) -> None:
         out_of_memory = worker.kill_cause is KillCause.MEMORY
@@ -35,11 +38,15 @@ class WorkerFaults:
             kind = "OutOfMemoryError" if out_of_memory else "WorkerCrashedError"
             self._history.record(
                 Event(
-                    now_s, "worker_out_of_memory" if out_of_memory else "worker_crashed",
+                    now_s,
+                    "worker_out_of_memory" if out_of_memory else "worker_crashed",
                     f"worker pid {worker.pid} on node {short(self._node_id)} {how}{doing}",
-                    worker_fault(worker.worker_id), self._node_id, worker.worker_id, worker.job_id,
+                    worker_fault(worker.worker_id),
+                    self._node_id,
+                    worker.worker_id,
+                    worker.job_id,
                     error=Error.clipped(kind, how, details, STDERR_CHARS_MAX),
                 )
-            )  # fmt: skip
+            )
 
         self._exits.wait(worker.worker_id, EXIT_STATUS_WAIT_MS, record)

@@ -67,11 +67,20 @@ class Setup(msgspec.Struct, eq=False):
 
 class WorkerSetups:
     def __init__(
-        self, reactor: Reactor, clients: Clients, processes: Processes, pool: WorkerPool, exits: ExitRecords,
+        self,
+        reactor: Reactor,
+        clients: Clients,
+        processes: Processes,
+        pool: WorkerPool,
+        exits: ExitRecords,
         environments: Environments,
-    ) -> None:  # fmt: skip
-        self._reactor, self._clients, self._processes, self._pool = reactor, clients, processes, pool
-        self._exits, self._environments = exits, environments
+    ) -> None:
+        self._reactor = reactor
+        self._clients = clients
+        self._processes = processes
+        self._pool = pool
+        self._exits = exits
+        self._environments = environments
         self.on_failed: Event[[Client, LeaseEnvironmentFailed]] = Event()
         self.classes: dict[Client, dict[int, ClassEnvironment]] = {}
         """By client and scheduling class, for those that have an environment."""

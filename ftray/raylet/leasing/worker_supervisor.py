@@ -28,11 +28,24 @@ LINGER_MS = 50
 
 class WorkerSupervisor:
     def __init__(
-        self, reactor: Reactor, status: NodeStatus, gcs: GcsClient, clients: Clients, processes: Processes,
-        exits: ExitRecords, leases: Leases, actors: Actors,
-    ) -> None:  # fmt: skip
-        self._reactor, self._status, self._gcs, self._clients = reactor, status, gcs, clients
-        self._processes, self._exits, self._leases, self._actors = processes, exits, leases, actors
+        self,
+        reactor: Reactor,
+        status: NodeStatus,
+        gcs: GcsClient,
+        clients: Clients,
+        processes: Processes,
+        exits: ExitRecords,
+        leases: Leases,
+        actors: Actors,
+    ) -> None:
+        self._reactor = reactor
+        self._status = status
+        self._gcs = gcs
+        self._clients = clients
+        self._processes = processes
+        self._exits = exits
+        self._leases = leases
+        self._actors = actors
         self.on_start_failures: Event[[list[str]]] = Event()
         """Workers keep dying before they register. The first line is a summary."""
         self.on_reaped: Event[[bytes]] = Event()
@@ -52,7 +65,8 @@ class WorkerSupervisor:
     def on_worker_gone(self, client: Client, activity: str, has_successor: bool) -> None:
         """Reports the death to the GCS if the worker served a job, since it may own actors and objects. For an actor,
         `Actors` reports first."""
-        worker_id, node_id = client.worker_id, self._gcs.node_id
+        worker_id = client.worker_id
+        node_id = self._gcs.node_id
         wait_ms = self._actors.on_worker_gone(client)
         self._leases.on_worker_gone(worker_id, client)
 

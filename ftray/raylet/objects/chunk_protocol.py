@@ -140,7 +140,9 @@ class SpilledObject:
     """Reads a spilled object sequentially. Raises OSError."""
 
     def __init__(self, services: Services, path: str, size: int) -> None:
-        self._services, self._path, self._size = services, path, size
+        self._services = services
+        self._path = path
+        self._size = size
         self._fd = -1
         self._at = 0
         self.checksum = 0

@@ -48,7 +48,8 @@ class PartialObject:
         """The current source's address, and the scope that cancels the request."""
         self.whole: bool | None = None
         """Whether the transfer succeeded; None until it ends."""
-        self._arena, self._services = arena, services
+        self._arena = arena
+        self._services = services
         self._file: _NewFile | None = None
         self._checksums: dict[int, tuple[int, int]] = {}
         """Chunk offset -> length and checksum."""
@@ -77,7 +78,8 @@ class PartialObject:
 
     async def receive(self, stream: Stream) -> None:
         """Receives all missing chunks. Raises OSError for a misplaced or damaged chunk."""
-        plan, fetch = self.plan, self.fetch
+        plan = self.plan
+        fetch = self.fetch
         if fetch.path and self._file is None:
             self._file = await on_disk(self._services, _NewFile, fetch.path)
         while not plan.whole:
@@ -135,7 +137,8 @@ class PartialObject:
         self._check()
 
     async def _feed(self, stream: Stream, at: int) -> None:
-        plan, offset = self.plan, self.fetch.offset
+        plan = self.plan
+        offset = self.fetch.offset
         while at < plan.have or self.whole is None:
             if at == plan.have:
                 await self._changed.park()

@@ -26,12 +26,16 @@ class Prefetches:
     def __init__(
         self, node_id: bytes, clients: Clients, peers: PeerNodes, prefetch: Callable[[Client, PrefetchObjects], None]
     ) -> None:
-        self._node_id, self._clients, self._peers, self._prefetch = node_id, clients, peers, prefetch
+        self._node_id = node_id
+        self._clients = clients
+        self._peers = peers
+        self._prefetch = prefetch
         self._open: dict[bytes, dict[tuple[bytes, int], PrefetchObjects]] = {}
         """Unanswered requests, by node, then by local client and request number."""
 
     def on_request(self, client: Client, message: PrefetchObjects) -> None:
-        node_id, peers = message.node_id, self._peers
+        node_id = message.node_id
+        peers = self._peers
         if node_id == self._node_id:
             self._prefetch(client, message)
         elif node_id in peers.dead:

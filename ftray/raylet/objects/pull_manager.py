@@ -123,12 +123,26 @@ class PullManager:
     `on_taken_over(object_id, owner)` is called when a fetched copy has become a primary one."""
 
     def __init__(
-        self, reactor: Reactor, node_id: bytes, status: NodeStatus, traces: Traces, peers: PeerNodes,
-        store: StoreService, copies: RemoteCopies, transfers: Transfers, demand: Callable[[Client, LeaseDemand], None],
+        self,
+        reactor: Reactor,
+        node_id: bytes,
+        status: NodeStatus,
+        traces: Traces,
+        peers: PeerNodes,
+        store: StoreService,
+        copies: RemoteCopies,
+        transfers: Transfers,
+        demand: Callable[[Client, LeaseDemand], None],
         on_taken_over: Callable[[bytes, bytes], None],
-    ) -> None:  # fmt: skip
-        self._reactor, self._node_id, self._status, self._traces = reactor, node_id, status, traces
-        self._peers, self._store, self._copies, self._demand = peers, store, copies, demand
+    ) -> None:
+        self._reactor = reactor
+        self._node_id = node_id
+        self._status = status
+        self._traces = traces
+        self._peers = peers
+        self._store = store
+        self._copies = copies
+        self._demand = demand
         self._queue = PullQueue(store.arena.size_bytes // STORE_SHARE)
         self._places: dict[bytes, RemoteLocation] = {}
         self._requests: dict[bytes, list[_Request]] = {}
@@ -331,7 +345,8 @@ class PullManager:
 
     def find(self, client: Client, message: m.FindCopies) -> None:
         """Finds any copy of objects that their owner cannot read at the known location, and makes it primary."""
-        own, store = self._node_id, self._store
+        own = self._node_id
+        store = self._store
         is_named = own in message.origins
         found = {i: own for i, x in enumerate(message.object_ids) if store.has_copy(x, is_named) and store.promote(x)}
         sizes = {position: store.table.size_of(message.object_ids[position]) for position in found}
@@ -340,7 +355,8 @@ class PullManager:
         def searched(where: dict[bytes, Copy], unanswered: tuple[bytes, ...]) -> None:
             by_node: dict[bytes, list[bytes]] = {}
             for object_id, (node_id, size) in where.items():
-                found[left[object_id]], sizes[left[object_id]] = node_id, size
+                found[left[object_id]] = node_id
+                sizes[left[object_id]] = size
                 by_node.setdefault(node_id, []).append(object_id)
             for node_id, ids in by_node.items():
                 self._peers.send(node_id, PromoteCopies(tuple(ids)))
@@ -461,7 +477,8 @@ class PullManager:
         self._stop_forwarding(number)
         object_id = self._fetching.pop(number)
         self._store.abort(self._fetcher, m.AbortObject(object_id, disk_error, disk_full))
-        waited_ms, now_ms = 0.0, self._reactor.now_ms()
+        waited_ms = 0.0
+        now_ms = self._reactor.now_ms()
         if disk_error:
             waited_ms = max(now_ms - self._disk_failed_ms.setdefault(object_id, now_ms), 1.0)
         self._allocate(self._queue.pulls[object_id], waited_ms)
@@ -598,7 +615,8 @@ class PullManager:
         if offset == -1:
             self.transfers.send(request.number, None)
             return
-        requesters, place = self._requesters_of(object_id), 0
+        requesters = self._requesters_of(object_id)
+        place = 0
         if request.near or request.origin or size < BROADCAST_BYTES:
             requesters.copied.add(request.node_id)
         else:

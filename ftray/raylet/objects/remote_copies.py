@@ -26,15 +26,20 @@ class RemoteCopies:
     def __init__(
         self, reactor: Reactor, node_id: bytes, clients: Clients, peers: PeerNodes, store: StoreService
     ) -> None:
-        self._node_id, self._clients, self._peers, self._store = node_id, clients, peers, store
+        self._node_id = node_id
+        self._clients = clients
+        self._peers = peers
+        self._store = store
         self._searches = CopySearches(reactor)
         self._dropped: list[bytes] = []
         self._send_dropped_soon = Debounced(reactor, self._send_dropped).schedule
 
     def find(
-        self, object_ids: tuple[bytes, ...], done: Callable[[dict[bytes, Copy], tuple[bytes, ...]], None],
+        self,
+        object_ids: tuple[bytes, ...],
+        done: Callable[[dict[bytes, Copy], tuple[bytes, ...]], None],
         origins: tuple[bytes, ...] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Looks for copies on the linked nodes, which include all that store objects of a local owner. `done` gets a
         copy of each object that was found, and the nodes that did not answer and may still have one. Those of `origins`
         count until they are dead."""
@@ -59,7 +64,8 @@ class RemoteCopies:
             self._send_dropped_soon(DROP_BATCH_MS_PER_NODE * len(self._peers.alive))
 
     def _send_dropped(self) -> None:
-        message, self._dropped = DropCopies(tuple(self._dropped)), []
+        message = DropCopies(tuple(self._dropped))
+        self._dropped = []
         for node_id in self._peers.alive:
             self._peers.send(node_id, message)
 

@@ -38,12 +38,24 @@ class Replicas:
     """`linked_stores()` returns the used share of the stores of the linked nodes."""
 
     def __init__(
-        self, reactor: Reactor, info: NodeInfo, clients: Clients, peers: PeerNodes,
-        store: StoreService, pulls: PullManager, copies: RemoteCopies, linked_stores: Callable[[], dict[bytes, float]],
-    ) -> None:  # fmt: skip
+        self,
+        reactor: Reactor,
+        info: NodeInfo,
+        clients: Clients,
+        peers: PeerNodes,
+        store: StoreService,
+        pulls: PullManager,
+        copies: RemoteCopies,
+        linked_stores: Callable[[], dict[bytes, float]],
+    ) -> None:
         node_id = info.node_id
-        self._reactor, self._node_id, self._clients, self._peers = reactor, node_id, clients, peers
-        self._store, self._pulls, self._copies = store, pulls, copies
+        self._reactor = reactor
+        self._node_id = node_id
+        self._clients = clients
+        self._peers = peers
+        self._store = store
+        self._pulls = pulls
+        self._copies = copies
         self._logic = logic = Replication(
             node_id, peers.domains, lambda: {**linked_stores(), node_id: store.used_share}, self._is_reachable
         )
@@ -75,9 +87,16 @@ class Replicas:
                 self._logic.on_drained(message.object_id, message.drained_from, node_id)
             nodes = []
         self._logic.declare(
-            client.worker_id, message.object_id, message.request, message.size, message.count, nodes,
-            self._reactor.now_ms() + message.wait_ms, message.attempt, message.verify,
-        )  # fmt: skip
+            client.worker_id,
+            message.object_id,
+            message.request,
+            message.size,
+            message.count,
+            nodes,
+            self._reactor.now_ms() + message.wait_ms,
+            message.attempt,
+            message.verify,
+        )
         self._plan_soon()
 
     def free(self, client: Client, message: FreeObjects) -> None:
@@ -227,7 +246,8 @@ class Replicas:
             self._peers.send(clear.node_id, CopiesFreed(clear.owner, (clear.object_id,), clear.attempt))
 
     def _on_found(self, search: Search, found: dict[bytes, Copy], unanswered: tuple[bytes, ...]) -> None:
-        copy, copies = found.get(search.object_id), self._logic.sets.get(search.object_id)
+        copy = found.get(search.object_id)
+        copies = self._logic.sets.get(search.object_id)
         same = copy is not None and copies is not None and copy.size == copies.size
         self._logic.on_searched(search, copy.node_id if copy is not None and same else None)
         self._plan_soon()

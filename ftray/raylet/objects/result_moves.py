@@ -30,11 +30,20 @@ REPORT_AFTER_MS = 1_000.0
 
 class ResultMoves:
     def __init__(
-        self, reactor: Reactor, node_id: bytes, peers: PeerNodes, store: StoreService, pulls: PullManager,
+        self,
+        reactor: Reactor,
+        node_id: bytes,
+        peers: PeerNodes,
+        store: StoreService,
+        pulls: PullManager,
         copies: RemoteCopies,
-    ) -> None:  # fmt: skip
-        self._reactor, self._node_id, self._peers, self._store = reactor, node_id, peers, store
-        self._pulls, self._copies = pulls, copies
+    ) -> None:
+        self._reactor = reactor
+        self._node_id = node_id
+        self._peers = peers
+        self._store = store
+        self._pulls = pulls
+        self._copies = copies
         self._pending: PendingRequests[bool] = PendingRequests()
 
     def on_move(self, client: Client, message: MoveResult) -> None:
@@ -46,7 +55,8 @@ class ResultMoves:
             client.link.send(ResultMoved(message.request, moved))
 
         node_id = message.node_id
-        number, reachable = self._pending.add(node_id, on_end), self._peers.reachable(node_id) is not None
+        number = self._pending.add(node_id, on_end)
+        reachable = self._peers.reachable(node_id) is not None
         wait_ms = WAIT_MS + message.size / BYTES_PER_MS if reachable else 0.0
         timer = self._reactor.call_later(wait_ms, partial(self._pending.answer, node_id, number, False))
         if reachable:  # The number is negated, which tells the answer from those for replicas and drains.

@@ -39,7 +39,10 @@ Answer = tuple[m.SlicesRead, bytes]
 
 class SliceReads:
     def __init__(self, services: Services, peers: PeerNodes, store: StoreService, transfers: Transfers) -> None:
-        self._services, self._peers, self._store, self._transfers = services, peers, store, transfers
+        self._services = services
+        self._peers = peers
+        self._store = store
+        self._transfers = transfers
         self._reader: Any = InternalClient(b"slices", self._on_store_reply)
         self._pinning: dict[int, trio.MemorySendChannel[m.ObjectsPinned]] = {}
         self._number = 0
@@ -58,7 +61,8 @@ class SliceReads:
     async def _read_for(self, client: Client, message: m.ReadSlices) -> None:
         node_id = message.node_id
         with self._services.locked():
-            peer, is_here = self._peers.reachable(node_id), all(map(self._store.has, message.wanted))
+            peer = self._peers.reachable(node_id)
+            is_here = all(map(self._store.has, message.wanted))
         try:
             if is_here:
                 answer, data = await self._read_here(message)
@@ -67,10 +71,8 @@ class SliceReads:
                     raise OSError(self._peers.dead.get(node_id, f"node {short(node_id)} is unreachable"))
                 answer, data = await self._transfers.exchange(peer.address, partial(_ask, message))
         except (OSError, FtrayError) as error:
-            answer, data = (
-                m.SlicesRead(message.request, (), dict.fromkeys(message.wanted, str(error)), m.UNREACHABLE),
-                b"",
-            )
+            answer = m.SlicesRead(message.request, (), dict.fromkeys(message.wanted, str(error)), m.UNREACHABLE)
+            data = b""
         with self._services.locked():
             self._sources -= Counter([node_id])
             client.link.send(answer, data)

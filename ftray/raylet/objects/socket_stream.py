@@ -27,7 +27,8 @@ ENCRYPTED_BYTES = 112 << 10
 """With TLS the data passes through this process, in pieces that stay in the processor's cache."""
 YIELD_BYTES = 4 << 20
 """A transfer lets other tasks run after so many bytes, which take one or two milliseconds."""
-BATCH_BYTES, BATCH_BYTES_MIN = 2 << 20, 64 << 10
+BATCH_BYTES = 2 << 20
+BATCH_BYTES_MIN = 64 << 10
 BATCH_WAIT_S = 0.005
 
 
@@ -129,7 +130,8 @@ class Stream:
         """Acknowledgements count as progress: on a slow network the send buffer takes over `SILENCE_S` to drain."""
         self._moved = 0
         ready = trio.lowlevel.wait_writable if writable else trio.lowlevel.wait_readable
-        acked, deadline = -1, trio.current_time() + SILENCE_S
+        acked = -1
+        deadline = trio.current_time() + SILENCE_S
         while trio.current_time() < deadline:
             with trio.move_on_after(SILENCE_S / 10):
                 await ready(self.sock)

@@ -43,7 +43,10 @@ class SpillFiles:
     """Runs spill, restore and removal jobs. All methods and `on_done` are called under the reactor's lock."""
 
     def __init__(self, services: Services, directory: str, arena: Arena, on_done: Callable[[list[Done]], None]) -> None:
-        self._services, self._directory, self._arena, self._on_done = services, directory, arena, on_done
+        self._services = services
+        self._directory = directory
+        self._arena = arena
+        self._on_done = on_done
         self._writes: deque[Job] = deque()
         self._reads: deque[Job] = deque()
         self._removals: deque[tuple[int, ...]] = deque()

@@ -68,12 +68,21 @@ class StoreService:
     """
 
     def __init__(
-        self, reactor: Reactor, services: Services, arena: Arena, node_id: bytes, spill_directory: str,
-        on_full: Callable[[str], None], on_remote_owner: Callable[[bytes, bytes], None],
+        self,
+        reactor: Reactor,
+        services: Services,
+        arena: Arena,
+        node_id: bytes,
+        spill_directory: str,
+        on_full: Callable[[str], None],
+        on_remote_owner: Callable[[bytes, bytes], None],
         on_sealed: Callable[[Client, bytes], None],
-    ) -> None:  # fmt: skip
-        self._on_full, self._on_remote_owner, self._on_sealed = on_full, on_remote_owner, on_sealed
-        self._reactor, self._services = reactor, services
+    ) -> None:
+        self._on_full = on_full
+        self._on_remote_owner = on_remote_owner
+        self._on_sealed = on_sealed
+        self._reactor = reactor
+        self._services = services
         self._node_id = node_id
         self._config = reactor.config
         self._store = SpillingStore(arena.size_bytes, limits_of(reactor.config, arena.size_bytes))
@@ -111,9 +120,16 @@ class StoreService:
             self._remote_owners.setdefault(message.owner, message.owner_node)  # an old reference names the former node
             self._on_remote_owner(message.owner, self._remote_owners[message.owner])
         self._store.create(
-            (client, message.request, message.size, message.more), message.object_id, message.size, client.worker_id,
-            message.owner, self._reactor.now_ms(), primary, message.attempt, message.waited_ms,
-        )  # fmt: skip
+            (client, message.request, message.size, message.more),
+            message.object_id,
+            message.size,
+            client.worker_id,
+            message.owner,
+            self._reactor.now_ms(),
+            primary,
+            message.attempt,
+            message.waited_ms,
+        )
         self._run_effects()
 
     def seal(self, client: Client, message: m.SealObject) -> None:
@@ -365,7 +381,8 @@ class StoreService:
         if (now_ms := self._reactor.now_ms()) < self._measure_disk_ms:
             return
         self._measure_disk_ms = now_ms + MEASURE_DISK_MS
-        limits, path = limits_of(self._config, self.table.capacity_bytes), self._spill_directory
+        limits = limits_of(self._config, self.table.capacity_bytes)
+        path = self._spill_directory
         while not system.exists(path) and path != (parent := os.path.dirname(path)):
             path = parent
         with contextlib.suppress(OSError):  # A write reports it.

@@ -126,13 +126,23 @@ class Transfers:
     """
 
     def __init__(
-        self, reactor: Reactor, services: Services, arena: Arena, node_id: bytes,
-        on_event: Callable[[Fetched | Requested | Sent], None], address_of: Callable[[bytes], str | None],
+        self,
+        reactor: Reactor,
+        services: Services,
+        arena: Arena,
+        node_id: bytes,
+        on_event: Callable[[Fetched | Requested | Sent], None],
+        address_of: Callable[[bytes], str | None],
         serve_slices: Callable[[Stream], Awaitable[int]],
-    ) -> None:  # fmt: skip
-        self._on_event, self._address_of, self._serve_slices = on_event, address_of, serve_slices
+    ) -> None:
+        self._on_event = on_event
+        self._address_of = address_of
+        self._serve_slices = serve_slices
         self._exchanges: list[tuple[str, trio.CancelScope]] = []
-        self._reactor, self._services, self._arena, self._node_id = reactor, services, arena, node_id
+        self._reactor = reactor
+        self._services = services
+        self._arena = arena
+        self._node_id = node_id
         self.sent_bytes_total = 0
         """Bytes sent over the network in completed transfers."""
         self._scopes: dict[int, trio.CancelScope] = {}
@@ -225,7 +235,8 @@ class Transfers:
 
     async def _fetch_from_sources(self, arriving: PartialObject) -> Fetched:
         """Tries the plan's sources in turn until the object is complete."""
-        fetch, plan = arriving.fetch, arriving.plan
+        fetch = arriving.fetch
+        plan = arriving.plan
         had = plan.have
         while True:
             address = fetch.address if plan.asks == plan.origin else self._address_of(plan.asks)
@@ -259,7 +270,8 @@ class Transfers:
         raise _NoCopyError("its node is dead")
 
     async def _fetch_over(self, stream: Stream, address: str, arriving: PartialObject) -> bool:
-        fetch, plan = arriving.fetch, arriving.plan
+        fetch = arriving.fetch
+        plan = arriving.plan
         whole = False
         try:
             digest = await arriving.digest(plan.have)
@@ -358,7 +370,8 @@ class Transfers:
     async def _connect(self, address: str) -> Stream:
         """A new connection, authenticated. Raises OSError, FtrayError."""
         sock = self._reactor.secured(await connect(address), server_side=False)
-        stream, reactor = Stream(sock), self._reactor
+        stream = Stream(sock)
+        reactor = self._reactor
         try:
             tune(sock)
             handshake = ClientHandshake(reactor.token, ROLE_TRANSFER, reactor.cluster_id, reactor.draw(NONCE_BYTES))
@@ -446,7 +459,8 @@ class Transfers:
 
     async def _feed(self, stream: Stream, arriving: PartialObject, request: Request) -> None:
         """Forwards an object that is still arriving."""
-        start, size = request.start, arriving.fetch.size
+        start = request.start
+        size = arriving.fetch.size
         if not arriving.may_serve(start, request.origin, request.place):
             await stream.send_all(ANSWER.pack(ABSENT, 0, 0))
         elif start and await arriving.digest(start) != request.digest:

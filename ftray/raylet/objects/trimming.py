@@ -37,9 +37,14 @@ RETRY_S = Backoff(0.02, 1.0)
 
 class Trimmer:
     def __init__(
-        self, services: Services, node_id: bytes, status: NodeStatus, clients: Clients, peers: PeerNodes,
+        self,
+        services: Services,
+        node_id: bytes,
+        status: NodeStatus,
+        clients: Clients,
+        peers: PeerNodes,
         store: StoreService,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._services = services
         self._node_id = node_id
         self._status = status

@@ -36,11 +36,22 @@ class UnreportedResults:
     """`when_decided(then, node_id)` delays a call until the successors of dead nodes' owners are known."""
 
     def __init__(
-        self, node_id: bytes, peers: PeerNodes, store: StoreService, copies: RemoteCopies, pulls: PullManager,
-        succession: NodeSuccession, when_decided: Callable[[Callable[[], object], bytes], None],
-    ) -> None:  # fmt: skip
-        self._node_id, self._peers, self._store, self._copies, self._pulls = node_id, peers, store, copies, pulls
-        self._succession, self._when_decided = succession, when_decided
+        self,
+        node_id: bytes,
+        peers: PeerNodes,
+        store: StoreService,
+        copies: RemoteCopies,
+        pulls: PullManager,
+        succession: NodeSuccession,
+        when_decided: Callable[[Callable[[], object], bytes], None],
+    ) -> None:
+        self._node_id = node_id
+        self._peers = peers
+        self._store = store
+        self._copies = copies
+        self._pulls = pulls
+        self._succession = succession
+        self._when_decided = when_decided
 
     # --- attempts that end without a reply ---------------------------------------------------------------------------
 
@@ -78,7 +89,8 @@ class UnreportedResults:
 
     def free_if_ownerless(self, object_id: bytes) -> None:
         """The store learns of a successor only once that is ready."""
-        store, succession = self._store, self._succession
+        store = self._store
+        succession = self._succession
         if succession.undecided:
             self._when_decided(partial(self.free_if_ownerless, object_id), b"")
         elif (owner := store.dead_owner_of(object_id, self._peers.dead)) is not None:

@@ -49,7 +49,8 @@ class Part:
     __slots__ = ("bytes", "folder", "name", "ready", "users", "waiters")
 
     def __init__(self, name: str, folder: str) -> None:
-        self.name, self.folder = name, folder
+        self.name = name
+        self.folder = folder
         self.ready = False
         self.bytes = 0
         """Its size; for a package, the packed size as an estimate."""
@@ -104,7 +105,9 @@ class Environment:
     )  # fmt: skip
 
     def __init__(self, key: str, env: RuntimeEnv, packages: list[Package], installation: Installation | None) -> None:
-        self.key, self.env, self.text = key, env, encode(env)
+        self.key = key
+        self.env = env
+        self.text = encode(env)
         self.timeouts_ms: dict[str, float] = {}
         """The equivalent texts that have named it, each with its setup timeout."""
         self.timeout_ms = 0.0
@@ -138,15 +141,21 @@ class Environment:
     def row(self) -> dict[str, Any]:
         state = "READY" if self.resolved else "CREATING" if self.preparing or not self.error else "FAILED"
         return {
-            "runtime_env": redacted(self.env), "success": bool(self.resolved), "state": state, "ref_cnt": self.users,
+            "runtime_env": redacted(self.env),
+            "success": bool(self.resolved),
+            "state": state,
+            "ref_cnt": self.users,
             "creation_time_ms": None if state == "CREATING" else self.creation_ms,
-            "error": self.error if state == "FAILED" else None, "size_bytes": sum(part.bytes for part in self.parts),
-        }  # fmt: skip
+            "error": self.error if state == "FAILED" else None,
+            "size_bytes": sum(part.bytes for part in self.parts),
+        }
 
 
 class Environments:
     def __init__(self, reactor: Reactor, services: Services, gcs: GcsClient, session_dir: str) -> None:
-        self._reactor, self._services, self._gcs = reactor, services, gcs
+        self._reactor = reactor
+        self._services = services
+        self._gcs = gcs
         self.by_key: dict[str, Environment] = {}
         self.root = os.path.join(session_dir, "environments")
         self._parts: OrderedDict[str, Part] = OrderedDict()
@@ -245,7 +254,8 @@ class Environments:
             return
         waiting = set(environment.packages)
         installation = environment.installation
-        began_ms, timeout_ms = self._reactor.now_ms(), environment.timeouts_ms[text]
+        began_ms = self._reactor.now_ms()
+        timeout_ms = environment.timeouts_ms[text]
         finished = False
         environment.preparing += 1
 
@@ -291,7 +301,8 @@ class Environments:
         if isinstance(part, Installation):
             self._stop_installer(part)
         if not error:
-            part.ready, part.bytes = True, size_bytes
+            part.ready = True
+            part.bytes = size_bytes
             self._bytes += size_bytes
         for done in waiters:
             done(error)
@@ -302,7 +313,8 @@ class Environments:
     # --- installations ------------------------------------------------------------------------------------------------
 
     def _install(self, environment: Environment, done: Done) -> None:
-        installation, env = environment.installation, environment.env
+        installation = environment.installation
+        env = environment.env
         assert installation is not None
         if installation.ready:
             done("")
@@ -349,7 +361,8 @@ class Environments:
             self._services.start(self._download_and_unpack, package)
 
     async def _download_and_unpack(self, package: Package) -> None:
-        error, size_bytes = "", 0
+        error = ""
+        size_bytes = 0
         try:
             chunks = await self._download(package.digest)
             size_bytes = sum(map(len, chunks))
@@ -391,9 +404,12 @@ class Environments:
         reply, replies = trio.open_memory_channel[object](1)
         with self._services.locked():
             self._gcs.read(
-                Table.KV, kv_key(PACKAGES, key), reply.send_nowait, immutable=True,
+                Table.KV,
+                kv_key(PACKAGES, key),
+                reply.send_nowait,
+                immutable=True,
                 on_error=lambda code, text: reply.send_nowait(PackageError(f"it can't be read from the GCS: {text}")),
-            )  # fmt: skip
+            )
         record = await replies.receive()
         if isinstance(record, PackageError):
             raise record

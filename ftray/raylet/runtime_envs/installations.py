@@ -51,9 +51,10 @@ def installation_key(env: RuntimeEnv) -> tuple[str, bool]:
     lines = lines_of(env.installer, field)
     used = variables_in(lines)
     variables = {
-        name: value for name, value in env.get("env_vars", {}).items()
+        name: value
+        for name, value in env.get("env_vars", {}).items()
         if name.startswith(("PIP_", "UV_")) or name in _BUILD_VARIABLES or name in used
-    }  # fmt: skip
+    }
     in_working_dir = "working_dir" in env and (
         any(map(needs_working_dir, lines))
         or any(WORKING_DIR in value for value in variables.values())
@@ -76,9 +77,13 @@ async def run_installer(request: InstallRequest) -> InstallResult:
     code = f"import sys; sys.path[:] = {sys.path!a}; from ftray.raylet.runtime_envs.installer import main; main()"
     try:
         process = await trio.lowlevel.open_process(
-            [sys.executable, "-P", "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT, start_new_session=True, cwd="/",
-        )  # fmt: skip
+            [sys.executable, "-P", "-c", code],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+            cwd="/",
+        )
     except (OSError, RuntimeError) as error:
         return InstallResult(f"the installer could not be started: {error}")
     assert process.stdin is not None and process.stdout is not None

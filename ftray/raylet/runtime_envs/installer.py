@@ -45,7 +45,9 @@ class InstallError(Exception):
 
 class Installer:
     def __init__(self, request: InstallRequest) -> None:
-        self._request, self._tool, self._field = request, request.tool, request.field
+        self._request = request
+        self._tool = request.tool
+        self._field = request.field
         self._layer = Layer(request.folder)
         self._scratch = Path(request.folder, "scratch")
         in_values = {**os.environ, WORKING_DIR: request.working_dir}
@@ -54,10 +56,12 @@ class Installer:
         self._variables = {**self._field.get("variables", {}), **self._environ}
         used = requirements.variables_in(requirements.lines_of(self._tool, self._field))
         self.secrets = [
-            value for name, value in self._variables.items()
-            if SECRET_NAME.search(name) and (name in used or name in self._env_vars or name.startswith(("PIP_", "UV_")))
+            value
+            for name, value in self._variables.items()
+            if SECRET_NAME.search(name)
+            and (name in used or name in self._env_vars or name.startswith(("PIP_", "UV_")))
             and not name.endswith("PROVIDER")
-        ]  # fmt: skip
+        ]
         self._note_secrets(*self._variables.values())
 
     def run(self) -> int:
@@ -161,7 +165,8 @@ class Installer:
 
     def _pip_install(self) -> None:
         environ = {**self._tool_environ(), "PIP_USER": "0"}
-        lines, arguments = [], []
+        lines = []
+        arguments = []
         indexes = [each for each in self._configured if each.name in ("--index-url", "--extra-index-url")]
         for option in (*indexes, *self._command_options):
             if option.name == "--proxy":
@@ -188,9 +193,12 @@ class Installer:
         path = os.pathsep.join([str(self._layer.folder / "bin"), self._environ.get("PATH", os.defpath)])
         return {
             **{name: value for name, value in self._environ.items() if name not in ("FORCE_COLOR", "UV_SYSTEM_PYTHON")},
-            "PATH": path, "VIRTUAL_ENV": str(self._layer.folder), "TMPDIR": str(self._scratch), "NO_COLOR": "1",
+            "PATH": path,
+            "VIRTUAL_ENV": str(self._layer.folder),
+            "TMPDIR": str(self._scratch),
+            "NO_COLOR": "1",
             "GIT_TERMINAL_PROMPT": "0",
-        }  # fmt: skip
+        }
 
     def _uv_environ(self, variables: Mapping[str, str]) -> dict[str, str]:
         # A shared cache would grow without limit. The empty project keeps uv from reading working_dir's settings.

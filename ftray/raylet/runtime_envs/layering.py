@@ -47,9 +47,10 @@ class Layer:
         self._site = self.folder / "lib" / f"python{major}.{minor}" / "site-packages"
         standard = os.path.dirname(os.__file__)
         self._paths = [
-            os.path.abspath(path) for path in sys.path
+            os.path.abspath(path)
+            for path in sys.path
             if path and path != standard and not path.endswith((f"python{major}{minor}.zip", "lib-dynload"))
-        ]  # fmt: skip
+        ]
         self._placeholders: list[Path] = []
         self.node_distributions: dict[str, metadata.Distribution] = {}
         """By normalized name."""
@@ -70,7 +71,8 @@ class Layer:
 
     def _add_placeholder(self, distribution: metadata.Distribution) -> None:
         fields = distribution.metadata
-        name, version = (fields.get_all("Name") or [""])[0], (fields.get_all("Version") or [""])[0]
+        name = (fields.get_all("Name") or [""])[0]
+        version = (fields.get_all("Version") or [""])[0]
         normal = re.sub(r"[-_.]+", "_", name).lower()
         if not re.fullmatch("[a-z0-9_]+", normal) or not _VERSION.fullmatch(version):
             return

@@ -80,9 +80,12 @@ def settings_in(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 def configured_options(
-    tool: str, node_settings: Mapping[str, str], node: Mapping[str, str], env_vars: Mapping[str, str],
+    tool: str,
+    node_settings: Mapping[str, str],
+    node: Mapping[str, str],
+    env_vars: Mapping[str, str],
     index_named: bool = False,
-) -> list[Option]:  # fmt: skip
+) -> list[Option]:
     """The options that pip's settings stand for. `node` has the node's environment variables, and `index_named` says
     that the requirements or install options name an index."""
     own_settings = settings_in(env_vars)
@@ -94,7 +97,8 @@ def configured_options(
     options += [Option(f"--{name}") for name in flags]
     options += [Option(f"--{name}", each) for name in _LIST_SETTINGS for each in settings.get(name, "").split()]
     for level, variables in ((own_settings, env_vars), (node_settings, node)):
-        pip_url, uv_url = level.get("index-url"), variables.get("UV_DEFAULT_INDEX") or variables.get("UV_INDEX_URL")
+        pip_url = level.get("index-url")
+        uv_url = variables.get("UV_DEFAULT_INDEX") or variables.get("UV_INDEX_URL")
         if index := (pip_url or uv_url if tool == "pip" else uv_url or pip_url):
             return [*options, Option("--index-url", index)]
     return options

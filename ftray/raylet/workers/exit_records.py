@@ -75,9 +75,15 @@ class ExitRecords:
         elif code == EXIT_STATUS and process.logs and any(x.startswith(REPORT_PREFIX) for x in process.logs.tail):
             reason = f"it has had an internal error; the report is in {process.logs.streams[1].file.path}"
         record = DeathCauseRecord(
-            self._node, process.pid, process.worker_id.hex(), code, signum,
-            what or (partial.what if partial is not None else ""), process.stderr_tail(), reason,
-        )  # fmt: skip
+            self._node,
+            process.pid,
+            process.worker_id.hex(),
+            code,
+            signum,
+            what or (partial.what if partial is not None else ""),
+            process.stderr_tail(),
+            reason,
+        )
         _keep(self._complete, process.worker_id, record)
         for waiter in self._waiters.pop(process.worker_id, ()):
             waiter.timer.cancel()

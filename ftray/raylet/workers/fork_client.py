@@ -54,9 +54,15 @@ def start_by_fork(spec: ForkServerSpec, imports_first: bool = False) -> ForkServ
     ours, theirs = system.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     kept = (spec.arena_fd,)
     child = partial(
-        run_fork_server, theirs.fileno(), system.getpid(), spec.entry, spec.start_type, kept, spec.log_path,
+        run_fork_server,
+        theirs.fileno(),
+        system.getpid(),
+        spec.entry,
+        spec.start_type,
+        kept,
+        spec.log_path,
         imports_first,
-    )  # fmt: skip
+    )
     try:
         pid = system.fork(child)
     except OSError:
@@ -82,9 +88,17 @@ def start_by_exec(spec: ForkServerSpec) -> ForkServerProcess:
     # Pass the current `sys.path`, since the launcher may have got it from anywhere.
     code = f"import sys; sys.path[:] = {sys.path!r}; from {fork_server.__name__} import main; main(sys.argv[1:])"
     command = [
-        sys.executable, "-P", "-c", code, str(top), str(system.getpid()),
-        spec.entry, spec.start_type, str(spec.arena_fd), spec.log_path,
-    ]  # fmt: skip
+        sys.executable,
+        "-P",
+        "-c",
+        code,
+        str(top),
+        str(system.getpid()),
+        spec.entry,
+        spec.start_type,
+        str(spec.arena_fd),
+        spec.log_path,
+    ]
     try:
         pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=inherited)
     except OSError:
@@ -103,14 +117,23 @@ class ForkClient:
     """
 
     def __init__(
-        self, reactor: Reactor, services: Services, spec: ForkServerSpec, process: ForkServerProcess,
-        on_report: Callable[[Report], None], on_lost: Callable[[str], None], on_restarted: Callable[[], None],
-    ) -> None:  # fmt: skip
+        self,
+        reactor: Reactor,
+        services: Services,
+        spec: ForkServerSpec,
+        process: ForkServerProcess,
+        on_report: Callable[[Report], None],
+        on_lost: Callable[[str], None],
+        on_restarted: Callable[[], None],
+    ) -> None:
         self.spec = spec
         self.running = True
-        self._reactor, self._services = reactor, services
+        self._reactor = reactor
+        self._services = services
         self._process = process
-        self._on_report, self._on_lost, self._on_restarted = on_report, on_lost, on_restarted
+        self._on_report = on_report
+        self._on_lost = on_lost
+        self._on_restarted = on_restarted
         self._queue: deque[tuple[bytes, tuple[int, ...]]] = deque()
         self._resending = False
         self._restarts = 0
@@ -186,7 +209,8 @@ class ForkClient:
         pause_s = RESTART_S.pause(self._restarts) if self._restarts else 0
         while not self.running:
             await trio.sleep(pause_s)
-            self._restarts, pause_s = self._restarts + 1, RESTART_S.longest
+            self._restarts = self._restarts + 1
+            pause_s = RESTART_S.longest
             try:
                 # Only a real fork is unsafe in a process that has threads.
                 self._process = (start_by_exec if system.owns_interpreter else start_by_fork)(self.spec)

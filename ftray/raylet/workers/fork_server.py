@@ -74,7 +74,8 @@ LATER = (
 )
 """A replacement for a worker would spend much of its recovery time on these. A program's first task must not wait for
 them, so by default they are imported after `LATER_MS` without a request, and requests are served in between."""
-BEGIN_MS, END_MS = 1_000, 3_000
+BEGIN_MS = 1_000
+END_MS = 3_000
 POLL_MS = 20
 """The poll period while workers exit or library servers work."""
 ENDING = "ftray:ending"
@@ -124,7 +125,8 @@ class ForkServer:
         poll = self._poll
         poll.register(self._sock, select.POLLIN)
         poll.register(wake_r, select.POLLIN)
-        later, quiet_ms = deque(LATER if system.owns_interpreter else ()), LATER_MS
+        later = deque(LATER if system.owns_interpreter else ())
+        quiet_ms = LATER_MS
         while imports_first and later:
             _import_for_workers(later.popleft())
         while not self._stopping:
@@ -165,7 +167,8 @@ class ForkServer:
             except BlockingIOError:
                 return
             except OSError:
-                data, fds = b"", ()
+                data = b""
+                fds = ()
             if not data:
                 self._stopping = True
                 return
@@ -324,9 +327,14 @@ def _import_for_workers(name: str) -> None:
 
 
 def run_fork_server(
-    fd: int, parent_pid: int, entry: str, start_type: str, kept_fds: tuple[int, ...], log_path: str,
+    fd: int,
+    parent_pid: int,
+    entry: str,
+    start_type: str,
+    kept_fds: tuple[int, ...],
+    log_path: str,
     imports_first: bool = False,
-) -> NoReturn:  # fmt: skip
+) -> NoReturn:
     """Turns this fresh child of the node into the fork server. `fd` is its socket to the node."""
     try:
         system.adopt_orphans()  # reap the workers' orphans here

@@ -62,10 +62,18 @@ class _Server(msgspec.Struct, eq=False):
 
 class LibraryServers:
     def __init__(
-        self, program: WorkerProgram, poll: select.poll, report: Callable[[Report], None],
-        adopt: Callable[[Forked], None], give_back: Callable[[Queued], None],
-    ) -> None:  # fmt: skip
-        self._program, self._poll, self._report, self._adopt, self._give_back = program, poll, report, adopt, give_back
+        self,
+        program: WorkerProgram,
+        poll: select.poll,
+        report: Callable[[Report], None],
+        adopt: Callable[[Forked], None],
+        give_back: Callable[[Queued], None],
+    ) -> None:
+        self._program = program
+        self._poll = poll
+        self._report = report
+        self._adopt = adopt
+        self._give_back = give_back
         self._servers: dict[int, _Server] = {}
         self._newest_id = 0
 
@@ -131,7 +139,8 @@ class LibraryServers:
                     self._end(server, f"it has forked nothing for {STALL_S:g} s")
                 continue
             if (ticks := _cpu_ticks(server.pid)) != server.cpu_ticks:
-                server.cpu_ticks, server.progress_s = ticks, now_s
+                server.cpu_ticks = ticks
+                server.progress_s = now_s
             is_stalled = now_s - server.progress_s > STALL_S
             if now_s - server.loading_since_s > LOAD_S or (is_stalled and server.sent):
                 self._end(server, "its import does not end")
@@ -152,7 +161,8 @@ class LibraryServers:
                 continue
             if not data:
                 return False
-            report, server.progress_s = decode_report(data), time.monotonic()
+            report = decode_report(data)
+            server.progress_s = time.monotonic()
             if isinstance(report, Loaded):
                 server.loading_since_s = None
                 self._report(report)

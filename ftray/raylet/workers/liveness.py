@@ -28,11 +28,22 @@ class Liveness:
     """Answers liveness queries, and notifies their senders of a later death or successor."""
 
     def __init__(
-        self, reactor: Reactor, info: NodeInfo, status: NodeStatus, clients: Clients, processes: Processes,
-        exits: ExitRecords, owners: Owners,
-    ) -> None:  # fmt: skip
-        self._reactor, self._info, self._status, self._clients = reactor, info, status, clients
-        self._processes, self._exits, self._owners = processes, exits, owners
+        self,
+        reactor: Reactor,
+        info: NodeInfo,
+        status: NodeStatus,
+        clients: Clients,
+        processes: Processes,
+        exits: ExitRecords,
+        owners: Owners,
+    ) -> None:
+        self._reactor = reactor
+        self._info = info
+        self._status = status
+        self._clients = clients
+        self._processes = processes
+        self._exits = exits
+        self._owners = owners
         self._watchers: dict[bytes, set[bytes]] = {}
         """Live local process -> the clients to notify when it ends."""
 

@@ -139,7 +139,8 @@ class WorkerPool:
         self.spares: dict[tuple[bytes, str], Request] = {}
         """By job and environment: how to launch a spare. The shell sets this."""
         self._keep = int(cpus) + extra
-        self._extra, self._idle_kill_ms = extra, idle_kill_ms
+        self._extra = extra
+        self._idle_kill_ms = idle_kill_ms
         self._starting_max = min(STARTING_MAX, max(4, 2 * int(cpus)))
         self._requests: dict[Hashable, Request] = {}
         self._launch_requests: dict[Hashable, Request] = {}
@@ -243,9 +244,14 @@ class WorkerPool:
     # --- serving -----------------------------------------------------------------------------------------------------
 
     def acquire(
-        self, job_id: bytes, dedicated: bool = False, environment: str = "", excluded: Collection[bytes] = (),
-        takes_fresh: bool = True, accepted: Libraries = Libraries.ANY,
-    ) -> Worker | None:  # fmt: skip
+        self,
+        job_id: bytes,
+        dedicated: bool = False,
+        environment: str = "",
+        excluded: Collection[bytes] = (),
+        takes_fresh: bool = True,
+        accepted: Libraries = Libraries.ANY,
+    ) -> Worker | None:
         """Takes an idle worker for the job and marks it busy; None if there is none."""
         key = (job_id, environment)
         worker = _last(self._idle.get(key), excluded, accepted)
@@ -256,15 +262,26 @@ class WorkerPool:
         if worker is None:
             return None
         self._take_idle(worker)
-        worker.state, worker.job_id, worker.environment = State.BUSY, job_id, environment
-        worker.dedicated, worker.blocked, worker.is_used = dedicated, False, True
+        worker.state = State.BUSY
+        worker.job_id = job_id
+        worker.environment = environment
+        worker.dedicated = dedicated
+        worker.blocked = False
+        worker.is_used = True
         self._count_busy(worker, 1)
         return worker
 
     def request(
-        self, token: Hashable, job_id: bytes, dedicated: bool = False, environment: str = "",
-        excluded: Collection[bytes] = (), python: str = "", preload: Hashable = None, barred: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        token: Hashable,
+        job_id: bytes,
+        dedicated: bool = False,
+        environment: str = "",
+        excluded: Collection[bytes] = (),
+        python: str = "",
+        preload: Hashable = None,
+        barred: bool = False,
+    ) -> None:
         """Queues a request for a worker not in `excluded`, for `match` to serve. Idempotent per token."""
         if token not in self._requests:
             request = Request(token, job_id, dedicated, environment, excluded, python, preload, barred)
@@ -285,9 +302,13 @@ class WorkerPool:
         if self._requests and (self._fresh or self._idle or self._owners_idle):
             for request in list(self._requests.values()):
                 worker = self.acquire(
-                    request.job_id, request.dedicated, request.environment, request.excluded,
-                    request.token not in self._launch_requests, request.accepted,
-                )  # fmt: skip
+                    request.job_id,
+                    request.dedicated,
+                    request.environment,
+                    request.excluded,
+                    request.token not in self._launch_requests,
+                    request.accepted,
+                )
                 if worker is not None:
                     self.cancel(request.token)
                     found.append((request.token, worker))

@@ -70,11 +70,21 @@ class Processes:
     """All worker processes of the node. `actor_owner(worker_id)` is None for no actor, and empty for a detached one."""
 
     def __init__(
-        self, reactor: Reactor, services: Services, info: NodeInfo, forked: ForkServerProcess, spec: ForkServerSpec,
-        clients: Clients, logs: LogHub, actor_owner: Callable[[bytes], bytes | None],
-    ) -> None:  # fmt: skip
-        self._reactor, self._info = reactor, info
-        self._clients, self._logs, self.actor_owner = clients, logs, actor_owner
+        self,
+        reactor: Reactor,
+        services: Services,
+        info: NodeInfo,
+        forked: ForkServerProcess,
+        spec: ForkServerSpec,
+        clients: Clients,
+        logs: LogHub,
+        actor_owner: Callable[[bytes], bytes | None],
+    ) -> None:
+        self._reactor = reactor
+        self._info = info
+        self._clients = clients
+        self._logs = logs
+        self.actor_owner = actor_owner
         self.by_id: dict[bytes, Process] = {}
         self._scoreboards = Scoreboards(info.arena_fd, info.arena_bytes)
         self._left: dict[bytes, set[int]] = {}
@@ -199,7 +209,8 @@ class Processes:
             self._reaped(process, report.status)
 
     def _keep_until_job_ends(self, process: Process) -> None:
-        job, mark = self._job_of(process), mark_of(process.worker_id, process.pid)
+        job = self._job_of(process)
+        mark = mark_of(process.worker_id, process.pid)
         if job is None or job.ended:
             signal_marked({mark}, signal.SIGKILL)
         else:

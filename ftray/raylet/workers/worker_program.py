@@ -56,7 +56,9 @@ class WorkerProgram:
     """`entry` is `module:function`, called with the decoded start in each worker. Workers inherit `kept_fds`."""
 
     def __init__(self, entry: str, start_type: str, kept_fds: tuple[int, ...]) -> None:
-        self.entry, self.start_type, self.kept_fds = entry, start_type, kept_fds
+        self.entry = entry
+        self.start_type = start_type
+        self.kept_fds = kept_fds
         self._is_prepared = False
 
     def warm_up(self) -> None:
@@ -85,7 +87,8 @@ class WorkerProgram:
 
     def run(self, request: Fork, fds: tuple[int, ...], python: str, attach: Callable[[], None]) -> NoReturn:
         """Turns a new process into a worker. `fds` are its stdout and stderr. `attach` ties it to the fork server."""
-        code, start = 70, request.start
+        code = 70
+        start = request.start
         try:
             reset_signals()
             system.setpgid(0, 0)

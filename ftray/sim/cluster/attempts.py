@@ -35,7 +35,8 @@ def standing(
     """It is unknown without an owner, and with one that a successor may have replaced."""
     cores = [(process, core) for process, core in cluster.cores() if not core.runtime.closed]
     for process, core in cores:
-        task, runtime = core.submitter.table.by_id.get(task_id), core.runtime
+        task = core.submitter.table.by_id.get(task_id)
+        runtime = core.runtime
         if task is None or may_be_declared_dead(process.machine) or core.peers.absent:
             continue
         if any(

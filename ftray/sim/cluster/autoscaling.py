@@ -84,10 +84,15 @@ def draw_scenario(seed: int) -> Scenario:
         return value if draw.random() < 0.3 else 0.0
 
     cloud = CloudFaults(
-        call_ms=draw.choice((5.0, 100.0, 2_000.0)), boot_ms=draw.choice((100.0, 1_000.0, 8_000.0)),
-        list_lag_ms=share(5_000.0), rate_limited=share(0.2), unanswered=share(0.2), hanging=share(0.03),
-        never_joining=share(0.25), out_of_quota=("cpu",) if share(1.0) else (),
-    )  # fmt: skip
+        call_ms=draw.choice((5.0, 100.0, 2_000.0)),
+        boot_ms=draw.choice((100.0, 1_000.0, 8_000.0)),
+        list_lag_ms=share(5_000.0),
+        rate_limited=share(0.2),
+        unanswered=share(0.2),
+        hanging=share(0.03),
+        never_joining=share(0.25),
+        out_of_quota=("cpu",) if share(1.0) else (),
+    )
     on_heads = (Kind.KILL_HEAD, Kind.KILL_HEAD, Kind.FREEZE_HEAD, Kind.OUTAGE)
     on_nodes = (Kind.KILL_NODE, Kind.KILL_NODE, Kind.POWER_LOSS, Kind.SIGTERM)
     events: tuple[Any, ...] = ("launch", "launched", "launched", "terminate", "terminated", "running")
@@ -96,9 +101,15 @@ def draw_scenario(seed: int) -> Scenario:
         duration_ms = draw.choice((500.0, 4_000.0, 25_000.0))
         blows.append(Blow(draw.choice(on_heads), draw.choice(events), draw.randint(1, 2), duration_ms))
     return Scenario(
-        seed=seed, heads=draw.choice((1, 3, 3)), tasks=draw.randint(1, 3), bundles=draw.choice((0, 0, 2)),
-        with_gpu=draw.random() < 0.4, headroom=draw.choice((0, 4, 4)), cloud=cloud, blows=tuple(blows),
-    )  # fmt: skip
+        seed=seed,
+        heads=draw.choice((1, 3, 3)),
+        tasks=draw.randint(1, 3),
+        bundles=draw.choice((0, 0, 2)),
+        with_gpu=draw.random() < 0.4,
+        headroom=draw.choice((0, 4, 4)),
+        cloud=cloud,
+        blows=tuple(blows),
+    )
 
 
 class _Gate:
@@ -123,12 +134,14 @@ class _Accelerated:
 class _Run:
     def __init__(self, scenario: Scenario, log_level: int) -> None:
         self._scenario = scenario
-        layout, shape = Layout(heads=scenario.heads, driver_on_head=False), Shape(nodes=0, driver_cpus=0)
+        layout = Layout(heads=scenario.heads, driver_on_head=False)
+        shape = Shape(nodes=0, driver_cpus=0)
         world = self.world = World(scenario.seed, layout, shape, (), log_level)
         for head in world.cluster.heads:
             head.spec.autoscaling = msgspec.to_builtins(scenario.spec)
         self._cloud = SimCloud(world, scenario.spec, scenario.cloud)
-        self._cloud.needed_max, self._cloud.on_call = scenario.needed, self._on_call
+        self._cloud.needed_max = scenario.needed
+        self._cloud.on_call = self._on_call
         self._events: dict[str, int] = {}
         self._random = world.sim.stream("victims")
 
@@ -179,7 +192,8 @@ class _Run:
         ]
 
     def drive(self) -> None:
-        scenario, cloud = self._scenario, self._cloud
+        scenario = self._scenario
+        cloud = self._cloud
         remote: Any = ftray.remote
 
         def is_ready(ref: Any) -> bool:

@@ -29,9 +29,15 @@ class AutoscalingSearch:
         scenario = draw_scenario(seed)
         report = run_scenario(scenario)
         return AutoscalingResult(
-            seed=seed, kind=report.kind, message=report.message, trace=report.trace, virtual_ms=report.virtual_ms,
-            cpu_s=report.cpu_s, operations=scenario.needed, log=report.log,
-        )  # fmt: skip
+            seed=seed,
+            kind=report.kind,
+            message=report.message,
+            trace=report.trace,
+            virtual_ms=report.virtual_ms,
+            cpu_s=report.cpu_s,
+            operations=scenario.needed,
+            log=report.log,
+        )
 
     def crashed(self, seed: int, message: str) -> AutoscalingResult:
         return AutoscalingResult(seed=seed, kind=CRASH, message=message)

@@ -69,12 +69,15 @@ class SimCloud:
     """The `Provider` of all heads. `on_call(name, done)` is called before and after each call takes effect."""
 
     def __init__(self, world: World, spec: ClusterSpec, faults: CloudFaults) -> None:
-        self.spec, self.faults = spec, faults
+        self.spec = spec
+        self.faults = faults
         self.instances: list[Instance] = []
         self.on_call: Callable[[str, bool], None] = lambda name, done: None
         self.needed_max = inf
         """The most machines that the program can need at once."""
-        self._world, self._sim, self._random = world, world.sim, world.sim.stream("cloud")
+        self._world = world
+        self._sim = world.sim
+        self._random = world.sim.stream("cloud")
         self._recorded: set[str] = set()
         self._given_up: set[str] = set()
         for head in world.cluster.heads:
@@ -125,12 +128,14 @@ class SimCloud:
             self._call("terminate", partial(self._destroy, self.instances[int(machine.name)]))
 
     def _call(self, name: str, effect: Callable[[], None]) -> None:
-        faults, draw = self.faults, self._random.random
+        faults = self.faults
+        draw = self._random.random
         self.on_call(name, False)
         system.sleep(faults.call_ms * draw() / 1000.0)
         if draw() < faults.rate_limited:
             raise ProviderError("too many requests", Failure.RATE_LIMIT, retry_after_s=2.0)
-        unanswered, hangs = draw() < faults.unanswered, draw() < faults.hanging
+        unanswered = draw() < faults.unanswered
+        hangs = draw() < faults.hanging
         if not (unanswered or hangs) or draw() < 0.5:
             effect()
         self.on_call(name, True)
@@ -172,7 +177,8 @@ class SimCloud:
         if instance.broken or instance.terminated_ms < inf:
             return
         options = dict(each.removeprefix("--").partition("=")[::2] for each in instance.launch.arguments)
-        cluster, resources = self._world.cluster, json.loads(options.get("resources", "{}"))
+        cluster = self._world.cluster
+        resources = json.loads(options.get("resources", "{}"))
         host = instance.host = cluster.new_host(f"node{len(cluster.machines)}", float(options["num-cpus"]), resources)
         host.spec.address, host.spec.labels = options["address"], json.loads(options["labels"])
         host.spec.num_gpus = float(options["num-gpus"])

@@ -85,9 +85,13 @@ def draw_faults(rng: Random, program: Program, weights: Weights) -> tuple[Fault,
     for kind in rng.choices(list(weights), list(weights.values()), k=rng.choice((1, 1, 2, 2, 2, 3, 3, 4))):
         after, step, delay_ms = _draw_event(rng, program, chained=bool(faults))
         if stored_kib and rng.random() < transfer_odds:
-            after, step, delay_ms = "transfer", rng.randrange(stored_kib), log_uniform(rng, 0.01, 2.0)
+            after = "transfer"
+            step = rng.randrange(stored_kib)
+            delay_ms = log_uniform(rng, 0.01, 2.0)
         if kind in CONDITIONS and rng.random() < 0.6:
-            after, step, delay_ms = "start", 0, 0.0
+            after = "start"
+            step = 0
+            delay_ms = 0.0
         target = INVOLVED if rng.random() < 0.6 else rng.randrange(8)
         duration_ms = _draw_duration(rng, kind)
         faults.append(Fault(kind, after, step, delay_ms, target, rng.randrange(8), duration_ms, rng.random() < 0.4))
@@ -105,7 +109,8 @@ def add_aimed_crash(rng: Random, program: Program, faults: tuple[Fault, ...]) ->
     if not steps:
         return faults
     kinds = (Kind.KILL_WORKER, Kind.KILL_WORKER, Kind.KILL_NODE, Kind.KILL_NODE, Kind.POWER_LOSS)
-    kind, delay_ms = rng.choice(kinds), log_uniform(rng, 0.05, 100.0)
+    kind = rng.choice(kinds)
+    delay_ms = log_uniform(rng, 0.05, 100.0)
     duration_ms = 0.0 if kind == Kind.KILL_WORKER else _draw_duration(rng, kind)
     crash = Fault(kind, "run", rng.choice(steps), delay_ms, duration_ms=duration_ms, flag=rng.random() < 0.4)
     return (crash,) if rng.random() < 0.5 else (crash, *faults[:3])
@@ -178,7 +183,8 @@ def add_full_memory(
     if not calls or not any(Kind.MEMORY_FULL in GROUPS[group] for group in groups):
         return faults
     kind = Kind.MEMORY_FULL
-    step, duration_ms = rng.choice(calls[:4]).id, _draw_duration(rng, kind)
+    step = rng.choice(calls[:4]).id
+    duration_ms = _draw_duration(rng, kind)
     full = Fault(kind, "run", step, other=rng.randrange(8), duration_ms=duration_ms, flag=rng.random() < 0.4)
     return (full, *faults[: rng.choice((0, 1, 2))])
 
@@ -206,12 +212,19 @@ def add_mass_losses(
     for kind in rng.choices(list(MASS_LOSSES), list(MASS_LOSSES.values()), k=rng.choice((1, 1, 2, 2, 3))):
         after, step, delay_ms = _draw_event(rng, program, chained=False)
         if not losses and program.pauses and rng.random() < 0.4:
-            after, step, delay_ms = "pause", _most_exposed_pause(program), 0.0
+            after = "pause"
+            step = _most_exposed_pause(program)
+            delay_ms = 0.0
         elif losses and rng.random() < 0.35:
-            after, step, delay_ms = "rerun", 0, log_uniform(rng, 0.01, 20.0)
+            after = "rerun"
+            step = 0
+            delay_ms = log_uniform(rng, 0.01, 20.0)
         elif losses and rng.random() < 0.5:  # The replacements have just joined.
-            after, step, delay_ms = "fault", 0, losses[-1].duration_ms + log_uniform(rng, 5.0, 1_500.0)
-        duration_ms, flag = _draw_duration(rng, Kind.KILL_NODE), rng.random() < 0.25
+            after = "fault"
+            step = 0
+            delay_ms = losses[-1].duration_ms + log_uniform(rng, 5.0, 1_500.0)
+        duration_ms = _draw_duration(rng, Kind.KILL_NODE)
+        flag = rng.random() < 0.25
         loss = Fault(kind, after, step, delay_ms, INVOLVED, rng.randrange(64), duration_ms, flag)
         losses.append(_at_message(rng, loss, losses) if rng.random() < 0.2 else loss)
     others = faults[: rng.choice((0, 0, 0, 1, 2, 4))]

@@ -68,7 +68,8 @@ def _about_processes(cluster: SimCluster, events: list[Row]) -> Iterator[str]:
 
 def _about_jobs(store: Store, events: list[Row], driver_lost: bool) -> Iterator[str]:
     """Of the latest job, by the GCS and by the history alone."""
-    record, truth = next(reversed(store.jobs.values())), FAILED if driver_lost else RUNNING
+    record = next(reversed(store.jobs.values()))
+    truth = FAILED if driver_lost else RUNNING
     recorded = outcomes_of_jobs(events).get(record.job_id.hex())
     if recorded is None:
         yield "the history lacks the job"

@@ -213,25 +213,34 @@ class Injector:
         records = hosting.replica.state.store.nodes.values() if hosting is not None else ()
         alive = {record.node_id for record in records if record.state is not NodeState.DEAD}
         return [
-            host.name for host in self._cluster.abandoned
+            host.name
+            for host in self._cluster.abandoned
             if hosting is None or any(node.info.node_id in alive for node in host.history)
-        ]  # fmt: skip
+        ]
 
     def summary(self) -> FaultSummary:
         fenced = [node_id for _, node_id in self._fenced()]
-        dead, counts = self._dead | dict.fromkeys(self._incomplete_drains()), self._counts
+        dead = self._dead | dict.fromkeys(self._incomplete_drains())
+        counts = self._counts
         hosts = (*self._cluster.hosts, *self._cluster.abandoned)
         memory_kills = sum(node.raylet.memory.kills for host in hosts for node in host.history)
         return FaultSummary(
-            worker_kills=counts["worker"] + memory_kills, memory_kills=memory_kills,
-            node_deaths=len(dead) + len(fenced), drains=counts["drain"],
-            silences=counts["silence"], disk_full=counts["disk"], corruptions=counts["corruption"],
-            head_faults=counts["head"], drain_deadline_s=min(self._drain_deadlines_s, default=0.0),
-            dead_nodes=(*dead, *fenced), stalls=counts["stall"],
+            worker_kills=counts["worker"] + memory_kills,
+            memory_kills=memory_kills,
+            node_deaths=len(dead) + len(fenced),
+            drains=counts["drain"],
+            silences=counts["silence"],
+            disk_full=counts["disk"],
+            corruptions=counts["corruption"],
+            head_faults=counts["head"],
+            drain_deadline_s=min(self._drain_deadlines_s, default=0.0),
+            dead_nodes=(*dead, *fenced),
+            stalls=counts["stall"],
             driver_lost=self.driver_lost,
             outages=counts["outage"] + len(self._incomplete_drains()),
-            stable_nodes_served=self._stable_nodes_served(), simultaneous=counts["simultaneous"],
-        )  # fmt: skip
+            stable_nodes_served=self._stable_nodes_served(),
+            simultaneous=counts["simultaneous"],
+        )
 
     def _stable_nodes_served(self) -> bool:
         """Nodes that are fenced, or whose drains are cut short, may have been lost at any time."""
@@ -248,9 +257,10 @@ class Injector:
     def _incomplete_drains(self) -> list[str]:
         """A delayed drain counts as a death, unless the node reports that it has moved everything."""
         return [
-            node.info.node_id.hex() for node, machine in self._delayed.items()
+            node.info.node_id.hex()
+            for node, machine in self._delayed.items()
             if node.raylet.drain.progress.lost != {} or machine in self._may_die
-        ]  # fmt: skip
+        ]
 
     def _disturb(self, duration_ms: float) -> None:
         """Notes a fault that can delay a drain."""
@@ -258,7 +268,8 @@ class Injector:
         self._delayed.update({node: host.machine for host, node in self._draining.items()})
 
     def _silence(self, machines: Sequence[Machine], duration_ms: float) -> None:
-        now_ms, survived_ms = self._sim.now_ms, self._cluster.config.heartbeat_timeout_ms - TIMEOUT_MARGIN_MS
+        now_ms = self._sim.now_ms
+        survived_ms = self._cluster.config.heartbeat_timeout_ms - TIMEOUT_MARGIN_MS
         self._disturb(duration_ms + RECOVERY_MS)
         for machine in machines:
             self._counts["silence"] += 1
@@ -457,7 +468,8 @@ class Injector:
 
     def _preempt_group(self, fault: Fault, host: Host, where: Process | None) -> str:
         """The notice is SIGTERM or a request to drain. No replacement starts before it has run out."""
-        group, notice_ms = self.group_of(fault, host), NOTICES_MS[fault.other % len(NOTICES_MS)]
+        group = self.group_of(fault, host)
+        notice_ms = NOTICES_MS[fault.other % len(NOTICES_MS)]
         drain = replace(fault, duration_ms=notice_ms + fault.duration_ms)
         nodes = {each: node for each in group if (node := each.running) is not None}
         warned = [each for each in group if self._begin_drain(each, drain, notice_ms / 1000.0)]
@@ -475,7 +487,8 @@ class Injector:
         self._later(notice_ms, end)
         return _names([each.machine for each in group]) + f", with a notice of {notice_ms:g} ms" * bool(group)
 
-    _kill_nodes, _preempt_nodes = _kill_group, _preempt_group
+    _kill_nodes = _kill_group
+    _preempt_nodes = _preempt_group
 
     # --- freezes ------------------------------------------------------------------------------------------------------
 
@@ -531,7 +544,8 @@ class Injector:
         if not fault.flag and self._dooms(fault, host):
             cluster.network.isolate(host.machine)
             return self._fall_silent_for_good(host)
-        victims, duration_ms = [host.machine], fault.duration_ms
+        victims = [host.machine]
+        duration_ms = fault.duration_ms
         if fault.flag:
             victims = [each.machine for each in cluster.hosts] if fault.other % 2 else [cluster.home.machine]
             duration_ms = min(duration_ms, HOME_SILENCE_MAX_MS)
@@ -541,14 +555,16 @@ class Injector:
 
     def _partition(self, fault: Fault, host: Host, where: Process | None) -> str:
         others = [each.machine for each in self._cluster.hosts if each is not host]
-        one, other = host.machine, others[fault.other // 2 % len(others)]
+        one = host.machine
+        other = others[fault.other // 2 % len(others)]
         if fault.other % 2:
             one, other = other, one
         self._cut([(one, other)] if fault.flag else [(one, other), (other, one)], [one, other], fault.duration_ms)
         return f"{one.name} {'->' if fault.flag else '<->'} {other.name}"
 
     def _latency(self, fault: Fault, host: Host, where: Process | None) -> str:
-        machines, delays = self._machines(fault, host), self._cluster.network.delays
+        machines = self._machines(fault, host)
+        delays = self._cluster.network.delays
         for machine in machines:
             delays.append((machine, LATENCIES_MS[fault.other % len(LATENCIES_MS)]))
             self._later(fault.duration_ms, partial(delays.remove, delays[-1]))
@@ -556,8 +572,11 @@ class Injector:
 
     def _hold(self, fault: Fault, host: Host, where: Process | None) -> str:
         """Each connection is released at a time of its own, so messages overtake each other in random order."""
-        cluster, machine, start_ms = self._cluster, host.machine, self._sim.now_ms
-        end_ms, share = start_ms + fault.duration_ms, HELD_SHARES[fault.other % len(HELD_SHARES)]
+        cluster = self._cluster
+        machine = host.machine
+        start_ms = self._sim.now_ms
+        end_ms = start_ms + fault.duration_ms
+        share = HELD_SHARES[fault.other % len(HELD_SHARES)]
         aimed = self._sockets.get(fault)
         if fault.flag or (aimed is not None and _peer_machine(aimed) is aimed.machine):
             aimed = None
@@ -593,7 +612,9 @@ class Injector:
 
     def _memory_full(self, fault: Fault, host: Host, where: Process | None) -> str:
         assert host.node is not None
-        machine, monitor, end_ms = host.machine, host.node.raylet.memory, self._sim.now_ms + fault.duration_ms
+        machine = host.machine
+        monitor = host.node.raylet.memory
+        end_ms = self._sim.now_ms + fault.duration_ms
         kills = monitor.kills + MEMORY_KILLS[fault.other % len(MEMORY_KILLS)]
         machine.is_memory_full = lambda: monitor.kills < kills and self._sim.now_ms < end_ms
         if fault.flag:
@@ -614,7 +635,8 @@ class Injector:
         return _names(machines)
 
     def _slow_disk(self, fault: Fault, host: Host, where: Process | None) -> str:
-        machines, sync_ms = self._machines(fault, host), SLOW_SYNCS_MS[fault.other % len(SLOW_SYNCS_MS)]
+        machines = self._machines(fault, host)
+        sync_ms = SLOW_SYNCS_MS[fault.other % len(SLOW_SYNCS_MS)]
         self._disturb(fault.duration_ms)
         for machine in machines:
             machine.disk.throttles_ms.append(sync_ms)
@@ -642,7 +664,8 @@ class _Answer:
 
     def on_message(self, link: Link, message: Message, payload: bytes | bytearray) -> None:
         if isinstance(message, ToolReply):
-            self.done, self.error = True, message.error
+            self.done = True
+            self.error = message.error
 
     def on_open(self, link: Link) -> None:
         self.asked = True

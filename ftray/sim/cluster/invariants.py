@@ -78,7 +78,8 @@ class Fencing:
         for host in cluster.hosts:
             if (node := host.running) is None:
                 continue
-            incarnation, is_settled = node.membership.incarnation, _is_free(node.reactor.lock)
+            incarnation = node.membership.incarnation
+            is_settled = _is_free(node.reactor.lock)
             for client in node.raylet.clients.by_id.values():
                 self._joined[client] = joined = before.get(client, incarnation)
                 if joined < incarnation and is_settled and not client.link.closed:
@@ -109,7 +110,8 @@ def inconsistent_tables(cluster: SimCluster) -> Iterator[str]:
 def _check_tasks(core: Core) -> None:
     """An exit releases all handles, and with them the queues of the calls that end with the process."""
     if not core.runtime.closed:
-        dispatcher, actors = core.submitter.dispatcher, list(core.actors.calls.values())
+        dispatcher = core.submitter.dispatcher
+        actors = list(core.actors.calls.values())
         if core.escapes.is_final:
             actors += [task.actor for task in dispatcher.tasks.by_id.values() if task.actor is not None]
         check_tasks(dispatcher, core.submitter.backups.races, dict.fromkeys(actors))
@@ -187,7 +189,8 @@ def _groups_of_dead_actors(state: GcsState) -> set[bytes]:
 
 
 def _kept_by(raylet: Raylet, left_groups: set[bytes]) -> Iterator[str]:
-    scheduler, bundles = raylet.leases.scheduler, raylet.groups.bundles.rows()
+    scheduler = raylet.leases.scheduler
+    bundles = raylet.groups.bundles.rows()
     leases = list(scheduler.leases())
     if raylet.actors.hosted:
         yield f"actors ({len(raylet.actors.hosted)})"

@@ -87,11 +87,13 @@ class Host:
             self.machine = self._new_machine(self.name)
         if not self.machine.powered:
             self.machine.power_on()
-        self.node, self.expects_exit = None, False
+        self.node = None
+        self.expects_exit = False
         self.process = self.machine.spawn("node", self._main)
 
     def _main(self) -> None:
-        machine, sim = self.machine, self.machine.scheduler.sim
+        machine = self.machine
+        sim = self.machine.scheduler.sim
         self.spec.host = machine.address
 
         def on_ready() -> None:
@@ -102,7 +104,8 @@ class Host:
         def on_failed(error: Exception) -> None:
             sim.note(f"{machine.name} could not join, and will be restarted: {error}")
 
-        process, code = self.process, 1
+        process = self.process
+        code = 1
         try:
             node = Node(self.spec, {}, SimStorage(machine))
         except (FtrayError, OSError) as error:
@@ -142,16 +145,20 @@ class SimCluster:
         self.scarce = shape.scarce
         self.config = config_from({}, settings)
         self._common: dict[str, Any] = {
-            "num_gpus": 0, "memory": MEMORY_BYTES, "object_store_bytes": shape.store_bytes, "token": TOKEN,
+            "num_gpus": 0,
+            "memory": MEMORY_BYTES,
+            "object_store_bytes": shape.store_bytes,
+            "token": TOKEN,
             "port": PORT,
-        }  # fmt: skip
+        }
         endpoints = [f"tcp:{_address(number)}:{PORT}" for number in range(layout.heads)]
         self._address = ",".join(each.removeprefix("tcp:") for each in endpoints)
         self.heads = []
         for number, endpoint in enumerate(endpoints):
             spec = NodeSpec(num_cpus=0, gcs_dir="/gcs", config=settings, **self._common)
             if layout.heads > 1:
-                spec.heads, spec.head_endpoint = endpoints, endpoint
+                spec.heads = endpoints
+                spec.head_endpoint = endpoint
             self.heads.append(Host(f"head{number}", spec, self._new_machine))
         self.nodes = [
             self.new_host(f"node{number}", shape.cpus, shape.resources_of(number))

@@ -122,11 +122,13 @@ class World:
         self.sim.note(f"FAILURE {message.splitlines()[0][:200]}")
         if self.report.ok:
             words = _VARYING.sub("#", message.partition("\n")[0]).split()
-            self.report.kind, self.report.message = kind, message
+            self.report.kind = kind
+            self.report.message = message
             self.report.signature = signature or " ".join(words[:8])
 
     def note_progress(self) -> None:
-        self._progress_ms, self._check_ms = self.sim.now_ms, CHECK_MS[0]
+        self._progress_ms = self.sim.now_ms
+        self._check_ms = CHECK_MS[0]
 
     def postpone_hang(self) -> None:
         """Like `note_progress`, but invariants are not checked more often for it."""
@@ -148,7 +150,8 @@ class World:
 
     def run_driver(self, driver: Callable[[], object], after_driver: Callable[[], None]) -> Report:
         """The same on the cluster that `run` has started, in a new driver."""
-        finished, may_leave = Flag(), Flag()
+        finished = Flag()
+        may_leave = Flag()
         process = self.cluster.home.machine.spawn("driver", partial(self._drive, driver, finished, may_leave))
         injector = self.injector
 
@@ -170,8 +173,11 @@ class World:
             self.fail(SAFETY, message)
         may_leave.set()
         self._run_until(lambda: not process.alive, lambda: f"shutdown hangs\n{_stack(process)}")
-        report, sim = self.report, self.sim
-        report.trace, report.virtual_ms, report.log = sim.trace, sim.now_ms, list(sim.log)
+        report = self.report
+        sim = self.sim
+        report.trace = sim.trace
+        report.virtual_ms = sim.now_ms
+        report.log = list(sim.log)
         report.faults = tuple(self.injector.faults)
         report.cpu_s = time.process_time() - self._began_s
         return report
@@ -215,7 +221,8 @@ class World:
         self._run_until(lambda: next(untruths(), None) is None, lambda: "\n".join(untruths()))
 
     def _run_until(self, done: Callable[[], bool], stuck: Callable[[], str], signature: str = "") -> None:
-        sim, injector = self.sim, self.injector
+        sim = self.sim
+        injector = self.injector
         self.note_progress()
         while self.report.ok and not done():
             if sim.now_ms > max(self._progress_ms, injector.last_change_ms * (injector.active == 0)) + HANG_MS:
@@ -235,7 +242,8 @@ class World:
     # --- what processes say -------------------------------------------------------------------------------------------
 
     def _watch(self, machine: Machine) -> None:
-        machine.on_exit, machine.on_stderr = self._on_exit, self._on_stderr
+        machine.on_exit = self._on_exit
+        machine.on_stderr = self._on_stderr
         machine.on_sendfile = self._on_sendfile
 
     def _on_sendfile(self, process: Process, fd: int, offset: int, count: int) -> None:
@@ -258,7 +266,8 @@ class World:
         self.fail(CRASH, f"{type(error).__name__} ended {where}\n{''.join(traceback.format_exception(error))}")
 
     def _on_log(self, record: logging.LogRecord) -> None:
-        text, process = record.getMessage(), running.thread.process
+        text = record.getMessage()
+        process = running.thread.process
         self.sim.note(f"{process} {record.levelname.lower()}: {text[:400]}")
         self.lacked_copies |= LACKS_COPIES.match(text) is not None
         error = record.exc_info[1] if record.exc_info else None
@@ -288,9 +297,15 @@ def run_scenario(scenario: Scenario, prepare: Callable[[], object] = bool, log_l
 
 
 def simulate(
-    driver: Callable[[World], object], *, seed: int = 0, layout: Layout | None = None, shape: Shape | None = None,
-    prepare: Callable[[], object] = bool, log_level: int = logging.INFO, cpu_limit_s: float = CPU_LIMIT_S,
-) -> Report:  # fmt: skip
+    driver: Callable[[World], object],
+    *,
+    seed: int = 0,
+    layout: Layout | None = None,
+    shape: Shape | None = None,
+    prepare: Callable[[], object] = bool,
+    log_level: int = logging.INFO,
+    cpu_limit_s: float = CPU_LIMIT_S,
+) -> Report:
     """Runs `driver(world)` in a driver that is connected to a simulated cluster. It calls `world.inject` for faults.
 
     An exception in it fails the run. So does whatever it leaves behind: references, actors, placement groups.
@@ -342,7 +357,9 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
             world.injector.on_event("run", run.step, process)
 
     def on_progress(event: ProgressEvent) -> None:
-        process, task, may_die = running.thread.process, current_task.get(), world.injector.may_be_declared_dead
+        process = running.thread.process
+        task = current_task.get()
+        may_die = world.injector.may_be_declared_dead
         assert task is not None
         standing = attempts.standing(world.cluster, task.task_id, task.attempt, get_core().runtime.worker_id, may_die)
         if reruns.has_ended(task.task_id):
@@ -366,8 +383,10 @@ def _run_scenario(scenario: Scenario, log_level: int) -> Report:
         report(judge_resumed(program, probe.outcomes, second.outcomes, second.runs), "The program was resumed.")
 
     probe = Probe(on_pause)
-    probe.on_run, probe.on_progress = on_run, on_progress
-    world.where, world.checks_history = probe.where, True
+    probe.on_run = on_run
+    probe.on_progress = on_progress
+    world.where = probe.where
+    world.checks_history = True
     if world.run(partial(run_program, program, probe), judge_first).ok and program.shape.checkpoints:
         world.sim.note("a new driver resumes the program")
         world.sim.run(world.sim.now_ms + SETTLE_MS)

@@ -145,11 +145,14 @@ JOBS: dict[str, Callable[[int], list[str]]] = {"tasks": _flat, "nested": _nested
 def measure(nodes: int, seed: int = 0, jobs: Collection[str] = (*JOBS, "loss")) -> Report:
     """Lets so many nodes join and idle, and then runs the `jobs`. The `value` of a report that is `ok` is a `Scale`."""
     return simulate(
-        lambda world: _Run(world, nodes).run(jobs), seed=seed,
+        lambda world: _Run(world, nodes).run(jobs),
+        seed=seed,
         layout=Layout(heads=HEADS, driver_on_head=False, preemption=0.0, settings=SETTINGS),
-        shape=Shape(nodes=0, store_bytes=1 << 20), prepare=_allow_descriptors, log_level=logging.ERROR,
+        shape=Shape(nodes=0, store_bytes=1 << 20),
+        prepare=_allow_descriptors,
+        log_level=logging.ERROR,
         cpu_limit_s=60.0 + nodes * CPU_LIMIT_S_PER_NODE,
-    )  # fmt: skip
+    )
 
 
 def _allow_descriptors() -> None:
@@ -160,10 +163,13 @@ def _allow_descriptors() -> None:
 
 class _Run:
     def __init__(self, world: World, size: int) -> None:
-        self._world, self._cluster, self._size = world, world.cluster, size
+        self._world = world
+        self._cluster = world.cluster
+        self._size = size
         self._leader = leader = world.cluster.leader()
         assert leader is not None and leader.node is not None and leader.node.hosting is not None
-        self._leader_machine, self._replica = leader.machine, leader.node.hosting.replica
+        self._leader_machine = leader.machine
+        self._replica = leader.node.hosting.replica
         self._meter = Meter(world.cluster.network, leader.machine)
         self._windows: dict[str, tuple[Traffic, float, float, Counter[Any]]] = {}
         self._used: dict[str, int] = {}
@@ -182,9 +188,13 @@ class _Run:
         if self._cluster.leader() is not self._leader:
             self._world.fail(SAFETY, "the leader has changed although no head had a fault")
         return Scale(
-            self._size, {name: self._summary(name) for name in self._windows}, self._used, len(lost), self._declared_s,
+            self._size,
+            {name: self._summary(name) for name in self._windows},
+            self._used,
+            len(lost),
+            self._declared_s,
             resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
-        )  # fmt: skip
+        )
 
     def _phase(self, name: str, body: Callable[[], tuple[float, float]], settle_s: float = SETTLE_S) -> None:
         """`body` returns the number of its units, and the seconds that its work took."""
@@ -196,7 +206,8 @@ class _Run:
         gc.collect()
 
     def _join(self, count: int) -> tuple[float, float]:
-        began_s, cluster = system.monotonic(), self._cluster
+        began_s = system.monotonic()
+        cluster = self._cluster
         hosts = [cluster.new_host(f"node{len(cluster.nodes) + number}", 1, {}) for number in range(count)]
         for number, host in enumerate(hosts):
             host.on_unexpected_exit = partial(self._world.fail, CRASH)
@@ -217,7 +228,8 @@ class _Run:
 
     def _lose(self, lost: list[Host]) -> tuple[float, float]:
         """The machines lose power halfway through the flat job. Nothing tells the others."""
-        cluster, sim = self._cluster, self._cluster.sim
+        cluster = self._cluster
+        sim = self._cluster.sim
         lost_ids = {host.node.info.node_id for host in lost if host.node is not None}
         loss_ms = sim.now_ms + 1000.0 * TASKS_PER_NODE * TASK_S / 2
         dead: set[bytes] = set()
@@ -257,15 +269,19 @@ class _Run:
         share = 0.0 if name in ("join", "loss") else traffic.seconds / idle.seconds
         of_nodes = [connections[host.machine] for host in self._cluster.nodes]
         return Phase(
-            units, seconds, Rates(traffic.messages / units, traffic.size_bytes / units),
+            units,
+            seconds,
+            Rates(traffic.messages / units, traffic.size_bytes / units),
             Rates(
                 (traffic.messages - share * idle.messages) / units,
                 (traffic.size_bytes - share * idle.size_bytes) / units,
             ),
             Rates(traffic.leader_messages / traffic.seconds, traffic.leader_bytes / traffic.seconds),
             {kind: count / units for kind, count in traffic.by_type.most_common()},
-            sum(of_nodes) / len(of_nodes), max(of_nodes), connections[self._leader_machine],
-        )  # fmt: skip
+            sum(of_nodes) / len(of_nodes),
+            max(of_nodes),
+            connections[self._leader_machine],
+        )
 
 
 def growth(smallest: Scale, largest: Scale, phase: str) -> float:

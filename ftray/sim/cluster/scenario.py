@@ -109,18 +109,26 @@ class Choices(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def draw_scenario(seed: int, choices: Choices) -> Scenario:
-    rng, varied = random.Random(f"{seed}/cluster"), _draw_variations(seed, choices)
-    heads, nodes = rng.choice((1, 1, 1, 1, 3)), rng.choice((2, 2, 3, 3, 4))
+    rng = random.Random(f"{seed}/cluster")
+    varied = _draw_variations(seed, choices)
+    heads = rng.choice((1, 1, 1, 1, 3))
+    nodes = rng.choice((2, 2, 3, 3, 4))
     (calls,) = rng.choices((6, 10, 15, 25, 40, 100), (20, 28, 25, 16, 8, 3))
     shape = Shape(
-        nodes=choices.nodes or nodes, cpus=rng.choice((1, 2, 2)), driver_cpus=rng.choice((0, 0, 1)),
-        store_bytes=rng.choice((1 << 20, 2 << 20, 64 << 20, 64 << 20)), calls=choices.calls or calls,
-    )  # fmt: skip
+        nodes=choices.nodes or nodes,
+        cpus=rng.choice((1, 2, 2)),
+        driver_cpus=rng.choice((0, 0, 1)),
+        store_bytes=rng.choice((1 << 20, 2 << 20, 64 << 20, 64 << 20)),
+        calls=choices.calls or calls,
+    )
     layout = Layout(
-        heads=choices.heads or heads, driver_on_head=rng.random() < 0.7, latency_ms=rng.choice((0.1, 0.3, 1.0, 5.0)),
-        socket_bytes=rng.choice((64 << 10, 1 << 20, 4 << 20)), preemption=rng.choice((0.0, 0.02, 0.2)),
+        heads=choices.heads or heads,
+        driver_on_head=rng.random() < 0.7,
+        latency_ms=rng.choice((0.1, 0.3, 1.0, 5.0)),
+        socket_bytes=rng.choice((64 << 10, 1 << 20, 4 << 20)),
+        preemption=rng.choice((0.0, 0.02, 0.2)),
         pause_ms=rng.choice((0.0, 1.0, 20.0, 150.0)),
-    )  # fmt: skip
+    )
     if rng.random() < 0.05:
         shape = replace(shape, lineage_bytes=rng.choice((2_000, 10_000)))
         layout = replace(layout, settings={"lineage_bytes_max": shape.lineage_bytes})

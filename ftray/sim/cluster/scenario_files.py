@@ -36,9 +36,12 @@ VALUE_BYTES_MAX = 256 << 20
 COUNT_MAX = 10_000
 
 _SHAPE_RANGES = {
-    "nodes": (1, NODES_MAX), "cpus": (1, 64), "driver_cpus": (0, 64), "store_bytes": (1 << 20, 4 << 30),
+    "nodes": (1, NODES_MAX),
+    "cpus": (1, 64),
+    "driver_cpus": (0, 64),
+    "store_bytes": (1 << 20, 4 << 30),
     "inline_bytes": (0, VALUE_BYTES_MAX),
-}  # fmt: skip
+}
 _STEP_RANGES = {
     "count": (ENDLESS, COUNT_MAX), "padding": (0, VALUE_BYTES_MAX), "sleep_ms": (0, 60_000), "fails": (0, ALWAYS),
     "retries": (-1, ALWAYS), "restarts": (-1, ALWAYS), "backpressure": (0, COUNT_MAX),

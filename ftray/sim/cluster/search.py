@@ -45,7 +45,8 @@ class ProgramResult(Result):
         return f"ftray sim programs {self.options}"
 
     def inputs(self) -> str:
-        program, layout = self.scenario.program, self.scenario.layout
+        program = self.scenario.program
+        layout = self.scenario.layout
         shrunk = f" ({self.shrunk})" if self.shrunk else ""
         saved = f", saved as {self.program_file}" if self.program_file else ""
         source = "\n".join(f"    {line}".rstrip() for line in render(program).splitlines())
@@ -54,10 +55,14 @@ class ProgramResult(Result):
 
     def as_json(self) -> dict[str, Any]:
         return {
-            **super().as_json(), "faults": [str(fault) for fault in self.scenario.faults], "signature": self.signature,
-            "program": render(self.scenario.program), "program_file": self.program_file,
-            "scenario": msgspec.to_builtins(self.scenario), "scenario_file": self.scenario_file,
-        }  # fmt: skip
+            **super().as_json(),
+            "faults": [str(fault) for fault in self.scenario.faults],
+            "signature": self.signature,
+            "program": render(self.scenario.program),
+            "program_file": self.program_file,
+            "scenario": msgspec.to_builtins(self.scenario),
+            "scenario_file": self.scenario_file,
+        }
 
 
 @dataclass(frozen=True)
@@ -76,10 +81,18 @@ class ProgramSearch:
         report = run_scenario(scenario, log_level=logging.DEBUG if self.debug else logging.INFO)
         scenario = msgspec.structs.replace(scenario, faults=report.faults or scenario.faults)
         return ProgramResult(
-            scenario, self.command_options(scenario.seed), report.signature, seed=scenario.seed, kind=report.kind,
-            message=report.message, trace=report.trace, virtual_ms=report.virtual_ms, cpu_s=report.cpu_s,
-            operations=scenario.program.calls, log=report.log,
-        )  # fmt: skip
+            scenario,
+            self.command_options(scenario.seed),
+            report.signature,
+            seed=scenario.seed,
+            kind=report.kind,
+            message=report.message,
+            trace=report.trace,
+            virtual_ms=report.virtual_ms,
+            cpu_s=report.cpu_s,
+            operations=scenario.program.calls,
+            log=report.log,
+        )
 
     def crashed(self, seed: int, message: str) -> ProgramResult:
         return ProgramResult(self._scenario(seed), self.command_options(seed), seed=seed, kind=CRASH, message=message)

@@ -44,10 +44,12 @@ class Meter:
     """Divides a run's traffic into consecutive windows."""
 
     def __init__(self, network: Network, leader: Machine) -> None:
-        self._sim, self._leader = network.sim, leader
+        self._sim = network.sim
+        self._leader = leader
         self._window = Traffic(self._sim.now_ms)
         self._decoders: dict[Endpoint, FrameDecoder] = {}
-        network.on_connection, network.on_data = self._on_connection, self._on_data
+        network.on_connection = self._on_connection
+        network.on_data = self._on_data
         handle = Link.frames
 
         def frames(link: Link, data: bytes) -> None:

@@ -168,7 +168,8 @@ class Checks:
         invoked = sorted(each[0] for each in histories.increments)
         acknowledged = sorted(each[1] for each in histories.increments)
         for begin_ms, end_ms, total in histories.counts:
-            low, high = bisect.bisect_left(acknowledged, begin_ms), bisect.bisect_right(invoked, end_ms)
+            low = bisect.bisect_left(acknowledged, begin_ms)
+            high = bisect.bisect_right(invoked, end_ms)
             if not low <= total <= high:
                 self.problem(
                     f"a fresh read between {begin_ms:.3f} and {end_ms:.3f} ms counted {total} increments: {low} were "

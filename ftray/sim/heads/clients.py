@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 
 KEYS = (b"a", b"b", b"c", b"d")
 NAMES = ("one", "two")
-JOB, NODE, DRIVER = b"job1", b"n" * 16, b"d" * 16
+JOB = b"job1"
+NODE = b"n" * 16
+DRIVER = b"d" * 16
 NEVER_FITS = {"nowhere": 1.0}
 """No node has this resource, so these actors stay pending."""
 
@@ -201,7 +203,8 @@ class CounterClient(Client):
     """Puts a new key per increment, and counts the keys."""
 
     def step(self) -> None:
-        histories, sim = self.histories, self.sim
+        histories = self.histories
+        sim = self.sim
         if self.rng.random() < 0.2:
             invoked_ms = sim.now_ms
 

@@ -79,7 +79,8 @@ def schedule(rng: random.Random, kinds: Iterable[str], heads: int, clients: int,
     choices = [each for kind in kinds for each in KINDS[kind]]
     if not choices:
         return []
-    names, weights = [name for name, _ in choices], [weight for _, weight in choices]
+    names = [name for name, _ in choices]
+    weights = [weight for _, weight in choices]
     pause_ms = rng.choice((100.0, 250.0, 600.0))
     faults: list[Fault] = []
     at_ms = 0.0
@@ -174,7 +175,9 @@ def _outage(world: World, fault: Fault) -> None:
 
     No node may be declared dead for it. So it is left out if it would extend a silence that has another cause.
     """
-    nodes, names, now_ms = [world.home, *world.nodes], list(world.network.machines), world.sim.now_ms
+    nodes = [world.home, *world.nodes]
+    names = list(world.network.machines)
+    now_ms = world.sim.now_ms
     everything = fault.flag and fault.target == LEADER
     victims = nodes if everything else [nodes[int(fault.amount * len(nodes)) % len(nodes)]]
     if any(node.frozen or now_ms < node.spared_until_ms for node in victims):
@@ -206,10 +209,12 @@ def _split(world: World, fault: Fault, head: Head, others: list[str]) -> None:
     first = fault.other % max(1, len(others))
     others = others[first:] + others[:first]
     size = int(fault.amount * 10) % max(1, (len(others) + 1) // 2)
-    inside, outside = [head.name, *others[:size]], others[size:]
+    inside = [head.name, *others[:size]]
+    outside = others[size:]
     if fault.flag:
         clients = [each.name for each in world.clients]
-        inside, outside = inside + clients[::2], outside + clients[1::2]
+        inside = inside + clients[::2]
+        outside = outside + clients[1::2]
     _cut_now(world, [pair for a in inside for b in outside for pair in ((a, b), (b, a))], fault)
 
 
@@ -268,7 +273,8 @@ def _of_disk(world: World, fault: Fault, head: Head) -> None:
         disk.fail_sync = True
         head.may_fail = True
     elif fault.kind == "crash_in_sync":
-        disk.crash_in_sync, disk.kill_in_sync = fault.flag, fault.amount < KILL_IN_SYNC
+        disk.crash_in_sync = fault.flag
+        disk.kill_in_sync = fault.amount < KILL_IN_SYNC
     elif fault.kind == "flip":
         if world.may_damage(head):
             head.crash(power=fault.flag)

@@ -90,10 +90,18 @@ class SimHost(RaftHost):
             return made
 
         super().__init__(
-            reactor, DIRECTORY, head.name, head.heads, join=head.joining, on_failed=head.failed,  # type: ignore[arg-type]
-            files=head.files, rng=random.Random(head.rng.getrandbits(64)), cluster_id=CLUSTER,
-            replica_id=hooks.identity(head), replica_kind=replica,
-        )  # fmt: skip
+            reactor,
+            DIRECTORY,
+            head.name,
+            head.heads,
+            join=head.joining,
+            on_failed=head.failed,  # type: ignore[arg-type]
+            files=head.files,
+            rng=random.Random(head.rng.getrandbits(64)),
+            cluster_id=CLUSTER,
+            replica_id=hooks.identity(head),
+            replica_kind=replica,
+        )
 
 
 class Head(Process):
@@ -212,7 +220,8 @@ class Head(Process):
 
     def _operate(self) -> None:
         """On the leader: lets a joining head replace the member at its endpoint (`ftray heads replace`)."""
-        host, reactor = self.host, self.reactor
+        host = self.host
+        reactor = self.reactor
         if host is None or reactor is None:
             return
         reactor.call_later(OPERATOR_MS, self._operate)
@@ -220,8 +229,11 @@ class Head(Process):
         if not replica.is_leader:
             return
         for replica_id, endpoint in replica.guests:
-            former = max((each for each in replica.members if each.endpoint == endpoint),
-                         key=lambda each: not each.voter, default=None)  # fmt: skip
+            former = max(
+                (each for each in replica.members if each.endpoint == endpoint),
+                key=lambda each: not each.voter,
+                default=None,
+            )
             if former is not None and not former.voter:
                 replica.remove_head(former.replica_id, self._answered)  # it had begun to join, and lost its disk again
             elif former is not None and former.replica_id != replica_id:

@@ -35,7 +35,10 @@ from ftray.sim.kernel.engine import Simulation
 from ftray.wire.group_messages import BundlesHeld, CommitBundles, PrepareBundles, ReturnBundles
 from ftray.wire.messages import GcsHeartbeat, Message, NodeFenced, StartActor, StopActor
 
-NODES, DRIVERS, WORKERS, WATCHERS = 6, 4, 6, 2
+NODES = 6
+DRIVERS = 4
+WORKERS = 6
+WATCHERS = 2
 CPUS = {"CPU": 64.0}
 BEAT_MS = 100_000.0
 DETACHED_MAX = 6
@@ -293,9 +296,18 @@ class Driver(Machine):
             self.do(c.JobKvPut(self.job_id, HANDLES, actor_id, b"facts" * 20))
         owner = None if detached else self.client_id
         command = c.RegisterActor(
-            actor_id, self.job_id, owner, self.node.node_id, "Thing", name, NAMESPACE, self.rng.choice((0, 1, 3, -1)),
-            detached, {"CPU": 1.0}, self.rng.randbytes(300),
-        )  # fmt: skip
+            actor_id,
+            self.job_id,
+            owner,
+            self.node.node_id,
+            "Thing",
+            name,
+            NAMESPACE,
+            self.rng.choice((0, 1, 3, -1)),
+            detached,
+            {"CPU": 1.0},
+            self.rng.randbytes(300),
+        )
         self.do(command, partial(self._made, actor_id, detached), may_fail=True)
 
     def _made(self, actor_id: bytes, detached: bool, result: Result) -> None:
@@ -403,9 +415,14 @@ class Life:
     """All participants, and the choice of the next action. `writes` returns the number of committed writes."""
 
     def __init__(
-        self, sim: Simulation, network: Network, heads: Sequence[str], config: Config, writes_per_second: float,
+        self,
+        sim: Simulation,
+        network: Network,
+        heads: Sequence[str],
+        config: Config,
+        writes_per_second: float,
         writes: Callable[[], int],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.sim = sim
         self.network = network
         self.heads = tuple(heads)

@@ -55,9 +55,17 @@ class Member(Process):
         real: Any = reactor
         gcs = GcsClient(real, heads, reactor.draw(16), self.node_id, self._on_message, self._on_connected)
         self._membership = Membership(
-            real, gcs, self._registration, dict, beat_share=float, is_avoided=bool, on_registered=lambda first: None,
-            on_refused=self._on_refused, on_fenced=self._on_refused, incarnation=self.life,
-        )  # fmt: skip
+            real,
+            gcs,
+            self._registration,
+            dict,
+            beat_share=float,
+            is_avoided=bool,
+            on_registered=lambda first: None,
+            on_refused=self._on_refused,
+            on_fenced=self._on_refused,
+            incarnation=self.life,
+        )
         self._membership.register()
 
     @property
@@ -93,11 +101,13 @@ class MemberFaults:
             self._inject()
 
     def _inject(self) -> None:
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         if world.calm:
             return
         world.sim.later(rng.expovariate(1 / FAULT_EVERY_MS), self._inject)
-        node, kinds = rng.choice(self._nodes), world.options.faults
+        node = rng.choice(self._nodes)
+        kinds = world.options.faults
         if "crash" in kinds and rng.random() < 0.6 and node is not self._nodes[0]:
             node.crash(power=rng.random() < 0.3)
             world.sim.later(rng.uniform(*RESTART_MS), partial(self._restart, node))

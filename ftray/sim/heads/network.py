@@ -170,7 +170,8 @@ class Network:
         self._send_syn(target, link)
 
     def _send_syn(self, target: Process, link: SimLink) -> None:
-        there, back = (link.process.name, target.name), (target.name, link.process.name)
+        there = (link.process.name, target.name)
+        back = (target.name, link.process.name)
         if link.closed:
             return
         if target.power_lost or there in self.cuts or back in self.cuts:
@@ -183,7 +184,8 @@ class Network:
             link.reactor.drop(link, "no complete handshake in time")
 
     def _asked(self, target: Process, link: SimLink) -> None:
-        back, reactor = (target.name, link.process.name), target.reactor
+        back = (target.name, link.process.name)
+        reactor = target.reactor
         if target.power_lost or back in self.cuts:
             self._send_syn(target, link)
             return
@@ -200,7 +202,8 @@ class Network:
             return
         other = self.new_link(target, link.process.name, link.role)
         other.incoming = True
-        other.other, link.other = link, other
+        other.other = link
+        link.other = other
         handler = reactor.accept(other)
         if handler is None:
             other.close("nothing here serves that role")

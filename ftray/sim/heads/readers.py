@@ -50,7 +50,8 @@ class ReaderClient(Client):
             self.gcs.read_all(Table.KV, self._on_table, on_error=self._refused, cached=True)
             return
         else:
-            key, wait = self.rng.choice(keys), self.rng.random() < 0.3
+            key = self.rng.choice(keys)
+            wait = self.rng.random() < 0.3
             done = self._reader(key, "a cached read", self._pause)
             self.gcs.read(Table.KV, key, done, wait, self._refused, cached=True)
             return
@@ -63,7 +64,8 @@ class ReaderClient(Client):
             return
         self._writing = True
         self._written += 1
-        number, key = self._written, kv_key(SPACE, self._mine)
+        number = self._written
+        key = kv_key(SPACE, self._mine)
 
         def on_result(result: Result) -> None:
             self._writing = False

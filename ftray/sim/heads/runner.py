@@ -81,16 +81,27 @@ def run_seed(seed: int, options: Options, hooks_kind: type[Hooks] = Hooks) -> Ou
         stuck = ""
         kind, message = CRASH, f"{type(error).__name__}: {error}"
     if world.problems:
-        kind, message = SAFETY, "\n".join(world.problems[:5])
+        kind = SAFETY
+        message = "\n".join(world.problems[:5])
     elif world.errors:
-        kind, message = CRASH, "\n".join(world.errors[:5])
+        kind = CRASH
+        message = "\n".join(world.errors[:5])
     elif stuck:
-        kind, message = LIVENESS, stuck
+        kind = LIVENESS
+        message = stuck
     return Outcome(
-        options, world.wanted, seed=seed, kind=kind, message=message, trace=world.sim.trace,
-        virtual_ms=world.sim.now_ms, cpu_s=time.process_time() - began_s, operations=world.histories.operations,
-        undecided=world.checks.undecided, log=list(world.sim.log),
-    )  # fmt: skip
+        options,
+        world.wanted,
+        seed=seed,
+        kind=kind,
+        message=message,
+        trace=world.sim.trace,
+        virtual_ms=world.sim.now_ms,
+        cpu_s=time.process_time() - began_s,
+        operations=world.histories.operations,
+        undecided=world.checks.undecided,
+        log=list(world.sim.log),
+    )
 
 
 def _stalled_write(world: World) -> str:

@@ -79,7 +79,8 @@ class Shrinker:
 
     def result(self) -> Outcome:
         """`best`, with a note on how it was found."""
-        before, after = len(self._failed.faults), len(self.best.faults)
+        before = len(self._failed.faults)
+        after = len(self.best.faults)
         text = f"shrunk from {before} faults to {after} in {self.runs} runs"
         return replace(self.best, shrunk=f"{text}; {self.note}" if self.note else text)
 
@@ -89,12 +90,14 @@ class Shrinker:
         kept = list(self._failed.faults)
         size = max(1, len(kept) // 2)
         while kept and not self.note:
-            shrunk, at = False, 0
+            shrunk = False
+            at = 0
             while at < len(kept):
                 fewer = kept[:at] + kept[at + size :]
                 numbers = tuple(each.number for each in fewer)
                 if self._fails(replace(self._failed.options, only=numbers), fewer):
-                    kept, shrunk = fewer, True
+                    kept = fewer
+                    shrunk = True
                 else:
                     at += size
             if size > 1:
@@ -120,9 +123,11 @@ class Shrinker:
             return self._fails(options, options.schedule or ())
 
         settings = hypothesis.settings(
-            max_examples=200, deadline=None, database=None,
+            max_examples=200,
+            deadline=None,
+            database=None,
             phases=(hypothesis.Phase.generate, hypothesis.Phase.shrink),
-        )  # fmt: skip
+        )
         try:
             found = hypothesis.find(simpler(start), fails, settings=settings, random=random.Random(before.seed))
         except hypothesis.errors.NoSuchExample:

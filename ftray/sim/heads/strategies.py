@@ -74,7 +74,8 @@ def options(
     faults_max: int = 20,
 ) -> Options:
     """A world's options, with a schedule for it."""
-    size, length_s = draw(st.sampled_from(heads)), draw(st.sampled_from(seconds))
+    size = draw(st.sampled_from(heads))
+    length_s = draw(st.sampled_from(seconds))
     clients = draw(st.integers(0, clients_max))
     return Options(
         heads=size,

@@ -327,7 +327,8 @@ def measure(head: Head) -> dict[str, float]:
     """The metrics of a running head."""
     host = head.host
     assert host is not None
-    replica, server = host.replica, host.server
+    replica = host.replica
+    server = host.server
     state = replica.state
     found: dict[str, float] = {"keys": len(state.store.kv), _words(_FAILURES): len(state.store.worker_failures)}
     for table, ended in state.store.ended.items():

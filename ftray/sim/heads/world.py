@@ -112,8 +112,13 @@ class World:
         self.endpoints = [f"tcp:head{number}:1" for number in range(options.heads)]
         self.heads = [Head(sim, self.network, name, self.endpoints, self.config, hooks) for name in self.endpoints]
         kinds: list[type[Client]] = [
-            TableClient, CounterClient, TableClient, NamesClient, WatchClient, ReaderClient,
-        ]  # fmt: skip
+            TableClient,
+            CounterClient,
+            TableClient,
+            NamesClient,
+            WatchClient,
+            ReaderClient,
+        ]
         self.checks.heads = self.heads
         self.clients = [kinds[number % len(kinds)](self, f"client{number}") for number in range(options.clients)]
         nodes = options.nodes if options.clients else 1
@@ -122,9 +127,11 @@ class World:
         """The node of the job's driver. It is never killed."""
         self._node_faults = MemberFaults(self)
         drawn = options.schedule is None
-        self.schedule: list[Fault] = schedule(
-            sim.stream("faults"), options.faults, options.heads, options.clients, options.seconds * 1000.0
-        ) if drawn else list(options.schedule or ())  # fmt: skip
+        self.schedule: list[Fault] = (
+            schedule(sim.stream("faults"), options.faults, options.heads, options.clients, options.seconds * 1000.0)
+            if drawn
+            else list(options.schedule or ())
+        )
         self.wanted = [each for each in self.schedule if options.only is None or each.number in options.only]
         self.rng = sim.stream("supervisor")
         self.calm = False
@@ -164,11 +171,12 @@ class World:
         """Whether every running head sees all heads as committed voters."""
         known = [head for head in self.heads if head.replica is not None]
         return all(
-            head.member and head.replica is not None
+            head.member
+            and head.replica is not None
             and head.replica.raft_log.members_index <= head.replica.raft_log.commit
             and {each.replica_id for each in head.replica.members} == {each.replica_id for each in self.heads}
             for head in known
-        )  # fmt: skip
+        )
 
     # --- a run --------------------------------------------------------------------------------------------------------
 
@@ -331,11 +339,13 @@ class World:
         while head.stops:
             error = head.stops.pop()
             right = (
-                (isinstance(error, (ReplicaRefusedError, JournalCorruptError, ReplicaRemovedError))
-                 and self.damaged is head)
+                (
+                    isinstance(error, (ReplicaRefusedError, JournalCorruptError, ReplicaRemovedError))
+                    and self.damaged is head
+                )
                 or (isinstance(error, JournalFailedError) and head.may_fail)
                 or isinstance(error, (JournalWriteError, JournalOpenError, OSError))
-            )  # fmt: skip
+            )
             if isinstance(error, ReplicaRemovedError) and self._is_member(head):
                 right = False  # a joining head mistook an old table for the current one
             if not right:
@@ -380,9 +390,11 @@ def _log_to(sim: Simulation) -> Iterator[None]:
             text += f" ({record.exc_info[1]!r})"
         sim.note(f"    log: {record.levelname.lower()}: {text[:300]}")
 
-    logger, lines = logging.getLogger("ftray"), LogHandler(note)
+    logger = logging.getLogger("ftray")
+    lines = LogHandler(note)
     lines.setLevel(logging.WARNING)
-    level, propagate = logger.level, logger.propagate
+    level = logger.level
+    propagate = logger.propagate
     logger.addHandler(lines)
     logger.setLevel(logging.WARNING)
     logger.propagate = False

@@ -127,7 +127,8 @@ class PipeReader(Description):
 class PipeWriter(Description):
     def __init__(self, reader: PipeReader) -> None:
         super().__init__()
-        self._reader, reader.writer = reader, self
+        self._reader = reader
+        reader.writer = self
 
     def events(self) -> int:
         return POLLOUT | (0 if self._reader.references else POLLERR)
@@ -306,7 +307,9 @@ class Poll:
 
     def poll(self, timeout_ms: float | None = None) -> list[tuple[int, int]]:
         count_spin()
-        fds, files, queues = running.thread.process.fds, [], []
+        fds = running.thread.process.fds
+        files = []
+        queues = []
         for fd, mask in self._masks.items():
             file = fds.get(fd)
             files.append((fd, file, mask))

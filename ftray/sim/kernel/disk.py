@@ -161,7 +161,8 @@ class SimSyncing:
     def wait(self, timeout_ms: float | None) -> None:
         left_ms = max(0.0, self._end_ms - self._now_ms())
         if timeout_ms is None or left_ms <= timeout_ms:
-            self._end_ms, timeout_ms = 0.0, left_ms
+            self._end_ms = 0.0
+            timeout_ms = left_ms
         self._files.spend_ms(timeout_ms)
 
     def done(self) -> bool:

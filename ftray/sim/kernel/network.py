@@ -123,7 +123,8 @@ class Network:
                         self.sim.later(timeout_ms, partial(self._time_out, stream, now_ms))
             elif stream.broken_since_ms is not None:
                 backoff_ms = self.rng.uniform(0.0, min(now_ms - stream.broken_since_ms, BACKOFF_MAX_MS))
-                stream.broken_since_ms, stream.resume_ms = None, now_ms + backoff_ms
+                stream.broken_since_ms = None
+                stream.resume_ms = now_ms + backoff_ms
                 self.sim.at(stream.resume_ms, partial(self._deliver, stream))
                 if end.peer.gone and not end.gone and (idle_ms := _keepalive_ms(end)):
                     self.sim.later(backoff_ms + self.rng.uniform(0.0, idle_ms), partial(self.transmit, end, b""))
@@ -164,7 +165,8 @@ class Network:
         if not self._is_whole(client.machine, target):
             self.sim.later(SYN_RETRY_MS, partial(self._on_syn, client, target, port))
             return
-        delay_ms, listener = self._delay_ms(target, client.machine), target.bound.get(port)
+        delay_ms = self._delay_ms(target, client.machine)
+        listener = target.bound.get(port)
         if listener is None or listener.backlog is None:
             self.sim.later(delay_ms, partial(client.receive_end, errno.ECONNREFUSED))
             return
@@ -190,7 +192,8 @@ class Network:
             if self.fragmentation and self.rng.random() < self.fragmentation:
                 cut = int(len(payload) * self.rng.random())
                 self._enqueue(stream, payload[:cut], delay_ms)
-                payload, delay_ms = payload[cut:], 2 * delay_ms
+                payload = payload[cut:]
+                delay_ms = 2 * delay_ms
         self._enqueue(stream, payload, delay_ms)
 
     def _enqueue(self, stream: _Stream, payload: bytes | int, delay_ms: float) -> None:
@@ -201,7 +204,9 @@ class Network:
         stream.segments.append((stream.last_due_ms, payload))
 
     def _deliver(self, stream: _Stream) -> None:
-        sender, segments, now_ms = stream.sender, stream.segments, self.sim.now_ms
+        sender = stream.sender
+        segments = stream.segments
+        now_ms = self.sim.now_ms
         receiver = sender.peer
         assert receiver is not None
         if now_ms < stream.resume_ms or now_ms < stream.held_until_ms:

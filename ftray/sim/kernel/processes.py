@@ -151,7 +151,8 @@ class Process:
     def _inherit(self, parent: Process) -> None:
         parent.children[self.pid] = self
         self.group = parent.group
-        self.handlers, self.blocked_signals = dict(parent.handlers), set(parent.blocked_signals)
+        self.handlers = dict(parent.handlers)
+        self.blocked_signals = set(parent.blocked_signals)
         self.locals = [{name: _forked(value) for name, value in each.items()} for each in parent.locals]
         for fd, description in parent.fds.items():
             self.install(description, fd)

@@ -37,17 +37,28 @@ def redirect_libraries(scheduler: Scheduler) -> None:
     clock = system.monotonic
     _replace(time, monotonic=clock, perf_counter=clock, time=system.wall_time, sleep=system.sleep)
     _replace(
-        threading, Thread=system.Thread, Timer=system.Timer, Lock=system.Lock, RLock=system.RLock, local=Local,
-        get_ident=system.get_ident, current_thread=system.current_thread, main_thread=system.main_thread,
-        _allocate_lock=system.Lock, _time=clock,
-    )  # fmt: skip
+        threading,
+        Thread=system.Thread,
+        Timer=system.Timer,
+        Lock=system.Lock,
+        RLock=system.RLock,
+        local=Local,
+        get_ident=system.get_ident,
+        current_thread=system.current_thread,
+        main_thread=system.main_thread,
+        _allocate_lock=system.Lock,
+        _time=clock,
+    )
     for name in {"_start_new_thread", "_start_joinable_thread"} & vars(threading).keys():
         setattr(threading, name, _refuse_real_thread)
     _replace(queue, SimpleQueue=system.SimpleQueue, time=clock)
     _replace(
-        signal, signal=system.set_signal_handler, getsignal=system.get_signal_handler,
-        set_wakeup_fd=system.set_wakeup_fd, raise_signal=lambda signum: system.kill(system.getpid(), signum),
-    )  # fmt: skip
+        signal,
+        signal=system.set_signal_handler,
+        getsignal=system.get_signal_handler,
+        set_wakeup_fd=system.set_wakeup_fd,
+        raise_signal=lambda signum: system.kill(system.getpid(), signum),
+    )
     _replace(select, epoll=system.epoll)
     _replace(selectors.EpollSelector, _selector_cls=system.epoll)
     _replace(socket, socketpair=system.socketpair)
@@ -99,5 +110,6 @@ def _load_state(process: Process) -> None:
     if not process.library_state:
         process.library_state = weakref.WeakKeyDictionary(), weakref.WeakValueDictionary(), {}
     by_class, by_id, idle_threads = process.library_state
-    cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS, cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID = by_class, by_id
+    cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS = by_class
+    cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID = by_id
     trio._core._thread_cache.THREAD_CACHE._idle_workers = idle_threads

@@ -92,7 +92,8 @@ class KernelThread:
         if self._timeout is not None:
             self._timeout.fn = None
             self._timeout = None
-        process, scheduler = self.process, self.scheduler
+        process = self.process
+        scheduler = self.scheduler
         if not process.alive or self.finished:
             return
         if process.stops:
@@ -106,7 +107,8 @@ class KernelThread:
         scheduler.spins = 0
         self.greenlet.switch()
         running.thread = scheduler.idle
-        loop, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+        loop = asyncio._get_running_loop()
+        hooks = sys.get_asyncgen_hooks()
         used = [(each, each.copy()) for each in scheduler.thread_locals if each]
         if used or loop is not None or hooks != _NO_HOOKS:
             self._saved = used, loop, _swap_task(loop, None), hooks
@@ -176,7 +178,8 @@ def wait(ready: Callable[[], T], queues: Iterable[WaitQueue], timeout_s: float |
     """Blocks until `ready()` is true or the timeout passes, and returns its last result. A signal handler may run
     meanwhile, and may raise."""
     thread = running.thread
-    process, sim = thread.process, thread.scheduler.sim
+    process = thread.process
+    sim = thread.scheduler.sim
     deadline_ms = None if timeout_s is None else sim.now_ms + timeout_s * 1000.0
     while True:
         if process.pending_signals and thread is process.main_thread:

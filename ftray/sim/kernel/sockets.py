@@ -83,9 +83,12 @@ class Endpoint(Description):
         if size > ATOMIC_BYTES and self.kind == socket.SOCK_STREAM:
             size = min(size, self.buffer_bytes - self.unread_bytes)
         if network.fragmentation:
-            chance, share, stall_ms = network.rng.random(), network.rng.random(), network.rng.uniform(*STALL_MS)
+            chance = network.rng.random()
+            share = network.rng.random()
+            stall_ms = network.rng.uniform(*STALL_MS)
             if chance < network.fragmentation and size > ATOMIC_BYTES and self.kind == socket.SOCK_STREAM:
-                size, self.stalled = max(1, int(size * share)), True
+                size = max(1, int(size * share))
+                self.stalled = True
                 network.sim.later(stall_ms, self._end_stall)
         chunk = bytes(data) if size == len(data) else bytes(memoryview(data)[:size])
         self.unread_bytes += size
@@ -111,7 +114,10 @@ class Endpoint(Description):
             code = errno.EPIPE  # After a FIN, a reset is an error for writes only.
         self.read_closed = True
         if code:
-            self.error, self.gone, self.write_closed, self.connecting = code, True, True, False
+            self.error = code
+            self.gone = True
+            self.write_closed = True
+            self.connecting = False
         self.changed()
 
     def take(self, count: int) -> tuple[bytes, Passed]:
@@ -160,7 +166,8 @@ class Endpoint(Description):
         if self.family == socket.AF_UNIX and self.peer is not None:
             self.peer.write_closed = True
         self.send_end(code)
-        self.gone, self.connecting = True, False
+        self.gone = True
+        self.connecting = False
         while self.inbox:
             _discard(self.inbox.popleft()[1])
 
@@ -169,7 +176,8 @@ class Endpoint(Description):
         assert self.backlog is not None
         server = Endpoint(self.machine, self.family, self.kind)
         server.address = self.address if self.family == socket.AF_UNIX else (self.machine.address, self.address[1])
-        server.peer, client.peer = client, server
+        server.peer = client
+        client.peer = server
         self.backlog.append(server)
         self.changed()
         return server
@@ -196,8 +204,10 @@ class Socket:
         end = process.lookup(fileno)
         if not isinstance(end, Endpoint):
             raise os_error(errno.ENOTSOCK)
-        self._fd, self._end = fileno, end
-        self.family, self.type = end.family, end.kind
+        self._fd = fileno
+        self._end = end
+        self.family = end.family
+        self.type = end.kind
         self._timeout_s: float | None = None
 
     def __enter__(self) -> Socket:
@@ -230,7 +240,8 @@ class Socket:
         self.settimeout(None if blocking else 0.0)
 
     def settimeout(self, timeout_s: float | None) -> None:
-        self._timeout_s, self._open().blocking = timeout_s, timeout_s != 0.0
+        self._timeout_s = timeout_s
+        self._open().blocking = timeout_s != 0.0
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
         self._open().options[level, option] = value
@@ -261,7 +272,8 @@ class Socket:
             address = address[0], key
         if key in end.machine.bound:
             raise os_error(errno.EADDRINUSE)
-        end.address, end.machine.bound[key] = address, end
+        end.address = address
+        end.machine.bound[key] = end
 
     def listen(self, backlog: int = 128) -> None:
         self._open().backlog = deque()
@@ -350,8 +362,10 @@ class Socket:
 
 
 def socketpair(family: int = socket.AF_UNIX, type: int = socket.SOCK_STREAM) -> tuple[Socket, Socket]:
-    one, other = Socket(family, type), Socket(family, type)
-    one._end.peer, other._end.peer = other._end, one._end
+    one = Socket(family, type)
+    other = Socket(family, type)
+    one._end.peer = other._end
+    other._end.peer = one._end
     return one, other
 
 

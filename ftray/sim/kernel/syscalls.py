@@ -296,7 +296,8 @@ def _main_process(what: str) -> Process:
 
 def _set_handler(signum: int, handler: Any) -> Any:
     handlers = _main_process("signal").handlers
-    before, handlers[signum] = handlers.get(signum, signal.SIG_DFL), handler
+    before = handlers.get(signum, signal.SIG_DFL)
+    handlers[signum] = handler
     return before
 
 
@@ -307,7 +308,8 @@ def _set_wakeup_fd(fd: int, warn_on_full_buffer: bool = True) -> int:
 
 
 def _sigmask(how: int, signals: Iterable[int]) -> set[int]:
-    process, given = _process(), set(signals)
+    process = _process()
+    given = set(signals)
     before = process.blocked_signals
     masks: dict[int, set[int]] = {signal.SIG_BLOCK: before | given, signal.SIG_UNBLOCK: before - given}
     process.set_blocked_signals(masks.get(how, given))

@@ -54,7 +54,8 @@ class Lock:
             count_spin()
             if not (blocking and wait(self._is_free, (self._waiters,), None if timeout < 0 else timeout)):
                 return False
-        self._count, self._owner = 1, thread
+        self._count = 1
+        self._owner = thread
         return True
 
     def _is_free(self) -> bool:
@@ -63,7 +64,8 @@ class Lock:
     def release(self) -> None:
         if not self._count:
             raise RuntimeError("release unlocked lock")
-        self._count, self._owner = 0, None
+        self._count = 0
+        self._owner = None
         for waiter in self._waiters:
             waiter.wake()
 
@@ -114,10 +116,16 @@ class Thread:
     """As `threading.Thread`. A process does not wait for its threads when its main thread ends."""
 
     def __init__(
-        self, group: None = None, target: Callable[..., object] | None = None, name: str | None = None,
-        args: Iterable[Any] = (), kwargs: Mapping[str, Any] | None = None, *, daemon: bool | None = None,
+        self,
+        group: None = None,
+        target: Callable[..., object] | None = None,
+        name: str | None = None,
+        args: Iterable[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        *,
+        daemon: bool | None = None,
         context: Context | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._context = context
         self.name = name or "Thread"
         self.daemon = bool(daemon)
@@ -156,9 +164,12 @@ class Timer(Thread):
     """As `threading.Timer`."""
 
     def __init__(
-        self, interval: float, function: Callable[..., object], args: Iterable[Any] | None = None,
+        self,
+        interval: float,
+        function: Callable[..., object],
+        args: Iterable[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(target=function, args=args or (), kwargs=kwargs)
         self._interval = interval
         self._cancelled = threading.Event()

@@ -45,7 +45,8 @@ def _for_producers(rng: Random) -> Program:
     """In each round, an actor reads its first block only when all blocks have been made."""
     cluster, count = draw_small_stores(rng)
     rounds = rng.randint(1, 3) if cluster.nodes == 1 else 1
-    load, read = Work("load", 1, BLOCK_BYTES), Work("read", 5)
+    load = Work("load", 1, BLOCK_BYTES)
+    read = Work("read", 5)
 
     def main(owner: Owner) -> None:
         reader = owner.create_actor("reader")
@@ -90,7 +91,8 @@ def _for_large_heaps(rng: Random) -> Program:
 
 def _behind_a_reservation(rng: Random) -> Program:
     """A task for a whole node waits for a running task, which waits for a small one that comes later."""
-    cluster, pause_ms = Cluster(1, rng.randint(2, 4)), rng.uniform(100, 800)
+    cluster = Cluster(1, rng.randint(2, 4))
+    pause_ms = rng.uniform(100, 800)
 
     def main(owner: Owner) -> None:
         latch = _Latch(1)

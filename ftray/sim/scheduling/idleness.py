@@ -87,7 +87,8 @@ class _Replay:
                     yield _Hold(next_ms - since_ms, since_ms, wait, demand.is_needed)
 
     def _events(self) -> Iterator[tuple[float, Callable[[], object]]]:
-        record, needed_ms = self._record, _needed_ms(self._record)
+        record = self._record
+        needed_ms = _needed_ms(self._record)
         for level in record.levels:
             yield level.time_ms, partial(self._levels.__setitem__, level.node, level)
         for node, lost_ms in record.lost_nodes.items():
@@ -129,7 +130,8 @@ class _Replay:
         return not may_be_reserved and not self._adds_to_short_store(demand)
 
     def _has_room(self, node: str, demand: _Demand) -> bool:
-        level, work = self._levels[node], demand.work
+        level = self._levels[node]
+        work = demand.work
         full_bytes = tolerances.HEAP_FULL_SHARE * self._record.heap_bytes
         if work.heap_bytes and level.heap_bytes + work.heap_bytes > full_bytes:
             return False

@@ -60,7 +60,8 @@ def long_reader(rng: Random) -> Program:
     unrelated = varied(rng, Work("unrelated", rng.choice((0.5, 20, 100)), BLOCK_BYTES), rng.randint(3, 6))
 
     def main(owner: Owner) -> None:
-        reader, blocks = owner.create_actor("reader"), owner.submit_all([load] * parts)
+        reader = owner.create_actor("reader")
+        blocks = owner.submit_all([load] * parts)
         owner.wait(blocks, parts)
         reads = [owner.call(reader, read, block) for block in blocks]
         for work in unrelated:
@@ -72,9 +73,11 @@ def long_reader(rng: Random) -> Program:
 
 def actors_in_turn(rng: Random) -> Program:
     """Each of several actors is handed all its blocks before the next one gets any."""
-    count, blocks = rng.randint(3, 6), rng.randint(6, 10)
+    count = rng.randint(3, 6)
+    blocks = rng.randint(6, 10)
     cluster = replace(draw_cluster(rng), store_bytes=max(MIB, rng.randint(2 * count + 1, 3 * count) * BLOCK_BYTES))
-    load, read = _draw_load(rng), Work("read", rng.uniform(250, 500))
+    load = _draw_load(rng)
+    read = Work("read", rng.uniform(250, 500))
 
     def main(owner: Owner) -> None:
         actors = [owner.create_actor("shard") for _ in range(count)]
@@ -86,7 +89,8 @@ def actors_in_turn(rng: Random) -> Program:
 def barrier(rng: Random) -> Program:
     """The driver waits for more blocks than the stores hold, before anything reads them."""
     cluster, count = draw_small_stores(rng)
-    load, read = _draw_load(rng), Work("read", 10)
+    load = _draw_load(rng)
+    read = Work("read", 10)
     reads_early = rng.random() < 0.5
 
     def main(owner: Owner) -> None:
@@ -135,7 +139,8 @@ def actor_source(rng: Random) -> Program:
 def wait_loop(rng: Random) -> Program:
     """The driver reads blocks one by one with `wait` and `get`, more slowly than tasks make them."""
     cluster, count = draw_small_stores(rng)
-    load, read_ms = _draw_load(rng), rng.uniform(20, 50)
+    load = _draw_load(rng)
+    read_ms = rng.uniform(20, 50)
 
     def main(owner: Owner) -> None:
         blocks = owner.submit_all([load] * count)
@@ -151,7 +156,8 @@ def wait_loop(rng: Random) -> Program:
 def _pipeline(rng: Random, source: Callable[[Owner, Work, int], Iterable[tuple[Future, ...]]]) -> Program:
     """`source` submits so many loads, and gives the arguments of each reader. Readers are tasks, or one actor."""
     cluster, count = draw_small_stores(rng)
-    load, has_actor = _draw_load(rng), rng.random() < 0.35
+    load = _draw_load(rng)
+    has_actor = rng.random() < 0.35
     read = Work("read", rng.uniform(20, 50) * (1 if has_actor else cluster.total_cpus))
 
     def main(owner: Owner) -> None:

@@ -76,7 +76,8 @@ def chains(rng: Random) -> Program:
 
 def priorities(rng: Random) -> Program:
     """Batches of different priorities, which arrive while earlier ones run."""
-    cluster, work = draw_cluster(rng), Work("ranked", rng.uniform(100, 250))
+    cluster = draw_cluster(rng)
+    work = Work("ranked", rng.uniform(100, 250))
     batches = [
         (backlog(rng, replace(work, priority=rng.randint(-1, 2)), cluster.total_cpus, 1_000), rng.choice((0, 150, 400)))
         for _ in range(rng.randint(2, 4))

@@ -43,7 +43,8 @@ _shared = _Shared()
 
 
 def record_with(recorder: Recorder) -> None:
-    _shared.recorder, _shared.scripts = recorder, {}
+    _shared.recorder = recorder
+    _shared.scripts = {}
 
 
 class Owner:

@@ -63,7 +63,9 @@ class Recorder:
         """The calling worker runs a task or call, and has its heap meanwhile."""
         if request.attempts and not self._last_worker[request].alive:  # It may have died with the reply unsent.
             request.attempts[-1].lost_ms = min(request.attempts[-1].lost_ms, self.now_ms)
-        process, attempt, work = running.thread.process, self.start(request), request.work
+        process = running.thread.process
+        attempt = self.start(request)
+        work = request.work
         self._last_worker[request] = process
         self._running[process] = request, attempt
         process.heap_bytes += work.heap_bytes
@@ -140,7 +142,8 @@ class Recorder:
             return 0, 0, 0
         store = node.raylet.store.table.stats()
         self._spilled_bytes[name] = store.spilled_bytes_total
-        store_bytes, blocked_workers = store.used_bytes + store.spilled_bytes, 0
+        store_bytes = store.used_bytes + store.spilled_bytes
+        blocked_workers = 0
         for request, attempt in self._running.values():
             if attempt.node == name:
                 store_bytes += request.work.stored_bytes

@@ -114,12 +114,14 @@ class _Trial:
         record: Record | None = report.value
         result.virtual_ms += report.virtual_ms
         result.cpu_s += report.cpu_s
-        result.kind, result.message = report.kind, report.message
+        result.kind = report.kind
+        result.message = report.message
         if record is not None:
             result.operations += len(record.requests)
             self._fail(SAFETY, repeated_tasks(record))
         if not settings or not result.ok:
-            result.trace, result.log = report.trace, report.log
+            result.trace = report.trace
+            result.log = report.log
             result.timeline = timeline(record) if record is not None and self._search.with_timeline else []
         if settings and not result.ok:
             result.message += f"\nThis run had the settings {settings}."
@@ -127,4 +129,5 @@ class _Trial:
 
     def _fail(self, kind: str, findings: Iterable[str]) -> None:
         if self._result.ok and (message := "\n".join(findings)):
-            self._result.kind, self._result.message = kind, message
+            self._result.kind = kind
+            self._result.message = message

@@ -18,7 +18,8 @@ from ftray.sim.scheduling.tolerances import STUCK_MS
 def group(rng: Random) -> Program:
     """A placement group that needs a whole node, beside a backlog of small tasks."""
     cluster = draw_cluster(rng)
-    work, bundles = Work("group", 200, cpus=cluster.cpus), rng.choice((1, cluster.cpus))
+    work = Work("group", 200, cpus=cluster.cpus)
+    bundles = rng.choice((1, cluster.cpus))
     return _beside_small_tasks(rng, cluster, lambda owner: owner.hold_group(work, bundles))
 
 
@@ -115,7 +116,8 @@ def suspended_driver(rng: Random) -> Program:
     cluster = draw_cluster(rng)
     own = backlog(rng, Work("own", rng.uniform(150, 400)), cluster.total_cpus, 1_500)
     other = varied(rng, Work("other", 150), rng.randint(1, 2 * cluster.total_cpus))
-    after_ms, suspended_ms = rng.uniform(300, 800), STUCK_MS + rng.uniform(1_000, 2_000)
+    after_ms = rng.uniform(300, 800)
+    suspended_ms = STUCK_MS + rng.uniform(1_000, 2_000)
 
     def suspended(owner: Owner) -> None:
         futures = owner.submit_all(own)

@@ -21,7 +21,8 @@ def starved_requests(record: Record) -> Iterator[str]:
 
     Its turn comes when it is ready, and the other large requests and the higher priorities before it have started.
     """
-    waits, handover_ms = list(record.waits()), tolerances.handover_ms(record)
+    waits = list(record.waits())
+    handover_ms = tolerances.handover_ms(record)
     for wait in (each for each in waits if _is_large(each.request)):
         turn_ms = max([wait.ready_ms, *(other.start_ms for other in waits if _goes_before(other, wait))])
         reserved_ms = turn_ms + tolerances.RESERVE_MS + handover_ms

@@ -56,5 +56,6 @@ def timeline(record: Record) -> list[str]:
 
 
 def _level(record: Record, level: Level) -> str:
-    store, heap = level.store_bytes / record.store_bytes, level.heap_bytes / record.heap_bytes
+    store = level.store_bytes / record.store_bytes
+    heap = level.heap_bytes / record.heap_bytes
     return f"store {store:.0%}, memory {heap:.0%}, {level.blocked_workers} blocked workers"

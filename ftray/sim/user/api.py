@@ -49,13 +49,22 @@ class _Kept:
 
 
 def run(
-    function: Callable[..., object] | str | os.PathLike[str], seed: int | None = None,
-    faults: str | Iterable[str] | None = None, *, seeds: int | Iterable[int] | None = None,
-    only: Iterable[int] | None = None, args: Iterable[Any] = (), nodes: int | None = None,
+    function: Callable[..., object] | str | os.PathLike[str],
+    seed: int | None = None,
+    faults: str | Iterable[str] | None = None,
+    *,
+    seeds: int | Iterable[int] | None = None,
+    only: Iterable[int] | None = None,
+    args: Iterable[Any] = (),
+    nodes: int | None = None,
     num_cpus: float | None = None,
-    compare: str | Iterable[str | os.PathLike[str]] = (), ignore: str | Iterable[str] = (), check: bool = True,
-    report: str | os.PathLike[str] | None = None, cpu_seconds: float = CPU_LIMIT_S, _replay: Replay | None = None,
-) -> Result:  # fmt: skip
+    compare: str | Iterable[str | os.PathLike[str]] = (),
+    ignore: str | Iterable[str] = (),
+    check: bool = True,
+    report: str | os.PathLike[str] | None = None,
+    cpu_seconds: float = CPU_LIMIT_S,
+    _replay: Replay | None = None,
+) -> Result:
     """Runs `function(*args)`, or a script with those arguments, as the driver of a simulated cluster under faults.
 
     `seed` runs one seed, in which `breakpoint()` stops, and `only` keeps some of its faults. `seeds` is a count or the
@@ -73,7 +82,8 @@ def run(
     cannot be simulated; TypeError or ValueError for a bad argument.
     """
     __tracebackhide__ = True
-    chosen, kinds = _seeds(seed, seeds), plans.kinds_of(faults)
+    chosen = _seeds(seed, seeds)
+    kinds = plans.kinds_of(faults)
     if only is not None and seed is None:
         raise ValueError("`only` selects among the faults of one seed: pass `seed` too")
     if nodes is not None and not (isinstance(nodes, int) and 1 <= nodes <= NODES_MAX):
@@ -85,18 +95,27 @@ def run(
     if report is not None:
         report_files.check_writable(Path(report))
     program = _program(
-        function, tuple(args), nodes=nodes, num_cpus=num_cpus, compare=_texts(compare), ignore=_texts(ignore),
+        function,
+        tuple(args),
+        nodes=nodes,
+        num_cpus=num_cpus,
+        compare=_texts(compare),
+        ignore=_texts(ignore),
         cpu_limit_s=cpu_seconds,
-    )  # fmt: skip
+    )
 
     def replay(seed: int, only: Sequence[int] | None) -> str:
         kept = "" if only is None else f", only={list(only)}"
         return f"ftray.sim.run({program.name}, seed={seed}{kept}) with the same other arguments"
 
     request = Request(
-        seeds=chosen, only=None if only is None else tuple(only), fail_fast=check, terminal=_terminal(),
-        command=f"ftray.sim.run({program.name}) with the same arguments", replay=_replay or replay,
-    )  # fmt: skip
+        seeds=chosen,
+        only=None if only is None else tuple(only),
+        fail_fast=check,
+        terminal=_terminal(),
+        command=f"ftray.sim.run({program.name}) with the same arguments",
+        replay=_replay or replay,
+    )
     with _Kept.lock:
         result = _simulate(program, kinds, request)
     if report is not None:
@@ -168,13 +187,18 @@ def _program(target: Any, arguments: tuple[Any, ...], **fields: Any) -> Program:
         )
     plain = inspect.unwrap(getattr(target, "func", target))
     sources = {
-        name: (module.__file__, "@pytest_ar" in vars(module)) for name, module in list(sys.modules.items())
+        name: (module.__file__, "@pytest_ar" in vars(module))
+        for name, module in list(sys.modules.items())
         if name != "__main__" and is_users_module(module) and (module.__file__ or "").endswith(".py")
-    }  # fmt: skip
+    }
     return describe(
-        getattr(plain, "__name__", "function"), None, function=dump_inband((target, arguments)), sources=sources,
-        asserts=hasattr(plain, "__code__") and _asserts(plain.__code__), **fields,
-    )  # fmt: skip
+        getattr(plain, "__name__", "function"),
+        None,
+        function=dump_inband((target, arguments)),
+        sources=sources,
+        asserts=hasattr(plain, "__code__") and _asserts(plain.__code__),
+        **fields,
+    )
 
 
 def _asserts(code: CodeType) -> bool:

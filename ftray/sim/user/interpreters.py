@@ -54,10 +54,12 @@ class Interpreter:
         path = os.pathsep.join(os.path.abspath(each) for each in sys.path if each)
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-c", _MAIN, str(theirs.fileno()), self.root], pass_fds=[theirs.fileno()],
-                env={**os.environ, "PYTHONHASHSEED": HASH_SEED, "PYTHONPATH": path}, stdin=subprocess.DEVNULL,
+                [sys.executable, "-P", "-c", _MAIN, str(theirs.fileno()), self.root],
+                pass_fds=[theirs.fileno()],
+                env={**os.environ, "PYTHONHASHSEED": HASH_SEED, "PYTHONPATH": path},
+                stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
-            )  # fmt: skip
+            )
 
     def run(self, order: Order, terminal: Sequence[int]) -> Outcome:
         template = order.libraries, order.program.import_path, order.program.environment

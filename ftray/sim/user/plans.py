@@ -22,10 +22,13 @@ WEIGHTS = {
     Kind.PREEMPT_NODES: 0.5,
 }  # fmt: skip
 GROUPS = {
-    "crash": (Kind.KILL_WORKER, Kind.KILL_NODE, Kind.POWER_LOSS), "freeze": (Kind.FREEZE_WORKER, Kind.FREEZE_NODE),
-    "cut": (Kind.OUTAGE,), "spot": tuple(kind for kind in WEIGHTS if kind.takes_group), "all": tuple(WEIGHTS),
+    "crash": (Kind.KILL_WORKER, Kind.KILL_NODE, Kind.POWER_LOSS),
+    "freeze": (Kind.FREEZE_WORKER, Kind.FREEZE_NODE),
+    "cut": (Kind.OUTAGE,),
+    "spot": tuple(kind for kind in WEIGHTS if kind.takes_group),
+    "all": tuple(WEIGHTS),
     "none": (),
-}  # fmt: skip
+}
 DEFAULT_KINDS = (Kind.KILL_WORKER, Kind.KILL_NODE)
 """The others take seconds, which a correct program's own timeouts may not allow."""
 FAULT_COUNTS = (1, 1, 2, 2, 3)
@@ -62,7 +65,8 @@ def draw(seed: int, usage: Mapping[str, Usage], kinds: Sequence[Kind]) -> tuple[
         call = rng.choice((0, count - 1)) if rng.random() < 0.25 else rng.randrange(count)
         again = bool(faults) and not faults[-1].again and faults[-1].moment != "replied" and rng.random() < AGAIN_SHARE
         if again:
-            name, call = faults[-1].name, faults[-1].call
+            name = faults[-1].name
+            call = faults[-1].call
         moment, step, delay_ms = _draw_moment(rng, usage[name])
         faults.append(Trigger(kind, name, call, moment, step, delay_ms, _draw_duration(rng, kind), again, number))
     return tuple(faults)
@@ -70,9 +74,13 @@ def draw(seed: int, usage: Mapping[str, Usage], kinds: Sequence[Kind]) -> tuple[
 
 def _draw_moment(rng: random.Random, usage: Usage) -> tuple[Moment, int, float]:
     weights: dict[Moment, float] = {
-        "start": 0.5, "ran": 4.0, "replied": 1.5, "write": min(2.0 * usage.writes, 8.0),
-        "yield": 4.0 * bool(usage.yields), "during": 3.0 * (usage.duration_ms > 5.0),
-    }  # fmt: skip
+        "start": 0.5,
+        "ran": 4.0,
+        "replied": 1.5,
+        "write": min(2.0 * usage.writes, 8.0),
+        "yield": 4.0 * bool(usage.yields),
+        "during": 3.0 * (usage.duration_ms > 5.0),
+    }
     (moment,) = rng.choices(list(weights), list(weights.values()))
     if moment in ("write", "yield"):
         count = usage.writes if moment == "write" else usage.yields

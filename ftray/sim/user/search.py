@@ -38,12 +38,14 @@ PLAIN_RUNS, MORE_PLAIN_RUNS = 4, 12
 """Undisturbed runs at the start, and further ones before a difference is believed."""
 DELAYS_MS = (60.0, 1_700.0)
 REPEAT_EVERY = 16
-OTHER_SEEDS, RECURRENCES_MIN = 12, 2
+OTHER_SEEDS = 12
+RECURRENCES_MIN = 2
 EXPLAINED_MAX = 3
 """So many unlike failures are shrunk and told."""
 ENDLESS_MAX = 3
 """The search ends after so many runs that had to be stopped, because each takes many seconds."""
-STEPS_FACTOR, STEPS_EXTRA = 20, 50_000
+STEPS_FACTOR = 20
+STEPS_EXTRA = 50_000
 CPU_FACTOR, CPU_MIN_S = 20.0, 15.0
 """The limits of a run under faults, relative to an undisturbed one."""
 
@@ -105,9 +107,12 @@ class Search:
         self._interpreters = interpreters
         self._jobs = jobs
         self._base = Order(
-            program=program, seed=0, spot=any(kind.takes_group for kind in kinds), libraries=program.libraries,
+            program=program,
+            seed=0,
+            spot=any(kind.takes_group for kind in kinds),
+            libraries=program.libraries,
             cpu_limit_s=program.cpu_limit_s,
-        )  # fmt: skip
+        )
         self._plain_runs = 0
         self._seen: set[tuple[str, ...]] = set()
 
@@ -188,7 +193,8 @@ class Search:
         self._learn_delays((seed, plans.as_delays(self.plan(seed), ms)) for seed, ms in enumerate(DELAYS_MS * 2))
 
     def _learn_plain_runs(self, count: int) -> None:
-        seeds, self._plain_runs = range(self._plain_runs, count), max(count, self._plain_runs)
+        seeds = range(self._plain_runs, count)
+        self._plain_runs = max(count, self._plain_runs)
         for attempt in self._in_order(lambda seed=seed: self._attempt(seed) for seed in seeds):  # type: ignore[misc]
             self._learn(attempt)
 
@@ -221,9 +227,13 @@ class Search:
                 return
 
     def run_seed(
-        self, seed: int, only: Sequence[int] | None, shrink: bool, terminal: Sequence[int],
+        self,
+        seed: int,
+        only: Sequence[int] | None,
+        shrink: bool,
+        terminal: Sequence[int],
         breakpoints: Sequence[tuple[str, int, str | None]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Runs one seed, in which breakpoints stop. `only` has the numbers of the faults to keep."""
         faults = self.plan(seed)
         if unknown := [number for number in only or () if not 1 <= number <= len(faults)]:
@@ -241,8 +251,11 @@ class Search:
         return self.judge.fault_of(outcome.observation, lossy=any(each.node for each in outcome.hits))
 
     def _judge(self, attempt: Attempt, shrink: bool, replays: bool = False) -> None:
-        tally, outcome, seed = self.tally, attempt.outcome, attempt.order.seed
-        tally.seeds, tally.last = tally.seeds + 1, attempt
+        tally = self.tally
+        outcome = attempt.outcome
+        seed = attempt.order.seed
+        tally.seeds = tally.seeds + 1
+        tally.last = attempt
         tally.faults.update(each.kind for each in outcome.fired)
         tally.called.update(outcome.usage)
         tally.spared.update(dict.fromkeys(outcome.spared))
@@ -281,7 +294,8 @@ class Search:
 
     def _confirmed(self, attempt: Attempt, finding: Finding) -> Finding | None:
         """What remains of a finding once more is known about the program without faults."""
-        seed, outcome = attempt.order.seed, attempt.outcome
+        seed = attempt.order.seed
+        outcome = attempt.outcome
         plain = self._attempt(seed)
         self._learn(plain)
         if finding.kind in ("output", "file") and self._finding(outcome) is not None:
@@ -294,7 +308,8 @@ class Search:
     def _may_be_chance(self, attempt: Attempt, finding: Finding) -> bool:
         if finding.kind in ("hang", "error") or not (self.unrepeatable or self.judge.facts.callees("random")):
             return False
-        seed, faults = attempt.order.seed, attempt.order.faults
+        seed = attempt.order.seed
+        faults = attempt.order.faults
         others = (self._attempt(other, faults).outcome for other in range(seed + 1, seed + 1 + OTHER_SEEDS))
         differing = (each for each in others if each.hits and not each.excuse and self._finding(each))
         return len(list(itertools.islice(differing, RECURRENCES_MIN))) < RECURRENCES_MIN
@@ -316,13 +331,16 @@ class Search:
         assert self.first is not None
         if self._base.downloads or self.judge.read_only():
             return False
-        again, first = self._run(self.first.order).outcome, self.first.outcome
+        again = self._run(self.first.order).outcome
+        first = self.first.outcome
         return (again.trace, again.observation.log) == (first.trace, first.observation.log)
 
     def start_over(self) -> None:
         """Forgets the seeds, and keeps what the undisturbed runs have taught."""
-        self.tally, self.judge.trials = Tally(), []
-        self._seen, self.judge.doubted = set(), set()
+        self.tally = Tally()
+        self.judge.trials = []
+        self._seen = set()
+        self.judge.doubted = set()
 
 
 def _signature(attempt: Attempt, finding: Finding) -> tuple[str, ...]:

@@ -56,18 +56,27 @@ def describe(name: str, first_path: str | None, as_ray: bool = False, **fields: 
         path[: not sys.flags.safe_path] = [first_path]
     aliased = as_ray or ("ftray.compat" in sys.modules and sys.modules["ftray.compat"].is_installed())
     return Program(
-        name=name, folder=folder, import_path=tuple(path), compare=compare, libraries=(ALIAS,) * aliased,
-        environment={key: value for key, value in os.environ.items() if key not in _VOLATILE}, **fields,
-    )  # fmt: skip
+        name=name,
+        folder=folder,
+        import_path=tuple(path),
+        compare=compare,
+        libraries=(ALIAS,) * aliased,
+        environment={key: value for key, value in os.environ.items() if key not in _VOLATILE},
+        **fields,
+    )
 
 
 def simulate(search: Search, request: Request, on_seed: Callable[[], object] = bool) -> Result:
     """Never raises for what the program does, nor for Ctrl-C: the result tells."""
     report = record.Run(
-        suite=search.program.name, seed=request.seeds[0], command=request.command, tool="Simulation",
-        began=datetime.datetime.now().astimezone().isoformat(timespec="seconds"), workload=search.program.name,
+        suite=search.program.name,
+        seed=request.seeds[0],
+        command=request.command,
+        tool="Simulation",
+        began=datetime.datetime.now().astimezone().isoformat(timespec="seconds"),
+        workload=search.program.name,
         machine={"python": platform.python_version(), "ftray": ftray.VERSION},
-    )  # fmt: skip
+    )
     try:
         if search.first is None:
             search.probe()
@@ -83,7 +92,8 @@ def simulate(search: Search, request: Request, on_seed: Callable[[], object] = b
         return conclude(search, report, request.replay, error)
     except Exception:  # must not look like a failed check
         report.outcome, report.error = "broken", f"{record.INTERNAL_ERROR}\n{traceback.format_exc()}"
-        report.checks, report.diagnosis = [], None
+        report.checks = []
+        report.diagnosis = None
         return Result(report=report, seeds=search.tally.seeds, failed_seeds=[], failures=[])
 
 

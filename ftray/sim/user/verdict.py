@@ -22,7 +22,9 @@ from ftray.sim.user.search import ENDLESS_MAX, Attempt, Failure, Search, Undistu
 from ftray.wire.text import visible
 
 DETERMINISM = "determinism"
-NAMES_MAX, SEEDS_MAX, DIFFERENCE_LINES = 8, 20, 8
+NAMES_MAX = 8
+SEEDS_MAX = 20
+DIFFERENCE_LINES = 8
 
 Replay = Callable[[int, Sequence[int] | None], str]
 """How to run a seed again, with these of its faults: a command or a call."""
@@ -108,12 +110,15 @@ def conclude(search: Search, report: record.Run, replay: Replay, ending: BaseExc
     failures = [_told(each, replay, search.judge) for each in tally.failures]
     attempt = tally.failures[0].attempt if failures else tally.last
     if isinstance(ending, UndisturbedRunError):
-        attempt, failed = ending.failure.attempt, _told(ending.failure, replay, search.judge)
+        attempt = ending.failure.attempt
+        failed = _told(ending.failure, replay, search.judge)
         failures.insert(0, failed)
         report.notes = _shared_files(attempt.outcome)
-        report.outcome, report.error = "broken", f"without any fault, in seed {failed.seed}, {failed.message}"
+        report.outcome = "broken"
+        report.error = f"without any fault, in seed {failed.seed}, {failed.message}"
     elif isinstance(ending, Exception):
-        report.outcome, report.error = "broken", str(ending)
+        report.outcome = "broken"
+        report.error = str(ending)
     else:
         report.checks = [_results(search, failures), *search.judge.read_only(), _determinism(search)]
         report.outcome = "interrupted" if ending is not None and not failures else record.verdict_of(report.checks)
@@ -127,25 +132,41 @@ def conclude(search: Search, report: record.Run, replay: Replay, ending: BaseExc
             if not first.planned and (count := len(first.attempt.outcome.hits)) > 1:  # Any may be the cause.
                 report.diagnosis.fault += f", or another of the run's {count} faults"
     if failures:
-        report.seed, report.command = failures[0].seed, failures[0].replay
+        report.seed = failures[0].seed
+        report.command = failures[0].replay
     outcome = Outcome() if attempt is None else attempt.outcome
     report.cluster = outcome.cluster
     return Result(
-        report=report, seeds=tally.seeds, failed_seeds=tally.failed or [each.seed for each in failures],
-        failures=failures, output=outcome.transcript, faults=outcome.story, trace=outcome.trace, log=outcome.log,
+        report=report,
+        seeds=tally.seeds,
+        failed_seeds=tally.failed or [each.seed for each in failures],
+        failures=failures,
+        output=outcome.transcript,
+        faults=outcome.story,
+        trace=outcome.trace,
+        log=outcome.log,
         _value=outcome.value,
-    )  # fmt: skip
+    )
 
 
 def _told(failure: Failure, replay: Replay, judge: Judge) -> FailedSeed:
-    order, outcome, finding = failure.attempt.order, failure.attempt.outcome, failure.finding
+    order = failure.attempt.order
+    outcome = failure.attempt.outcome
+    finding = failure.finding
     only = tuple(each.number for each in order.faults)
     diagnosis = judge.diagnose(finding, outcome.hits) if outcome.hits else Diagnosis(RESULTS, finding.text)
     return FailedSeed(
-        seed=order.seed, only=only, kind=finding.kind, message=finding.text, details=finding.details,
-        story=outcome.story, culprit=diagnosis.culprit, remedy=diagnosis.remedy, replay=replay(order.seed, only),
+        seed=order.seed,
+        only=only,
+        kind=finding.kind,
+        message=finding.text,
+        details=finding.details,
+        story=outcome.story,
+        culprit=diagnosis.culprit,
+        remedy=diagnosis.remedy,
+        replay=replay(order.seed, only),
         trace=outcome.trace,
-    )  # fmt: skip
+    )
 
 
 def _results(search: Search, failures: list[FailedSeed]) -> Check:
@@ -196,7 +217,8 @@ def _shared_files(outcome: Outcome) -> list[str]:
 
 
 def _notes(search: Search) -> list[str]:
-    tally, notes = search.tally, []
+    tally = search.tally
+    notes = []
     if search.first is not None:
         if outside := search.first.outcome.outside:
             notes.append(f"Seeds ran one at a time, because all of them write {listed(outside, NAMES_MAX)}.")

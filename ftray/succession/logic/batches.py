@@ -40,7 +40,9 @@ class Batches:
     """`has_peers()` says whether the cluster has other nodes."""
 
     def __init__(self, log: EscapeLog, entries: Mapping[bytes, Entry], has_peers: Callable[[], bool]) -> None:
-        self._log, self._entries, self._has_peers = log, entries, has_peers
+        self._log = log
+        self._entries = entries
+        self._has_peers = has_peers
         self.outgoing: deque[RecordObjects] = deque()
         self.uncopied: list[bytes] = []
         self.released: deque[Callable[[], None]] = deque()
@@ -80,7 +82,8 @@ class Batches:
         may_carry = may_carry and self._needed_since is not None and self._needed_since <= self._held
         rest = []
         for ref in refs:
-            object_id, entry = ref.object_id, self._entries[ref.object_id]
+            object_id = ref.object_id
+            entry = self._entries[ref.object_id]
             small = entry.state is INLINE and not entry.contains and len(entry.value) <= CARRIED_BYTES_MAX
             self.in_use = self.in_use or small
             if small and may_carry and object_id[16:] == PUT_INDEX and object_id not in self._log.objects:
@@ -102,7 +105,8 @@ class Batches:
         return carried
 
     def on_rebuilt(self) -> None:
-        self.rebuilding, self.in_use = False, True
+        self.rebuilding = False
+        self.in_use = True
 
     def _count(self) -> int:
         return self._log.count + len(self._carried) + self.in_use + self.rebuilding
@@ -117,11 +121,13 @@ class Batches:
             self.send(self._log.take())
 
     def send(self, changes: dict[bytes, bytes], numbered: bool = False) -> None:
-        number, count = 0, self._count()
+        number = 0
+        count = self._count()
         if numbered or self._is_due or self._has_peers():
             number = self._sent = self._sent + 1
         self.outgoing.append(RecordObjects(number, changes, count, self._log.keeps_for_actors, not self.has_sent))
-        self.has_sent, self._is_due = True, False
+        self.has_sent = True
+        self._is_due = False
         if not count:
             self._needed_since = None
         elif self._needed_since is None:

@@ -176,7 +176,23 @@ class ReportObjects(Struct):
 
 
 Effect = (
-    After | Connect | Send | Deliver | Reply | Broadcast | ToProcess | Commit | Read | ReadIncarnation | Fork
-    | Located | Ready | Confirm | Disown | GiveUp | Abandoned | ReportObjects
-)  # fmt: skip
+    After
+    | Connect
+    | Send
+    | Deliver
+    | Reply
+    | Broadcast
+    | ToProcess
+    | Commit
+    | Read
+    | ReadIncarnation
+    | Fork
+    | Located
+    | Ready
+    | Confirm
+    | Disown
+    | GiveUp
+    | Abandoned
+    | ReportObjects
+)
 Emit = Callable[[Effect], None]

@@ -44,10 +44,14 @@ from ftray.succession.logic.snapshot import EntrySnapshot, OwnerSnapshot, TableS
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import item_index
 
-FUNCTION, ACTOR = b"function:", b"actor:"
+FUNCTION = b"function:"
+ACTOR = b"actor:"
 FUNCTIONS_MAX = 64
 """Above this many recorded functions, those that no recorded task uses are deleted."""
-_PENDING, _INLINE, _IN_STORE, _FAILED = PENDING.value, INLINE.value, IN_STORE.value, FAILED.value
+_PENDING = PENDING.value
+_INLINE = INLINE.value
+_IN_STORE = IN_STORE.value
+_FAILED = FAILED.value
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -90,7 +94,9 @@ class EscapeLog:
     """The keys that one owner has recorded, and the changes that it has yet to send."""
 
     def __init__(self, table: ReferenceTable, lineage: Lineage, owner: Owner) -> None:
-        self._entries, self._lineage, self._owner = table.entries, lineage, owner
+        self._entries = table.entries
+        self._lineage = lineage
+        self._owner = owner
         self.objects: dict[bytes, int] = {}
         """The size of each recorded object's record."""
         self.size_bytes = 0
@@ -198,7 +204,8 @@ class EscapeLog:
 
     def _write_object(self, object_id: bytes, left: list[bytes]) -> None:
         """Appends the objects that it depends on to `left`."""
-        entry, owner = self._entries.get(object_id), self._owner
+        entry = self._entries.get(object_id)
+        owner = self._owner
         if entry is None or (entry.owner is None and owner.is_handle(object_id)):
             return  # an actor ends with its owner, or has none
         if entry.owner is not None:
@@ -284,7 +291,9 @@ class EscapeLog:
             return None
         record = (task.original or task).for_lineage(task.holds)
         if not may_rerun(record):  # it only explains the loss
-            record.frame, record.args, record.holds = b"", b"", ()
+            record.frame = b""
+            record.args = b""
+            record.holds = ()
         yielded = ALL_RETURNS if task.num_returns >= 0 else Yielded(0, complete=False)
         return LineageEntry(task_id, record, TASK_BYTES + len(record.frame) + len(record.args), (), yielded)
 
@@ -299,7 +308,9 @@ class EscapeLog:
 
     def depended_on(self, object_ids: Iterable[bytes], wanted: Container[bytes]) -> list[bytes]:
         """Those of the `wanted` objects that a successor needs in order to serve these."""
-        left, seen, found = list(object_ids), set[bytes](), []
+        left = list(object_ids)
+        seen = set[bytes]()
+        found = []
         while left:
             key = left.pop()
             if key in seen:
@@ -387,7 +398,8 @@ def _snapshot(
 ) -> OwnerSnapshot:
     arguments = {x: tuple(filter(objects.__contains__, each.holds)) for x, each in actors.items()}
     submitted = Counter(x for holds in (*(task.holds for task in lineage.tasks), *arguments.values()) for x in holds)
-    entries, values = [], dict[bytes, tuple[int, Any]]()
+    entries = []
+    values = dict[bytes, tuple[int, Any]]()
     for object_id, record in objects.items():
         owner, endpoint = record.lender or (None, "")
         contains = tuple(x for x in record.contains if x in objects)
@@ -405,8 +417,9 @@ def _drop_incomplete(packed: dict[bytes, PackedLineage], objects: Collection[byt
         needs = set(task.needs)
         task.holds = tuple(x for x in task.holds if x in objects or x not in needs)
     while broken := [
-        task_id for task_id, each in packed.items()
+        task_id
+        for task_id, each in packed.items()
         if any(x not in objects for x in each.tasks[0].holds) or any(x[:16] not in packed for x in each.tasks[0].needs)
-    ]:  # fmt: skip
+    ]:
         for task_id in broken:
             del packed[task_id]

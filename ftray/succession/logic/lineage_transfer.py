@@ -100,9 +100,12 @@ class PackedLineage(msgspec.Struct, array_like=True):
 
 
 def pack(
-    lineage: Lineage, functions: Mapping[bytes, bytes], lost_nodes: Mapping[bytes, str], copies: Copies | None = None,
+    lineage: Lineage,
+    functions: Mapping[bytes, bytes],
+    lost_nodes: Mapping[bytes, str],
+    copies: Copies | None = None,
     pinned: tuple[bytes, ...] = (),
-) -> bytes:  # fmt: skip
+) -> bytes:
     """No task of the lineage may be running."""
     packed = pack_tasks(lineage.tasks.values())
     packed.functions = {x: functions[x] for x in (each.function.function_id for each in packed.tasks if not each.actor)}
@@ -116,7 +119,8 @@ def pack_tasks(entries: Iterable[LineageEntry], not_held: Collection[bytes] = ()
     packed = PackedLineage([], {}, {}, {})
     for found in entries:
         task: TaskRecord = found.task
-        info, cls = task.function, task.cls.family if task.actor is None else None
+        info = task.function
+        cls = task.cls.family if task.actor is None else None
         if cls is not None:
             packed.classes[cls.class_id] = _Class(
                 cls.resources, cls.name, cls.retriable, cls.environment, cls.spread, cls.where, cls.group, cls.want_max
@@ -131,10 +135,13 @@ def pack_tasks(entries: Iterable[LineageEntry], not_held: Collection[bytes] = ()
                 cls.class_id if cls is not None else None,
                 (task.actor.actor_id, task.actor.name) if cls is None else None,
                 exceptions if exceptions is True else tuple(sorted(exceptions or ())),
-                found.size, found.needs, tuple(sorted(found.held)), found.yielded,
+                found.size,
+                found.needs,
+                tuple(sorted(found.held)),
+                found.yielded,
                 **{name: getattr(task, name) for name in _COPIED},
             )
-        )  # fmt: skip
+        )
         if not_held:
             packed.tasks[-1].holds = tuple(x for x in task.holds if x not in not_held)
     return packed
@@ -149,8 +156,11 @@ def make_classes(packed: PackedLineage, dispatcher: TaskDispatcher) -> dict[int,
     classes = {}
     for class_id, each in packed.classes.items():
         cls = classes[class_id] = dispatcher.class_for(("former", class_id), each.resources, each.name, each.retriable)
-        cls.environment, cls.spread, cls.where = each.environment, each.spread, each.where
-        cls.group, cls.want_max = each.group, each.want_max
+        cls.environment = each.environment
+        cls.spread = each.spread
+        cls.where = each.where
+        cls.group = each.group
+        cls.want_max = each.want_max
     return classes
 
 
@@ -163,14 +173,18 @@ def make_tasks(
         function = each.function
         if (info := functions.get(function)) is None:
             info = functions[function] = FunctionInfo(function.function_id, function.name, function.given)
-            info.max_calls, info.place = function.max_calls, function.place
-            info.copies, info.timeout_s = function.copies, function.timeout_s
+            info.max_calls = function.max_calls
+            info.place = function.place
+            info.copies = function.copies
+            info.timeout_s = function.timeout_s
         task = TaskRecord(
-            each.task_id, info, retry_exceptions=each.retry_exceptions,
+            each.task_id,
+            info,
+            retry_exceptions=each.retry_exceptions,
             cls=classes[each.class_id] if each.class_id is not None else None,
             actor=actor(*each.actor) if each.actor is not None else None,
             **{name: getattr(each, name) for name in _COPIED},
-        )  # fmt: skip
+        )
         found = LineageEntry(each.task_id, task, each.size, each.needs, each.yielded)
         found.held.update(each.held)
         yield found

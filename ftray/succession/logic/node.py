@@ -125,7 +125,8 @@ class NodeSuccession:
 
     def on_node_death(self, node_id: bytes, incarnation: int, has_records: bool = True) -> None:
         """Without `has_records`, the cluster's owners share the fate of their processes."""
-        key, requested = life_key(node_id, incarnation), self.owners.requested.pop(node_id, {})
+        key = life_key(node_id, incarnation)
+        requested = self.owners.requested.pop(node_id, {})
         if has_records:
             self._requests_of_dead.setdefault(key, requested)
             self.takeovers.begin(node_id, incarnation)

@@ -125,7 +125,9 @@ def is_needed(
 ) -> Need:
     """Whether a process needs a successor. `borrowers_of` covers the exited processes without one, and `need_of` all
     others. Exited processes that hold only each other's objects need none."""
-    found, seen, ahead = Need.NONE, {worker_id}, [worker_id]
+    found = Need.NONE
+    seen = {worker_id}
+    ahead = [worker_id]
     while ahead and found is not Need.SURE:
         for borrower in borrowers_of[ahead.pop()]:
             if borrower not in borrowers_of:
@@ -138,7 +140,9 @@ def is_needed(
 
 class Owners:
     def __init__(self, view: e.NodeView, emit: e.Emit, records: Replication) -> None:
-        self._view, self._emit, self._records = view, emit, records
+        self._view = view
+        self._emit = emit
+        self._records = records
         self.by_id: dict[bytes, Owner] = {}
         """All that are neither ORIGINAL nor GONE."""
         self._gone: dict[bytes, None] = {}
@@ -152,7 +156,9 @@ class Owners:
         owner = self.by_id.setdefault(worker_id, Owner())
         if phase is GONE and owner.start is not None and owner.start.requester:  # the news of its death may get lost
             self._emit(e.Confirm(worker_id, owner.start.requester, owner.moves))
-        owner.phase, owner.start, owner.delegate = phase, start, b""
+        owner.phase = phase
+        owner.start = start
+        owner.delegate = b""
         owner.delegate_died = owner.is_taken = False
         owner.held_by = owner.held_by if phase in HERE else b""
         self._gone.pop(worker_id, None)
@@ -225,7 +231,8 @@ class Owners:
 
     def may_confirm(self, confirm: e.Confirm) -> bool:
         """False if this node was fenced after that request, even if it has been asked again."""
-        worker_id, requester = confirm.worker_id, confirm.requester
+        worker_id = confirm.worker_id
+        requester = confirm.requester
         return (
             self.requested.get(requester, {}).get(worker_id) == confirm.moves and self.owed_to(worker_id) != requester
         )
@@ -273,7 +280,8 @@ class Owners:
 
     def _restart(self, worker_id: bytes, killed: bool) -> bool:
         """Makes a successor pending if the records call for one, or if one has failed to start."""
-        records, failed = self._records.own.get(worker_id), self.start_of(worker_id)
+        records = self._records.own.get(worker_id)
+        failed = self.start_of(worker_id)
         failures = failed.failures + 1 if failed is not None else 0
         if failures >= STARTS_MAX:
             return False
@@ -300,7 +308,9 @@ class Owners:
     def _host(self, worker_id: bytes, start: Start, moves: int, held_by: bytes = b"") -> None:
         owner = self._wait(worker_id, start)
         owner.node_id, owner.endpoint = self._view.node_id, self._view.endpoint_for(worker_id)
-        owner.moves, owner.moved_here, owner.held_by = moves, True, held_by
+        owner.moves = moves
+        owner.moved_here = True
+        owner.held_by = held_by
 
     def _begin_later(self, worker_id: bytes, pause: bool = False) -> None:
         start = self.start_of(worker_id)
@@ -309,7 +319,8 @@ class Owners:
             self._emit(e.After(WAIT_MS if pause else 0, partial(self._begin, worker_id)))
 
     def _begin(self, worker_id: bytes) -> None:
-        view, start = self._view, self.start_of(worker_id)
+        view = self._view
+        start = self.start_of(worker_id)
         if self.phase_of(worker_id) is not WAITING or view.is_stopping() or view.has_process(worker_id):
             return
         assert start is not None
@@ -325,7 +336,8 @@ class Owners:
             pass  # until `_release`
         elif need is Need.SURE and (host := self._host_for(worker_id)):
             owner = self._move(worker_id, DELEGATED, start)
-            owner.delegate, owner.delegated_moves = host, owner.moves
+            owner.delegate = host
+            owner.delegated_moves = owner.moves
             owner.node_id, owner.endpoint = view.node_id, view.endpoint_for(worker_id)
             self._emit(e.Broadcast(self.announcement(worker_id)))
             self._request(worker_id)
@@ -334,7 +346,8 @@ class Owners:
 
     def _need(self, worker_id: bytes) -> Need:
         def need_of(borrower: bytes) -> Need:
-            phase, view = self.phase_of(borrower), self._view
+            phase = self.phase_of(borrower)
+            view = self._view
             ends = phase in (ORIGINAL, EXITING) and view.is_connected(borrower) and view.is_left_over(borrower)
             return Need.NONE if phase is GONE else Need.OPEN if ends else Need.SURE
 
@@ -347,8 +360,10 @@ class Owners:
         start = self.start_of(worker_id)
         if self.phase_of(worker_id) is not STARTING or start is None:
             return None
-        owner, own = self._move(worker_id, SERVING), self._view.node_id
-        owner.node_id, owner.endpoint = own, endpoint
+        owner = self._move(worker_id, SERVING)
+        own = self._view.node_id
+        owner.node_id = own
+        owner.endpoint = endpoint
         self._emit(e.Located(worker_id, own))
         self._emit(e.Broadcast(self.announcement(worker_id)))
         if start.requester:
@@ -372,7 +387,8 @@ class Owners:
         return host
 
     def _request(self, worker_id: bytes) -> None:
-        owner, start = self.by_id[worker_id], self.start_of(worker_id)
+        owner = self.by_id[worker_id]
+        start = self.start_of(worker_id)
         assert start is not None
         moves = owner.delegated_moves
         request = StartSuccessor(worker_id, start.job_id, start.generation, start.crashed, start.killed, moves)
@@ -401,12 +417,14 @@ class Owners:
 
     def on_hosted(self, node_id: bytes, message: SuccessorStarted) -> None:
         """A delegated successor is ready, and all nodes know."""
-        worker_id, owner = message.worker_id, self.by_id.get(message.worker_id)
+        worker_id = message.worker_id
+        owner = self.by_id.get(message.worker_id)
         if owner is None or owner.delegate != node_id or message.moves <= owner.delegated_moves:
             return
         self._move(worker_id, REMOTE)
         if owner.node_id in (b"", self._view.node_id):  # the announcement is still on its way
-            owner.node_id, owner.endpoint = node_id, ""
+            owner.node_id = node_id
+            owner.endpoint = ""
         self._emit(e.Deliver(node_id, OwnerReleased(worker_id, message.moves)))
 
     def on_released(self, message: OwnerReleased) -> None:
@@ -422,7 +440,8 @@ class Owners:
 
     def on_announcement(self, node_id: bytes, message: SuccessorLocation) -> bool:
         """A successor runs on that node. Returns whether it has come from another one, as far as this node knows."""
-        worker_id, owner = message.worker_id, self.by_id.get(message.worker_id, Owner())
+        worker_id = message.worker_id
+        owner = self.by_id.get(message.worker_id, Owner())
         if owner.phase in HERE or self._view.is_connected(worker_id):
             return False
         if message.moves < owner.moves:
@@ -443,12 +462,15 @@ class Owners:
                 owner.is_taken = True
 
     def _locate(self, node_id: bytes, location: SuccessorLocation) -> None:
-        worker_id, moves = location.worker_id, location.moves
+        worker_id = location.worker_id
+        moves = location.moves
         owner = self.by_id.get(worker_id) or self._move(worker_id, REMOTE)
         owner.is_taken |= node_id != owner.delegate
         if owner.node_id not in (b"", node_id):
             owner.former = owner.node_id, self.announcement(worker_id)
-        owner.node_id, owner.endpoint, owner.moves = node_id, location.endpoint, moves
+        owner.node_id = node_id
+        owner.endpoint = location.endpoint
+        owner.moves = moves
         self._emit(e.Located(worker_id, node_id))
 
     def on_reported_dead(self, worker_id: bytes) -> None:
@@ -489,7 +511,9 @@ class Owners:
         for worker_id in (*self._records.on_fenced(), *requested):
             if FENCED in TRANSITIONS[self.phase_of(worker_id)]:
                 owner = self._move(worker_id, FENCED)
-                owner.node_id, owner.endpoint, owner.moved_here = b"", "", False
+                owner.node_id = b""
+                owner.endpoint = ""
+                owner.moved_here = False
                 owner.is_taken = worker_id in requested
                 self._emit(e.Disown(worker_id))
 

@@ -46,7 +46,9 @@ class Rebuilding:
     """Starts with the restored table. An owner that has exited knew its borrowers, and so is REBUILT at once."""
 
     def __init__(self, table: ReferenceTable, states: ObjectTable, crashed: bool, killed: bool) -> None:
-        self._table, self._states, self._killed = table, states, killed
+        self._table = table
+        self._states = states
+        self._killed = killed
         self.phase = AWAITING_VALUES if crashed else REBUILT
         self._held = list(table.entries) if crashed else []
         """Each has a local reference, which stands for the borrowers that have yet to register."""
@@ -99,5 +101,6 @@ class Rebuilding:
         self.phase = step(TRANSITIONS, self.phase, REBUILT)
         for object_id in self._held:
             self._table.remove_local(object_id)
-        self._held, self._expected = [], []
+        self._held = []
+        self._expected = []
         return True

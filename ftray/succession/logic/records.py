@@ -44,14 +44,16 @@ class Records(Struct):
 
     def apply(self, update: RecordObjects) -> None:
         if update.reset:
-            self.items, self.killed = {}, False
+            self.items = {}
+            self.killed = False
         items = self.items
         for key, record in update.changes.items():
             if record:
                 items[key] = record
             else:
                 items.pop(key, None)
-        self.objects, self.kept = update.objects, update.kept
+        self.objects = update.objects
+        self.kept = update.kept
 
     @property
     def needs_successor(self) -> bool:
@@ -87,7 +89,9 @@ class RecordReplica:
                 update.changes = parts | update.changes
             records = owners.get(message.worker_id) or owners.setdefault(message.worker_id, Records(message.job_id, 0))
             records.apply(update)
-            records.generation, records.killed, records.moves = message.generation, message.killed, message.moves
+            records.generation = message.generation
+            records.killed = message.killed
+            records.moves = message.moves
         is_full = update is not None and self._is_full(_size_of(update.changes))
         self._emit(Reply(node_id, RecordsHeld(message.number, is_full=is_full)))
 

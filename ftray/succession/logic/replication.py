@@ -81,7 +81,9 @@ class Replication:
     """`moves_of(worker_id)` returns the number of an owner's moves (`owners.py`)."""
 
     def __init__(self, view: NodeView, emit: Emit, moves_of: Callable[[bytes], int]) -> None:
-        self._view, self._emit, self._moves_of = view, emit, moves_of
+        self._view = view
+        self._emit = emit
+        self._moves_of = moves_of
         self.own: dict[bytes, Records] = {}
         self.replica = b""
         self.phase = NONE
@@ -180,7 +182,10 @@ class Replication:
         owners = [worker_id for worker_id, records in self.own.items() if records.needs_successor]
         for table in (self.own, self._only_at, self._former, self._waiting, self.full):
             table.clear()
-        self.replica, self.incarnation, self._has_entry, self._is_cut_off = b"", 0, False, False
+        self.replica = b""
+        self.incarnation = 0
+        self._has_entry = False
+        self._is_cut_off = False
         self._await_dial(b"")
         if self.phase is not NONE:
             self._change_to(b"")
@@ -253,7 +258,8 @@ class Replication:
         return view.is_linked(node_id) and not view.is_suspect(node_id) and view.stays(node_id)
 
     def _choose(self) -> bytes:
-        view, replica = self._view, self.replica
+        view = self._view
+        replica = self.replica
         if not self.incarnation:
             return b""
         is_reachable = view.is_linked(replica) and not view.is_suspect(replica)
@@ -271,13 +277,16 @@ class Replication:
     def _change_to(self, replica: bytes) -> None:
         self.phase = step(TRANSITIONS, self.phase, COPYING if replica else NONE)
         self._former = [x for x in (*self._former, self.replica) if x and x != replica]
-        self.replica, self._choices = replica, self._choices + 1
+        self.replica = replica
+        self._choices = self._choices + 1
         self._close()
         if not replica:
             self._release_former()
 
     def _close(self) -> None:
-        self._is_open, self._in_flight_bytes, self._tested_at = False, 0, 0
+        self._is_open = False
+        self._in_flight_bytes = 0
+        self._tested_at = 0
         self._outbox.clear()
         self._in_flight.clear()
 
@@ -317,7 +326,8 @@ class Replication:
         if self._has_reached or (self._is_cut_off and not 0 < self._tested_at <= self._acknowledged):
             self._test_gcs(choice, NAMING_MS)
         elif choice == self._choices and self.phase is NAMING:
-            self.phase, self._is_cut_off = step(TRANSITIONS, self.phase, LATE), False
+            self.phase = step(TRANSITIONS, self.phase, LATE)
+            self._is_cut_off = False
             self._answer()
 
     def _on_replica_reaches_gcs(self) -> None:
@@ -346,7 +356,8 @@ class Replication:
         if size > PART_BYTES:
             for part, part_size in _split(update.changes):
                 self._queue(CopyRecords(0, *header, replace(update, changes=part), more=True), part_size)
-            update, size = replace(update, changes={}), 0
+            update = replace(update, changes={})
+            size = 0
         self._queue(CopyRecords(0, *header, update, moves=self._moves_of(worker_id)), size)
 
     def _queue(self, message: CopyRecords | KeepRecords, size: int = 0) -> None:
@@ -389,5 +400,6 @@ def _split(changes: dict[bytes, bytes]) -> Iterator[tuple[dict[bytes, bytes], in
         size += len(record)
         if size >= PART_BYTES:
             yield part, size
-            part, size = {}, 0
+            part = {}
+            size = 0
     yield part, size

@@ -65,10 +65,18 @@ class RollCalls:
     """The roll calls of this node's successors. `undecided` is a live view of the deaths whose claims are unread."""
 
     def __init__(
-        self, view: NodeView, emit: Emit, owners: Owners, undecided: Collection[bytes],
+        self,
+        view: NodeView,
+        emit: Emit,
+        owners: Owners,
+        undecided: Collection[bytes],
         ask_own: Callable[[RollCall], None],
-    ) -> None:  # fmt: skip
-        self._view, self._emit, self._owners, self._undecided, self._ask_own = view, emit, owners, undecided, ask_own
+    ) -> None:
+        self._view = view
+        self._emit = emit
+        self._owners = owners
+        self._undecided = undecided
+        self._ask_own = ask_own
         self.calls: dict[bytes, Call] = {}
         self._number = 0
         self._unasked: dict[bytes, None] = {}
@@ -181,10 +189,18 @@ class LocalRollCalls:
     """Asks this node's processes. `answer(caller, message)` replies to a node, which may be this one."""
 
     def __init__(
-        self, view: NodeView, emit: Emit, owners: Owners, undecided: Collection[bytes],
+        self,
+        view: NodeView,
+        emit: Emit,
+        owners: Owners,
+        undecided: Collection[bytes],
         answer: Callable[[bytes, RollCallAnswer | RollCallProgress], None],
-    ) -> None:  # fmt: skip
-        self._view, self._emit, self._owners, self._undecided, self._answer = view, emit, owners, undecided, answer
+    ) -> None:
+        self._view = view
+        self._emit = emit
+        self._owners = owners
+        self._undecided = undecided
+        self._answer = answer
         self.questions: dict[int, Question] = {}
         self._number = 0
 

@@ -92,10 +92,17 @@ def export_references(table: ReferenceTable) -> TableSnapshot:
         outer = tuple(x for x in covers if not isinstance(x, Wait))
         snapshots.append(
             EntrySnapshot(
-                object_id, entry.owner, entry.owner_endpoint, entry.registration, entry.submitted,
-                tuple(sorted(entry.borrowers or ())), entry.contains or (), acks, outer,
+                object_id,
+                entry.owner,
+                entry.owner_endpoint,
+                entry.registration,
+                entry.submitted,
+                tuple(sorted(entry.borrowers or ())),
+                entry.contains or (),
+                acks,
+                outer,
             )
-        )  # fmt: skip
+        )
     return TableSnapshot(tuple(snapshots), table.pending_handoffs())
 
 
@@ -104,7 +111,9 @@ def import_references(table: ReferenceTable, snapshot: TableSnapshot) -> None:
     entries = table.entries
     for each in snapshot.entries:
         entry = Entry(each.owner, each.owner_endpoint)
-        entry.registration, entry.submitted, entry.contains = each.registration, each.submitted, each.contains or None
+        entry.registration = each.registration
+        entry.submitted = each.submitted
+        entry.contains = each.contains or None
         entry.borrowers = set(each.borrowers) or None
         table.adopt(each.object_id, entry)
     waits: dict[Any, Wait] = {}

@@ -76,10 +76,16 @@ class Takeovers:
     `on_decided(key, claim)` is called once for each death."""
 
     def __init__(
-        self, view: NodeView, emit: Emit, claim_of: Callable[[bytes], Claim],
+        self,
+        view: NodeView,
+        emit: Emit,
+        claim_of: Callable[[bytes], Claim],
         on_decided: Callable[[bytes, Claim], None],
-    ) -> None:  # fmt: skip
-        self._view, self._emit, self._claim_of, self._on_decided = view, emit, claim_of, on_decided
+    ) -> None:
+        self._view = view
+        self._emit = emit
+        self._claim_of = claim_of
+        self._on_decided = on_decided
         self.undecided: dict[bytes, TakeoverPhase] = {}
         """By `life_key`."""
         self._waited_ms: dict[bytes, float] = {}
@@ -151,7 +157,8 @@ class Takeovers:
         self._on_decided(key, claim)
 
     def _expire(self, key: bytes, writer: bytes) -> None:
-        own, peers = self._view.node_id, self._view.peers()
+        own = self._view.node_id
+        peers = self._view.peers()
         if own == (writer if writer in peers or writer == own else min((own, *peers))):
             for namespace in (REPLICAS, CLAIMS):  # in this order: a replica without a claim is waited for
                 self._emit(Commit(KvDelete(namespace, key), lambda accepted: None))

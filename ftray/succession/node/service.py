@@ -49,11 +49,21 @@ class View:
     """Implements `NodeView`."""
 
     def __init__(
-        self, info: NodeInfo, status: NodeStatus, clients: Clients, processes: Processes, peers: PeerNodes,
+        self,
+        info: NodeInfo,
+        status: NodeStatus,
+        clients: Clients,
+        processes: Processes,
+        peers: PeerNodes,
         cluster: ClusterView,
-    ) -> None:  # fmt: skip
-        self._info, self._status, self._clients, self._processes, self._peers = info, status, clients, processes, peers
-        self.node_id, self._cluster = info.node_id, cluster
+    ) -> None:
+        self._info = info
+        self._status = status
+        self._clients = clients
+        self._processes = processes
+        self._peers = peers
+        self.node_id = info.node_id
+        self._cluster = cluster
         self.memory_bytes = info.memory_bytes
 
     def is_draining(self) -> bool:
@@ -113,14 +123,35 @@ class Succession:
     """A `Drainable`."""
 
     def __init__(
-        self, reactor: Reactor, view: View, gcs: GcsClient, clients: Clients, processes: Processes, pool: WorkerPool,
-        exits: ExitRecords, peers: PeerNodes, loads: LoadReports, jobs: Jobs, store: StoreService, copies: RemoteCopies,
-    ) -> None:  # fmt: skip
-        self._reactor, self._node_id, self._gcs, self._clients = reactor, view.node_id, gcs, clients
-        self._processes, self._pool, self._exits, self._peers = processes, pool, exits, peers
-        self._loads, self._jobs, self._store, self._copies = loads, jobs, store, copies
+        self,
+        reactor: Reactor,
+        view: View,
+        gcs: GcsClient,
+        clients: Clients,
+        processes: Processes,
+        pool: WorkerPool,
+        exits: ExitRecords,
+        peers: PeerNodes,
+        loads: LoadReports,
+        jobs: Jobs,
+        store: StoreService,
+        copies: RemoteCopies,
+    ) -> None:
+        self._reactor = reactor
+        self._node_id = view.node_id
+        self._gcs = gcs
+        self._clients = clients
+        self._processes = processes
+        self._pool = pool
+        self._exits = exits
+        self._peers = peers
+        self._loads = loads
+        self._jobs = jobs
+        self._store = store
+        self._copies = copies
         self.logic = NodeSuccession(view, record_memory_bytes(view.memory_bytes))
-        self.owners, self.undecided = self.logic.owners, self.logic.undecided
+        self.owners = self.logic.owners
+        self.undecided = self.logic.undecided
         self.on_ready: Event[[bytes, str]] = Event()
         """A successor, on any node, is ready at this endpoint."""
         self.on_abandoned: Event[[bytes]] = Event()
@@ -166,7 +197,8 @@ class Succession:
     def on_worker_registered(self, client: Client) -> None:
         """If it is a successor, keeps it from leases and sends it the owner's state."""
         if (start := self.owners.start_of(client.worker_id)) is not None:
-            client.job_id, client.generation = start.job_id, start.generation
+            client.job_id = start.job_id
+            client.generation = start.generation
             self._pool.keep(client.worker_id, self._reactor.now_ms(), False)
             self._jobs.with_job(start.job_id, partial(self._send_state, client, start))
 
@@ -188,7 +220,8 @@ class Succession:
         self.handle(self.logic.on_message, node_id, message, payload)
 
     def on_node_record(self, record: NodeRecord) -> None:
-        node_id, peers = record.node_id, self._peers
+        node_id = record.node_id
+        peers = self._peers
         if node_id == self._node_id and record.state is NodeState.ALIVE:
             self.logic.records.incarnation = record.incarnation
         elif record.state is NodeState.DEAD and node_id not in peers.alive and node_id not in peers.dead:
@@ -216,7 +249,9 @@ class Succession:
     # --- effects -----------------------------------------------------------------------------------------------------
 
     def _carry_out(self, effect: e.Effect) -> None:
-        peers, store, own = self._peers, self._store, self._node_id
+        peers = self._peers
+        store = self._store
+        own = self._node_id
         match effect:
             case e.Send(node_id, message, payload):
                 if (peer := peers.alive.get(node_id)) is not None and peer.link is not None:

@@ -54,12 +54,25 @@ class Escapes:
     """Implements `EscapeRecorder`, and the log's `Owner`. `keepers` are the borrowers that are durable actors."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, functions: FunctionTable, objects: ObjectAccess,
-        reconstruction: Reconstruction, tasks: TaskResubmitter, actors: ActorSubmitter, keepers: Container[bytes],
-    ) -> None:  # fmt: skip
-        self._runtime, self._raylet, self._functions, self._reconstruction = runtime, raylet, functions, reconstruction
-        self._copies, self._irreplaceable, self._keepers = objects.copies, objects.irreplaceable, keepers
-        self._actors, self._adopted = actors.calls, actors.creation.adopted
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        functions: FunctionTable,
+        objects: ObjectAccess,
+        reconstruction: Reconstruction,
+        tasks: TaskResubmitter,
+        actors: ActorSubmitter,
+        keepers: Container[bytes],
+    ) -> None:
+        self._runtime = runtime
+        self._raylet = raylet
+        self._functions = functions
+        self._reconstruction = reconstruction
+        self._copies = objects.copies
+        self._irreplaceable = objects.irreplaceable
+        self._keepers = keepers
+        self._actors = actors.calls
+        self._adopted = actors.creation.adopted
         self.unfinished: Callable[[bytes], TaskRecord | None] = tasks.find
         self._log = EscapeLog(runtime.table, reconstruction.lineage, self)
         self.batches = Batches(self._log, runtime.entries, lambda: reconstruction.enabled)
@@ -174,7 +187,8 @@ class Escapes:
         self.is_final = True
 
     def _block(self, begin: Callable[[Callable[[], None]], bool]) -> None:
-        runtime, answer = self._runtime, Answer()
+        runtime = self._runtime
+        answer = Answer()
         runtime.check_entry()
         with runtime.lock:
             held = begin(partial(answer.give, None))
@@ -188,8 +202,9 @@ class Escapes:
             self._warned = True
             log.warning(
                 "the small objects and tasks that others hold from this process take more than %d bytes: further ones "
-                "are lost if it crashes. Return fewer and larger objects, or release references sooner", limit,
-            )  # fmt: skip
+                "are lost if it crashes. Return fewer and larger objects, or release references sooner",
+                limit,
+            )
         return self._log.size_bytes <= limit
 
     # --- changes -----------------------------------------------------------------------------------------------------
@@ -228,7 +243,8 @@ class Escapes:
 
     def wait_for_releases(self) -> None:
         """Waits for the records before an exit, so that the successor keeps less. Not under the lock."""
-        runtime, answer = self._runtime, Answer()
+        runtime = self._runtime
+        answer = Answer()
         with runtime.lock:
             held = not self.unreleased or self.commit((), partial(answer.give, None))
         if not held:
@@ -300,7 +316,8 @@ class Escapes:
         return self.batches.wait(object_ids, on_held)
 
     def _send(self) -> None:
-        batches, link = self.batches, self._raylet.link
+        batches = self.batches
+        link = self._raylet.link
         while batches.outgoing:
             message = batches.outgoing.popleft()
             if link is not None and not self.is_final:

@@ -65,15 +65,38 @@ pin_name(EntrySnapshot, "ftray.ownership.succession", "Left")
 
 class OwnershipTransfer:
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, liveness: Liveness, peers: Peers,
-        functions: FunctionTable, dispatcher: TaskDispatcher, reconstruction: Reconstruction, recovery: Recovery,
-        groups: GroupWatcher, actors: ActorSubmitter, copies: ObjectCopies, escapes: Escapes, keepers: Keepers,
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        gcs: GcsAccess,
+        liveness: Liveness,
+        peers: Peers,
+        functions: FunctionTable,
+        dispatcher: TaskDispatcher,
+        reconstruction: Reconstruction,
+        recovery: Recovery,
+        groups: GroupWatcher,
+        actors: ActorSubmitter,
+        copies: ObjectCopies,
+        escapes: Escapes,
+        keepers: Keepers,
         send_frees: Callable[[], None],
-    ) -> None:  # fmt: skip
-        self._runtime, self._raylet, self._gcs, self._liveness, self._peers = runtime, raylet, gcs, liveness, peers
-        self._functions, self._dispatcher, self._reconstruction = functions, dispatcher, reconstruction
-        self._recovery, self._groups, self._actors, self._copies = recovery, groups, actors, copies
-        self._escapes, self._keepers, self._send_frees = escapes, keepers, send_frees
+    ) -> None:
+        self._runtime = runtime
+        self._raylet = raylet
+        self._gcs = gcs
+        self._liveness = liveness
+        self._peers = peers
+        self._functions = functions
+        self._dispatcher = dispatcher
+        self._reconstruction = reconstruction
+        self._recovery = recovery
+        self._groups = groups
+        self._actors = actors
+        self._copies = copies
+        self._escapes = escapes
+        self._keepers = keepers
+        self._send_frees = send_frees
 
     def hand_over(self, callers: Callable[[], list[PeerHello]], keeps_pins: bool = False) -> None:
         """Transfers ownership to a successor if others need that. This process then talks only to its node, and must
@@ -192,7 +215,8 @@ class OwnershipTransfer:
         """Makes this new worker the successor of an exited or crashed process. Under the runtime's lock."""
         runtime = self._runtime
         runtime.generation = message.generation
-        self._peers.absent, self._peers.is_successor = False, True
+        self._peers.absent = False
+        self._peers.is_successor = True
         snapshot, lineage = _read(runtime.worker_id, message, payload)
         restore_objects(runtime.table, runtime.states, snapshot)
         for object_id in lineage.pinned:
@@ -213,7 +237,8 @@ class OwnershipTransfer:
         runtime.flush()
 
     def _restore_actors(self, snapshot: OwnerSnapshot) -> None:
-        actors, entries = self._actors, self._runtime.entries
+        actors = self._actors
+        entries = self._runtime.entries
         for actor_id, (name, owned, holds) in snapshot.actors.items():
             calls = actors.watch(actor_id, name)
             calls.unowned = calls.handle_id not in entries
@@ -232,7 +257,8 @@ class OwnershipTransfer:
             self._runtime.flush()
 
     def _reconnect(self, snapshot: OwnerSnapshot) -> None:
-        peers, table = self._peers, self._runtime.table
+        peers = self._peers
+        table = self._runtime.table
         for worker_id, (endpoint, unacknowledged) in snapshot.channels.items():
             if unacknowledged or table.registering(worker_id):
                 channel = peers.outgoing[worker_id] = PeerChannel(worker_id, endpoint)

@@ -35,12 +35,22 @@ class RollCallAnswers:
     `received` are the values that replies have carried."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, liveness: Liveness, peers: Peers,
-        channels_to: Callable[[bytes], Iterable[Link]], callers: Callable[[], Callers | None],
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        liveness: Liveness,
+        peers: Peers,
+        channels_to: Callable[[bytes], Iterable[Link]],
+        callers: Callable[[], Callers | None],
         received: Mapping[bytes, bytes],
-    ) -> None:  # fmt: skip
-        self._runtime, self._raylet, self._liveness, self._peers = runtime, raylet, liveness, peers
-        self._channels_to, self._callers, self._received = channels_to, callers, received
+    ) -> None:
+        self._runtime = runtime
+        self._raylet = raylet
+        self._liveness = liveness
+        self._peers = peers
+        self._channels_to = channels_to
+        self._callers = callers
+        self._received = received
         self._unanswered: deque[RollCall] = deque()
         self._registering: list[bytes] = []
         raylet.router.register(RollCall, self._on_roll_call)
@@ -56,7 +66,8 @@ class RollCallAnswers:
             self._advance()
 
     def _rejoin(self, owner: bytes, endpoint: str, generation: int) -> None:
-        runtime, table = self._runtime, self._runtime.table
+        runtime = self._runtime
+        table = self._runtime.table
         for link in list(self._channels_to(owner)):
             runtime.reactor.read_rest(link)
             runtime.reactor.drop(link, "its process has died")

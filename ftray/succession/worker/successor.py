@@ -28,10 +28,19 @@ class Successor:
     """Implements `SuccessorHooks`. The reference table must be restored."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, peers: Peers, reconstruction: Reconstruction, recovery: Recovery,
-        escapes: Escapes, start: BecomeSuccessor,
-    ) -> None:  # fmt: skip
-        self._runtime, self._peers, self._recovery, self._escapes = runtime, peers, recovery, escapes
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        peers: Peers,
+        reconstruction: Reconstruction,
+        recovery: Recovery,
+        escapes: Escapes,
+        start: BecomeSuccessor,
+    ) -> None:
+        self._runtime = runtime
+        self._peers = peers
+        self._recovery = recovery
+        self._escapes = escapes
         self._reconstruction = reconstruction
         self._logic = Rebuilding(runtime.table, runtime.states, start.crashed, start.killed)
         self._reports: list[tuple[PeerHello, LenderReport]] = []

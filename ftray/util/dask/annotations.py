@@ -55,7 +55,8 @@ class Annotations:
 
 def _layered(graph: Any) -> Iterator[Any]:
     """The layered graphs in an expression."""
-    ahead, seen = [graph], set()
+    ahead = [graph]
+    seen = set()
     while ahead:
         part = ahead.pop()
         if isinstance(part, HighLevelGraph):
@@ -83,7 +84,8 @@ def _most(first: Mapping[str, Any], second: Mapping[str, Any]) -> dict[str, Any]
     second's. Raises ValueError if they are to run in different places or environments."""
     merged = {**first, **second}
     for name in first.keys() & second.keys():
-        one, other = first[name], second[name]
+        one = first[name]
+        other = second[name]
         if name == "resources" and isinstance(one, Mapping) and isinstance(other, Mapping):
             merged[name] = _most(one, other)
         elif name in INDIVISIBLE and one != other and repr(one) != repr(other):

@@ -68,7 +68,8 @@ class RayDaskCallback(Callback):  # type: ignore[misc]
 def local_hooks() -> Iterator[Hooks | None]:
     """Yields the active hooks for one scheduler run, or None if there are none."""
     active = RayDaskCallback.ray_active
-    given, active[:] = active[:], []
+    given = active[:]
+    active[:] = []
     try:
         yield Hooks(given) if given else None
     finally:
@@ -82,8 +83,10 @@ class Hooks:
         def steps(name: str) -> list[Callable[..., Any]]:
             return [step for each in callbacks if (step := getattr(each, f"_{name}", None)) is not None]
 
-        self.presubmit, self.postsubmit = steps("ray_presubmit"), steps("ray_postsubmit")
-        self.postsubmit_all, self.finish = steps("ray_postsubmit_all"), steps("ray_finish")
+        self.presubmit = steps("ray_presubmit")
+        self.postsubmit = steps("ray_postsubmit")
+        self.postsubmit_all = steps("ray_postsubmit_all")
+        self.finish = steps("ray_finish")
         around = [
             pair
             for each in callbacks

@@ -216,7 +216,8 @@ def resolved(run: Any) -> Any:
     swap_in: Any = _swap_new
     part = run
     if isinstance(run, OldTask):
-        swap_in, part = _swap_old, run.task
+        swap_in = _swap_old
+        part = run.task
     elif convert_legacy_graph is None:
         return run  # the plain function of an internal node
     found: dict[ObjectRef[Any], Any] = {}

@@ -31,7 +31,9 @@ class ProgressBarCallback(RayDaskCallback):
         return self._submitted, self._finished
 
     def _start_state(self, dsk: Any, state: dict[str, Any]) -> None:
-        self._count, self._submitted, self._finished = len(state["waiting"]), 0, 0
+        self._count = len(state["waiting"])
+        self._submitted = 0
+        self._finished = 0
         self._began_s = self._drawn_s = time.monotonic()
         self._draw()
 

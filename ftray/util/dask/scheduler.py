@@ -86,7 +86,8 @@ def ftray_dask_get(
         if hooks is None and not _one_by_one and all(map(_is_progress_bar, callbacks)):
             _fuse(graph, wanted, options, annotated)
         run = _Run(graph, wanted, options, _Callbacks(dsk, list(callbacks)), hooks)
-        run.one_by_one, run.annotated = _one_by_one, annotated
+        run.one_by_one = _one_by_one
+        run.annotated = annotated
         refs, data = run.go()
         if ftray_persist or ray_persist:
             values = {key: refs[key] if key in refs else put(data[key]) for key in wanted}
@@ -227,9 +228,14 @@ class _Callbacks:
         graph = {key: node for key, node in graph.items() if not node.internal}
         waiting = {key: set(node.needs) for key, node in graph.items() if node.run is not None}
         self.state = {
-            "waiting": waiting, "ready": [], "running": set(), "finished": set(), "cache": {}, "released": set(),
+            "waiting": waiting,
+            "ready": [],
+            "running": set(),
+            "finished": set(),
+            "cache": {},
+            "released": set(),
             "dependencies": {key: set(node.needs) for key, node in graph.items()},
-        }  # fmt: skip
+        }
         for each in self.all:
             if each[1]:
                 each[1](self.dsk, self.state)
@@ -258,9 +264,13 @@ class _Run:
     """One computation."""
 
     def __init__(
-        self, graph: dict[Key, Node], wanted: list[Key], options: dict[str, Any], callbacks: _Callbacks,
+        self,
+        graph: dict[Key, Node],
+        wanted: list[Key],
+        options: dict[str, Any],
+        callbacks: _Callbacks,
         hooks: Hooks | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.core = get_core()
         self.graph = graph
         self.options = options
@@ -353,7 +363,8 @@ class _Run:
         hooks = None if node.internal else self.hooks
         around = None
         if hooks is not None:
-            around, deps = hooks.around, dict(zip(node.needs, needs))
+            around = hooks.around
+            deps = dict(zip(node.needs, needs))
             known = hooks.before(key, node, deps)
             # A known result cannot replace a task whose shards others wait for.
             if known is not None and not (node.shuffle and node.shuffle.outputs(key)):

@@ -49,7 +49,8 @@ class MemoryStore:
 
     def drop(self) -> None:
         """Dask calls this when the task fails."""
-        self.received, self.appended = {}, {}
+        self.received = {}
+        self.appended = {}
 
     def __reduce__(self) -> Any:
         # A bag's writer returns the store as its result, which must not carry the rows a second time.

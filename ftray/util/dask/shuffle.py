@@ -41,9 +41,10 @@ def reroute_shuffles(graph: dict[Key, Node], wanted: Iterable[Key]) -> list[Key]
                 users[need].append(key)
     results = set(wanted)
     return [
-        store for store, keys in users.items()
+        store
+        for store, keys in users.items()
         if store in results or graph[store].data is not None or not _reroute(graph, store, keys)
-    ]  # fmt: skip
+    ]
 
 
 def _is_store(key: Key) -> bool:
@@ -86,7 +87,8 @@ def _input_order(key: Key) -> int:
 
 def _use_of(store: Key, node: Node) -> tuple[bool, list[Any]]:
     """Whether a task writes to the store, and which partitions it reads."""
-    writes, partitions = False, []
+    writes = False
+    partitions = []
     for function, args in calls_in(node.task):
         if any(is_key(arg, store) for arg in args):
             name = getattr(function, "__name__", "")
@@ -130,7 +132,8 @@ def _split(graph: Mapping[Key, Node], store: Key, tasks: list[Key], buckets: lis
     """Makes each task return one shard per bucket. Returns the shards of each bucket."""
     for key in tasks:
         access = _access(graph[key], store)
-        access.buckets, access.forwards = buckets, graph[key].internal
+        access.buckets = buckets
+        access.forwards = graph[key].internal
     return [[Shard(key, store, number) for key in tasks] for number in range(len(buckets))]
 
 

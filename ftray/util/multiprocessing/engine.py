@@ -318,7 +318,8 @@ class Engine:
 
     def process(self) -> None:
         """Handles all replies that have arrived. Workers get new batches before results are unpickled."""
-        arrived, unread = self._arrivals.arrived, self._unread
+        arrived = self._arrivals.arrived
+        unread = self._unread
         while arrived or unread:
             while arrived:
                 try:

@@ -92,7 +92,8 @@ class AsyncResult:
             if ok:
                 self._parts[batch.index] = value
             elif self._success:
-                self._success, self._value = False, value
+                self._success = False
+                self._value = value
             self._left -= 1
             if self._left:
                 return
@@ -129,7 +130,9 @@ class AsyncResult:
             if self._left <= 0:
                 return  # complete; its callback may still be waiting
             self._left = 0
-            self._success, self._value, self._parts = False, error, []
+            self._success = False
+            self._value = error
+            self._parts = []
         self._set_done()
 
 

@@ -35,7 +35,11 @@ AHEAD_US = 2_000.0
 AHEAD_MAX = 64
 """Maximum number of batches in flight per worker."""
 
-STARTING, IDLE, BUSY, STOPPING, DEAD = "hired", "idle", "busy", "leaving", "dead"
+STARTING = "hired"
+IDLE = "idle"
+BUSY = "busy"
+STOPPING = "leaving"
+DEAD = "dead"
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
@@ -237,9 +241,12 @@ class PoolScheduler:
     def _accepts_more(self, worker: WorkerState) -> bool:
         count = len(worker.batches)
         return (
-            worker.state == BUSY and not worker.slow and worker.load_us < AHEAD_US and count < self.depth_max
+            worker.state == BUSY
+            and not worker.slow
+            and worker.load_us < AHEAD_US
+            and count < self.depth_max
             and (self.batches_max is None or worker.ran + count < self.batches_max)
-        )  # fmt: skip
+        )
 
     def _taken_from(self, number: int, batch: Batch) -> WorkerState | None:
         """Removes a batch from a member. Returns None if the member does not have it."""

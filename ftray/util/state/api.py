@@ -95,9 +95,15 @@ def _checked(answer: dict[str, Any], raise_on_missing_output: bool) -> dict[str,
 
 
 def _rows(
-    convert: Callable[[dict[str, Any]], T], kind: str, address: str | None, filters: Filters | None, limit: int,
-    timeout_s: float, strict: bool, detail: bool = False,
-) -> list[T]:  # fmt: skip
+    convert: Callable[[dict[str, Any]], T],
+    kind: str,
+    address: str | None,
+    filters: Filters | None,
+    limit: int,
+    timeout_s: float,
+    strict: bool,
+    detail: bool = False,
+) -> list[T]:
     with connect(address, timeout_s) as connection:
         answer = ClusterState(connection, timeout_s).list(kind, filters, limit)
         if detail:
@@ -123,73 +129,109 @@ def _summarize(kind: str, address: str | None, timeout_s: float, strict: bool) -
 
 
 def list_actors(
-    address: str | None = None, filters: Filters | None = None, limit: int = LIMIT, timeout: float = TIMEOUT_S,
-    detail: bool = False, raise_on_missing_output: bool = True,
-) -> list[ActorState]:  # fmt: skip
+    address: str | None = None,
+    filters: Filters | None = None,
+    limit: int = LIMIT,
+    timeout: float = TIMEOUT_S,
+    detail: bool = False,
+    raise_on_missing_output: bool = True,
+) -> list[ActorState]:
     """The actors, live ones first. Raises RayStateApiException."""
     return _rows(ActorState.of, "actors", address, filters, limit, timeout, raise_on_missing_output, detail)
 
 
 def list_jobs(
-    address: str | None = None, filters: Filters | None = None, limit: int = LIMIT, timeout: float = TIMEOUT_S,
-    detail: bool = False, raise_on_missing_output: bool = True,
-) -> list[JobState]:  # fmt: skip
+    address: str | None = None,
+    filters: Filters | None = None,
+    limit: int = LIMIT,
+    timeout: float = TIMEOUT_S,
+    detail: bool = False,
+    raise_on_missing_output: bool = True,
+) -> list[JobState]:
     """The drivers and submitted jobs, running ones first. Raises RayStateApiException."""
     return _rows(JobState.of, "jobs", address, filters, limit, timeout, raise_on_missing_output)
 
 
 def list_nodes(
-    address: str | None = None, filters: Filters | None = None, limit: int = LIMIT, timeout: float = TIMEOUT_S,
-    detail: bool = False, raise_on_missing_output: bool = True,
-) -> list[NodeState]:  # fmt: skip
+    address: str | None = None,
+    filters: Filters | None = None,
+    limit: int = LIMIT,
+    timeout: float = TIMEOUT_S,
+    detail: bool = False,
+    raise_on_missing_output: bool = True,
+) -> list[NodeState]:
     """The nodes, live ones first. Raises RayStateApiException."""
     return _rows(NodeState.of, "nodes", address, filters, limit, timeout, raise_on_missing_output)
 
 
 def list_objects(
-    address: str | None = None, filters: Filters | None = None, limit: int = LIMIT, timeout: float = TIMEOUT_S,
-    detail: bool = False, raise_on_missing_output: bool = True,
-) -> list[ObjectState]:  # fmt: skip
+    address: str | None = None,
+    filters: Filters | None = None,
+    limit: int = LIMIT,
+    timeout: float = TIMEOUT_S,
+    detail: bool = False,
+    raise_on_missing_output: bool = True,
+) -> list[ObjectState]:
     """One row for each object in each process that references it, largest first. Raises RayStateApiException."""
     return _rows(ObjectState.of, "objects", address, filters, limit, timeout, raise_on_missing_output)
 
 
 def list_placement_groups(
-    address: str | None = None, filters: Filters | None = None, limit: int = LIMIT, timeout: float = TIMEOUT_S,
-    detail: bool = False, raise_on_missing_output: bool = True,
-) -> list[PlacementGroupState]:  # fmt: skip
+    address: str | None = None,
+    filters: Filters | None = None,
+    limit: int = LIMIT,
+    timeout: float = TIMEOUT_S,
+    detail: bool = False,
+    raise_on_missing_output: bool = True,
+) -> list[PlacementGroupState]:
     """The placement groups, removed ones last. Raises RayStateApiException."""
     return _rows(PlacementGroupState.of, "placement_groups", address, filters, limit, timeout, raise_on_missing_output)
 
 
 def list_runtime_envs(
-    address: str | None = None, filters: Filters | None = None, limit: int = LIMIT, timeout: float = TIMEOUT_S,
-    detail: bool = False, raise_on_missing_output: bool = True,
-) -> list[RuntimeEnvState]:  # fmt: skip
+    address: str | None = None,
+    filters: Filters | None = None,
+    limit: int = LIMIT,
+    timeout: float = TIMEOUT_S,
+    detail: bool = False,
+    raise_on_missing_output: bool = True,
+) -> list[RuntimeEnvState]:
     """The runtime environments on each node. Raises RayStateApiException."""
     return _rows(RuntimeEnvState.of, "runtime_envs", address, filters, limit, timeout, raise_on_missing_output)
 
 
 def list_tasks(
-    address: str | None = None, filters: Filters | None = None, limit: int = LIMIT, timeout: float = TIMEOUT_S,
-    detail: bool = False, raise_on_missing_output: bool = True,
-) -> list[TaskState]:  # fmt: skip
+    address: str | None = None,
+    filters: Filters | None = None,
+    limit: int = LIMIT,
+    timeout: float = TIMEOUT_S,
+    detail: bool = False,
+    raise_on_missing_output: bool = True,
+) -> list[TaskState]:
     """The tasks, each once: unfinished ones first, then the most recently ended. Raises RayStateApiException."""
     return _rows(TaskState.of, "tasks", address, filters, limit, timeout, raise_on_missing_output, detail)
 
 
 def list_workers(
-    address: str | None = None, filters: Filters | None = None, limit: int = LIMIT, timeout: float = TIMEOUT_S,
-    detail: bool = False, raise_on_missing_output: bool = True,
-) -> list[WorkerState]:  # fmt: skip
+    address: str | None = None,
+    filters: Filters | None = None,
+    limit: int = LIMIT,
+    timeout: float = TIMEOUT_S,
+    detail: bool = False,
+    raise_on_missing_output: bool = True,
+) -> list[WorkerState]:
     """The drivers and workers, live ones first. Raises RayStateApiException."""
     return _rows(WorkerState.of, "workers", address, filters, limit, timeout, raise_on_missing_output, detail)
 
 
 def list_cluster_events(
-    address: str | None = None, filters: Filters | None = None, limit: int = LIMIT, timeout: float = TIMEOUT_S,
-    detail: bool = False, raise_on_missing_output: bool = True,
-) -> list[dict[str, Any]]:  # fmt: skip
+    address: str | None = None,
+    filters: Filters | None = None,
+    limit: int = LIMIT,
+    timeout: float = TIMEOUT_S,
+    detail: bool = False,
+    raise_on_missing_output: bool = True,
+) -> list[dict[str, Any]]:
     """The history of jobs, failures and recoveries, newest first. Raises RayStateApiException."""
     return _rows(lambda row: row, "cluster_events", address, filters, limit, timeout, raise_on_missing_output)
 

@@ -30,9 +30,12 @@ _CATEGORIES = (
 
 
 def list_logs(
-    address: str | None = None, node_id: str | None = None, node_ip: str | None = None, glob_filter: str | None = None,
+    address: str | None = None,
+    node_id: str | None = None,
+    node_ip: str | None = None,
+    glob_filter: str | None = None,
     timeout: float = TIMEOUT_S,
-) -> dict[str, list[str]]:  # fmt: skip
+) -> dict[str, list[str]]:
     """The names of a node's log files, or of all nodes', by category. Raises RayStateApiException.
 
     `node_id` or `node_ip` selects the node, and `glob_filter` is a pattern for the names.
@@ -48,12 +51,23 @@ def list_logs(
 
 
 def get_log(
-    address: str | None = None, node_id: str | None = None, node_ip: str | None = None, filename: str | None = None,
-    actor_id: str | None = None, task_id: str | None = None, pid: int | None = None, follow: bool = False,
-    tail: int = -1, timeout: float = TIMEOUT_S, suffix: str = "out", encoding: str | None = "utf-8",
-    errors: str | None = "strict", submission_id: str | None = None, attempt_number: int = 0,
+    address: str | None = None,
+    node_id: str | None = None,
+    node_ip: str | None = None,
+    filename: str | None = None,
+    actor_id: str | None = None,
+    task_id: str | None = None,
+    pid: int | None = None,
+    follow: bool = False,
+    tail: int = -1,
+    timeout: float = TIMEOUT_S,
+    suffix: str = "out",
+    encoding: str | None = "utf-8",
+    errors: str | None = "strict",
+    submission_id: str | None = None,
+    attempt_number: int = 0,
     filter_ansi_code: bool = False,
-) -> Iterator[Any]:  # fmt: skip
+) -> Iterator[Any]:
     """Yields a log in pieces: a file, or the output of a worker, an actor, a task's worker or a submitted job.
 
     `tail` selects the last lines, and -1 all. With `encoding=None` the pieces are bytes. A task's log is the whole log
@@ -82,11 +96,13 @@ def get_log(
 
 
 def _job_output(connection: ClusterConnection, submission_id: str, lines: int | None, follow: bool) -> Iterator[bytes]:
-    logs, cursor = JobLogs(connection), ""
+    logs = JobLogs(connection)
+    cursor = ""
     last_lines: deque[str] | None = None if lines is None else deque(maxlen=lines)
     while True:
         chunk = logs.read(submission_id, cursor, follow)
-        text, cursor = chunk.text, chunk.cursor
+        text = chunk.text
+        cursor = chunk.cursor
         if last_lines is not None:  # only the end of the output so far is wanted
             last_lines.extend(((last_lines.pop() if last_lines else "") + text).splitlines(keepends=True))
             text, last_lines = ("", last_lines) if chunk.more else ("".join(last_lines), None)

@@ -132,7 +132,9 @@ class AsyncioMode(LoopMode):
     def _hide_pauses(self) -> None:
         """The loop pauses after the constructor and for control messages, but runs all that it is given. Other threads
         ask whether it runs before they hand it work, as Ray Serve's do, and would take a pause for its end."""
-        loop, state, own_thread = self._loop, self.host.state, system.get_ident()
+        loop = self._loop
+        state = self.host.state
+        own_thread = system.get_ident()
         is_running = loop.is_running
         runs = lambda: is_running() or not (system.get_ident() == own_thread or state.exit_reason)  # noqa: E731
         with contextlib.suppress(AttributeError):  # A loop of another class may have no attributes of its own.
@@ -140,7 +142,8 @@ class AsyncioMode(LoopMode):
 
     def serve(self) -> None:
         """Runs the loop until a control message or exit."""
-        host, loop = self.host, self._loop
+        host = self.host
+        loop = self._loop
         self.in_loop = True
         if self.others:
             self.start_reader()
@@ -166,7 +169,8 @@ class AsyncioMode(LoopMode):
         self._take()
 
     def _take(self) -> None:
-        host, lane = self.host, self.main
+        host = self.host
+        lane = self.main
         while (item := host.next_call()) is not None:
             link, message, payload = item
             if link is None:

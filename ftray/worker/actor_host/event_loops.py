@@ -117,7 +117,8 @@ class Lane:
     async def call(self, link: Link, message: PushActorTask, payload: Any) -> None:
         """One call, awaited if the method is a coroutine function."""
         started = system.perf_counter()
-        mode, host = self.mode, self.host
+        mode = self.mode
+        host = self.host
         deferred = host.deferred
         if deferred.backlogs:
             _borrowed = deferred.admit(link, message, payload, mode.ordered_group(message))

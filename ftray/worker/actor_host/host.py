@@ -38,22 +38,37 @@ class ActorHost:
     """All that a mode may use of its worker."""
 
     def __init__(
-        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, arguments: ArgumentLoader,
-        results: ResultWriter, replies: ReplySender, generators: GeneratorRunner, deferred: DeferredCalls,
-        callbacks: Callbacks, force_exit: Callable[[], None], output: OutputCapture,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        state: WorkerState,
+        receiver: TaskReceiver,
+        arguments: ArgumentLoader,
+        results: ResultWriter,
+        replies: ReplySender,
+        generators: GeneratorRunner,
+        deferred: DeferredCalls,
+        callbacks: Callbacks,
+        force_exit: Callable[[], None],
+        output: OutputCapture,
+    ) -> None:
         self.runtime = runtime
         self._receiver = receiver
         self._arguments = arguments
         self._callbacks = callbacks
         self.state = state
         self.deferred = deferred
-        self.next_call, self.put_back = receiver.next, receiver.put_back
-        self.fileno, self.poll, self.wake = receiver.reactor.events_fileno, receiver.poll, receiver.wake
+        self.next_call = receiver.next
+        self.put_back = receiver.put_back
+        self.fileno = receiver.reactor.events_fileno
+        self.poll = receiver.poll
+        self.wake = receiver.wake
         self.load_arguments: LoadCall = arguments.load_call
-        self.succeed, self.fail, self.stream = results.succeed, results.fail, generators.arun
+        self.succeed = results.succeed
+        self.fail = results.fail
+        self.stream = generators.arun
         self.reply_cancelled = replies.send_cancelled
-        self.flush, self.schedule_flush = receiver.flush, receiver.schedule_flush
+        self.flush = receiver.flush
+        self.schedule_flush = receiver.schedule_flush
         self.force_exit = force_exit
         self.detached = False
         self._output = output

@@ -42,7 +42,9 @@ class Idleness:
     """`unfinished` has the tasks and calls that this process has submitted. Any thread may call the methods."""
 
     def __init__(self, state: WorkerState, events: TaskEvents, unfinished: Sized, reactor: Reactor) -> None:
-        self._state, self._events, self._unfinished = state, events, unfinished
+        self._state = state
+        self._events = events
+        self._unfinished = unfinished
         self._reactor = reactor
 
     def since_s(self) -> float | None:

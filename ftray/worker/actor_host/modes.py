@@ -35,8 +35,10 @@ class ActorMethods:
         self.instance = instance
         self._names: dict[str, str] = {}
         self._methods: dict[str, Callable[..., Any]] = {
-            "__ftray_ready__": _ready, "__ftray_call__": self._with_instance, TERMINATE: _terminate,
-        }  # fmt: skip
+            "__ftray_ready__": _ready,
+            "__ftray_call__": self._with_instance,
+            TERMINATE: _terminate,
+        }
         """Cache of the class's plain functions that have been called, plus the built-in methods."""
         self._groups: dict[str, str] = {}
 

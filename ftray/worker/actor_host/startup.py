@@ -44,11 +44,20 @@ _decode_creation = msgspec.msgpack.Decoder(ActorCreation).decode
 
 class ActorStartup:
     def __init__(
-        self, runtime: Runtime, host: ActorHost, functions: FunctionCache, arguments: ArgumentLoader,
-        replies: ReplySender, output: OutputCapture, objects: ObjectAccess, raylet: RayletClient,
-        libraries: LibraryWatch, start_durable: Callable[[ActorCreation, LoadArguments], ActorMode], peers: Peers,
+        self,
+        runtime: Runtime,
+        host: ActorHost,
+        functions: FunctionCache,
+        arguments: ArgumentLoader,
+        replies: ReplySender,
+        output: OutputCapture,
+        objects: ObjectAccess,
+        raylet: RayletClient,
+        libraries: LibraryWatch,
+        start_durable: Callable[[ActorCreation, LoadArguments], ActorMode],
+        peers: Peers,
         scoreboard: Scoreboard | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._peers = peers
         self._scoreboard = scoreboard
         self._start_durable = start_durable
@@ -73,7 +82,9 @@ class ActorStartup:
                 self._raylet.send(ActorReady(message.actor_id, message.incarnation, False), state.exit_reason.encode())
                 self._runtime.flush()
             return
-        state.actor_id, state.incarnation, state.creation = message.actor_id, message.incarnation, spec
+        state.actor_id = message.actor_id
+        state.incarnation = message.incarnation
+        state.creation = spec
         if not message.has_scoreboard:
             self._scoreboard = None
         self._output.set_actor(spec.class_name)
@@ -102,7 +113,8 @@ class ActorStartup:
 
     async def _construct(self, spec: ActorCreation, make: Callable[..., Awaitable[ActorMode]]) -> None:
         """Loads the arguments, constructs with `make`, and reports."""
-        runtime, state = self._runtime, self._host.state
+        runtime = self._runtime
+        state = self._host.state
         token = actor_id, incarnation = state.actor_id, state.incarnation
         variable = current_task.set(task_context(*token, f"{spec.class_name}.__init__", actor_id))
         text = b""

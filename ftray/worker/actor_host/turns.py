@@ -73,7 +73,9 @@ class TurnKeeper:
             self._runtime.reactor.call_later(SAMPLE_MS, self._sample)
 
     def _load(self) -> Load:
-        actor, spec, receiver = self._state.actor, self._state.creation, self._receiver
+        actor = self._state.actor
+        spec = self._state.creation
+        receiver = self._receiver
         assert actor is not None and spec is not None
         # A call that has just left the receiver's queue may not be listed by the mode yet.
         has_calls = bool(receiver.pending) or actor.has_queued or receiver.last_taken != self._seen_call

@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 else:
     Pdb = object
 
-ASK, ATTACH = b"\x05", b"attach\n"
+ASK = b"\x05"
+ATTACH = b"attach\n"
 SOCKETS = "b-*.sock"
 """Names of the sockets at which breakpoints wait."""
 REPLAY_CHARS = 2_000
@@ -105,9 +106,11 @@ class Terminal:
         path = os.path.join(self._socket_dir, SOCKETS.replace("*", f"{os.getpid()}-{threading.get_native_id()}"))
         context = current_task.get()
         info = {
-            "pid": os.getpid(), "name": context.function_name if context is not None else "",
-            "where": self.where, "since": time.time(),
-        }  # fmt: skip
+            "pid": os.getpid(),
+            "name": context.function_name if context is not None else "",
+            "where": self.where,
+            "since": time.time(),
+        }
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(path)
             try:
@@ -127,7 +130,8 @@ class Terminal:
                 peer.sendall(json.dumps(info).encode() + b"\n")
                 lines = peer.makefile("rb")
                 if lines.readline() == ATTACH:
-                    self._peer, self._lines = peer, lines
+                    self._peer = peer
+                    self._lines = lines
                     return
         except OSError:
             pass

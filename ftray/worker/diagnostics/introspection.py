@@ -48,9 +48,16 @@ class TaskActivity(Protocol):
 
 class Introspector:
     def __init__(
-        self, runtime: Runtime, objects: ObjectAccess, submitter: TaskSubmitter, actors: ActorSubmitter,
-        unfinished: UnfinishedTasks, canceller: TaskCanceller, activity: TaskActivity | None, raylet: RayletClient,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        objects: ObjectAccess,
+        submitter: TaskSubmitter,
+        actors: ActorSubmitter,
+        unfinished: UnfinishedTasks,
+        canceller: TaskCanceller,
+        activity: TaskActivity | None,
+        raylet: RayletClient,
+    ) -> None:
         self._runtime = runtime
         self._objects = objects
         self._submitter = submitter

@@ -53,15 +53,20 @@ class Tracer(TaskObserver):
 
     def on_task_pushed(self, task: TaskRecord, lease: Lease) -> None:
         self._emit(
-            "task_pushed", task=task.function.name, id=short_object(task.task_id), attempt=task.attempt,
-            to_node=lease.node_id.hex()[:12], to_pid=lease.pid,
-        )  # fmt: skip
+            "task_pushed",
+            task=task.function.name,
+            id=short_object(task.task_id),
+            attempt=task.attempt,
+            to_node=lease.node_id.hex()[:12],
+            to_pid=lease.pid,
+        )
 
     def on_arguments_loaded(self, message: Push) -> None:
         self._emit("arguments_read", task=self._task_name(message), id=short_object(message.task_id))
 
     def on_task_ran(self, message: Push, started_s: float, failed: bool) -> None:
-        name, seconds = self._task_name(message), round(system.perf_counter() - started_s, 6)
+        name = self._task_name(message)
+        seconds = round(system.perf_counter() - started_s, 6)
         self._emit("task_ran", task=name, id=short_object(message.task_id), seconds=seconds, failed=failed)
 
     def on_object_stored(self, object_id: bytes) -> None:

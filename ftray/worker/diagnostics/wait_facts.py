@@ -117,9 +117,15 @@ class FactReporter:
                 if wait.call != "get" and group is not None:
                     needed += waiter.remaining - sum(map(is_pending, wait.object_ids))
                 by_thread[wait.thread] = WaitFacts(
-                    wait.number, *self._waiter(wait.context), wait.call, awaited, needed, now_s - wait.since_s,
-                    wait.has_timeout or self._has_time_limit, group,
-                )  # fmt: skip
+                    wait.number,
+                    *self._waiter(wait.context),
+                    wait.call,
+                    awaited,
+                    needed,
+                    now_s - wait.since_s,
+                    wait.has_timeout or self._has_time_limit,
+                    group,
+                )
         return list(by_thread.values())
 
     def _awaiting_coroutines(self) -> list[WaitFacts]:

@@ -85,7 +85,8 @@ class ArgumentLoader:
         """Begins the task, and loads its arguments with top-level references replaced by their values. Unless `wait`,
         raises ArgumentsPendingError if one is being reconstructed. For a slice whose container the submitter has not
         named, only if it `is_call`: a deferred call keeps the container's location, but a returned task does not."""
-        runtime, objects = self._runtime, self._objects
+        runtime = self._runtime
+        objects = self._objects
         token = (message.task_id, message.attempt)
         with runtime.lock:
             runtime.table.begin_task(token)

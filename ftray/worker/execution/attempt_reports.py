@@ -29,7 +29,10 @@ class _Wait(Struct):
 
 class AttemptReports:
     def __init__(self, runtime: Runtime, state: WorkerState, costs: OwnerCosts) -> None:
-        self._runtime, self._state, self._costs, self._ledger = runtime, state, costs, costs.ledger
+        self._runtime = runtime
+        self._state = state
+        self._costs = costs
+        self._ledger = costs.ledger
         self._waits: dict[bytes, _Wait] = {}
         """By blocked task."""
         self._parent_link: Link | None = None
@@ -69,7 +72,8 @@ class AttemptReports:
                 self._send(wait.link, task_id, wait, flush=True)
 
     def _hand_over(self) -> None:
-        task_id, link = self._ledger.parent_id, self._parent_link
+        task_id = self._ledger.parent_id
+        link = self._parent_link
         if link is not None and not link.closed and task_id in self._state.started:
             self._send(link, task_id, self._waits.get(task_id), flush=True)
         else:
@@ -80,7 +84,9 @@ class AttemptReports:
         blocked_us = 0
         if wait is not None:
             now_s = system.perf_counter()
-            blocked_us, wait.since_s, wait.announced = int((now_s - wait.since_s) * 1e6), now_s, True
+            blocked_us = int((now_s - wait.since_s) * 1e6)
+            wait.since_s = now_s
+            wait.announced = True
         nested_us, repeated_us = self._ledger.take_nested() if task_id == self._ledger.parent_id else (0, 0)
         with link.reactor.lock:
             link.send(AttemptReport(task_id, blocked_us, task_id in self._waits, nested_us, repeated_us))

@@ -51,10 +51,20 @@ class CancelHandler:
     """Drops, interrupts or kills cancelled tasks."""
 
     def __init__(
-        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender,
-        generators: GeneratorRunner, owned: OwnedState, interrupts: TaskInterrupts, functions: FunctionCache,
-        raylet: RayletClient, peers: Peers, canceller: TaskCanceller, deferred: DeferredCalls,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        state: WorkerState,
+        receiver: TaskReceiver,
+        replies: ReplySender,
+        generators: GeneratorRunner,
+        owned: OwnedState,
+        interrupts: TaskInterrupts,
+        functions: FunctionCache,
+        raylet: RayletClient,
+        peers: Peers,
+        canceller: TaskCanceller,
+        deferred: DeferredCalls,
+    ) -> None:
         self._runtime = runtime
         self._state = state
         self._receiver = receiver

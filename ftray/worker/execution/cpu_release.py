@@ -59,9 +59,15 @@ class CpuRelease:
     """Blocks a worker's thread, and decides when to release its CPU."""
 
     def __init__(
-        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, events: TaskEvents, raylet: RayletClient,
-        peers: Peers, reports: AttemptReports,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        state: WorkerState,
+        receiver: TaskReceiver,
+        events: TaskEvents,
+        raylet: RayletClient,
+        peers: Peers,
+        reports: AttemptReports,
+    ) -> None:
         self._runtime = runtime
         self._state = state
         self._receiver = receiver
@@ -132,7 +138,8 @@ class CpuRelease:
 
     def _return_tasks(self, recalled: frozenset[bytes] | None = None) -> None:
         """Returns the recalled tasks, or all queued ones because the worker is blocked. Under the runtime's lock."""
-        receiver, blocked = self._receiver, recalled is None
+        receiver = self._receiver
+        blocked = recalled is None
         with receiver.reactor.lock:
             returned: dict[Link, list[bytes]] = {}
             for link, push in receiver.remove(lambda _, push: recalled is None or push.task_id in recalled):

@@ -48,9 +48,15 @@ class JobSetup:
     """`post` queues a message for the main thread, which passes it to `apply_environment`."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, functions: FunctionCache, output: OutputCapture,
-        libraries: LibraryWatch, post: Callable[[WorkerAssigned], None], start_tracing: Callable[[], None],
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        functions: FunctionCache,
+        output: OutputCapture,
+        libraries: LibraryWatch,
+        post: Callable[[WorkerAssigned], None],
+        start_tracing: Callable[[], None],
+    ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._functions = functions

@@ -40,11 +40,23 @@ class Executor:
     """Dispatches tasks, actor calls and control messages."""
 
     def __init__(
-        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, runner: TaskRunner, results: ResultWriter,
-        replies: ReplySender, owned: OwnedState, setup: JobSetup, migration: Migration, shutdown: Shutdown,
-        deferred: DeferredCalls, create_actor: Callable[[CreateActor, bytes], None], is_lossless: Callable[[], bool],
-        meter: UsageMeter, pauses: OutputPauses,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        state: WorkerState,
+        receiver: TaskReceiver,
+        runner: TaskRunner,
+        results: ResultWriter,
+        replies: ReplySender,
+        owned: OwnedState,
+        setup: JobSetup,
+        migration: Migration,
+        shutdown: Shutdown,
+        deferred: DeferredCalls,
+        create_actor: Callable[[CreateActor, bytes], None],
+        is_lossless: Callable[[], bool],
+        meter: UsageMeter,
+        pauses: OutputPauses,
+    ) -> None:
         self._runtime = runtime
         self._state = state
         self._receiver = receiver
@@ -65,9 +77,15 @@ class Executor:
 
     def run(self) -> None:
         """Returns when the worker must exit."""
-        state, receiver, assigned = self._state, self._receiver, self._setup.assigned
-        reactor, flush_output = receiver.reactor, receiver.flush_output  # `receiver.flush`, inlined below
-        meter, last_flush, free_s = self._meter, 0.0, 0.0
+        state = self._state
+        receiver = self._receiver
+        assigned = self._setup.assigned
+        # `receiver.flush`, inlined below
+        reactor = receiver.reactor
+        flush_output = receiver.flush_output
+        meter = self._meter
+        last_flush = 0.0
+        free_s = 0.0
         meter.begin()
         while not state.exit_reason:
             item = receiver.next()
@@ -82,7 +100,8 @@ class Executor:
                 if receiver.disconnected:
                     receiver.report_disconnected()
                 reactor.poll(-1)
-                last_flush, free_s = 0.0, system.perf_counter()
+                last_flush = 0.0
+                free_s = system.perf_counter()
                 continue
             link, message, payload = item
             if link is None:
@@ -155,7 +174,8 @@ class Executor:
 
     def on_exit_request(self, message: ExitWorker) -> None:
         """From the loop, under the runtime's lock. A drain overtakes the queued calls, and `now` the running ones."""
-        state, receiver = self._state, self._receiver
+        state = self._state
+        receiver = self._receiver
         if message.reason == DEVICES_WANTED:
             self._owned.are_devices_wanted = True
             if not state.exit_reason:
@@ -164,7 +184,8 @@ class Executor:
         elif message.now:
             if not self._owned.reported and self._owned.is_borrowed():
                 self._owned.report()  # the node must allow time for the ownership transfer
-            state.exit_reason, state.migrating = state.exit_reason or message.reason, message.moves
+            state.exit_reason = state.exit_reason or message.reason
+            state.migrating = message.moves
             with receiver.reactor.lock:
                 receiver.pending.clear()
                 started = {receiver.last_taken, *(task_id for task_id, _ in self._replies.deferred)}

@@ -28,7 +28,9 @@ RECHECKS_MAX = 8
 
 class FunctionCache:
     def __init__(self, runtime: Runtime, table: FunctionTable, callbacks: Callbacks) -> None:
-        self._runtime, self._table, self._callbacks = runtime, table, callbacks
+        self._runtime = runtime
+        self._table = table
+        self._callbacks = callbacks
         self.loaded: dict[bytes, Any] = {}
         self._sizes: dict[bytes, int] = {}
         self._new_bytes = 0
@@ -44,11 +46,13 @@ class FunctionCache:
         function = self.loaded.get(function_id)
         if function is None:
             function, size_bytes = self._table.fetch_sized(function_id, submitter, inspect)
-            self.loaded[function_id], self._sizes[function_id] = function, size_bytes
+            self.loaded[function_id] = function
+            self._sizes[function_id] = size_bytes
             self._new_bytes += size_bytes
             if self._new_bytes >= CHECK_BYTES:
                 with self._runtime.lock:
-                    self._new_bytes, self._round = 0, self._round + 1
+                    self._new_bytes = 0
+                    self._round = self._round + 1
                     self._check(self._round, 0, function_id)
         return function
 

@@ -85,9 +85,17 @@ class GeneratorRunner:
     """Drives this worker's generators and sends their items."""
 
     def __init__(
-        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender, cpu: CpuRelease,
-        objects: ObjectAccess, liveness: Liveness, clock: AttemptClock, pauses: OutputPauses,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        state: WorkerState,
+        receiver: TaskReceiver,
+        replies: ReplySender,
+        cpu: CpuRelease,
+        objects: ObjectAccess,
+        liveness: Liveness,
+        clock: AttemptClock,
+        pauses: OutputPauses,
+    ) -> None:
         self._paused = pauses.current
         pauses.on_ended = self._wake_all
         self._runtime = runtime
@@ -115,7 +123,8 @@ class GeneratorRunner:
         del result
         run = self._begin(link, message)
         window = run.window
-        make_result, yield_result = _yield_result_for(iterator) if yield_results else None, None
+        make_result = _yield_result_for(iterator) if yield_results else None
+        yield_result = None
         try:
             while True:
                 if not window.has_room() or self._paused:
@@ -159,7 +168,8 @@ class GeneratorRunner:
         if self._block(run, self._runtime.config.block_notice_ms / 1000.0):
             return
         started_s = system.perf_counter()
-        runtime, fd = self._runtime, self._receiver.reactor.events_fileno()
+        runtime = self._runtime
+        fd = self._receiver.reactor.events_fileno()
         # The loop serves an actor's channels meanwhile, as it does a task's: the owner may die, or the socket be full.
         serve = self._state.actor is not None and system.get_ident() == self._state.main_thread
         try:
@@ -250,7 +260,8 @@ class GeneratorRunner:
         self.active.pop((run.message.task_id, run.message.attempt), None)
 
     def _on_error(self, run: GeneratorRun, error: BaseException) -> None:
-        message, sent = run.message, run.window.sent
+        message = run.message
+        sent = run.window.sent
         if message.num_returns < 0:
             self.yielded[message.task_id, message.attempt] = sent
         elif sent == message.num_returns and issubclass(type(error), Exception):
@@ -261,13 +272,15 @@ class GeneratorRunner:
 
     def _check_count(self, run: GeneratorRun) -> None:
         """Raises ValueError when a generator has ended before it had yielded all returns."""
-        count, sent = run.message.num_returns, run.window.sent
+        count = run.message.num_returns
+        sent = run.window.sent
         if sent < count and not run.window.closed and not run.link.closed:
             values = "1 value" if sent == 1 else f"{sent} values"
             raise ValueError(f"num_returns is {count}, but the task yielded {values}")
 
     def _reply(self, run: GeneratorRun, started: float, held: bool) -> None:
-        state, message = self._state, run.message
+        state = self._state
+        message = run.message
         if self._runtime.observer is not None:
             self._runtime.observer.on_generator_ended(message)
         if state.last_task:
@@ -278,7 +291,10 @@ class GeneratorRunner:
 
     def _send(self, run: GeneratorRun, item: Any) -> bool:
         """Sends an item; returns whether it was written at once."""
-        runtime, link, message, window = self._runtime, run.link, run.message, run.window
+        runtime = self._runtime
+        link = run.link
+        message = run.message
+        window = run.window
         index = window.sent
         fixed = message.num_returns > 0
         if index == message.num_returns:
@@ -300,7 +316,8 @@ class GeneratorRunner:
                 rest = runtime.escapes.carry(refs, link.peer)
             if rest:
                 runtime.escapes.wait(rest)
-        yielded, reactor = TaskYield(message.task_id, message.attempt, index, value), self._receiver.reactor
+        yielded = TaskYield(message.task_id, message.attempt, index, value)
+        reactor = self._receiver.reactor
         if not data:
             yielded.store_bytes, yielded.store_used = self._objects.store_report()
         window.yielded(size)

@@ -34,7 +34,10 @@ class LibraryWatch:
     def __init__(
         self, runtime: Runtime, state: WorkerState, raylet: RayletClient, return_task: Callable[[str], NoReturn]
     ) -> None:
-        self._runtime, self._state, self._raylet, self._return_task = runtime, state, raylet, return_task
+        self._runtime = runtime
+        self._state = state
+        self._raylet = raylet
+        self._return_task = return_task
         self._finder = LibraryFinder(self._on_import, self._on_mismatch)
         self._is_on = system.owns_interpreter and bool(runtime.config.preload_libraries)
         self.is_preloaded = bool(self._finder.hidden)

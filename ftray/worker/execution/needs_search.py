@@ -31,9 +31,13 @@ class NeedsSearch:
     """`unfinished()` returns the ids of the tasks and actors that keep this process from exiting."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, peers: Peers, awaited: AwaitedWork,
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        peers: Peers,
+        awaited: AwaitedWork,
         unfinished: Callable[[], list[bytes]],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._peers = peers

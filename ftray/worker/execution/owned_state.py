@@ -47,9 +47,16 @@ class OwnedState:
     """Reports whether others need this worker. Methods run under the runtime's lock unless noted."""
 
     def __init__(
-        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, raylet: RayletClient, gcs: GcsAccess,
-        objects: ObjectAccess, submitter: TaskSubmitter, actors: ActorSubmitter,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        state: WorkerState,
+        receiver: TaskReceiver,
+        raylet: RayletClient,
+        gcs: GcsAccess,
+        objects: ObjectAccess,
+        submitter: TaskSubmitter,
+        actors: ActorSubmitter,
+    ) -> None:
         self._runtime = runtime
         self._state = state
         self._receiver = receiver
@@ -72,12 +79,14 @@ class OwnedState:
         """Whether others would lose an object now, not counting what the running task may still return."""
         if self.borrowed:
             return True
-        entries, handoffs = self._runtime.entries, self._handoffs
+        entries = self._runtime.entries
+        handoffs = self._handoffs
         return bool(handoffs) and any(entries[x].owner is None for _, ids in handoffs.values() for x in ids)
 
     def report(self) -> None:
         """Reports ownership, and returns the queued tasks of other functions."""
-        runtime, receiver = self._runtime, self._receiver
+        runtime = self._runtime
+        receiver = self._receiver
         self.reported = True
         self._owned_ms = runtime.reactor.now_ms()
         self._raylet.send(WorkerOwnsState(True))
@@ -142,7 +151,8 @@ class OwnedState:
         """Owned objects that others hold, directly or inside others, and that are not ready."""
         self._runtime.process_releases()
         stack = [x for ids in (*self.borrowed.values(), *(ids for _, ids in self._handoffs.values())) for x in ids]
-        seen, pending = set(stack), list[bytes]()
+        seen = set(stack)
+        pending = list[bytes]()
         while stack:
             object_id = stack.pop()
             entry = self._runtime.entries[object_id]

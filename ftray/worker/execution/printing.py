@@ -30,7 +30,8 @@ MARKER = "\x01ftray-task:"
 """Prefix of a line that names the source of the following output. The raylet strips it."""
 NAME_CHARS_MAX = 100
 FLUSH_S = 0.05
-MARKS_MAX, MARK_EVERY_S = 50, 0.01
+MARKS_MAX = 50
+MARK_EVERY_S = 0.01
 
 
 class OutputCapture:
@@ -100,7 +101,8 @@ class OutputCapture:
             try:
                 system.start_new_thread(self._run, ())
             except RuntimeError:  # no thread could be started: write now, and retry on the next line
-                self._wakeup, self.asleep = None, True
+                self._wakeup = None
+                self.asleep = True
                 self.flush()
         else:
             try:
@@ -162,7 +164,8 @@ class TaskStream(io.TextIOWrapper):
     def mark(self, name: str, caller: bytes = b"") -> None:
         """Attributes the following output to `name`, and to the job `caller` if given."""
         if name != self._name or caller != self._caller:
-            self._name, self._caller = name, caller
+            self._name = name
+            self._caller = caller
             job = f"\t{caller.hex()}" if caller else ""
             super().write(f"{MARKER}{visible(name, NAME_CHARS_MAX)}{job}\n")
 

@@ -258,7 +258,8 @@ class TaskReceiver:
 
     def take(self, matches: Callable[[Link, Any], bool]) -> list[tuple[Link, Any, Any]]:
         """Like `remove`, with the payloads."""
-        removed, kept = [], []
+        removed = []
+        kept = []
         with self.reactor.lock:
             self.handle_events()
             claims = self.claims

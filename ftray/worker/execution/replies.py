@@ -60,7 +60,8 @@ class ReplySender:
         would survive this worker. Under the runtime's lock."""
         if self._state.muted:
             return
-        escapes, token = self._runtime.escapes, (message.task_id, message.attempt)
+        escapes = self._runtime.escapes
+        token = (message.task_id, message.attempt)
         for index, inner in refs.items():
             self._runtime.table.hand_off((*token, index), [ref.object_id for ref in inner], receiver.worker_id)
         self._unsent[token] = tuple(refs)
@@ -74,7 +75,8 @@ class ReplySender:
 
     def send(self, link: Link, message: Push, reply: Message, payload: bytes, held: bool) -> None:
         """Queues or defers a reply. `held`: the task was begun in the reference table, and is ended here."""
-        state, owned = self._state, self._owned
+        state = self._state
+        owned = self._owned
         if self._record_event is not None and type(reply) is not TasksReturned:
             push = replace(message, deps=()) if message.deps else message  # There may be ten thousand.
             failed = type(reply) is TaskFailed

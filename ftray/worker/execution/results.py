@@ -67,9 +67,14 @@ class ResultWriter:
     """Builds the replies to tasks and actor calls. `held`: the task was begun in the reference table."""
 
     def __init__(
-        self, runtime: Runtime, state: WorkerState, replies: ReplySender, generators: GeneratorRunner,
-        objects: ObjectAccess, liveness: Liveness,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        state: WorkerState,
+        replies: ReplySender,
+        generators: GeneratorRunner,
+        objects: ObjectAccess,
+        liveness: Liveness,
+    ) -> None:
         self._runtime = runtime
         self._state = state
         self._replies = replies
@@ -79,7 +84,8 @@ class ResultWriter:
 
     def succeed(self, link: Link, message: Push, result: Any, started: float, held: bool) -> None:
         """Serialises the result and replies."""
-        runtime, state = self._runtime, self._state
+        runtime = self._runtime
+        state = self._state
         if runtime.observer is not None:
             runtime.observer.on_task_ran(message, started, False)
         count = message.num_returns
@@ -151,9 +157,14 @@ class ResultWriter:
                 object_id = return_id(message.task_id, index)
                 try:
                     self._objects.write(
-                        object_id, serialized, link.peer.worker_id, False, message.attempt, link.peer.node_id,
+                        object_id,
+                        serialized,
+                        link.peer.worker_id,
+                        False,
+                        message.attempt,
+                        link.peer.node_id,
                         first=not message.attempt,
-                    )  # fmt: skip
+                    )
                 except BaseException:
                     self._abandon(message.task_id, values)
                     raise
@@ -178,7 +189,9 @@ class ResultWriter:
 
     def fail(self, link: Link, message: Push, error: BaseException, started: float, held: bool, name: str) -> None:
         """Packs the exception and replies."""
-        runtime, state, error = self._runtime, self._state, readable(error)
+        runtime = self._runtime
+        state = self._state
+        error = readable(error)
         if runtime.observer is not None:
             runtime.observer.on_task_ran(message, started, True)
         if state.forked:

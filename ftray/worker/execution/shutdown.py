@@ -65,10 +65,21 @@ class Shutdown:
     """Handles exit signals and runs the worker's exit sequence."""
 
     def __init__(
-        self, runtime: Runtime, state: WorkerState, receiver: TaskReceiver, replies: ReplySender, owned: OwnedState,
-        migration: Migration, functions: FunctionCache, events: TaskEvents, output: OutputCapture, raylet: RayletClient,
-        return_leases: Callable[[], None], transfer_ownership: Callable[[], None], report_tasks: Callable[[], None],
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        state: WorkerState,
+        receiver: TaskReceiver,
+        replies: ReplySender,
+        owned: OwnedState,
+        migration: Migration,
+        functions: FunctionCache,
+        events: TaskEvents,
+        output: OutputCapture,
+        raylet: RayletClient,
+        return_leases: Callable[[], None],
+        transfer_ownership: Callable[[], None],
+        report_tasks: Callable[[], None],
+    ) -> None:
         self._runtime = runtime
         self._state = state
         self._receiver = receiver
@@ -121,7 +132,8 @@ class Shutdown:
 
     def exit(self) -> NoReturn:
         """Sends the last replies, unregisters and exits the process. In the main thread."""
-        runtime, state = self._runtime, self._state
+        runtime = self._runtime
+        state = self._state
         if state.lingers and state.actor is None and not self._forced:
             self._owned.linger(self._replies.deferred, self._functions.loaded.clear)  # functions may keep much memory
         self._replies.wait_for_deferred()

@@ -16,7 +16,9 @@ from typing import Any
 from ftray import system
 from ftray.worker.execution.state import Push
 
-TASK, WAIT, FETCH = "task", "wait", "fetch"
+TASK = "task"
+WAIT = "wait"
+FETCH = "fetch"
 FETCH_MIN_S = 0.001
 """Arguments that are loaded faster were on this node."""
 UNSENT_MAX = 200
@@ -50,7 +52,8 @@ class TaskEvents:
         self._unsent.append(event)
 
     def record_fetch(self, task_id: bytes, started_s: float) -> None:
-        now, self.fetching_since_s = system.perf_counter(), 0.0
+        now = system.perf_counter()
+        self.fetching_since_s = 0.0
         if now - started_s >= FETCH_MIN_S:
             self.append(event := ((task_id,), int((now - started_s) * 1e6), False, now, system.get_ident()))
             self._unsent.append(event)
@@ -84,11 +87,19 @@ class TaskEvents:
         rows = []
         for subject, work_us, failed, ended_s, thread in newest:
             if isinstance(subject, bytes):
-                kind, name, task_id, attempt = WAIT, WAIT, subject, 0
+                kind = WAIT
+                name = WAIT
+                task_id = subject
+                attempt = 0
             elif isinstance(subject, tuple):
-                kind, name, task_id, attempt = FETCH, FETCH, subject[0], 0
+                kind = FETCH
+                name = FETCH
+                task_id = subject[0]
+                attempt = 0
             else:
-                kind, task_id, attempt = TASK, subject.task_id, subject.attempt
+                kind = TASK
+                task_id = subject.task_id
+                attempt = subject.attempt
                 name = self._name_of(subject)
             rows.append(
                 {

@@ -79,7 +79,8 @@ class TaskInterrupts:
             pause_s = RETRY_S.after(pause_s)
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
-        target, running = self.target, self._state.running
+        target = self.target
+        running = self._state.running
         # A late signal must change nothing: `self.target` may already name the next task.
         if not target or running is None or running.task_id != target or not self._in_task(frame):
             return

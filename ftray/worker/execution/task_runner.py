@@ -32,10 +32,18 @@ class TaskRunner:
     """`before_user_code` is called before a function is unpickled."""
 
     def __init__(
-        self, runtime: Runtime, state: WorkerState, functions: FunctionCache, arguments: ArgumentLoader,
-        results: ResultWriter, replies: ReplySender, output: OutputCapture, before_user_code: Callable[[], None],
-        clock: AttemptClock, libraries: LibraryWatch,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        state: WorkerState,
+        functions: FunctionCache,
+        arguments: ArgumentLoader,
+        results: ResultWriter,
+        replies: ReplySender,
+        output: OutputCapture,
+        before_user_code: Callable[[], None],
+        clock: AttemptClock,
+        libraries: LibraryWatch,
+    ) -> None:
         self._runtime = runtime
         self._state = state
         self._functions = functions
@@ -70,9 +78,11 @@ class TaskRunner:
 
     def run(self, link: Link, message: PushTask, payload: Any) -> None:
         """Runs a function and queues its reply."""
-        state, observer = self._state, self._runtime.observer
+        state = self._state
+        observer = self._runtime.observer
         task_id = message.task_id
-        state.running, self._link = message, link
+        state.running = message
+        self._link = link
         if state.dead_owners and link.peer.worker_id in state.dead_owners:
             state.running = None
             return

@@ -55,7 +55,8 @@ class _Reading(NamedTuple):
 
 
 def _read() -> _Reading:
-    own, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
+    own = resource.getrusage(resource.RUSAGE_SELF)
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
     try:
         fd = os.open("/proc/self/statm", os.O_RDONLY)
         try:
@@ -65,10 +66,16 @@ def _read() -> _Reading:
     except (OSError, ValueError):  # The task may have left no descriptor.
         resident = shared = b"0"
     return _Reading(
-        system.perf_counter(), own.ru_utime + own.ru_stime, system.thread_time(), children.ru_utime + children.ru_stime,
-        (int(resident) - int(shared)) * PAGE_BYTES, int(shared) * PAGE_BYTES, own.ru_maxrss << 10,
-        private_maps.totals.unmapped_bytes, system.has_children(),
-    )  # fmt: skip
+        system.perf_counter(),
+        own.ru_utime + own.ru_stime,
+        system.thread_time(),
+        children.ru_utime + children.ru_stime,
+        (int(resident) - int(shared)) * PAGE_BYTES,
+        int(shared) * PAGE_BYTES,
+        own.ru_maxrss << 10,
+        private_maps.totals.unmapped_bytes,
+        system.has_children(),
+    )
 
 
 def _peak_bytes(before: _Reading, now: _Reading) -> int:
@@ -92,7 +99,10 @@ class UsageMeter:
         self, runtime: Runtime, state: WorkerState, functions: FunctionCache, raylet: RayletClient, events: TaskEvents
     ) -> None:
         self._events = events
-        self._runtime, self._state, self._functions, self._raylet = runtime, state, functions, raylet
+        self._runtime = runtime
+        self._state = state
+        self._functions = functions
+        self._raylet = raylet
         self.due_s = inf
         """The first task that ends after this time gets a reading."""
         self.latest: Push | None = None
@@ -111,7 +121,8 @@ class UsageMeter:
             if self._last is None:
                 system.at_exit(self._on_exit)
             self._last = _read()
-            self._sent_s, self.due_s = self._last.at_s, self._last.at_s + INTERVAL_S
+            self._sent_s = self._last.at_s
+            self.due_s = self._last.at_s + INTERVAL_S
 
     def on_task_ended(self, message: Push, started_s: float, now_s: float) -> None:
         """In the main thread, if a reading is due or the task has taken `SLOW_S`."""
@@ -129,7 +140,8 @@ class UsageMeter:
         with self._runtime.lock:
             self._charge(self._method("__init__"), self._state.actor_id, started_s)
             if self._state.actor is not None and not self._state.actor.serial:
-                self.due_s, self._whole_base_bytes = inf, self._last.private_bytes
+                self.due_s = inf
+                self._whole_base_bytes = self._last.private_bytes
                 self._runtime.reactor.call_later(REPORT_EVERY_S * 1000, self._on_timer)
 
     def answer(self) -> dict[str, Any]:
@@ -141,7 +153,8 @@ class UsageMeter:
         return {} if running is None else {"function": running[0], "task_id": running[1].hex()}
 
     def _running(self) -> tuple[str, bytes, float] | None:
-        state, message = self._state, self.latest
+        state = self._state
+        message = self.latest
         if state.actor is None and state.creation is not None and not state.exit_reason:
             return self._method("__init__"), state.actor_id, 0.0
         if message is None or self._whole_base_bytes is not None:
@@ -159,12 +172,15 @@ class UsageMeter:
         return name if creation is None else f"{creation.class_name}.{name}"
 
     def _charge(self, name: str, task_id: bytes, started_s: float) -> None:
-        before, now = self._last, _read()
+        before = self._last
+        now = _read()
         assert before is not None
-        is_actor, took_s = self._state.creation is not None, now.at_s - started_s
+        is_actor = self._state.creation is not None
+        took_s = now.at_s - started_s
         cpu_s = now.own_cpu_s - before.own_cpu_s
         thread_s = now.thread_cpu_s - before.thread_cpu_s
-        others_s, is_alone = cpu_s - thread_s, took_s >= INTERVAL_S or took_s >= max(SLOW_S, thread_s - SLOW_S)
+        others_s = cpu_s - thread_s
+        is_alone = took_s >= INTERVAL_S or took_s >= max(SLOW_S, thread_s - SLOW_S)
         if others_s > INTERVAL_S and (between_s := others_s - took_s * (os.cpu_count() or 1)) > 0:
             cpu_s -= between_s  # Other threads cannot have used this much during the task.
             if is_actor:
@@ -172,10 +188,15 @@ class UsageMeter:
         growth = max(0, _peak_bytes(before, now) - before.private_bytes) if before.private_bytes else 0
         self._unsent.append(
             TaskUsage(
-                name, task_id if is_alone else b"", cpu_s + now.children_cpu_s - before.children_cpu_s,
-                growth, started_s, now.at_s, 0 if before.has_children else before.private_bytes,
+                name,
+                task_id if is_alone else b"",
+                cpu_s + now.children_cpu_s - before.children_cpu_s,
+                growth,
+                started_s,
+                now.at_s,
+                0 if before.has_children else before.private_bytes,
             )
-        )  # fmt: skip
+        )
         self._last = now if is_actor else _reset_high_water(now)
         self.due_s = now.at_s + INTERVAL_S
         if took_s >= REPORT_AT_ONCE_S or growth >= REPORT_AT_ONCE_BYTES or now.at_s >= self._sent_s + REPORT_EVERY_S:
@@ -183,7 +204,8 @@ class UsageMeter:
 
     def _charge_whole_actor(self) -> float:
         """Returns the CPU time since the last reading."""
-        before, now = self._last, _read()
+        before = self._last
+        now = _read()
         assert before is not None and self._whole_base_bytes is not None
         cpu_s = now.own_cpu_s + now.children_cpu_s - before.own_cpu_s - before.children_cpu_s
         growth = max(0, _peak_bytes(before, now) - self._whole_base_bytes)
@@ -208,7 +230,8 @@ class UsageMeter:
             self._report()
 
     def _report(self) -> None:
-        last, link = self._last, self._raylet.link
+        last = self._last
+        link = self._raylet.link
         if self._unsent and last is not None and link is not None:
             cpu_s = last.own_cpu_s + last.children_cpu_s
             pauses = self._events.take_unsent()

@@ -86,9 +86,14 @@ class ObjectAccess(StoreClient):
     """Says why an object is not ready. These are set once the submission layer exists."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, gcs: GcsAccess, peers: Peers, callbacks: Callbacks,
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        gcs: GcsAccess,
+        peers: Peers,
+        callbacks: Callbacks,
         block_in_task: Callable[[Waiter, float | None, Iterable[bytes] | None], bool] | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(runtime, raylet)
         self.callbacks = callbacks
         self.released = runtime.released
@@ -421,7 +426,8 @@ class ObjectAccess(StoreClient):
 
     def request_all(self, object_ids: list[bytes]) -> None:
         """Like `request` for many objects, with one message per owner."""
-        entries, peers = self.runtime.entries, self._peers
+        entries = self.runtime.entries
+        peers = self._peers
         by_owner: dict[bytes, dict[bytes, None]] = {}
         for object_id in object_ids:
             owner = entries[object_id].owner
@@ -517,7 +523,8 @@ class ObjectAccess(StoreClient):
         self, pointers: list[tuple[bytes, Any]], timeout_s: float | None, patient: bool = True
     ) -> list[Any]:
         """As `load_stored`, for objects whose inline data is a pointer, each given with its id."""
-        slices, containers = [slice_in(data) for _, data in pointers], dict[bytes, ObjectRef[Any]]()
+        slices = [slice_in(data) for _, data in pointers]
+        containers = dict[bytes, ObjectRef[Any]]()
         for (object_id, data), (container_id, _, _) in zip(pointers, slices):
             if container_id not in containers and not self._keeps_container(object_id, container_id):
                 containers[container_id] = self.ref_loader(object_id)(container_id, *owner_in(data))
@@ -773,7 +780,8 @@ class ObjectAccess(StoreClient):
     def ref_loader(self, outer_id: bytes | None) -> Callable[[bytes, bytes, str], Any]:
         """What deserialisation calls for each reference inside the value of `outer_id` (None: out of band)."""
         runtime = self.runtime
-        lock, entries = runtime.lock, runtime.entries
+        lock = runtime.lock
+        entries = runtime.entries
 
         def load(object_id: bytes, owner: bytes, endpoint: str) -> Any:
             with lock:

@@ -76,7 +76,8 @@ class Borrowing:
 
     def keep_carried(self, refs: Iterable[Ref]) -> None:
         """Keeps the values that came with references just received. Only a successor of their owner reads them."""
-        escapes, entries = self._runtime.escapes, self._table.entries
+        escapes = self._runtime.escapes
+        entries = self._table.entries
         for ref in refs:
             if ref.value and escapes is not None and ref.object_id in entries:
                 escapes.received[ref.object_id] = ref.value
@@ -109,7 +110,8 @@ class Borrowing:
         missing = tuple(x for x in message.object_ids if not self._table.borrower_added(x, borrower))
         known = tuple(x for x in message.object_ids if x not in missing) if missing else message.object_ids
         answer = partial(link.send, m.BorrowersAdded(known, missing))
-        escapes, outlives_job = self._runtime.escapes, message.detached or link.peer.job_id != self._runtime.job_id
+        escapes = self._runtime.escapes
+        outlives_job = message.detached or link.peer.job_id != self._runtime.job_id
         if escapes is None or escapes.on_borrowed(known, borrower, outlives_job, answer):
             answer()
 
@@ -150,7 +152,8 @@ class Borrowing:
         value, payload = value_of(entry)
         if entry.state is FAILED:
             self._objects.unread.on_read(entry)
-        send, escapes = partial(link.send, m.ObjectResolved(object_id, value), payload), self._runtime.escapes
+        send = partial(link.send, m.ObjectResolved(object_id, value), payload)
+        escapes = self._runtime.escapes
         if escapes is None or escapes.before_reading(object_id, send):
             send()
 

@@ -58,7 +58,9 @@ class ObjectCopies:
         self, runtime: Runtime, raylet: RayletClient, reconstruction: Reconstruction, send_frees: Callable[[], None]
     ) -> None:
         self._send_frees = send_frees
-        self._runtime, self._raylet, self._reconstruction = runtime, raylet, reconstruction
+        self._runtime = runtime
+        self._raylet = raylet
+        self._reconstruction = reconstruction
         self.kept: dict[bytes, Kept] = {}
         self.nodes = 0
         """At least so many nodes can take copies, as far as this process knows."""
@@ -83,7 +85,8 @@ class ObjectCopies:
 
     def keep_put(self, object_id: bytes, count: int) -> None:
         """Waits for the copies of a value that was just put. Not under the lock. Raises CopiesUnavailableError."""
-        runtime, answer = self._runtime, Answer()
+        runtime = self._runtime
+        answer = Answer()
         with runtime.lock:
             location = runtime.states.location(object_id)
             if location is None or not self.is_supported:
@@ -101,11 +104,14 @@ class ObjectCopies:
     def keep_result(self, object_id: bytes, count: int, location: Location, attempt: int, done: Done | None) -> None:
         """An attempt has stored a value, which replaces any that the object had."""
         kept = self._declare(object_id, count, location.size, (location.node_id,), done, attempt=attempt)
-        kept.origin, kept.nodes, kept.is_safe = (location.node_id, attempt), (location.node_id,), False
+        kept.origin = (location.node_id, attempt)
+        kept.nodes = (location.node_id,)
+        kept.is_safe = False
 
     def protect(self, object_id: bytes, attempt: int, done: Done) -> None:
         """Gives a task's result a copy on a stable node. `attempt` is the last of that task."""
-        location, kept = self._runtime.states.location(object_id), self.kept.get(object_id)
+        location = self._runtime.states.location(object_id)
+        kept = self.kept.get(object_id)
         if location is not None and (kept is None or (kept.count == 1 and location.node_id not in kept.nodes)):
             self.keep_result(object_id, 1, location, attempt, done)
             self.kept[object_id].origin = None  # An earlier attempt may have made the value.
@@ -116,7 +122,8 @@ class ObjectCopies:
 
     def is_stale(self, object_id: bytes, node_id: bytes, attempt: int) -> bool:
         """Whether what an attempt has stored on a node is known to be none of an object's copies."""
-        kept, location = self.kept.get(object_id), self._runtime.states.location(object_id)
+        kept = self.kept.get(object_id)
+        location = self._runtime.states.location(object_id)
         if kept is None or kept.origin is None or location is None:
             return False
         return attempt != kept.origin[1] and node_id not in (location.node_id, *kept.nodes)
@@ -134,7 +141,8 @@ class ObjectCopies:
         """Gives those of these owned objects that are stored a second copy, if that is possible."""
         holds = Holds(done)
         for object_id in object_ids if self.is_supported else ():
-            location, kept = self._runtime.states.location(object_id), self.kept.get(object_id)
+            location = self._runtime.states.location(object_id)
+            kept = self.kept.get(object_id)
             if location is None or self._runtime.entries[object_id].owner is not None:
                 continue
             if kept is None or kept.count < 2:
@@ -164,9 +172,17 @@ class ObjectCopies:
             self.adopt(object_id, kept.count, ())
 
     def _declare(
-        self, object_id: bytes, count: int, size: int, nodes: tuple[bytes, ...], done: Done | None,
-        wait_ms: float = WAIT_MS, attempt: int | None = None, verify: bool = False, drained_from: bytes = b"",
-    ) -> Kept:  # fmt: skip
+        self,
+        object_id: bytes,
+        count: int,
+        size: int,
+        nodes: tuple[bytes, ...],
+        done: Done | None,
+        wait_ms: float = WAIT_MS,
+        attempt: int | None = None,
+        verify: bool = False,
+        drained_from: bytes = b"",
+    ) -> Kept:
         kept = self.kept.get(object_id) or self.kept.setdefault(object_id, Kept())
         kept.count, kept.size, kept.request = max(count, kept.count), size, next(self._requests)
         if done is not None:
@@ -196,7 +212,8 @@ class ObjectCopies:
 
     def _follow(self, object_id: bytes, kept: Kept) -> None:
         """Sends readers to another copy if the one that they know is gone."""
-        location, recovery = self._runtime.states.location(object_id), self._reconstruction
+        location = self._runtime.states.location(object_id)
+        recovery = self._reconstruction
         if location is not None and kept.nodes and location.node_id not in kept.nodes:
             node_id = min(kept.nodes, key=recovery.suspects.__contains__)
             self._runtime.states.relocate(object_id, self._runtime.entries[object_id], node_id)

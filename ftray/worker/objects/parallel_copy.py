@@ -19,12 +19,14 @@ THREADS_MAX = 4
 
 
 def copy_in_parallel(target: memoryview, position: int, data: bytes | memoryview) -> None:
-    numpy, size = sys.modules.get("numpy"), memoryview(data).nbytes
+    numpy = sys.modules.get("numpy")
+    size = memoryview(data).nbytes
     helpers = min(THREADS_MAX, len(os.sched_getaffinity(0)), size // (2 * PART_BYTES)) - 1
     if helpers < 1 or numpy is None or not hasattr(numpy, "frombuffer"):
         target[position : position + size] = data
         return
-    source, place = numpy.frombuffer(data, "u1"), numpy.frombuffer(target, "u1", size, position)
+    source = numpy.frombuffer(data, "u1")
+    place = numpy.frombuffer(target, "u1", size, position)
     starts = deque(range(0, size, PART_BYTES))
 
     def copy_parts() -> None:

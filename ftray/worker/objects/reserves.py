@@ -105,7 +105,9 @@ class LentSpace:
     __slots__ = ("end", "fresh_from", "ledger", "number", "offset")
 
     def __init__(self, ledger: Ledger, number: int, offset: int, size: int, fresh_from: int) -> None:
-        self.ledger, self.number, self.fresh_from = ledger, number, fresh_from
+        self.ledger = ledger
+        self.number = number
+        self.fresh_from = fresh_from
         self.offset = offset + LEDGER_BYTES
         """Where the next object begins."""
         self.end = offset + size

@@ -37,14 +37,18 @@ class SliceRead:
     """One read of several slices. The caller holds their containers."""
 
     def __init__(self, objects: ObjectAccess, raylet: RayletClient, slices: Sequence[Slice]) -> None:
-        self._objects, self._runtime, self._raylet, self._slices = objects, objects.runtime, raylet, slices
+        self._objects = objects
+        self._runtime = objects.runtime
+        self._raylet = raylet
+        self._slices = slices
         self._found: dict[tuple[bytes, int], bytes] = {}
         self._error: UnreadableError | None = None
 
     def attempt(self, timeout_s: float | None) -> list[bytes]:
         """Reads what is still missing, and returns all slices. Raises UnreadableError, or a container's error."""
         deadline_s = None if timeout_s is None else system.monotonic() + timeout_s
-        runtime, by_node = self._runtime, self._missing_by_node()
+        runtime = self._runtime
+        by_node = self._missing_by_node()
         local = by_node.pop(runtime.node_id, [])
         requests = deque((node_id, wanted) for node_id, slices in by_node.items() for wanted in _batches(slices))
         asked: deque[tuple[Wanted, Answer]] = deque()
@@ -68,7 +72,8 @@ class SliceRead:
         return [self._found[container_id, index] for container_id, index, _ in self._slices]
 
     def _missing_by_node(self) -> dict[bytes, list[Slice]]:
-        entries, by_node = self._runtime.entries, dict[bytes, list[Slice]]()
+        entries = self._runtime.entries
+        by_node = dict[bytes, list[Slice]]()
         for each in self._slices:
             if each[:2] in self._found:
                 continue
@@ -82,7 +87,9 @@ class SliceRead:
         return by_node
 
     def _read_here(self, wanted: Wanted, deadline_s: float | None) -> None:
-        object_ids, arena, runtime = tuple(wanted), self._objects.arena, self._runtime
+        object_ids = tuple(wanted)
+        arena = self._objects.arena
+        runtime = self._runtime
         assert arena is not None
         ask = partial(m.PinObjects, object_ids=object_ids, in_place=True)
         pinned: m.ObjectsPinned = self._raylet.ask(ask, _left(deadline_s))
@@ -112,7 +119,8 @@ class SliceRead:
         if reply.lost:
             self._on_lost(reply.lost, reply.code)
         else:
-            data, start = memoryview(answer.payload), 0
+            data = memoryview(answer.payload)
+            start = 0
             self._keep(wanted, [bytes(data[start : (start := start + size)]) for size in reply.sizes])
 
     def _keep(self, wanted: Wanted, slices: list[bytes]) -> None:
@@ -124,17 +132,23 @@ class SliceRead:
             if code == m.NO_SLICE:
                 raise error
             self._error = self._error or UnreadableError(error)
-            self._error.why[object_id], self._error.codes[object_id] = why, code
+            self._error.why[object_id] = why
+            self._error.codes[object_id] = code
 
 
 def _batches(slices: list[Slice], containers_max: int = m.SLICES_MAX) -> Iterator[Wanted]:
-    batch, count, size = dict[bytes, list[int]](), 0, 0
+    batch = dict[bytes, list[int]]()
+    count = 0
+    size = 0
     for container_id, index, slice_bytes in slices:
         batch.setdefault(container_id, []).append(index)
-        count, size = count + 1, size + slice_bytes
+        count = count + 1
+        size = size + slice_bytes
         if count == m.SLICES_MAX or size >= m.SLICES_BYTES_MAX or len(batch) == containers_max:
             yield {x: tuple(indexes) for x, indexes in batch.items()}
-            batch, count, size = {}, 0, 0
+            batch = {}
+            count = 0
+            size = 0
     if batch:
         yield {x: tuple(indexes) for x, indexes in batch.items()}
 

@@ -122,8 +122,10 @@ class StoreClient:
         raylet.router.register(m.StorePressure, self.on_store_pressure)
 
     def attach(self, arena: Arena) -> None:
-        self.arena, share = arena, arena.size_bytes // STORE_SHARES
-        self._idle_bytes_max, self._freed_bytes_max = min(IDLE_BYTES_MAX, share), min(FREED_BYTES_MAX, share)
+        self.arena = arena
+        share = arena.size_bytes // STORE_SHARES
+        self._idle_bytes_max = min(IDLE_BYTES_MAX, share)
+        self._freed_bytes_max = min(FREED_BYTES_MAX, share)
 
     def free_in_store(self, object_id: bytes, node_id: bytes = EVERYWHERE, final: bool = False) -> None:
         """Frees the value of an object owned here. Without a node, it may be on any node, or none. `final`: the id
@@ -147,7 +149,8 @@ class StoreClient:
             self.copies.verify(object_id)
 
     def send_frees(self) -> None:
-        self._frees_due, self.freed_bytes = False, 0
+        self._frees_due = False
+        self.freed_bytes = 0
         if self.freeing:
             self._send_releases()
             self._raylet.send(m.FreeObjects(tuple(self.freeing), self._freeing_at))
@@ -175,7 +178,8 @@ class StoreClient:
     def _send_releases(self, ahead_too: bool = False, end_loan: bool = False, pressure: int = 0) -> None:
         number = 0
         if end_loan and self._loan is not None and not self._loan_in_use:
-            number, self._loan = self._loan.number, None
+            number = self._loan.number
+            self._loan = None
         object_ids = self.idle_pins.take(ahead_too)
         if object_ids or number or pressure:
             self._raylet.send(m.ReleaseObjects(object_ids, pressure, number))
@@ -187,7 +191,8 @@ class StoreClient:
 
     def _expire(self) -> None:
         """Gives back the idle pins and freed objects, and the loan unless it is still being filled."""
-        self._expiring, self._loan_ticks = False, max(0, self._loan_ticks - 1)
+        self._expiring = False
+        self._loan_ticks = max(0, self._loan_ticks - 1)
         goes_on = self._loan_ticks > 0 or self._loan_in_use
         self._send_releases(ahead_too=True, end_loan=not goes_on)
         self.send_frees()
@@ -237,9 +242,15 @@ class StoreClient:
     # --- writing -----------------------------------------------------------------------------------------------------
 
     def write(
-        self, object_id: bytes, serialized: Serialized, owner: bytes, keep: bool, attempt: int = 0,
-        owner_node: bytes = b"", first: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        object_id: bytes,
+        serialized: Serialized,
+        owner: bytes,
+        keep: bool,
+        attempt: int = 0,
+        owner_node: bytes = b"",
+        first: bool = False,
+    ) -> None:
         """Creates, writes and seals an object in this node's store.
 
         `keep`: this process keeps its pin. `attempt`: the producing task's attempt. `owner_node`: the owner's node, if
@@ -248,13 +259,15 @@ class StoreClient:
         """
         runtime = self.runtime
         size = serialized.size
-        loan, more = None, 0
+        loan = None
+        more = 0
         with runtime.lock:
             runtime.process_releases()
             if first and not self._loan_in_use and not runtime.closed:
                 loan = self._loan
                 if loan is None or not loan.fits(size):
-                    loan, more = None, objects_to_borrow(size, self._streak)
+                    loan = None
+                    more = objects_to_borrow(size, self._streak)
                     self._send_releases(end_loan=True)
                 self._loan_in_use = loan is not None
                 self._streak += 1
@@ -296,7 +309,9 @@ class StoreClient:
     def _write_lent(
         self, loan: LentSpace, object_id: bytes, serialized: Serialized, owner: bytes, keep: bool, owner_node: bytes
     ) -> None:
-        runtime, offset, size = self.runtime, loan.offset, serialized.size
+        runtime = self.runtime
+        offset = loan.offset
+        size = serialized.size
         try:
             self._copy(serialized, offset, offset + size // 2 >= loan.fresh_from)
             with runtime.lock:
@@ -338,9 +353,15 @@ class StoreClient:
             self._expire_soon()
 
     def _request_space(
-        self, object_id: bytes, size: int, owner: bytes, attempt: int, owner_node: bytes, waited_ms: float = 0.0,
+        self,
+        object_id: bytes,
+        size: int,
+        owner: bytes,
+        attempt: int,
+        owner_node: bytes,
+        waited_ms: float = 0.0,
         more: int = 0,
-    ) -> m.ObjectCreated:  # fmt: skip
+    ) -> m.ObjectCreated:
         created: m.ObjectCreated = self._raylet.ask(
             lambda request: m.CreateObject(request, object_id, size, owner, attempt, waited_ms, owner_node, more)
         )

@@ -93,9 +93,13 @@ class WaitWatch:
         self._poll_due_s = inf
 
     def begin(
-        self, waiter: Waiter, call: str, object_ids: Collection[bytes], has_timeout: bool,
+        self,
+        waiter: Waiter,
+        call: str,
+        object_ids: Collection[bytes],
+        has_timeout: bool,
         report_after_s: float | None = 0.0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """The calling thread is about to block. After `report_after_s`, if given, it will ask for the `reasons`.
 
         None stands for the warning of a slow `get`. Only a driver's is explained: each worker would repeat the text.

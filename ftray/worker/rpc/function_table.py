@@ -96,7 +96,9 @@ class Export:
     __slots__ = ("_dropped", "_function_id", "_size_bytes")
 
     def __init__(self, function_id: bytes, size_bytes: int, dropped: deque[bytes]) -> None:
-        self._function_id, self._size_bytes, self._dropped = function_id, size_bytes, dropped
+        self._function_id = function_id
+        self._size_bytes = size_bytes
+        self._dropped = dropped
 
     def __del__(self) -> None:
         self._dropped.append(self._function_id)
@@ -207,7 +209,8 @@ class FunctionTable:
 
     def release_unused(self) -> None:
         """Releases the code that is no longer used here. Under the lock."""
-        runtime, unused = self._runtime, self.held.take_unused()
+        runtime = self._runtime
+        unused = self.held.take_unused()
         for function_id in unused:
             self.recent.discard(function_id)
         for start in range(0, len(unused), RELEASE_COUNT_MAX):

@@ -71,9 +71,12 @@ class GcsAccess:
         """`callback(value bytes or None)`; with `wait`, once the key exists. `immutable`: the value never changes, so
         any head that has it may answer."""
         self.client.read(
-            Table.KV, kv_key(namespace, key), lambda record: callback(getattr(record, "value", None)), wait,
+            Table.KV,
+            kv_key(namespace, key),
+            lambda record: callback(getattr(record, "value", None)),
+            wait,
             immutable=immutable,
-        )  # fmt: skip
+        )
 
     def kv_keys(self, namespace: str, prefix: bytes, callback: Callable[[list[bytes]], None]) -> None:
         start = len(kv_key(namespace, b""))

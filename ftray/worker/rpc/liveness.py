@@ -79,9 +79,13 @@ class Liveness:
     # --- connections -------------------------------------------------------------------------------------------------
 
     def dial(
-        self, worker_id: bytes, endpoint: str, role: int, handler: Handler,
+        self,
+        worker_id: bytes,
+        endpoint: str,
+        role: int,
+        handler: Handler,
         on_open: Callable[[Link], None] | None = None,
-    ) -> Link:  # fmt: skip
+    ) -> Link:
         """A link to a process, which may take long to open. If the process dies first, the link closes without a
         handshake, and nothing was sent."""
         dial = _Dial(worker_id, endpoint, role, on_open)
@@ -246,7 +250,8 @@ class Liveness:
             again()
 
     def _died(self, death: Died) -> None:
-        runtime, worker_id = self._runtime, death.worker_id
+        runtime = self._runtime
+        worker_id = death.worker_id
         self._waiting.pop(worker_id, None)
         self._successors.pop(worker_id, None)
         self.generations.pop(worker_id, None)

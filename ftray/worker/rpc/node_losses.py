@@ -28,8 +28,12 @@ def log_summary(node_id: bytes, why: str, tasks: int, objects: int, actors: int,
         logging.WARNING if warn else logging.INFO,
         "node %s was lost (%s). Affected here: %d running tasks, %d stored objects, %d actors. Tasks are retried and "
         "actors restarted within their limits; objects are reconstructed when they are needed.",
-        short(node_id), why.removeprefix("its node is dead: "), tasks, objects, actors,
-    )  # fmt: skip
+        short(node_id),
+        why.removeprefix("its node is dead: "),
+        tasks,
+        objects,
+        actors,
+    )
 
 
 class ActorWaits:
@@ -38,9 +42,11 @@ class ActorWaits:
     `on_unfitted(since_s)` is called when `unfitted` may have changed, now or at that Unix time."""
 
     def __init__(
-        self, reactor: Reactor, read_nodes: Callable[[Callable[[list[Any]], None]], None],
+        self,
+        reactor: Reactor,
+        read_nodes: Callable[[Callable[[list[Any]], None]], None],
         on_unfitted: Callable[[float | None], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._reactor = reactor
         self._read_nodes = read_nodes
         self.unplaced: dict[bytes, ActorRecord] = {}
@@ -84,7 +90,8 @@ class ActorWaits:
             from ftray.gcs.state.lost_resources import NodeTable  # few programs need it
         except OSError:  # no descriptor is left
             return
-        nodes, warned = NodeTable(records), set(self.reasons.values())
+        nodes = NodeTable(records)
+        warned = set(self.reasons.values())
         self.reasons = {}
         self.unfitted.clear()
         for actor_id, actor in self.unplaced.items():

@@ -114,9 +114,15 @@ class Peers:
     def hello(self) -> m.PeerHello:
         runtime = self._runtime
         return m.PeerHello(
-            runtime.worker_id, runtime.node_id, runtime.job_id, runtime.endpoint, system.getpid(), runtime.generation,
-            runtime.is_driver, takes_attempt_reports=True,
-        )  # fmt: skip
+            runtime.worker_id,
+            runtime.node_id,
+            runtime.job_id,
+            runtime.endpoint,
+            system.getpid(),
+            runtime.generation,
+            runtime.is_driver,
+            takes_attempt_reports=True,
+        )
 
     def link_to(self, worker_id: bytes, endpoint: str) -> PeerChannel | None:
         """The channel to a process, created on first use; None if the process is dead."""
@@ -133,7 +139,8 @@ class Peers:
         for worker_id in self.outgoing:
             self._fail_queries(worker_id)
         self.outgoing.clear()
-        incoming, self.incoming = list(self.incoming.values()), {}
+        incoming = list(self.incoming.values())
+        self.incoming = {}
         for link in (*channels, *incoming):
             if link is not None:
                 link.handler = None
@@ -150,7 +157,8 @@ class Peers:
 
     def close_dead(self, worker_id: bytes, why: str) -> str:
         """Handles a dead process's remaining messages and closes its links. Returns its endpoint, if known."""
-        channel, incoming = self.outgoing.pop(worker_id, None), self.incoming.pop(worker_id, None)
+        channel = self.outgoing.pop(worker_id, None)
+        incoming = self.incoming.pop(worker_id, None)
         for link in (incoming, channel.link if channel is not None else None):
             if link is not None:
                 self._runtime.reactor.read_rest(link)
@@ -173,7 +181,8 @@ class Peers:
         if channel is not None:
             if channel.link is not None:
                 channel.link.close("its process has died")
-            channel.link, channel.endpoint = None, endpoint
+            channel.link = None
+            channel.endpoint = endpoint
             if has_lent:
                 channel.outbox.add(lent)  # before the registrations, whose acknowledgement then covers it
             self.reconnect(channel)
@@ -186,7 +195,8 @@ class Peers:
 
     def drop_links(self, worker_id: bytes, node_id: bytes, why: str) -> None:
         """Treats the links to a process on a dead node as broken."""
-        channel, incoming = self.outgoing.get(worker_id), self.incoming.get(worker_id)
+        channel = self.outgoing.get(worker_id)
+        incoming = self.incoming.get(worker_id)
         if incoming is not None and incoming.peer.node_id == node_id:
             self._runtime.reactor.drop(incoming, why)
         if channel is not None and channel.link is not None:
@@ -295,7 +305,8 @@ class Peers:
             reactor.drop(link, "a successor has replaced it")
         else:
             link.peer = message
-            former, self.incoming[message.worker_id] = self.incoming.get(message.worker_id), link
+            former = self.incoming.get(message.worker_id)
+            self.incoming[message.worker_id] = link
             if former is not None:
                 former.close("the peer has reconnected")  # the peer resends its unanswered requests
 

@@ -54,12 +54,21 @@ class RayletClient:
         self._pending: PendingRequests[Any, bytes] = PendingRequests()
         self._failure: BaseException | None = None
         """Why the pending requests were answered with None."""
-        self.log_sink, self.trace_sink = log_sink, trace_sink
+        self.log_sink = log_sink
+        self.trace_sink = trace_sink
         self.router = router = Router[()]("its raylet")
         for reply in (
-            m.ObjectCreated, m.ObjectsPinned, m.DeathCauseReply, m.CopiesFound, ObjectsPrefetched, NodesCounted,
-            ResultMoved, SlicesRead, PreloadVerdict, WaitsExplained,
-        ):  # fmt: skip
+            m.ObjectCreated,
+            m.ObjectsPinned,
+            m.DeathCauseReply,
+            m.CopiesFound,
+            ObjectsPrefetched,
+            NodesCounted,
+            ResultMoved,
+            SlicesRead,
+            PreloadVerdict,
+            WaitsExplained,
+        ):
             router.register_with_payload(reply, self.on_reply)
         router.register_with_payload(m.Registered, self._on_registered)
         router.register(m.LogLines, self._on_log_lines)
@@ -90,7 +99,8 @@ class RayletClient:
         """
         runtime = self._runtime
         runtime.check_entry()
-        answer, abandoned = Answer(), False
+        answer = Answer()
+        abandoned = False
 
         def on_reply(message: Any, payload: bytes) -> None:
             if abandoned:

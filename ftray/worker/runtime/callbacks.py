@@ -119,7 +119,8 @@ class Callbacks:
         self.threads.add(thread.ident)
 
     def _run(self) -> None:
-        lock, queue = self._runtime.lock, self._queue
+        lock = self._runtime.lock
+        queue = self._queue
         while True:
             work: Callable[[], object] | None = None
             with lock:

@@ -31,14 +31,16 @@ def flush_links(
     reactor: Reactor, links: Callable[[], Iterable[Link]], poll: Callable[[], object], stall_ms: float
 ) -> None:
     """Calls `poll` until the open ones of `links()` have no queued output, or have written none for `stall_ms`."""
-    least, deadline_ms = inf, inf
+    least = inf
+    deadline_ms = inf
     while True:
         with reactor.lock:
             reactor.flush_dirty()
             queued = sum(len(link.out) for link in links() if link.handshake is None)
         now_ms = reactor.now_ms()
         if queued < least:
-            least, deadline_ms = queued, now_ms + stall_ms
+            least = queued
+            deadline_ms = now_ms + stall_ms
         if not queued or now_ms >= deadline_ms:
             return
         poll()

@@ -273,7 +273,8 @@ def install(run_in_loop: AskLoop = _no_loop, holds_lock: Callable[[], bool] = bo
     global _ask_loop, _holds_lock
     if not system.owns_interpreter:
         return
-    _ask_loop, _holds_lock = run_in_loop, holds_lock
+    _ask_loop = run_in_loop
+    _holds_lock = holds_lock
     if system.current_thread() is system.main_thread() and _native.signal is _signal:
         _signal(RETRY_SIGNAL, _on_retry)
         _native.signal = _set_handler
@@ -288,7 +289,8 @@ def uninstall() -> None:
     """Undoes `install`, in the main thread, unless other code has replaced the same functions. A leftover wrapper is
     harmless: without a session it calls the handler at once."""
     global _ask_loop, _holds_lock
-    _ask_loop, _holds_lock = _no_loop, bool
+    _ask_loop = _no_loop
+    _holds_lock = bool
     if system.current_thread() is system.main_thread() and _native.signal is _set_handler:
         _native.signal = _signal
         _native.getsignal = _getsignal

@@ -59,7 +59,8 @@ class Recorder:
                     self.count(DROPPED)
                     return
                 cell = self._cells[metric, labels] = _Cell(metric, labels)
-            kind, values = metric.kind, cell.values
+            kind = metric.kind
+            values = cell.values
             if kind == "counter":
                 values[0] += value
             elif kind == "gauge":

@@ -76,7 +76,8 @@ class Answer:
         self.error: BaseException | None = None
 
     def give(self, message: Any, payload: Any = b"") -> None:
-        self.message, self.payload = message, payload
+        self.message = message
+        self.payload = payload
         self.waiter.ready(b"", None)  # type: ignore[arg-type]
 
     def fail(self, error: BaseException) -> None:
@@ -199,7 +200,9 @@ def block(reactor: Reactor, waiter: Waits, timeout_s: float | None) -> bool:
 
 def _follow(reactor: Reactor, waiter: Waits, deadline: float | None) -> bool:
     """Sleeps while another thread reads. True if this one has become the reader; False if its wait is over."""
-    followers, lock, thread = reactor.followers, waiter.lock, system.get_ident()
+    followers = reactor.followers
+    lock = waiter.lock
+    thread = system.get_ident()
     try:
         while waiter.remaining > 0:
             followers[thread] = lock  # first, so that a reader who leaves from now on finds it

@@ -102,14 +102,21 @@ class ActorCreator:
         """Durable actors -> those of their `holds` that their classes have captured."""
 
     def create(
-        self, creation: ActorCreation, register: RegisterActor, deps: Deps, holds: tuple[bytes, ...], wait: bool,
-        export: object = None, captured: tuple[bytes, ...] = (),
-    ) -> bytes:  # fmt: skip
+        self,
+        creation: ActorCreation,
+        register: RegisterActor,
+        deps: Deps,
+        holds: tuple[bytes, ...],
+        wait: bool,
+        export: object = None,
+        captured: tuple[bytes, ...] = (),
+    ) -> bytes:
         """Registers an actor and returns its id (an existing one with `get_if_exists`). Not under the lock.
 
         With `wait` (named actors), waits for the GCS's reply. Raises ValueError if the name is taken.
         """
-        actor_id, holds = creation.task_id, holds + captured
+        actor_id = creation.task_id
+        holds = holds + captured
         self._runtime.check_entry()
         if holds and (register.detached or creation.adopted) and self._runtime.escapes is not None:
             self._runtime.escapes.keep_arguments(actor_id, creation.class_name, holds)
@@ -157,7 +164,8 @@ class ActorCreator:
         self, creation: ActorCreation, register: RegisterActor, deps: Deps, wait: bool, answer: Answer
     ) -> None:
         """Registers the actor when all its arguments are ready at once: one may be lost while others are awaited."""
-        actor_id, name = creation.task_id, creation.class_name
+        actor_id = creation.task_id
+        name = creation.class_name
         self.waiting.pop(actor_id, None)
         calls = self._actors.calls.get(actor_id)
         if calls is None or calls.state == DEAD:
@@ -180,10 +188,12 @@ class ActorCreator:
         for position, object_id in deps:
             entry = self._runtime.entries[object_id]
             value, data = value_of(entry)
-            owner, endpoint = entry.owner or self._runtime.worker_id, entry.owner_endpoint or self._runtime.endpoint
+            owner = entry.owner or self._runtime.worker_id
+            endpoint = entry.owner_endpoint or self._runtime.endpoint
             packed.append(Dependency(position, object_id, owner, endpoint, value))
             inline.append(data)
-        creation.deps, creation.inline = tuple(packed), tuple(inline)
+        creation.deps = tuple(packed)
+        creation.inline = tuple(inline)
 
         def on_registered(result: Any) -> None:
             if result is None:
@@ -263,7 +273,8 @@ class ActorCreator:
             self.release_arguments(actor_id)
             return
         self.recipes.pop(actor_id, None)
-        holds, self.holds[actor_id] = self.holds[actor_id], captured
+        holds = self.holds[actor_id]
+        self.holds[actor_id] = captured
         self._runtime.table.remove_submitted([x for x in holds if x not in captured])
         self._runtime.run_effects()
 

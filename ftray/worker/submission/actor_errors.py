@@ -53,9 +53,15 @@ def cause_of(record: DeathCauseRecord | None) -> DeathCause | None:
     if record is None:
         return None
     return DeathCause(
-        record.node_id, record.pid, record.worker_id, record.exit_code, record.signal, record.what,
-        tuple(record.stderr_tail), record.reason,
-    )  # fmt: skip
+        record.node_id,
+        record.pid,
+        record.worker_id,
+        record.exit_code,
+        record.signal,
+        record.what,
+        tuple(record.stderr_tail),
+        record.reason,
+    )
 
 
 def unregistered_error(calls: ActorCalls, handle: Entry) -> Exception:
@@ -71,12 +77,14 @@ def unregistered_error(calls: ActorCalls, handle: Entry) -> Exception:
 
 def parked_error(record: ActorRecord) -> ActorParkedError:
     """It is also of the type that a first start raises for the same cause."""
-    cause, kind = cause_of(record.cause) or DeathCause(), ActorParkedError
+    cause = cause_of(record.cause) or DeathCause()
+    kind = ActorParkedError
     why: DeathCause | TaskError | str = cause.reason
     if record.kind is DeathKind.UNSCHEDULABLE:
         kind = also(ActorParkedError, ActorUnschedulableError)
     elif cause.what == SETUP:
-        kind, why = also(ActorParkedError, RuntimeEnvSetupError), f"Its runtime environment cannot be set up: {why}"
+        kind = also(ActorParkedError, RuntimeEnvSetupError)
+        why = f"Its runtime environment cannot be set up: {why}"
     elif cause.exit_code is not None or cause.signal is not None or not cause.reason:
         why = cause
     elif record.kind is DeathKind.CREATION_FAILED:
@@ -86,7 +94,8 @@ def parked_error(record: ActorRecord) -> ActorParkedError:
 
 def death_error(calls: ActorCalls, task: TaskRecord | None = None) -> Exception:
     """Why a call can't be answered. `task` is one that was in flight when the actor died."""
-    error, record = _death_error(calls, task), calls.cause
+    error = _death_error(calls, task)
+    record = calls.cause
     if isinstance(error, ActorError) and isinstance(record, ActorRecord) and record.cause is not None:
         error.preempted = record.kind != DeathKind.CREATION_FAILED and _DRAINED.search(record.cause.reason) is not None
     return error

@@ -80,9 +80,17 @@ class ActorSubmitter:
     """Sends actor calls and tracks actor state. Methods run under the runtime's lock unless noted."""
 
     def __init__(
-        self, runtime: Runtime, gcs: GcsAccess, liveness: Liveness, objects: ObjectAccess, peers: Peers,
-        streams: StreamManager, tasks: TaskManager, resolver: DependencyResolver, raylet: RayletClient,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        gcs: GcsAccess,
+        liveness: Liveness,
+        objects: ObjectAccess,
+        peers: Peers,
+        streams: StreamManager,
+        tasks: TaskManager,
+        resolver: DependencyResolver,
+        raylet: RayletClient,
+    ) -> None:
         self._runtime = runtime
         self._gcs = gcs
         self._liveness = liveness
@@ -223,10 +231,22 @@ class ActorSubmitter:
         if not task.deps:
             header = encode(
                 PushActorTask(
-                    task_id, calls.actor_id, task.method, task.num_returns, 0, len(payload), (), task.group,
-                    task.ahead_max, task.function.given, 0, False, task.key, task.durable_caller,
+                    task_id,
+                    calls.actor_id,
+                    task.method,
+                    task.num_returns,
+                    0,
+                    len(payload),
+                    (),
+                    task.group,
+                    task.ahead_max,
+                    task.function.given,
+                    0,
+                    False,
+                    task.key,
+                    task.durable_caller,
                 )
-            )  # fmt: skip
+            )
             task.frame = PREFIX.pack(len(header), len(payload)) + header + payload
         else:
             task.args = payload
@@ -430,15 +450,17 @@ class ActorSubmitter:
     def _on_migrating(self, calls: ActorCalls, message: CallsReturned) -> None:
         """The actor restarts on another node, which the GCS will report."""
         link = calls.link
-        history, started = self._tasks.history, [calls.inflight[x] for x in message.started if x in calls.inflight]
+        history = self._tasks.history
+        started = [calls.inflight[x] for x in message.started if x in calls.inflight]
         history.on_interrupted(started, history.fault_of(calls.node_id), calls.node_id)
         self._tasks.costs.on_calls_interrupted(calls, started)
         for task in calls.returned(message.started):
             error = ActorUnavailableError(
                 f"its node was drained while it ran {calls.name}.{task.method}, which took too long and cannot be "
                 "retried (max_task_retries); it restarts on another node",
-                actor_id=calls.actor_id.hex(), class_name=calls.name,
-            )  # fmt: skip
+                actor_id=calls.actor_id.hex(),
+                class_name=calls.name,
+            )
             self._tasks.fail(task, error)
         link.tag = None
         link.close("the actor restarts on another node")
@@ -456,7 +478,9 @@ class ActorSubmitter:
         self._placement_waits.on_actor(actor_id, record)
         ended = calls.cause if calls.state == DEAD else None
         if isinstance(ended, ActorRecord) and record.detached and record.incarnation > ended.incarnation:
-            calls.state, calls.cause = RESTARTING, None  # It has been restored from a backup.
+            # It has been restored from a backup.
+            calls.state = RESTARTING
+            calls.cause = None
         state = _STATES.get(record.state, calls.state if calls.state not in (ALIVE, PARKED) else RESTARTING)
         state = PARKED if record.parked else state
         link = calls.link
@@ -505,7 +529,8 @@ class ActorSubmitter:
             self.forget(actor_id)
 
     def _may_get_replies(self, calls: ActorCalls, record: ActorRecord) -> bool:
-        cause, link = record.cause, calls.link
+        cause = record.cause
+        link = calls.link
         if record.state != ActorState.DEAD or cause is None or cause.what == "node" or cause.signal is not None:
             return False
         is_open = link is not None and link.handshake is None
@@ -606,7 +631,9 @@ class ActorSubmitter:
                     calls.actor_id, ActorDiedError(why, actor_id=calls.actor_id.hex(), class_name=calls.name)
                 )
             elif (record.incarnation, record.worker_id) != (incarnation, calls.worker_id):
-                calls.state, calls.incarnation, calls.linked = RESTARTING, -1, -1
+                calls.state = RESTARTING
+                calls.incarnation = -1
+                calls.linked = -1
                 self._on_record(record, calls.actor_id)
             self._runtime.flush()
 

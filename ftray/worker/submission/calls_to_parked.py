@@ -25,7 +25,8 @@ REVIEW_MS = 200.0
 
 class CallsToParked:
     def __init__(self, runtime: Runtime, tasks: TaskManager) -> None:
-        self._runtime, self._tasks = runtime, tasks
+        self._runtime = runtime
+        self._tasks = tasks
         self._warned: dict[bytes, bool] = {}
         """By parked actor that is being reviewed."""
 
@@ -57,8 +58,9 @@ class CallsToParked:
             log.warning(
                 "the durable actor %s (%s) is parked, and the calls that this durable actor has made to it wait until "
                 "it is restarted: see `ftray list actors`",
-                calls.name, calls.actor_id.hex(),
-            )  # fmt: skip
+                calls.name,
+                calls.actor_id.hex(),
+            )
         self._runtime.reactor.call_later(REVIEW_MS, partial(self._review, calls))
 
     def _is_awaited(self, task: TaskRecord) -> bool:

@@ -33,9 +33,16 @@ _AT_WORKERS = (SENT, RACING)
 
 class TaskCanceller:
     def __init__(
-        self, runtime: Runtime, peers: Peers, tasks: TaskManager, attempts: AttemptCanceller, submitter: TaskSubmitter,
-        actors: ActorSubmitter, recovery: Recovery, gcs: GcsAccess,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        peers: Peers,
+        tasks: TaskManager,
+        attempts: AttemptCanceller,
+        submitter: TaskSubmitter,
+        actors: ActorSubmitter,
+        recovery: Recovery,
+        gcs: GcsAccess,
+    ) -> None:
         self._runtime = runtime
         self._peers = peers
         self._tasks = tasks

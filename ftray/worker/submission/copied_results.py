@@ -45,7 +45,10 @@ def _stored(task: TaskRecord, message: Message | None) -> Iterator[tuple[bytes, 
 
 class CopiedResults:
     def __init__(self, runtime: Runtime, store: StoreClient, dispatcher: TaskDispatcher) -> None:
-        self._runtime, self._store, self._copies, self._dispatcher = runtime, store, store.copies, dispatcher
+        self._runtime = runtime
+        self._store = store
+        self._copies = store.copies
+        self._dispatcher = dispatcher
         self._held: HeldResults[Lease, _Event] = HeldResults(self._deliver)
         self.leases = self._held.queues
         """The leases with held results."""
@@ -111,8 +114,10 @@ class CopiedResults:
             self._warned.add(function.name)
             log.warning(
                 "a result of %s has fewer than %d copies: %s. The others are made as soon as possible",
-                function.name, function.copies, kept.missing,
-            )  # fmt: skip
+                function.name,
+                function.copies,
+                kept.missing,
+            )
 
 
 def _has_references(message: Message | None) -> bool:

@@ -38,7 +38,8 @@ class OwnerCosts:
     """The callbacks are set when their components are built."""
 
     def __init__(self, runtime: Runtime, dispatcher: TaskDispatcher) -> None:
-        self._runtime, self._dispatcher = runtime, dispatcher
+        self._runtime = runtime
+        self._dispatcher = dispatcher
         self.ledger = CostLedger()
         self.report_soon: Callable[[], None] = lambda: None
         self.count_finished: Callable[[], None] = lambda: None
@@ -97,18 +98,30 @@ class OwnerCosts:
             self.report_soon()
 
     def note(
-        self, where: Lease | Site | None, attempt: TaskRecord, outcome: str, reason: str, ran_ms: float,
+        self,
+        where: Lease | Site | None,
+        attempt: TaskRecord,
+        outcome: str,
+        reason: str,
+        ran_ms: float,
         ago_ms: float = 0.0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Adds an attempt that ended `ago_ms` before now to `attempts`."""
         site = site_of({}, b"", where.node_id, where.worker_id, where.pid) if isinstance(where, Lease) else where
         if site is not None:
             end_ms = system.wall_time() * 1e3 - ago_ms
             row = AttemptRow(
-                attempt.task_id.hex(), clip(attempt.function.name, NAME_CHARS_MAX), attempt.attempt, outcome,
-                clip(reason), site.node_id or "", site.worker_id or "", site.pid or 0, int(end_ms - max(ran_ms, 0)),
+                attempt.task_id.hex(),
+                clip(attempt.function.name, NAME_CHARS_MAX),
+                attempt.attempt,
+                outcome,
+                clip(reason),
+                site.node_id or "",
+                site.worker_id or "",
+                site.pid or 0,
+                int(end_ms - max(ran_ms, 0)),
                 int(end_ms),
-            )  # fmt: skip
+            )
             self.attempts.append(row)
             self.report_soon()
 

@@ -54,7 +54,8 @@ class DependencyWaiter:
             self.resolver.policy.on_argument_stored(task, object_id)
         if task.deps_left and entry.state is not FAILED:
             return
-        entries, failed = self.resolver.entries, None
+        entries = self.resolver.entries
+        failed = None
         for _, dependency_id in task.deps:
             found = entries.get(dependency_id)
             if found is not None and found.state is FAILED:
@@ -67,16 +68,23 @@ class DependencyWaiter:
 
 class DependencyResolver:
     def __init__(
-        self, runtime: Runtime, objects: ObjectAccess, streams: StreamManager, tasks: TaskManager,
-        reconstruction: Reconstruction, recovery: Recovery, policy: OwnerPolicy,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        objects: ObjectAccess,
+        streams: StreamManager,
+        tasks: TaskManager,
+        reconstruction: Reconstruction,
+        recovery: Recovery,
+        policy: OwnerPolicy,
+    ) -> None:
         self._runtime = runtime
         self._objects = objects
         self._streams = streams
         self._tasks = tasks
         self._reconstruction = reconstruction
         self._recovery = recovery
-        self.entries, self.policy = runtime.entries, policy
+        self.entries = runtime.entries
+        self.policy = policy
 
     def wait(self, task: TaskRecord, on_resolved: OnResolved) -> bool:
         """Registers `on_resolved` for the pending dependencies, which `task.deps_left` counts. If one has failed
@@ -117,7 +125,10 @@ class DependencyResolver:
     def _read_from_containers(self, task: TaskRecord) -> None:
         """Makes a task depend on containers instead of the pointers into them. It then waits for a lost one, runs near
         them, and does not keep them through its lineage. A durable actor's calls stay as its log has them."""
-        runtime, deps, pieces, containers = self._runtime, list(task.deps), set[bytes](), dict[bytes, None]()
+        runtime = self._runtime
+        deps = list(task.deps)
+        pieces = set[bytes]()
+        containers = dict[bytes, None]()
         if runtime.outbox is not None or task.original is not None or task.rerun:
             return
         for at, (position, object_id) in enumerate(task.deps):
@@ -125,14 +136,16 @@ class DependencyResolver:
             if entry.contains and entry.owner is None and entry.state is INLINE and is_pointer(entry.value):
                 assert not isinstance(position, tuple)
                 container_id, index, size = entry.contains[0], *slice_in(entry.value)[1:]
-                deps[at], containers[container_id] = ((position, index, size), container_id), None
+                deps[at] = ((position, index, size), container_id)
+                containers[container_id] = None
                 pieces.add(object_id)
         if not pieces:
             return
         if b"load_ref" in task.args:  # it may have them as references too
             pieces.clear()
         released = [x for x in task.holds if x in pieces]
-        task.deps, task.holds = tuple(deps), (*containers, *(x for x in task.holds if x not in pieces))
+        task.deps = tuple(deps)
+        task.holds = (*containers, *(x for x in task.holds if x not in pieces))
         runtime.table.add_submitted(containers)
         runtime.table.remove_submitted(released)
         if runtime.escapes is not None:
@@ -160,7 +173,8 @@ class DependencyResolver:
             message: Any = decode(task.frame[8 : 8 + header_len])
             message.attempt, message.kept = task.attempt, self._streams.kept(task)
             if task.actor is not None:
-                message.actor_id, message.rerun = task.actor.actor_id, task.rerun
+                message.actor_id = task.actor.actor_id
+                message.rerun = task.rerun
             header = encode(message)
             payload = task.frame[8 + header_len :]
             return PREFIX.pack(len(header), len(payload)) + header + payload
@@ -170,17 +184,20 @@ class DependencyResolver:
             entry = self.entries[object_id]
             value, data = value_of(entry)
             if isinstance(position, tuple):
-                owner, endpoint = self._runtime.worker_id, self._runtime.endpoint
+                owner = self._runtime.worker_id
+                endpoint = self._runtime.endpoint
                 container = None
                 if value.kind == kinds.IN_STORE:
-                    container, data = value, pointer(head_of(object_id, owner, endpoint), *position[1:])
+                    container = value
+                    data = pointer(head_of(object_id, owner, endpoint), *position[1:])
                     value = Value(kinds.INLINE, len(data))
                 deps.append(Dependency(position[0], object_id, owner, endpoint, value, container))
             elif value.kind == kinds.INLINE and b"ftray" not in data:
                 # It contains no references, so the worker need not know its owner.
                 deps.append(Dependency(position, object_id, b"", "", value))
             else:
-                owner, endpoint = entry.owner or self._runtime.worker_id, entry.owner_endpoint or self._runtime.endpoint
+                owner = entry.owner or self._runtime.worker_id
+                endpoint = entry.owner_endpoint or self._runtime.endpoint
                 deps.append(Dependency(position, object_id, owner, endpoint, value))
             if data:
                 parts.append(data)
@@ -191,22 +208,41 @@ class DependencyResolver:
         if task.actor is not None:
             header = encode(
                 PushActorTask(
-                    task.task_id, task.actor.actor_id, task.method, task.num_returns, task.attempt, len(task.args),
-                    tuple(deps), task.group, task.ahead_max, task.function.given, kept, task.rerun, task.key,
+                    task.task_id,
+                    task.actor.actor_id,
+                    task.method,
+                    task.num_returns,
+                    task.attempt,
+                    len(task.args),
+                    tuple(deps),
+                    task.group,
+                    task.ahead_max,
+                    task.function.given,
+                    kept,
+                    task.rerun,
+                    task.key,
                     task.durable_caller,
                 )
-            )  # fmt: skip
+            )
         else:
             kind: Any = TimedPush if task.function.timeout_s else UntimedPush
             if task.slices:
                 kind = partial(PushTask, timed=task.function.timeout_s > 0, slices=task.slices)
             header = encode(
                 kind(
-                    task.task_id, task.function.function_id, task.num_returns, task.attempt, len(task.args),
-                    tuple(deps), task.function.given, task.ahead_max, task.function.max_calls, kept,
+                    task.task_id,
+                    task.function.function_id,
+                    task.num_returns,
+                    task.attempt,
+                    len(task.args),
+                    tuple(deps),
+                    task.function.given,
+                    task.ahead_max,
+                    task.function.max_calls,
+                    kept,
                     task.function.place,
                 )
-            )  # fmt: skip
+            )
         return PREFIX.pack(len(header), len(payload)) + header + payload
 
     def _oversized_arguments(self, task: TaskRecord, size: int) -> tuple[list[Dependency], bytes]:

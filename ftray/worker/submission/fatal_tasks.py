@@ -62,9 +62,14 @@ class _Candidate(Struct, eq=False):
 
 class FatalTasks:
     def __init__(
-        self, runtime: Runtime, gcs: GcsAccess, dispatcher: TaskDispatcher, retries: Retries, tasks: TaskManager,
+        self,
+        runtime: Runtime,
+        gcs: GcsAccess,
+        dispatcher: TaskDispatcher,
+        retries: Retries,
+        tasks: TaskManager,
         dispatch: Callable[[], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._runtime = runtime
         self._gcs = gcs
         self._dispatcher = dispatcher
@@ -146,7 +151,8 @@ class FatalTasks:
         return self._runtime.reactor.now_ms() - died_ms > fatal_work.TOGETHER_MS
 
     def _judge(self, candidate: _Candidate) -> None:
-        task, losses = candidate.task, candidate.losses
+        task = candidate.task
+        losses = candidate.losses
         limit = self._runtime.config.fatal_node_losses
         if candidate.phase is Phase.TRIAL_LOST and (verdict := self._deaths.verdict(losses, limit)):
             self._dismiss(candidate)
@@ -161,7 +167,8 @@ class FatalTasks:
             self._await_trial(candidate, evidence)
 
     def _await_trial(self, candidate: _Candidate, evidence: list[Loss]) -> None:
-        task_id, last = candidate.task.task_id, candidate.losses.attempts[-1]
+        task_id = candidate.task.task_id
+        last = candidate.losses.attempts[-1]
         if candidate.lock is not None:
             candidate.lock.release()
         self._advance(candidate)

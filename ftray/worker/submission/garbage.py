@@ -77,11 +77,22 @@ class Waits:
 
 class GarbageCollector:
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, objects: ObjectAccess, dispatcher: TaskDispatcher,
-        actors: ActorSubmitter, groups: GroupWatcher, streams: StreamManager,
-    ) -> None:  # fmt: skip
-        self._runtime, self._raylet, self._objects, self._dispatcher = runtime, raylet, objects, dispatcher
-        self._actors, self._groups, self._streams = actors, groups, streams
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        objects: ObjectAccess,
+        dispatcher: TaskDispatcher,
+        actors: ActorSubmitter,
+        groups: GroupWatcher,
+        streams: StreamManager,
+    ) -> None:
+        self._runtime = runtime
+        self._raylet = raylet
+        self._objects = objects
+        self._dispatcher = dispatcher
+        self._actors = actors
+        self._groups = groups
+        self._streams = streams
         self._waits = Waits()
         self._check_ms = self._allowed_ms = -inf
         self._start_ms = inf

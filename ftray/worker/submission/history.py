@@ -29,7 +29,9 @@ TRACEBACK_CHARS_MAX = 2_000
 
 class OwnerHistory:
     def __init__(self, runtime: Runtime, raylet: RayletClient, costs: OwnerCosts) -> None:
-        self._runtime, self._raylet, self._costs = runtime, raylet, costs
+        self._runtime = runtime
+        self._raylet = raylet
+        self._costs = costs
         self._buffer = Buffer()
         self._scheduled = False
         self.tasks = Losses("tasks_interrupted", self._report)
@@ -63,7 +65,9 @@ class OwnerHistory:
         if task.cancelled:
             self.on_ended(task, "tasks_cancelled")
             return
-        now_s, runtime, fault = system.wall_time(), self._runtime, ""
+        now_s = system.wall_time()
+        runtime = self._runtime
+        fault = ""
         place, work_us = task.last_run or (task.actor, None)
         if work_us is not None:
             self.on_ended(task)  # It ran to its end: the exception is its own.
@@ -74,11 +78,20 @@ class OwnerHistory:
             ran = actor or place
             node_id, worker_id = (b"", b"") if ran is None else (ran.node_id, ran.worker_id)
             failed = FailedTask(
-                task.task_id, clip(task.function.name, NAME_CHARS_MAX), runtime.job_id, runtime.worker_id,
-                task.attempt + 1 - task.unstarted, now_s, Error.clipped(*describe_error(error), TRACEBACK_CHARS_MAX),
-                None if work_us is None else now_s - max(0, work_us) / 1e6, b"" if actor is None else actor.actor_id,
-                node_id, worker_id, getattr(place, "pid", 0) or 0, fault,
-            )  # fmt: skip
+                task.task_id,
+                clip(task.function.name, NAME_CHARS_MAX),
+                runtime.job_id,
+                runtime.worker_id,
+                task.attempt + 1 - task.unstarted,
+                now_s,
+                Error.clipped(*describe_error(error), TRACEBACK_CHARS_MAX),
+                None if work_us is None else now_s - max(0, work_us) / 1e6,
+                b"" if actor is None else actor.actor_id,
+                node_id,
+                worker_id,
+                getattr(place, "pid", 0) or 0,
+                fault,
+            )
             self._buffer.add_task(failed)
         else:
             self._buffer.omit_tasks(1)
@@ -110,7 +123,8 @@ class OwnerHistory:
 
     def _link_calls(self, actor_id: bytes) -> None:
         if (fault := self._actor_faults.get(actor_id)) is not None:
-            calls, work = self._cut_calls.pop(actor_id, ()), self._cut_work.pop(actor_id, None)
+            calls = self._cut_calls.pop(actor_id, ())
+            work = self._cut_work.pop(actor_id, None)
             self._costs.add(work if fault else None, useful=False)
             self.on_interrupted((each for each in calls if fault and not each.cancelled), fault, b"")
 
@@ -133,7 +147,9 @@ class OwnerHistory:
 
     def _send(self) -> None:
         self._scheduled = False
-        batches, link, registered = self._buffer.take(), self._raylet.link, self._raylet.registered.message
+        batches = self._buffer.take()
+        link = self._raylet.link
+        registered = self._raylet.registered.message
         if link is not None and registered is not None:
             for batch in batches.values():
                 link.send(RecordHistory(), encode_batch(batch))

@@ -43,9 +43,16 @@ class LeaseRequests:
     """The owner's side of the lease protocol. `dispatch` carries out the dispatcher's decisions."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, objects: ObjectAccess, dispatcher: TaskDispatcher,
-        tasks: TaskManager, reconstruction: Reconstruction, groups: GroupWatcher, dispatch: Callable[[], None],
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        objects: ObjectAccess,
+        dispatcher: TaskDispatcher,
+        tasks: TaskManager,
+        reconstruction: Reconstruction,
+        groups: GroupWatcher,
+        dispatch: Callable[[], None],
+    ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._objects = objects
@@ -60,7 +67,8 @@ class LeaseRequests:
     def send(self) -> None:
         """Sends changed demands and returned leases to the raylet, at once."""
         dispatcher = self._dispatcher
-        raylet, observer = self._raylet, self._runtime.observer
+        raylet = self._raylet
+        observer = self._runtime.observer
         if dispatcher.lagging:
             dispatcher.demands.update(dispatcher.lagging)
             dispatcher.lagging.clear()
@@ -72,13 +80,25 @@ class LeaseRequests:
                     observer.on_leases_requested(cls.name, cls.want)
                 raylet.send(
                     LeaseDemand(
-                        cls.class_id, cls.want, None if cls.declared else cls.resources, cls.next_name,
-                        "" if cls.declared else cls.environment, cls.retriable, cls.prefer, cls.spread,
+                        cls.class_id,
+                        cls.want,
+                        None if cls.declared else cls.resources,
+                        cls.next_name,
+                        "" if cls.declared else cls.environment,
+                        cls.retriable,
+                        cls.prefer,
+                        cls.spread,
                         self._next_arguments(cls) if cls.queue and self._reconstruction.enabled else {},
-                        None if cls.declared else cls.where, False, cls.failed_on, cls.excluded, cls.priority,
-                        cls.heap_bytes, cls.run_ms, takes_fences=True,
+                        None if cls.declared else cls.where,
+                        False,
+                        cls.failed_on,
+                        cls.excluded,
+                        cls.priority,
+                        cls.heap_bytes,
+                        cls.run_ms,
+                        takes_fences=True,
                     )
-                )  # fmt: skip
+                )
                 cls.declared = True
             dispatcher.demands.clear()
         if dispatcher.returns:  # after the lower demand, or the returned leases would be granted again
@@ -142,8 +162,10 @@ class LeaseRequests:
         if message.class_id not in self.infeasible_classes and not message.never:
             log.warning(
                 "%s cannot be scheduled: %s. It fails in %.1f s unless a node that fits joins.",
-                cls.next_name, message.missing, self._runtime.config.infeasible_timeout_ms / 1000.0,
-            )  # fmt: skip
+                cls.next_name,
+                message.missing,
+                self._runtime.config.infeasible_timeout_ms / 1000.0,
+            )
         self.infeasible_classes[message.class_id] = message.missing
         self.fail_if_still_infeasible(cls, 0 if message.never else self._runtime.config.infeasible_timeout_ms)
 

@@ -16,7 +16,9 @@ from ftray.worker.submission.history import OwnerHistory
 
 class LostObjects:
     def __init__(self, states: ObjectTable, logic: Reconstruction, history: OwnerHistory) -> None:
-        self._states, self._logic, self._history = states, logic, history
+        self._states = states
+        self._logic = logic
+        self._history = history
         self.by_task: dict[bytes, dict[bytes, tuple[bytes, bool]]] = {}
         """The objects without an outcome, each with its old node and whether that is dead."""
 

@@ -86,7 +86,8 @@ class OomRetries:
         self._runtime.reactor.flush_dirty()
 
     def on_killed(self, lease: Lease, task: TaskRecord) -> None:
-        history, drained = self._tasks.history, isinstance(lease.kill_pending, Drained)
+        history = self._tasks.history
+        drained = isinstance(lease.kill_pending, Drained)
         fault = history.fault_of(lease.node_id) if drained else worker_fault(lease.worker_id)
         history.on_interrupted([task], fault, lease.node_id)
         if drained:
@@ -103,9 +104,12 @@ class OomRetries:
         pause_ms = Backoff(config.task_oom_pause_ms, PAUSE_MAX_MS).pause(kills)
         log.warning(
             "%s was killed for lack of memory, and is retried in %.1f s (retry %d of %s): %s",
-            task.function.name, pause_ms / 1000.0, kills + 1, allowed if allowed >= 0 else "unlimited",
+            task.function.name,
+            pause_ms / 1000.0,
+            kills + 1,
+            allowed if allowed >= 0 else "unlimited",
             lease.kill_pending,
-        )  # fmt: skip
+        )
         self._tasks.oom_kills[task.task_id] = kills + 1
         task.next_attempt()
         dispatcher = self._submitter.dispatcher

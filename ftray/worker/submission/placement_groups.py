@@ -51,9 +51,14 @@ class GroupWatcher:
     class of a group that has all its bundles; `dispatch` carries out the dispatcher's decisions."""
 
     def __init__(
-        self, runtime: Runtime, gcs: GcsAccess, dispatcher: TaskDispatcher, tasks: TaskManager,
-        on_created: Callable[[ClassQueue], None], dispatch: Callable[[], None],
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        gcs: GcsAccess,
+        dispatcher: TaskDispatcher,
+        tasks: TaskManager,
+        on_created: Callable[[ClassQueue], None],
+        dispatch: Callable[[], None],
+    ) -> None:
         self._runtime = runtime
         self._gcs = gcs
         self._dispatcher = dispatcher
@@ -130,8 +135,9 @@ class GroupWatcher:
             self._warn_after_ms = now_ms + WARN_INTERVAL_MS
             log.warning(
                 "placement group %s %s. Tasks and actors of the lost bundles wait until a suitable node joins.",
-                record.group_id.hex(), reason_of(record),
-            )  # fmt: skip
+                record.group_id.hex(),
+                reason_of(record),
+            )
 
     def _if_removed(self, group_id: bytes, record: GroupRecord | None) -> None:
         if group_id not in self._watched or (record is not None and record.state is not GroupState.REMOVED):
@@ -159,7 +165,8 @@ class GroupWatcher:
 
     def error(self, task: TaskRecord) -> TaskPlacementGroupRemoved:
         """The error of a task whose group was removed."""
-        group, why = task.cls.group.hex(), task.cls.group_removed
+        group = task.cls.group.hex()
+        why = task.cls.group_removed
         text = f"{task.function.name} was to run in placement group {group}, which was removed"
         return TaskPlacementGroupRemoved(f"{text}: {why}" if why else text)
 

@@ -57,7 +57,10 @@ class ProgressTurns:
     """In an owner, under the runtime's lock."""
 
     def __init__(self, runtime: Runtime, peers: Peers, tasks: TaskManager, keeper: ProgressKeeper) -> None:
-        self._runtime, self._peers, self._tasks, self._keeper = runtime, peers, tasks, keeper
+        self._runtime = runtime
+        self._peers = peers
+        self._tasks = tasks
+        self._keeper = keeper
         self.pools: list[Callable[[PoolTurn], Turn | None]] = []
         peers.serve(ProgressTurn, self._on_turn)
         peers.serve(PoolTurn, self._on_pool_turn)

@@ -19,7 +19,9 @@ from ftray.worker.runtime.state import Runtime
 
 class ResultProtection:
     def __init__(self, runtime: Runtime, copies: ObjectCopies, reconstruction: Reconstruction) -> None:
-        self._runtime, self._copies, self._lineage = runtime, copies, reconstruction.lineage
+        self._runtime = runtime
+        self._copies = copies
+        self._lineage = reconstruction.lineage
         self._references = reconstruction.references
         self._logic = Protection(runtime.table, self._lineage, self._references, self._is_safe, self._is_final)
         self._logic.bytes_max = runtime.config.protected_bytes_max
@@ -56,14 +58,18 @@ class ResultProtection:
         )
 
     def _set_timer(self) -> None:
-        reactor, due_ms = self._runtime.reactor, self._logic.next_ms
+        reactor = self._runtime.reactor
+        due_ms = self._logic.next_ms
         if due_ms < self._timer_ms:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer, self._timer_ms = reactor.call_later(max(0.0, due_ms - reactor.now_ms()), self._copy), due_ms
+            self._timer = reactor.call_later(max(0.0, due_ms - reactor.now_ms()), self._copy)
+            self._timer_ms = due_ms
 
     def _copy(self) -> None:
-        runtime, self._timer, self._timer_ms = self._runtime, None, inf
+        runtime = self._runtime
+        self._timer = None
+        self._timer_ms = inf
         if runtime.closed:
             return
         runtime.process_releases()

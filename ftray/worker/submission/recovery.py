@@ -42,9 +42,14 @@ class Recovery:
     """Each `on_` method is the event of that name in `Reconstruction`."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, store: StoreClient, logic: Reconstruction,
-        resubmitter: TaskResubmitter, history: OwnerHistory,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        store: StoreClient,
+        logic: Reconstruction,
+        resubmitter: TaskResubmitter,
+        history: OwnerHistory,
+    ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._store = store

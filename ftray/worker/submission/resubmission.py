@@ -21,9 +21,13 @@ class Resubmitter:
     """Hides from the recovery logic whether a task goes to a leased worker or to an actor."""
 
     def connect(
-        self, streams: StreamManager, tasks: TaskManager, submitter: TaskSubmitter, failures: WorkerFailures,
+        self,
+        streams: StreamManager,
+        tasks: TaskManager,
+        submitter: TaskSubmitter,
+        failures: WorkerFailures,
         actors: ActorSubmitter,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Completes the construction: these components depend on the recovery logic, which needs this object."""
         self._streams = streams
         self._tasks = tasks

@@ -79,7 +79,9 @@ class Retirement:
             retired.replacements += 1
             actor_id = content_hash(original.actor_id + retired.replacements.to_bytes(8, "little"))
             calls = retired.current = self._creator.reserve(actor_id, original.name)
-            calls.stand_in, calls.out_of_order, calls.labels = original.stand_in, True, original.labels
+            calls.stand_in = original.stand_in
+            calls.out_of_order = True
+            calls.labels = original.labels
             retired.started = False
             self._runtime.reactor.call_later(0, partial(self._check, retired, calls))
         return retired.current
@@ -90,7 +92,8 @@ class Retirement:
         if calls.state == DEAD:
             stays = False
         elif calls.unfinished > len(calls.waiting) or calls.actor_id in self._unanswered:
-            stays, retired.busy_ms = True, now_ms
+            stays = True
+            retired.busy_ms = now_ms
             if not retired.started:
                 retired.started = True
                 self._creator.create_again(calls.actor_id, retired.recipe)

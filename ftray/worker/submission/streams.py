@@ -118,9 +118,14 @@ class StreamManager:
     """Tracks the streams of tasks submitted here. Methods run under the runtime's lock unless noted."""
 
     def __init__(
-        self, runtime: Runtime, objects: ObjectAccess, borrowing: Borrowing, peers: Peers, callbacks: Callbacks,
+        self,
+        runtime: Runtime,
+        objects: ObjectAccess,
+        borrowing: Borrowing,
+        peers: Peers,
+        callbacks: Callbacks,
         reconstruction: Reconstruction,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._runtime = runtime
         self._objects = objects
         self._borrowing = borrowing
@@ -158,7 +163,9 @@ class StreamManager:
             return
         state = record.state
         if state.attempt != message.attempt:
-            record.worker_id, record.endpoint, record.newest = worker_id, endpoint, -1
+            record.worker_id = worker_id
+            record.endpoint = endpoint
+            record.newest = -1
             if message.attempt:
                 record.unreported_from = state.arrived
         verdict = state.item(message.attempt, message.index, value.size)
@@ -166,7 +173,8 @@ class StreamManager:
         if verdict is SKIP and self._accept_replayed(record, message, payload, worker_id, endpoint):
             pass
         elif verdict is TAKE:
-            head, head_id = record.head, record.head_id
+            head = record.head
+            head_id = record.head_id
             if head is None:  # a dynamic task: single items have no waiters
                 head_id = record.item_id(message.index)
                 head = self._runtime.table.add_owned(head_id)
@@ -342,7 +350,8 @@ class StreamManager:
             self._release_items(record, state.leave())
         else:
             state.fail()
-            head, head_id = record.head, record.head_id
+            head = record.head
+            head_id = record.head_id
             record.head = None
             if head is not None and head.state is PENDING:
                 self._runtime.states.fail(head_id, head, error)
@@ -481,7 +490,8 @@ class StreamManager:
     def _has_lost_items_ahead(self, record: StreamRecord) -> bool:
         """Whether a retry has yet to reach items that are lost. Closing it now would cost these another run."""
         if record.newest >= record.last_lost:
-            lost, stranded = self._reconstruction.is_lost, self._reconstruction.stranded
+            lost = self._reconstruction.is_lost
+            stranded = self._reconstruction.stranded
             ahead = reversed(range(record.newest + 1, record.state.arrived))
             record.last_lost = next((i for i in ahead if (x := record.item_id(i)) in stranded or lost(x)), -1)
         return record.newest < record.last_lost

@@ -46,7 +46,9 @@ from ftray.worker.submission.costs import OwnerCosts
 REPORT_MS = 200.0
 MESSAGE_CHARS_MAX = 2_000
 _COLUMNS = 6
-_PARENT, _ENDED, _WORK = 2, 4, 5
+_PARENT = 2
+_ENDED = 4
+_WORK = 5
 
 
 def lease_site(lease: Lease, task: TaskRecord | None = None) -> Site:
@@ -67,8 +69,10 @@ class TaskLog:
     def __init__(self, runtime: Runtime, raylet: RayletClient, costs: OwnerCosts) -> None:
         self._runtime = runtime
         self._raylet = raylet
-        self.costs, self._ledger = costs, costs.ledger
-        costs.report_soon, costs.count_finished = self._report_soon, self._count_finished
+        self.costs = costs
+        self._ledger = costs.ledger
+        costs.report_soon = self._report_soon
+        costs.count_finished = self._count_finished
         self._counted = self._counted_runs = 0
         """How much of `_finished` and of `_runs` the ledger has."""
         self.counts: Counts = Counter()
@@ -89,7 +93,8 @@ class TaskLog:
     def on_finished(self, task: TaskRecord, where: Lease | Site, work_us: int) -> None:
         """A hot path."""
         if where is not self._where or task.function is not self._function:
-            self._function, self._where = task.function, where
+            self._function = task.function
+            self._where = where
             self._runs.append((len(self._finished), task.function, where, task.actor))
             self._report_soon()
         self._finished += (task.task_id, task.attempt, task.parent_id, task.created_s, system.wall_time(), work_us)
@@ -106,7 +111,8 @@ class TaskLog:
             add_count(self.counts, task.function.own_name, task_type, FINISHED, -1)
 
     def _count_finished(self) -> None:
-        flat, first = self._finished, self._counted
+        flat = self._finished
+        first = self._counted
         if first == len(flat):
             return
         self._ledger.add_finished(flat[first + _PARENT :: _COLUMNS], flat[first + _WORK :: _COLUMNS])
@@ -115,18 +121,30 @@ class TaskLog:
         for calls, end in dict(zip([run[3] for run in runs], ends)).items():
             if calls is not None:
                 calls.busy_since_s = max(calls.busy_since_s, flat[end - _COLUMNS + _ENDED])
-        self._counted, self._counted_runs = len(flat), len(self._runs) - 1
+        self._counted = len(flat)
+        self._counted_runs = len(self._runs) - 1
 
     def on_failed(self, task: TaskRecord, error: object) -> None:
         """`error` is an exception, or a packed one."""
         where, work_us = task.last_run or (waiting_site(task), None)
-        function, site = task.function, lease_site(where, task) if isinstance(where, Lease) else where
+        function = task.function
+        site = lease_site(where, task) if isinstance(where, Lease) else where
         row = task_row(
-            self.owner(), site, task.task_id, function.name, function.own_name,
-            FAILED, task.attempt, task.parent_id, task.created_s, system.wall_time(), work_us,
-        )  # fmt: skip
+            self.owner(),
+            site,
+            task.task_id,
+            function.name,
+            function.own_name,
+            FAILED,
+            task.attempt,
+            task.parent_id,
+            task.created_s,
+            system.wall_time(),
+            work_us,
+        )
         row.exception_type, message, traceback = describe_error(error)
-        raised, text = work_us is not None and not isinstance(error, BaseException), traceback or message
+        raised = work_us is not None and not isinstance(error, BaseException)
+        text = traceback or message
         row.error_type = RAISED if raised else error_type_of(row.exception_type)
         if len(text) > MESSAGE_CHARS_MAX:
             text = f"{text[: MESSAGE_CHARS_MAX // 2]}\n[...]\n{text[-MESSAGE_CHARS_MAX // 2 :]}"
@@ -159,26 +177,40 @@ class TaskLog:
         if not (self._changed or waits):
             return
         self._changed = False
-        finished, failed, self._failed = self._take_finished(), list(self._failed), deque()
+        finished = self._take_finished()
+        failed = list(self._failed)
+        self._failed = deque()
         encode = msgspec.msgpack.encode
         report = TaskReport(
-            finished.owner.job_id, count_rows(self.counts), len(finished.task_ids), encode(finished), failed,
-            useful_us, repeated_us, waits, list(self.costs.attempts),
-        )  # fmt: skip
+            finished.owner.job_id,
+            count_rows(self.counts),
+            len(finished.task_ids),
+            encode(finished),
+            failed,
+            useful_us,
+            repeated_us,
+            waits,
+            list(self.costs.attempts),
+        )
         self.costs.attempts.clear()
         if (link := self._raylet.link) is not None:
             link.send(ReportTasks(), encode(report))
 
     def _take_finished(self) -> FinishedTasks:
         """Counts the finished tasks, and returns the newest."""
-        flat, runs = self._finished, self._runs
-        self._finished, self._runs, self._function, self._where = [], [], None, None
+        flat = self._finished
+        runs = self._runs
+        self._finished = []
+        self._runs = []
+        self._function = None
+        self._where = None
         self._counted = self._counted_runs = 0
         numbers: dict[tuple[FunctionInfo, Lease | Site], int] = {}
         indices: list[int] = []
         counts: Counter[int] = Counter()
         for (start, function, where, _), end in zip(runs, [*(run[0] for run in runs[1:]), len(flat)]):
-            number, length = numbers.setdefault((function, where), len(numbers)), (end - start) // _COLUMNS
+            number = numbers.setdefault((function, where), len(numbers))
+            length = (end - start) // _COLUMNS
             indices += [number] * length
             counts[number] += length
         kinds = [(x.name, x.own_name, lease_site(where) if isinstance(where, Lease) else where) for x, where in numbers]

@@ -53,10 +53,19 @@ class CheckpointedTasks(Protocol):
 
 class TaskManager:
     def __init__(
-        self, runtime: Runtime, objects: ObjectAccess, borrowing: Borrowing, dispatcher: TaskDispatcher,
-        streams: StreamManager, reconstruction: Reconstruction, recovery: Recovery, history: OwnerHistory, log: TaskLog,
-        dispatch: Callable[[], None], policy: OwnerPolicy,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        objects: ObjectAccess,
+        borrowing: Borrowing,
+        dispatcher: TaskDispatcher,
+        streams: StreamManager,
+        reconstruction: Reconstruction,
+        recovery: Recovery,
+        history: OwnerHistory,
+        log: TaskLog,
+        dispatch: Callable[[], None],
+        policy: OwnerPolicy,
+    ) -> None:
         self._runtime = runtime
         self._objects = objects
         self._borrowing = borrowing
@@ -66,10 +75,13 @@ class TaskManager:
         self.history = history
         self.unread = objects.unread
         self._kept = objects.kept
-        self.log, self.costs = log, log.costs
+        self.log = log
+        self.costs = log.costs
         self.checkpoints: CheckpointedTasks | None = None
         self.table = dispatcher.tasks
-        self._policy, self._backpressure, self._dispatch = policy, dispatcher.backpressure, dispatch
+        self._policy = policy
+        self._backpressure = dispatcher.backpressure
+        self._dispatch = dispatch
         self.backups = Backups(dispatcher, self.yields)
         self._held: HeldResults[TaskRecord, Callable[[], None]] = HeldResults(self._finish_held)
         self.on_container: Callable[[bytes], None] = lambda container_id: None
@@ -212,7 +224,8 @@ class TaskManager:
         return task
 
     def _free_unused(self, object_ids: Iterable[bytes], node_id: bytes, attempt: int) -> None:
-        may_be_on, is_stale = self._reconstruction.may_be_on, self._objects.copies.is_stale
+        may_be_on = self._reconstruction.may_be_on
+        is_stale = self._objects.copies.is_stale
         unused = tuple(x for x in object_ids if not may_be_on(x, node_id) or is_stale(x, node_id, attempt))
         if unused:
             self._objects.free_attempt(unused, node_id, attempt)
@@ -245,7 +258,9 @@ class TaskManager:
             return
         self.table.move(task, ENDED)
         offset = 0
-        entries, resolve, task_id = self._runtime.entries, self._runtime.states.resolve, task.task_id
+        entries = self._runtime.entries
+        resolve = self._runtime.states.resolve
+        task_id = task.task_id
         payload = bytes(payload)
         if task.rerun:
             for index in range(len(message.sizes) + len(message.returns)):
@@ -256,7 +271,8 @@ class TaskManager:
             if entry is not None and entry.state is PENDING:
                 resolve(object_id, entry, payload[offset:end])
             offset = end
-        container_id, head = b"", b""
+        container_id = b""
+        head = b""
         if task.slices and len(message.returns) > task.num_returns:
             container_id = self._add_container(task, message.returns[-1])
             head = head_of(container_id, self._runtime.worker_id, self._runtime.endpoint)
@@ -295,7 +311,8 @@ class TaskManager:
 
     def _add_container(self, task: TaskRecord, value: Value) -> bytes:
         """Records a task's container, with a local reference."""
-        container_id, task.slices = return_id(task.task_id, task.num_returns), SLICED
+        container_id = return_id(task.task_id, task.num_returns)
+        task.slices = SLICED
         self._runtime.table.add_owned(container_id)
         self._objects.take_value(container_id, value, b"")
         self.on_container(container_id)

@@ -88,12 +88,25 @@ class TaskSubmitter:
     """Manages leases, pushes tasks and handles their replies. Methods run under the runtime's lock unless noted."""
 
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, liveness: Liveness, objects: ObjectAccess, peers: Peers,
-        dispatcher: TaskDispatcher, retries: Retries, streams: StreamManager, tasks: TaskManager,
-        reconstruction: Reconstruction, recovery: Recovery, resolver: DependencyResolver, leases: LeaseRequests,
-        attempts: AttemptCanceller, copied: CopiedResults, timeouts: TaskTimeouts,
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        liveness: Liveness,
+        objects: ObjectAccess,
+        peers: Peers,
+        dispatcher: TaskDispatcher,
+        retries: Retries,
+        streams: StreamManager,
+        tasks: TaskManager,
+        reconstruction: Reconstruction,
+        recovery: Recovery,
+        resolver: DependencyResolver,
+        leases: LeaseRequests,
+        attempts: AttemptCanceller,
+        copied: CopiedResults,
+        timeouts: TaskTimeouts,
         on_lease_lost: Callable[[Lease, str], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._liveness = liveness
@@ -106,19 +119,25 @@ class TaskSubmitter:
         self._on_finished = tasks.log.on_finished
         self._reconstruction = reconstruction
         self._recovery = recovery
-        self._resolver, self._policy, self._order = resolver, resolver.policy, resolver.policy.order
+        self._resolver = resolver
+        self._policy = resolver.policy
+        self._order = resolver.policy.order
         self._backpressure = dispatcher.backpressure
         self._backpressure.on_due = self._dispatch_soon
         self._is_dispatch_due = False
         self._throttled_names: tuple[str, ...] = ()
         """As last reported to the raylet."""
         self._leases = leases
-        self.attempts, self.copied, self.timeouts = attempts, copied, timeouts
-        self._held, self._on_lease_lost = copied.leases, on_lease_lost
+        self.attempts = attempts
+        self.copied = copied
+        self.timeouts = timeouts
+        self._held = copied.leases
+        self._on_lease_lost = on_lease_lost
         self.channels: dict[bytes, Link] = {}
         """Worker -> open task channel, reused across leases."""
         self.fences = Fences(runtime, raylet, self)
-        self.table, self.backups = tasks.table, tasks.backups
+        self.table = tasks.table
+        self.backups = tasks.backups
         self.infeasible_classes = leases.infeasible_classes
         self.entrypoint_resources: dict[str, float] = {}
         """In the driver of a submitted job: what its entrypoint holds."""
@@ -128,9 +147,11 @@ class TaskSubmitter:
 
     def adopt_config(self) -> None:
         """Applies the runtime's settings. A driver gets the session's when it registers, before its first task."""
-        config, dispatcher = self._runtime.config, self.dispatcher
+        config = self._runtime.config
+        dispatcher = self.dispatcher
         self._linger_ticks = max(1, config.lease_linger_ms // config.recall_after_ms)
-        dispatcher.want_max, dispatcher.depth_max = config.lease_want_max, config.pipeline_depth_max
+        dispatcher.want_max = config.lease_want_max
+        dispatcher.depth_max = config.pipeline_depth_max
         dispatcher.pipeline_work_us = config.pipeline_work_ms * 1000.0
         dispatcher.tick_us = config.recall_after_ms * 1000.0
         self._policy.throttles = bool(config.throttle_producers)
@@ -152,10 +173,19 @@ class TaskSubmitter:
             function = task.function
             header = encode(
                 (TimedPush if function.timeout_s else UntimedPush)(
-                    task_id, function.function_id, task.num_returns, 0, len(payload), (), function.given,
-                    task.ahead_max, function.max_calls, 0, function.place,
+                    task_id,
+                    function.function_id,
+                    task.num_returns,
+                    0,
+                    len(payload),
+                    (),
+                    function.given,
+                    task.ahead_max,
+                    function.max_calls,
+                    0,
+                    function.place,
                 )
-            )  # fmt: skip
+            )
             task.frame = PREFIX.pack(len(header), len(payload)) + header + payload
         else:
             task.args = payload
@@ -289,7 +319,8 @@ class TaskSubmitter:
 
     def push(self) -> None:
         """Sends what the dispatcher decided."""
-        dirty, observer = self._runtime.reactor.dirty, self._runtime.observer
+        dirty = self._runtime.reactor.dirty
+        observer = self._runtime.observer
         pushes = self.dispatcher.pushes
         may_lose_objects = self._reconstruction.enabled
         while pushes:
@@ -450,7 +481,8 @@ class TaskSubmitter:
         return busy or self.table.waiting > 0
 
     def _report_throttled(self) -> None:
-        names, link = self._backpressure.throttled_names(), self._raylet.link
+        names = self._backpressure.throttled_names()
+        link = self._raylet.link
         if names != self._throttled_names and link is not None:
             link.send(TasksThrottled(names))
         self._throttled_names = names
@@ -623,7 +655,8 @@ class TaskSubmitter:
         return task
 
     def _on_raised(self, lease: Lease, attempt: TaskRecord, message: TaskFailed, payload: bytes | bytearray) -> None:
-        work, final = self._tasks.costs.ended(attempt, message.work_us), False
+        work = self._tasks.costs.ended(attempt, message.work_us)
+        final = False
         number = attempt.attempt
         task = self._tasks.on_attempt_ended(lease, attempt, not is_retriable(attempt, message), message.work_us)
         if task is not None:

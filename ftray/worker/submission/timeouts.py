@@ -38,11 +38,22 @@ class TimedOut(str):
 
 class TaskTimeouts:
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, dispatcher: TaskDispatcher, retries: Retries, tasks: TaskManager,
-        reconstruction: Reconstruction, results: CopiedResults,
-    ) -> None:  # fmt: skip
-        self._runtime, self._raylet, self._dispatcher, self._retries = runtime, raylet, dispatcher, retries
-        self._tasks, self._reconstruction, self._results = tasks, reconstruction, results
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        dispatcher: TaskDispatcher,
+        retries: Retries,
+        tasks: TaskManager,
+        reconstruction: Reconstruction,
+        results: CopiedResults,
+    ) -> None:
+        self._runtime = runtime
+        self._raylet = raylet
+        self._dispatcher = dispatcher
+        self._retries = retries
+        self._tasks = tasks
+        self._reconstruction = reconstruction
+        self._results = results
         self._deadlines = Deadlines()
         self._timer: Timer | None = None
         self._timer_ms = inf
@@ -64,7 +75,8 @@ class TaskTimeouts:
             self._timer = reactor.call_later(max(0.0, self._timer_ms - now_ms), self._check)
 
     def _check(self) -> None:
-        self._timer, self._timer_ms = None, inf
+        self._timer = None
+        self._timer_ms = inf
         now_ms = self._runtime.reactor.now_ms()
         for lease, task in self._deadlines.expired(now_ms):
             if task.original is not None and lease.node_id in self._reconstruction.suspects:
@@ -88,16 +100,25 @@ class TaskTimeouts:
 
     def on_killed(self, lease: Lease, task: TaskRecord) -> None:
         """The worker is gone, without a result."""
-        runtime, history, function = self._runtime, self._tasks.history, task.function
-        fault, where = worker_fault(lease.worker_id), f"worker pid {lease.pid} on node {short(lease.node_id)}"
+        runtime = self._runtime
+        history = self._tasks.history
+        function = task.function
+        fault = worker_fault(lease.worker_id)
+        where = f"worker pid {lease.pid} on node {short(lease.node_id)}"
         how = f"ran for more than {function.timeout_s:g} s"
         text = f"{where} was killed: {clip(function.name, NAME_CHARS_MAX)} {how}"
         history.record(
             Event(
-                system.wall_time(), "task_timed_out", text, fault, lease.node_id, lease.worker_id, runtime.job_id,
+                system.wall_time(),
+                "task_timed_out",
+                text,
+                fault,
+                lease.node_id,
+                lease.worker_id,
+                runtime.job_id,
                 error=Error("TaskTimeoutError", how),
             )
-        )  # fmt: skip
+        )
         history.on_interrupted([task], fault, lease.node_id)
         if not self._retries.on_crash(lease, task, runtime.reactor.now_ms()):
             attempts = task.attempt + 1 - task.unstarted

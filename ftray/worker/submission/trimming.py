@@ -40,9 +40,14 @@ class Escapes(Protocol):
 
 class ContainerTrimming:
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, copies: ObjectCopies, tasks: TaskTable,
-        reconstruction: Reconstruction, escapes: Escapes,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        copies: ObjectCopies,
+        tasks: TaskTable,
+        reconstruction: Reconstruction,
+        escapes: Escapes,
+    ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._copies = copies

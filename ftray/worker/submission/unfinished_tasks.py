@@ -41,7 +41,8 @@ from ftray.worker.submission.wait_reasons import WaitReasons
 
 SERIAL_SENT_MAX, CONCURRENT_SENT_MAX = 8, 1_000
 """How many of the oldest unanswered tasks of one worker may be running."""
-_function, _task_id = attrgetter("function"), attrgetter("task_id")
+_function = attrgetter("function")
+_task_id = attrgetter("task_id")
 _kind = attrgetter("state", "cls", "actor", "reason")
 
 
@@ -61,9 +62,16 @@ class Group(NamedTuple):
     def row(self, owner: Owner, task: TaskRecord) -> TaskRow:
         function = task.function
         row = task_row(
-            owner, self.site, task.task_id, function.name, function.own_name, self.state, task.attempt, task.parent_id,
+            owner,
+            self.site,
+            task.task_id,
+            function.name,
+            function.own_name,
+            self.state,
+            task.attempt,
+            task.parent_id,
             task.created_s,
-        )  # fmt: skip
+        )
         row.reason = self.reason_of(task)
         return row
 
@@ -96,8 +104,10 @@ class UnfinishedTasks:
 
     def _groups_of(self, tasks: list[TaskRecord]) -> Iterator[Group]:
         """For tasks of one kind. Those on leases have been listed."""
-        first, calls = tasks[0], tasks[0].actor
-        state, site = first.state, waiting_site(first)
+        first = tasks[0]
+        calls = tasks[0].actor
+        state = first.state
+        site = waiting_site(first)
         reason_of = self._reasons.of_task
         if state is WAITING:
             yield Group(tasks, PENDING_ARGS_AVAIL, site, reason_of)
@@ -111,7 +121,9 @@ class UnfinishedTasks:
     def answer(self, query: TaskQuery, started_ms: dict[str, int]) -> ProcessTasks:
         """Reports the ended tasks first, so that the raylet has all others when it gets this answer."""
         self._log.report()
-        owner, counts, selection = self._log.owner(), self._log.counts.copy(), Selection(query)
+        owner = self._log.owner()
+        counts = self._log.counts.copy()
+        selection = Selection(query)
         sent: list[TaskRow] = []
         for group in self.groups():
             if group.may_run:
@@ -124,13 +136,18 @@ class UnfinishedTasks:
 
     def report_exit(self) -> None:
         """Sends the last report, in which the unfinished tasks have failed: they end with their owner."""
-        log, now_ms = self._log, int(system.wall_time() * 1e3)
-        owner, room = log.owner(), self._runtime.config.task_events_max
+        log = self._log
+        now_ms = int(system.wall_time() * 1e3)
+        owner = log.owner()
+        room = self._runtime.config.task_events_max
         for group in self.groups():
             group.add_to(log.counts, FAILED)
             for task in islice(group.tasks, max(room, 1)):
                 row = group.row(owner, task)
-                row.state, row.reason, row.end_time_ms, row.error_type = FAILED, "", now_ms, "OWNER_DIED"
+                row.state = FAILED
+                row.reason = ""
+                row.end_time_ms = now_ms
+                row.error_type = "OWNER_DIED"
                 row.error_message = f"its owner, {owner.type.lower()} {owner.pid}, exited before it ended"
                 log.add_failed(row, counted=True)
                 room -= 1

@@ -29,7 +29,9 @@ class WaitReasons:
     def __init__(
         self, runtime: Runtime, submitter: TaskSubmitter, actors: ActorSubmitter, groups: GroupWatcher
     ) -> None:
-        self._runtime, self._submitter, self._actors = runtime, submitter, actors
+        self._runtime = runtime
+        self._submitter = submitter
+        self._actors = actors
         self._groups = groups
 
     def of_object(self, object_id: bytes) -> str:
@@ -48,7 +50,8 @@ class WaitReasons:
         return f"{task.actor.name}.{task.method}" if is_call else task.function.name
 
     def of_task(self, task: TaskRecord) -> str:
-        state, calls = task.state, task.actor
+        state = task.state
+        calls = task.actor
         if state is WAITING:
             return self._missing_arguments(task)
         if state is QUEUED and calls is None:

@@ -34,10 +34,20 @@ AWAITS_CAUSE = "waits for its worker's exit status"
 
 class WorkerFailures:
     def __init__(
-        self, runtime: Runtime, raylet: RayletClient, dispatcher: TaskDispatcher, retries: Retries, tasks: TaskManager,
-        reconstruction: Reconstruction, recovery: Recovery, groups: GroupWatcher, attempts: AttemptCanceller,
-        submitter: TaskSubmitter, oom: OomRetries, fatal: FatalTasks,
-    ) -> None:  # fmt: skip
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        dispatcher: TaskDispatcher,
+        retries: Retries,
+        tasks: TaskManager,
+        reconstruction: Reconstruction,
+        recovery: Recovery,
+        groups: GroupWatcher,
+        attempts: AttemptCanceller,
+        submitter: TaskSubmitter,
+        oom: OomRetries,
+        fatal: FatalTasks,
+    ) -> None:
         self._runtime = runtime
         self._raylet = raylet
         self._dispatcher = dispatcher
@@ -149,7 +159,8 @@ class WorkerFailures:
         if running is not None and lease.kill_pending:
             killer = self._submitter.timeouts if isinstance(lease.kill_pending, TimedOut) else self._oom
             killer.on_killed(lease, running)
-            tasks, running = [task for task in tasks if task is not running], None
+            tasks = [task for task in tasks if task is not running]
+            running = None
         failing: list[TaskRecord] = []
         history = self._tasks.history
         if lease.node_lost and not lease.ending and not lease.kill_pending:

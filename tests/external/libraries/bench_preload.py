@@ -134,7 +134,8 @@ def measure_row(name: str, library: str, options: argparse.Namespace) -> dict[st
 def cells(row: Row, system: str, medians: Mapping[str, Figures]) -> list[str]:
     if system not in medians:
         return ["**failed**", "", "", "", ""]
-    figures, ours = medians[system], medians.get("ftray", {}) if system != "ftray" else {}
+    figures = medians[system]
+    ours = medians.get("ftray", {}) if system != "ftray" else {}
     ratios = {figure: f"{figures[figure] / value:.2f}" for figure, value in ours.items()}
     verdicts = [f"{target.text}: {VERDICTS[reached(target, medians)]}" for target in row.targets]
     return [
@@ -151,7 +152,8 @@ def main() -> int:
     names = [name for group in options.rows for name in group] or list(ROWS)
     # Otherwise the first system would be the one to read the libraries from disk.
     subprocess.run([sys.executable, "-c", f"import {', '.join(options.libraries)}"], check=True)
-    lines, failed = [HEADER], False
+    lines = [HEADER]
+    failed = False
     for name in names:
         for library in options.libraries:
             medians = measure_row(name, library, options)

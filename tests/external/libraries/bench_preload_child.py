@@ -143,7 +143,8 @@ def actors(bench: Bench, idle: bool = True) -> dict[str, float]:
 def tune(bench: Bench) -> dict[str, float]:
     from ray import tune
 
-    use, trials = bench.use, range(bench.counts["trials"])
+    use = bench.use
+    trials = range(bench.counts["trials"])
 
     def trial(config: dict[str, int]) -> None:
         tune.report({"score": config["x"] * use()})

@@ -214,7 +214,8 @@ class Outcome(NamedTuple):
 
 def compute(library: str, runs: int) -> list[Outcome]:
     """Each run computes in the task's thread, and then in several Python threads at once."""
-    function, outcomes = COMPUTATIONS[library].function, []
+    function = COMPUTATIONS[library].function
+    outcomes = []
     for _ in range(runs):
         values = function(0)
         with ThreadPoolExecutor(THREADS) as pool:

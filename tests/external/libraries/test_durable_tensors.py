@@ -35,7 +35,8 @@ def test_views_of_a_tensor_stay_views(size, dtype):
 
 
 def test_parameters_over_one_buffer_and_their_gradients_are_kept():
-    model, flat = torch.nn.Linear(2, 1), torch.ones(3)
+    model = torch.nn.Linear(2, 1)
+    flat = torch.ones(3)
     torch.nn.utils.vector_to_parameters(flat, model.parameters())
     model(torch.ones(2)).backward()
     loaded = restarted(model=model, flat=flat, optimizer=torch.optim.SGD(model.parameters(), lr=1))
@@ -53,7 +54,8 @@ def test_gradients_that_do_not_fit_are_left_out_with_a_warning(caplog):
 
 
 def test_tensors_and_arrays_share_memory():
-    array, tensor = np.zeros(4), torch.zeros(4)
+    array = np.zeros(4)
+    tensor = torch.zeros(4)
     loaded = restarted(over=torch.from_numpy(array)[1:], array=array, tensor=tensor, view=tensor.numpy()[::-1])
     loaded.array[1] = loaded.tensor[3] = 5
     assert (loaded.over[0].item(), loaded.view[0]) == (5, 5)

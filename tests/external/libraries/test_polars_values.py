@@ -147,7 +147,9 @@ def test_a_registered_serializer_wins(frame: pl.DataFrame) -> None:
 
 @pytest.mark.parametrize("name", ["no nulls", "datetime", "decimal", "string", "list of structs", "array"])
 def test_a_column_is_read_in_place_and_pins_its_object_until_it_is_gone(frame: pl.DataFrame, name: str) -> None:
-    packed, arena, released = serialize(frame.select(name)), Arena.create(32 << 20), []
+    packed = serialize(frame.select(name))
+    arena = Arena.create(32 << 20)
+    released = []
     packed.write_into(arena.write_view(64, packed.size))
     got = deserialize(arena.read_view(64, packed.size, lambda: released.append(True)))
     gc.collect()

@@ -59,7 +59,8 @@ def test_each_dtype_arrives_bit_for_bit(dtype: torch.dtype, count: int) -> None:
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 30)), max_size=4), st.integers(0, 9))
 def test_any_view_arrives_without_the_rest(dimensions: list[tuple[int, int]], offset: int) -> None:
-    sizes, strides = [size for size, _ in dimensions], [stride for _, stride in dimensions]
+    sizes = [size for size, _ in dimensions]
+    strides = [stride for _, stride in dimensions]
     view = torch.arange(1_000).as_strided(sizes, strides, offset)
     got = sent(view)
     assert torch.equal(got, view) and got.untyped_storage().nbytes() <= 8 * view.numel()
@@ -73,7 +74,8 @@ def test_dense_layouts_keep_their_strides_and_are_not_copied() -> None:
         images.to(memory_format=torch.channels_last),
         images[0].expand(9, 3, 50, 50),
     ):
-        got, packed = sent(view), serialize(view)
+        got = sent(view)
+        packed = serialize(view)
         assert got.stride() == view.stride() and torch.equal(got, view)
         view.zero_() if view.stride(0) else images.zero_()
         assert not any(packed.buffers[0])
@@ -93,11 +95,9 @@ class Named(torch.Tensor):
 @pytest.mark.parametrize("count", [3, LARGE])
 def test_flags_classes_and_attributes_stay(count: int) -> None:
     complex_ = torch.randn(count, dtype=torch.cfloat)
-    leaf, tagged, noted = (
-        torch.rand(count, requires_grad=True),
-        torch.rand(count).as_subclass(Tagged),
-        torch.rand(count),
-    )
+    leaf = torch.rand(count, requires_grad=True)
+    tagged = torch.rand(count).as_subclass(Tagged)
+    noted = torch.rand(count)
     parameter = torch.nn.Parameter(torch.rand(count), requires_grad=False)
     tagged.tag = noted.tag = parameter.tag = "mine"
     for value in (
@@ -110,7 +110,8 @@ def test_flags_classes_and_attributes_stay(count: int) -> None:
         noted,
         parameter,
     ):
-        got, plain = sent(value), pickle.loads(pickle.dumps(value))
+        got = sent(value)
+        plain = pickle.loads(pickle.dumps(value))
         assert type(got) is type(value) and torch.equal(got, value) and vars(got) == vars(value)
         for name in ("requires_grad", "is_leaf", "grad"):
             assert getattr(got, name) == getattr(plain, name)
@@ -136,17 +137,21 @@ def test_other_layouts_and_devices_are_left_to_torch() -> None:
 def test_a_write_changes_only_that_tensor(count: int) -> None:
     whole = torch.zeros(count)
     get = stored({"whole": whole, "again": [whole], "view": whole[:]})
-    first, second = get(), get()
+    first = get()
+    second = get()
     first["whole"] += 1
     assert first["again"][0] is first["whole"]
     assert not first["view"].any() and not second["whole"].any() and not get()["whole"].any()
 
 
 def test_two_loads_of_one_view_are_independent_and_a_tensor_pins_its_object() -> None:
-    packed, arena, released = serialize(torch.zeros(LARGE)), Arena.create(2 << 20), []
+    packed = serialize(torch.zeros(LARGE))
+    arena = Arena.create(2 << 20)
+    released = []
     packed.write_into(arena.write_view(0, packed.size))
     view = arena.read_view(0, packed.size, lambda: released.append(True))
-    first, second = deserialize(view).add_(1), deserialize(view)[5:]
+    first = deserialize(view).add_(1)
+    second = deserialize(view)[5:]
     assert first.all() and not second.any()
     del view, first
     assert not released
@@ -155,7 +160,8 @@ def test_two_loads_of_one_view_are_independent_and_a_tensor_pins_its_object() ->
 
 
 def test_without_maps_a_tensor_is_copied(monkeypatch: pytest.MonkeyPatch) -> None:
-    packed, arena = serialize(torch.ones(LARGE)), Arena.create(2 << 20)
+    packed = serialize(torch.ones(LARGE))
+    arena = Arena.create(2 << 20)
     packed.write_into(arena.write_view(0, packed.size))
     monkeypatch.setattr(private_maps, "PRIVATE_MAPS_MAX", 0)
     got = deserialize(arena.read_view(0, packed.size, lambda: None))
@@ -177,7 +183,8 @@ def test_a_small_tensor_can_grow() -> None:
 def test_a_model_trains_on_with_its_optimizer() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(300, 300), torch.nn.BatchNorm1d(300), torch.nn.Linear(300, 300))
     model[2].weight = model[0].weight
-    optimizer, batch = torch.optim.Adam(model.parameters()), torch.rand(4, 300)
+    optimizer = torch.optim.Adam(model.parameters())
+    batch = torch.rand(4, 300)
 
     def step(model: Any, optimizer: Any) -> None:
         optimizer.zero_grad()
@@ -250,7 +257,8 @@ def driver(cluster: Cluster) -> Iterator[None]:
 
 def test_tensors_cross_nodes_and_spill(driver: None) -> None:
     increment = ftray.remote(lambda tensor: tensor.add_(1))
-    tensor, refs = torch.zeros(1 << 20), []
+    tensor = torch.zeros(1 << 20)
+    refs = []
     for _ in range(8):
         refs.append(increment.remote(tensor))
         tensor += 1

@@ -46,12 +46,16 @@ class ControlPlane:
     """Its methods act as the administrator."""
 
     def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
-        self.folder, self._stack = folder, stack
+        self.folder = folder
+        self._stack = stack
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self.port, etcd_port, peer_port = free_ports(3)
-        self.url, self._etcd = f"https://127.0.0.1:{self.port}", f"http://127.0.0.1:{etcd_port}"
+        self.url = f"https://127.0.0.1:{self.port}"
+        self._etcd = f"http://127.0.0.1:{etcd_port}"
         self.ca = folder / "apiserver.crt"
-        token, key, peer = secrets.token_hex(16), folder / "accounts.key", f"http://127.0.0.1:{peer_port}"
+        token = secrets.token_hex(16)
+        key = folder / "accounts.key"
+        peer = f"http://127.0.0.1:{peer_port}"
         (folder / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
         subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
         self._start(

@@ -69,10 +69,13 @@ class Probe:
     """An HTTP probe. A container without one passes."""
 
     def __init__(self, container: Json, kind: str, machine: Machine) -> None:
-        self._spec, self._machine = container.get(kind), machine
+        self._spec = container.get(kind)
+        self._machine = machine
         self._ports = {each.get("name"): each["containerPort"] for each in container.get("ports", ())}
-        self._due_s, self._failures = 0.0, 0
-        self.passed, self.failed = self._spec is None, False
+        self._due_s = 0.0
+        self._failures = 0
+        self.passed = self._spec is None
+        self.failed = False
 
     def run_if_due(self) -> None:
         if self._spec is None or time.monotonic() < self._due_s:
@@ -99,7 +102,9 @@ class Pod:
     """Runs one pod, until it is deleted."""
 
     def __init__(self, plane: ControlPlane, pod: Json, new_machine: Callable[[], Machine]) -> None:
-        self._plane, self._pod, self._new_machine = plane, pod, new_machine
+        self._plane = plane
+        self._pod = pod
+        self._new_machine = new_machine
         self.name, self._namespace, self.uid = (pod["metadata"][key] for key in ("name", "namespace", "uid"))
         self._api = f"/api/v1/namespaces/{self._namespace}"
         (self._container,) = pod["spec"]["containers"]
@@ -241,7 +246,9 @@ class Pod:
         return environ
 
     def _volume(self, volume: Json) -> Path:
-        folder, files, mode = self._folder / volume["name"], {}, 0o644
+        folder = self._folder / volume["name"]
+        files = {}
+        mode = 0o644
         match volume:
             case {"persistentVolumeClaim": {"claimName": name}}:
                 claim = self._plane.call("GET", f"{self._api}/persistentvolumeclaims/{name}")
@@ -267,7 +274,8 @@ class Pod:
 
     def _as_user(self) -> list[str]:
         context = self._pod["spec"]["securityContext"]
-        user, group = context.get("runAsUser", IMAGE_USER), context.get("runAsGroup", IMAGE_USER)
+        user = context.get("runAsUser", IMAGE_USER)
+        group = context.get("runAsGroup", IMAGE_USER)
         groups = f"--groups={context.get('fsGroup', group)}"
         return ["setpriv", f"--reuid={user}", f"--regid={group}", groups, "--no-new-privs", "--pdeathsig=keep"]
 
@@ -301,9 +309,12 @@ class Kubelet:
     """Serves all of NODES."""
 
     def __init__(self, plane: ControlPlane) -> None:
-        self._plane, self._switch = plane, Switch()
-        self._numbers, self._names = itertools.count(2), {}
-        self._stop, self._starts = threading.Event(), True
+        self._plane = plane
+        self._switch = Switch()
+        self._numbers = itertools.count(2)
+        self._names = {}
+        self._stop = threading.Event()
+        self._starts = True
         self.pods: dict[str, Pod] = {}
         """By uid, oldest first, including deleted ones."""
         room = {"cpu": "16", "memory": "64Gi", "pods": "110"}

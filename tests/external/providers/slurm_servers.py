@@ -102,7 +102,8 @@ class Slurm:
         return {**kept, "SLURM_CONF": str(self.conf)}
 
     def start(self) -> None:
-        folder, host = self.folder, socket.gethostname().split(".")[0]
+        folder = self.folder
+        host = socket.gethostname().split(".")[0]
         address = socket.gethostbyname(socket.gethostname())  # With NoInAddrAny, the daemons listen only there.
         with contextlib.ExitStack() as held:
             port, *ports = (held.enter_context(socket.create_server((address, 0))).getsockname()[1] for _ in range(6))

@@ -27,7 +27,8 @@ class Release:
     """The chart, installed in a namespace of its own."""
 
     def __init__(self, plane: ControlPlane, values: Json | None = None) -> None:
-        self.plane, self.namespace = plane, plane.new_namespace()
+        self.plane = plane
+        self.namespace = plane.new_namespace()
         self.api = f"/api/v1/namespaces/{self.namespace}"
         self.notes = self.helm("install", "demo", CHART, values=values)
         self.head_token = plane.token_of(self.namespace, "demo-ftray-head")
@@ -132,7 +133,8 @@ def test_values_reach_the_pod(plane: ControlPlane) -> None:
     assert not plane.items(f"{release.api}/secrets", fieldSelector="type=Opaque")
     release.provider().launch(release.launch())
     (pod,) = release.workers()
-    spec, container = pod["spec"], pod["spec"]["containers"][0]
+    spec = pod["spec"]
+    container = pod["spec"]["containers"][0]
     assert container["resources"]["limits"] == {"cpu": "1500m", "memory": "5816101547", "nvidia.com/gpu": "2"}
     assert (container["image"], spec["nodeSelector"], spec["tolerations"][0]) == ("cuda:1", {"pool": "gpu"}, toleration)
     environ = {each["name"]: each.get("value") or each["valueFrom"] for each in container["env"]}
@@ -162,7 +164,8 @@ def test_the_accounts_may_do_no_more_than_they_need(release: Release) -> None:
 
 def test_uninstalling_leaves_no_pod(plane: ControlPlane) -> None:
     release = Release(plane, {"heads": {"storage": {"keep": False}}})
-    provider, late = release.provider(), release.launch()
+    provider = release.provider()
+    late = release.launch()
     provider.launch(release.launch())
     until(lambda: len(plane.items(f"{release.api}/pods")) == 4, "three heads and a worker")
     release.helm("uninstall", "demo")
@@ -175,7 +178,9 @@ def test_uninstalling_leaves_no_pod(plane: ControlPlane) -> None:
 
 
 def test_a_launch_gives_one_pod_that_another_head_finds(release: Release) -> None:
-    first, second, launch = release.provider(), release.provider(), release.launch()
+    first = release.provider()
+    second = release.provider()
+    launch = release.launch()
     first.launch(launch)
     second.launch(launch)
     (machine,) = until(lambda: [each for each in second.machines() if "Unschedulable" in each.reason], "the scheduler")
@@ -186,7 +191,8 @@ def test_a_launch_gives_one_pod_that_another_head_finds(release: Release) -> Non
 
 
 def test_other_pods_are_neither_listed_nor_deleted(release: Release) -> None:
-    ours, launch = release.provider(), release.launch()
+    ours = release.provider()
+    launch = release.launch()
     namesake = release.provider(msgspec.structs.replace(ACCESS, cluster_id="ef" * 16))
     namesake.launch(launch)
     release.provider(msgspec.structs.replace(ACCESS, name="same-token")).launch(launch)
@@ -203,10 +209,13 @@ def test_other_pods_are_neither_listed_nor_deleted(release: Release) -> None:
 
 
 def test_lists_are_complete_when_pages_expire(release: Release, monkeypatch: pytest.MonkeyPatch) -> None:
-    provider, launches = release.provider(page_size=2), [release.launch() for _ in range(5)]
+    provider = release.provider(page_size=2)
+    launches = [release.launch() for _ in range(5)]
     for launch in launches:
         provider.launch(launch)
-    wanted, statuses, expire = sorted(each.launch_id for each in launches), [], False
+    wanted = sorted(each.launch_id for each in launches)
+    statuses = []
+    expire = False
     call_api = provider._client.call_api
 
     def watched(*arguments: Any, **options: Any) -> Any:
@@ -218,12 +227,15 @@ def test_lists_are_complete_when_pages_expire(release: Release, monkeypatch: pyt
 
     monkeypatch.setattr(provider._client, "call_api", watched)
     assert (sorted(each.launch_id for each in provider.machines()), statuses) == (wanted, [200, 200, 200])
-    statuses, expire = [], True
+    statuses = []
+    expire = True
     assert (sorted(each.launch_id for each in provider.machines()), statuses) == (wanted, [200, 410, 200])
 
 
 def test_a_quota_refuses_new_launches_only(release: Release) -> None:
-    provider, launch, plane = release.provider(), release.launch(), release.plane
+    provider = release.provider()
+    launch = release.launch()
+    plane = release.plane
     until(lambda: len(plane.items(f"{release.api}/pods")) == 3, "three heads")
     plane.call("POST", f"{release.api}/resourcequotas", {"metadata": {"name": "few"}, "spec": {"hard": {"pods": "4"}}})
     until(lambda: plane.call("GET", f"{release.api}/resourcequotas/few")["status"].get("used"), "the quota's status")
@@ -235,7 +247,9 @@ def test_a_quota_refuses_new_launches_only(release: Release) -> None:
 
 
 def test_a_rate_limit_gives_its_delay(release: Release) -> None:
-    provider, name, flow = release.provider(), release.namespace, "/apis/flowcontrol.apiserver.k8s.io/v1"
+    provider = release.provider()
+    name = release.namespace
+    flow = "/apis/flowcontrol.apiserver.k8s.io/v1"
     limited = {"nominalConcurrencyShares": 0, "borrowingLimitPercent": 0, "limitResponse": {"type": "Reject"}}
     level = {"metadata": {"name": name}, "spec": {"type": "Limited", "limited": limited}}
     rule = {

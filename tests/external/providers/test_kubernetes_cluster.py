@@ -80,7 +80,9 @@ class Cluster:
     """An installed chart, and a pod for clients."""
 
     def __init__(self, plane: ControlPlane, kubelet: Kubelet, namespace: str) -> None:
-        self.plane, self.kubelet, self.namespace = plane, kubelet, namespace
+        self.plane = plane
+        self.kubelet = kubelet
+        self.namespace = namespace
         self.api = f"/api/v1/namespaces/{namespace}"
         self._statefulset = f"/apis/apps/v1/namespaces/{namespace}/statefulsets/demo-ftray-head"
 
@@ -146,7 +148,8 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ControlP
 @pytest.fixture
 def cluster(servers: tuple[ControlPlane, Kubelet]) -> Iterator[Cluster]:
     plane, running = servers
-    cluster, earlier = Cluster(plane, running, plane.new_namespace()), len(running.pods)
+    cluster = Cluster(plane, running, plane.new_namespace())
+    earlier = len(running.pods)
     yield cluster
     for pod in list(running.pods.values())[earlier:]:  # pytest shows this for a failed test.
         print(f"--- {pod.name} {pod.exit_codes}\n{pod.log.read_text()[-3_000:]}")
@@ -192,7 +195,8 @@ def test_a_deleted_pod_drains_over_tls(cluster: Cluster, tmp_path: Path) -> None
 
 def test_heads_survive_upgrades_evictions_and_a_lost_majority(cluster: Cluster) -> None:
     cluster.apply(VALUES)
-    client, old = cluster.start_client(), [cluster.kubelet.pod(name) for name in HEADS]
+    client = cluster.start_client()
+    old = [cluster.kubelet.pod(name) for name in HEADS]
     job = client.run("ftray", "job", "submit", "--submission-id=before", "--", "python", "-c", "print(6 * 7)")
     assert "42" in job
 
@@ -231,7 +235,8 @@ def test_a_head_that_lost_its_volume_is_replaced(cluster: Cluster) -> None:
         until(lambda: cluster.kubelet.pod(lost) is not old, "a pod with a new volume")
         return cluster.kubelet.pod(lost)
 
-    lost, values = HEADS[2], VALUES | {"nodeTypes": {"default": None}}
+    lost = HEADS[2]
+    values = VALUES | {"nodeTypes": {"default": None}}
     cluster.apply(values)
     refused = lose_volume()
     until(lambda: refused.exit_codes, "the refusal")

@@ -108,7 +108,8 @@ def test_an_sbatch_that_timed_out_after_submitting_is_not_repeated(
     slurm: Slurm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wrap(monkeypatch, tmp_path, "sbatch", '$real "$@"; sleep 600')
-    provider, launch = provider_of(command_timeout_s=5, poll_interval_s=600), launch_of(**IDLE)
+    provider = provider_of(command_timeout_s=5, poll_interval_s=600)
+    launch = launch_of(**IDLE)
     with pytest.raises(ProviderError, match="sbatch did not answer within 5 s") as raised:
         provider.launch(launch)
     assert raised.value.failure is Failure.UNAVAILABLE
@@ -117,7 +118,9 @@ def test_an_sbatch_that_timed_out_after_submitting_is_not_repeated(
 
 
 def test_a_duplicate_job_never_starts_and_is_cancelled(slurm: Slurm) -> None:
-    late, provider, launch = provider_of(poll_interval_s=600), provider_of(), launch_of(**IDLE)
+    late = provider_of(poll_interval_s=600)
+    provider = provider_of()
+    launch = launch_of(**IDLE)
     late.machines()
     provider.launch(launch)
     machine = machine_in(provider, launch, MachineState.RUNNING)
@@ -150,7 +153,8 @@ def test_one_listing_serves_many_calls(slurm: Slurm, tmp_path: Path, monkeypatch
 
 
 def test_a_failed_setup_command_is_the_reason(slurm: Slurm) -> None:
-    provider, launch = provider_of(), launch_of(setup_commands=["no-such-module load python", "sleep 600"])
+    provider = provider_of()
+    launch = launch_of(setup_commands=["no-such-module load python", "sleep 600"])
     provider.launch(launch)
     machine = machine_in(provider, launch, MachineState.ENDED)
     assert "no-such-module" in machine.reason and f"ftray-{machine.name}.log" in machine.reason

@@ -71,7 +71,8 @@ class Job:
     def __init__(
         self, slurm: Slurm, folder: Path, allocation: str, program: str, *options: str, prefix: str = "exec"
     ) -> None:
-        self.slurm, self.folder = slurm, folder
+        self.slurm = slurm
+        self.folder = folder
         folder.mkdir(exist_ok=True)
         (folder / "program.py").write_text(PRELUDE + program)
         command = shlex.join([*FTRAY, "slurm", "run", *options, "--", sys.executable, "program.py"])

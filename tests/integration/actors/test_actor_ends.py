@@ -265,7 +265,8 @@ def test_no_later_call_is_answered_by_a_killed_actor() -> None:
 def test_a_death_names_the_method_that_ran() -> None:
     counter = counter_class().remote()
     ftray.get(counter.add.remote(), timeout=20)
-    dying, behind = counter.die.remote(), counter.add.remote()
+    dying = counter.die.remote()
+    behind = counter.add.remote()
     for ref in (dying, behind):
         with pytest.raises(exceptions.ActorDiedError, match=r"SIGKILL while running Counter\.die"):
             ftray.get(ref, timeout=20)

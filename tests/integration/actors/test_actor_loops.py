@@ -168,10 +168,12 @@ def test_results_are_there_while_the_next_call_computes(kind: str, tmp_path: Pat
 
     if kind == "threads":
         actor = ftray.remote(max_concurrency=3)(Plain).remote()
-        quick, busy = actor.__ftray_ready__, [actor.plain]
+        quick = actor.__ftray_ready__
+        busy = [actor.plain]
     else:
         actor = ftray.remote(event_loop=kind)(Groups).remote()
-        quick, busy = actor.ping.remote, [actor.compute, actor.plain] if kind == "asyncio" else [actor.compute]
+        quick = actor.ping.remote
+        busy = [actor.compute, actor.plain] if kind == "asyncio" else [actor.compute]
     ftray.get(quick(), timeout=20)
     for number, method in enumerate(busy):
         path = tmp_path / str(number)
@@ -230,7 +232,9 @@ def test_other_threads_never_see_the_loop_of_a_live_actor_as_stopped(session):
             import threading
 
             sys.setswitchinterval(1e-6)
-            self.seen, self.stop, loop = set(), threading.Event(), asyncio.get_running_loop()
+            self.seen = set()
+            self.stop = threading.Event()
+            loop = asyncio.get_running_loop()
             begun = threading.Event()
 
             def watch():

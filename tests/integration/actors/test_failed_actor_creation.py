@@ -57,11 +57,13 @@ class Maker:
 
 @pytest.mark.parametrize("end", ["killed", "left", "argument lost", "actor killed"])
 def test_calls_of_an_actor_that_is_never_made_end(end: str) -> None:
-    maker, other = Maker.remote(), Maker.remote()
+    maker = Maker.remote()
+    other = Maker.remote()
     argument = ftray.get(other.never.remote(), timeout=TIMEOUT_S) if end == "argument lost" else None
     late = ftray.get(maker.make.remote(argument), timeout=TIMEOUT_S)
     witness = Maker.remote()
-    early, lent = late.ping.remote(), witness.call.remote(late)
+    early = late.ping.remote()
+    lent = witness.call.remote(late)
     expected = "its owner died before it was made"
     if end == "killed":
         ftray.kill(maker)

@@ -60,7 +60,8 @@ def test_icmp_errors_and_packet_loss_are_real_between_machines(tmp_path: Path) -
 def test_machines_of_members_that_are_gone_are_used_again() -> None:
     if why_not := machines.why_not():
         pytest.skip(why_not)
-    made, addresses = machines.Machines(), set()
+    made = machines.Machines()
+    addresses = set()
     try:
         for number in range(300):  # more than there are addresses
             addresses.add(made.address(f"node {number}"))

@@ -124,7 +124,8 @@ WAYS = {
 def all_ways(ways, edited):
     numbers = {way: "2" if way in edited else "1" for way in ways}
     variables = {way.upper(): number for way, number in numbers.items() if "variable" in way}
-    files, script = {}, [f"start(runtime_env={{'env_vars': {variables}}})"]
+    files = {}
+    script = [f"start(runtime_env={{'env_vars': {variables}}})"]
     for way in ways:
         body, before, own = WAYS[way]
 

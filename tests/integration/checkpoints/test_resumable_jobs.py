@@ -97,7 +97,8 @@ def test_a_submitted_job_whose_driver_is_killed_is_restarted(tmp_path):
                 entrypoint=shlex.join([sys.executable, "-c", program(folder, 2)]), max_restarts=restarts,
                 runtime_env={"env_vars": {"FTRAY_CHECKPOINT_DIR": directory and str(folder / directory)}},
             )  # fmt: skip
-            logs, job = "".join(client.follow_job_logs(job_id)), client.get_job_info(job_id)
+            logs = "".join(client.follow_job_logs(job_id))
+            job = client.get_job_info(job_id)
             expected = (JobStatus.SUCCEEDED, 1) if name == "resumes" else (JobStatus.FAILED, 0)
             assert (job.status, job.restarts, (folder / "ran").read_text()) == (*expected, ran), logs
 
@@ -193,7 +194,8 @@ assert ftray.get(ftray.remote(lambda: ftray.get(train.remote())).remote()) == (2
 
 @pytest.mark.heavy
 def test_the_next_run_goes_on_from_a_tasks_progress(tmp_path):
-    env, script = {"FTRAY_CHECKPOINT_DIR": str(tmp_path)}, f"PID_FILE = {str(tmp_path / 'pid')!r}\n{WITH_PROGRESS}"
+    env = {"FTRAY_CHECKPOINT_DIR": str(tmp_path)}
+    script = f"PID_FILE = {str(tmp_path / 'pid')!r}\n{WITH_PROGRESS}"
     with Driver(script, env) as driver:
         assert driver.finish(50) == -signal.SIGKILL, driver.dump()
     assert len(list(tmp_path.glob("*.progress"))) == 1

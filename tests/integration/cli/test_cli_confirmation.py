@@ -58,7 +58,8 @@ def on_terminal(cli, *arguments, keys=None, **environ):
 
 def test_destructive_commands_hit_the_named_cluster_and_only_after_a_yes(shell):  # noqa: F811
     a, b = (shell.start_head("--include-dashboard=false") for _ in range(2))
-    backup, named = f"{shell.root}/a.backup", {"FTRAY_ADDRESS": a["address"]}
+    backup = f"{shell.root}/a.backup"
+    named = {"FTRAY_ADDRESS": a["address"]}
     shell.ask("heads", "backup", backup, **named)
     for cluster in (a, b):
         subprocess.run([sys.executable, "-c", CREATE, cluster["address"]], env=shell.environ, check=True)

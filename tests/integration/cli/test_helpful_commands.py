@@ -55,7 +55,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             patch.setenv(name, value)
         ftray.init(log_to_driver=False)  # An actor's line would land in a command's captured output.
         path = tmp_path_factory.mktemp("scene") / "hangs"
-        idle, busy = Keeper.options(name="idle").remote(), Keeper.options(name="busy").remote()
+        idle = Keeper.options(name="idle").remote()
+        busy = Keeper.options(name="busy").remote()
         group = placement_group([{"CPU": 1}])
         scene = [busy.hang.remote(path), busy.ping.remote(), ftray.put(bytes(1 << 20))]
         ftray.get([idle.ping.remote(), group.ready()])
@@ -80,7 +81,8 @@ def rows(words: str) -> list[dict]:
 
 @pytest.mark.parametrize("kind", ["tasks", "actors", "workers", "nodes", "placement-groups", "objects", "references"])
 def test_each_id_in_a_narrow_table_is_accepted_by_get_and_by_filters(cluster, kind):
-    first, table = rows(f"list {kind} -n 1")[0], run(f"list {kind} -n 1", COLUMNS="80").stdout
+    first = rows(f"list {kind} -n 1")[0]
+    table = run(f"list {kind} -n 1", COLUMNS="80").stdout
     keys = KINDS[listing.SOURCES.get(kind, kind).replace("-", "_")].keys
     columns = [each for each in listing._COLUMNS[kind] if each in ID_KINDS and first[each]]
     for column, shown in zip(columns, ID.findall(table), strict=True):
@@ -218,7 +220,8 @@ train("driver")
 
 def test_a_stopped_job_and_its_workers_get_the_grace_time(cluster, tmp_path):
     (tmp_path / "job.py").write_text(SAVES)
-    client, names = JobSubmissionClient(), ("driver", "task0", "task1", "actor")
+    client = JobSubmissionClient()
+    names = ("driver", "task0", "task1", "actor")
     job_id = client.submit_job(entrypoint=f"exec python {tmp_path}/job.py {tmp_path}")
     servers = [int(wait_for_text(tmp_path / f"{name}.pid")) for name in names]
     with pytest.raises(ValueError, match="grace time"):

@@ -14,7 +14,8 @@ import pytest
 from support.processes import ROOT
 
 SESSION = {"num_cpus": 1}
-UP, CURSOR_BACK = b"\x1b[1A", b"\x1b[?25h"
+UP = b"\x1b[1A"
+CURSOR_BACK = b"\x1b[?25h"
 
 
 def command(session: Any, *options: str) -> list[str]:

@@ -161,7 +161,8 @@ def test_the_key_value_store_is_bounded(local: bool, monkeypatch: pytest.MonkeyP
 
 
 def test_locations_name_the_nodes_with_a_copy(local: bool) -> None:
-    small, large = ftray.put(1), ftray.put(bytes(1 << 20))
+    small = ftray.put(1)
+    large = ftray.put(bytes(1 << 20))
     found = get_object_locations([small, large])
     assert found[small]["node_ids"] == []
     assert 0 < (found[small]["object_size"] or 0) < 100
@@ -200,7 +201,8 @@ def test_an_actor_that_ends_gracefully_shuts_down(local: bool, tmp_path: Path) -
         def __ray_shutdown__(self) -> None:
             self.path.touch()
 
-    killed, ended = Tidy.remote(tmp_path / "killed"), Tidy.remote(tmp_path / "ended")
+    killed = Tidy.remote(tmp_path / "killed")
+    ended = Tidy.remote(tmp_path / "ended")
     ftray.get(killed.__ray_ready__.remote())
     ftray.kill(killed)
     ended.__ray_terminate__.remote()

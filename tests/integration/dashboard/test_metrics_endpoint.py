@@ -31,7 +31,8 @@ class Page:
 
 
 def test_the_page_has_the_runtime_s_and_the_application_s_metrics():
-    early, seconds = Counter("early"), Histogram("seconds", boundaries=[1], tag_keys=("kind",))
+    early = Counter("early")
+    seconds = Histogram("seconds", boundaries=[1], tag_keys=("kind",))
     early.inc(3)
     seconds.set_default_tags({"kind": "a"})
 
@@ -51,7 +52,8 @@ def test_the_page_has_the_runtime_s_and_the_application_s_metrics():
     with Cluster(heads=1, nodes=0, head_num_cpus=2, fsync=False, include_dashboard=True) as cluster:
         assert httpx.get(f"{cluster.dashboard_urls[0]}/metrics", timeout=30, trust_env=False).status_code == 401
         cluster.connect()
-        holder, stored = Holder.remote(), ftray.put(bytes(1 << 20))
+        holder = Holder.remote()
+        stored = ftray.put(bytes(1 << 20))
         ftray.wait([*(work.remote(value) for value in (0, 1, 2, 3)), holder.ping.remote()], num_returns=5)
         waiting = ftray.remote(num_cpus=2)(lambda: None).remote()
         wait_until(lambda: (page := Page(cluster))("early_total") and page("seconds_count") == 4 and page("depth"))

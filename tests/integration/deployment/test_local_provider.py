@@ -73,7 +73,9 @@ def test_a_machine_is_launched_once_and_found_only_by_its_cluster(root: str, wai
 def test_the_last_machine_may_be_removed_during_a_listing_or_a_launch(
     root: str, waiting: Launch, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
-    folder, provider, original = Path(root, "machines", "c1"), provider_at(root), getattr(os, call)
+    folder = Path(root, "machines", "c1")
+    provider = provider_at(root)
+    original = getattr(os, call)
     folder.mkdir(parents=True)
 
     def remove_the_folder_first(path, *arguments):

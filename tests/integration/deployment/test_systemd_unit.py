@@ -69,7 +69,8 @@ def service(state: Path, options: str, token: str) -> Iterator[subprocess.Popen[
 
 @pytest.mark.heavy
 def test_a_head_and_a_node_report_readiness_and_a_stop_drains(tmp_path: Path) -> None:
-    port, token = free_ports(1)[0], secrets.token_hex(32)
+    port = free_ports(1)[0]
+    token = secrets.token_hex(32)
     head, node = (
         each.replace("a:6380,b:6380,c:6380", f"127.0.0.1:{port}").replace("--host a", "--host 127.0.0.1")
         for each in values("#START_OPTIONS", ENVIRONMENT_FILE)

@@ -23,7 +23,8 @@ def test_kept_links_are_shared_and_replaced_when_they_break(monkeypatch):
     with Cluster(heads=1, nodes=1, config={"heartbeat_timeout_ms": 600_000}) as cluster:
         with ClusterConnection(locate(cluster.address, cluster.session_root)) as connection:
             node = connection.read_all(Table.NODES)[bytes.fromhex(cluster.nodes[0].node_id)]
-            links, connect = [], Reactor.connect
+            links = []
+            connect = Reactor.connect
 
             def counted(reactor, endpoint, *rest):
                 link = connect(reactor, endpoint, *rest)
@@ -72,7 +73,8 @@ def test_a_machine_without_a_node_reaches_the_gcs_and_the_raylets(tmp_path, monk
             assert [reply.json()["node"]["node_id"] for reply in replies] == [node_id.hex() for node_id in nodes]
             assert missing.error
 
-            descriptors, connect = [], Reactor.connect
+            descriptors = []
+            connect = Reactor.connect
 
             def counted(*arguments, **more):
                 descriptors.append(len(os.listdir("/proc/self/fd")))

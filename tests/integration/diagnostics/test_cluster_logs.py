@@ -67,7 +67,8 @@ def run(*arguments):
 
 
 def test_files_of_all_nodes_are_listed_and_read(cluster, logs):
-    there, speaker = cluster.there.node_id, Speaker.remote()
+    there = cluster.there.node_id
+    speaker = Speaker.remote()
     pid = say(speaker, logs, "hello")
     assert len({row["node_id"] for row in logs.list(glob="raylet.*").files}) == 3
     assert [(log.node_id, log.name) for log in logs.find(pid=pid, suffix="out")] == [(there, f"worker-{pid}.out")]
@@ -106,7 +107,8 @@ def test_a_log_is_followed_across_rotation(cluster, logs):
     speaker = Speaker.remote()
     (log,) = logs.find(pid=say(speaker, logs, "first"), suffix="out")
     stream = logs.stream(log, lines=1, follow=True, interval_s=0.01)
-    got, lines = next(stream), [letter * (FILE_BYTES - 100) for letter in "abc"]
+    got = next(stream)
+    lines = [letter * (FILE_BYTES - 100) for letter in "abc"]
     for line in lines:
         say(speaker, logs, line)
     while not got.endswith(b"c\n"):

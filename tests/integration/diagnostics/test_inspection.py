@@ -145,7 +145,8 @@ class TestList:
         assert job["pid"] == os.getpid() and job["entrypoint"]
         assert [row["namespace"] for row in rows("drivers")] == [job["namespace"]]
 
-        late, large = ftray.remote(time.sleep).remote(1000), ftray.remote(os.urandom).remote(500_000)
+        late = ftray.remote(time.sleep).remote(1000)
+        large = ftray.remote(os.urandom).remote(500_000)
         expected = {("sleep", "RUNNING"), ("urandom", "FINISHED")}
         wait_until(lambda: expected <= {(row["name"], row["state"]) for row in rows("tasks")})
         [stored] = [row for row in rows("objects") if row["object_id"] == large.hex()]
@@ -226,7 +227,8 @@ class TestTimeline:
         assert bars["pid"]["dur"] >= 1
         # What happened stays; names of processes (M) come and go with spare workers.
         happened = {event["name"] for event in events if event["ph"] != "M"}
-        file, other = tmp_path / "trace.json", tmp_path / "other.json"
+        file = tmp_path / "trace.json"
+        other = tmp_path / "other.json"
         assert ftray.timeline(file) is None
         told = cli(monkeypatch, session, "timeline", "-o", str(other))["events"]
         for path in (file, other):

@@ -43,8 +43,10 @@ def test_prints_reach_the_terminal_with_a_prefix() -> None:
     ftray.shutdown()
     """
     with run_driver(code) as driver:
-        task, actor = driver.wait_for("task "), driver.wait_for("actor ")
-        out, err = driver.out.splitlines(), driver.err.splitlines()
+        task = driver.wait_for("task ")
+        actor = driver.wait_for("actor ")
+        out = driver.out.splitlines()
+        err = driver.err.splitlines()
         assert f"(speak pid={task}) out hello" in out
         assert f"(speak pid={task}) err hello" in err
         assert f"(first\\nsecond pid={task}) out named" in out

@@ -175,7 +175,8 @@ def test_actors_show_what_they_hold_and_burn(cluster, cli):
         async def burn(self, cpu_s):
             burn(cpu_s)
 
-    holder, burner = Holder.options(name="holder").remote(), Burner.options(name="burner").remote()
+    holder = Holder.options(name="holder").remote()
+    burner = Burner.options(name="burner").remote()
     ftray.get([holder.fill.remote(np.ones(100 * MIB, "u1")), burner.burn.remote(0.2)])
     assert state.summarize_tasks()["cluster"]["actor_usage"]["Burner"]["cpu_time_s"] >= 0.2
     burner.burn.remote(600)

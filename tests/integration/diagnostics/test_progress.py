@@ -39,7 +39,8 @@ def rows(output: bytes) -> list[str]:
 def test_a_bar_stays_below_the_output_of_workers(tmp_path):
     ours, theirs = pty.openpty()
     environ = {**os.environ, "FTRAY_PROGRESS": "1", "TERM": "xterm", "PYTHONPATH": os.pathsep.join(sys.path)}
-    command, output = [sys.executable, "-c", PROGRAM, str(tmp_path)], b""
+    command = [sys.executable, "-c", PROGRAM, str(tmp_path)]
+    output = b""
     with (
         subprocess.Popen(command, stdout=theirs, stderr=theirs, env=environ),
         open(ours, "rb", buffering=0) as terminal,

@@ -58,7 +58,8 @@ def test_commands_find_and_cancel_a_task_of_another_node(cluster, cli, tmp_path)
         print("about to fail", flush=True)
         raise KeyError(ESCAPE)
 
-    failed, running = broken.remote(), hang.remote(tmp_path / "begun")
+    failed = broken.remote()
+    running = hang.remote(tmp_path / "begun")
     ftray.wait([failed])
     wait_for_file(tmp_path / "begun")
     (row,) = cli("list", "tasks", "--filter", "state=RUNNING", "--json")["rows"]

@@ -23,7 +23,9 @@ def get(refs):
 class Counter:
     def __init__(self, folder):
         with open(folder / "constructed", "x"):
-            self.folder, self.count, self.lock = folder, 0, threading.Lock()
+            self.folder = folder
+            self.count = 0
+            self.lock = threading.Lock()
 
     def __getstate__(self):
         return self.folder, self.count
@@ -157,7 +159,8 @@ class Account:
 
 
 def test_a_transfer_arrives_once_when_its_sender_is_killed(session, tmp_path):
-    alice, bob = Account.remote(), Account.remote()
+    alice = Account.remote()
+    bob = Account.remote()
     os.kill(get(alice.send.remote(bob, 30, tmp_path / "go")), signal.SIGKILL)
     get(alice.deposit.remote(0))
     (tmp_path / "go").touch()

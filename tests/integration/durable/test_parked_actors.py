@@ -80,7 +80,9 @@ def replace_head(mixed: MixedCluster, head, pid: int, keep_folder: bool) -> None
 
 @pytest.mark.timeout(180)
 def test_an_actor_whose_module_is_gone_is_exported_given_new_code_and_backed_up(tmp_path, cluster):  # noqa: F811
-    head, old, new = cluster.start_only_head(ROOT), tmp_path / "old", tmp_path / "new"
+    head = cluster.start_only_head(ROOT)
+    old = tmp_path / "old"
+    new = tmp_path / "new"
     for folder in (old, new):
         folder.mkdir()
         (folder / "entries.py").write_text(ENTRIES)
@@ -109,7 +111,8 @@ def test_an_actor_whose_module_is_gone_is_exported_given_new_code_and_backed_up(
 
 @pytest.mark.timeout(120)
 def test_the_state_files_and_backups_of_the_release_before_parking_are_used(tmp_path, cluster):  # noqa: F811
-    release, backup = extract("5f46064", tmp_path), str(tmp_path / "backup")
+    release = extract("5f46064", tmp_path)
+    backup = str(tmp_path / "backup")
     (tmp_path / "code").mkdir()
     (tmp_path / "code" / "entries.py").write_text(ENTRIES)
     head = cluster.start_only_head(release)

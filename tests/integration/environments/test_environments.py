@@ -99,7 +99,8 @@ def test_warning_filters_in_the_variables_hold_in_the_worker() -> None:
 
 
 def test_a_worker_serves_one_environment_only() -> None:
-    one, two = {"env_vars": {"N": "1"}}, {"env_vars": {"N": "2"}, "config": {"setup_timeout_seconds": 100}}
+    one = {"env_vars": {"N": "1"}}
+    two = {"env_vars": {"N": "2"}, "config": {"setup_timeout_seconds": 100}}
     first, none, second, again, same = (
         ftray.get(call.options(num_cpus=2, runtime_env=env).remote(os.getpid))  # one lease at a time
         for env in (one, None, two, one, {**two, "config": {}})
@@ -190,7 +191,8 @@ def test_a_package_that_cannot_be_made_fails_the_call(tmp_path: Path, kind: str)
     elif kind == "too large":
         with open(write(tmp_path / "x/big.bin", ""), "wb") as file:
             file.truncate(200 << 20)
-        error, words = RuntimeEnvSetupError, r"more than 104,857,600 bytes.*big\.bin"
+        error = RuntimeEnvSetupError
+        words = r"more than 104,857,600 bytes.*big\.bin"
     elif kind == "no zip":
         fields["working_dir"] = str(write(tmp_path / "x.zip", "text"))
         words = "is no zip file"

@@ -67,7 +67,8 @@ def call(name, method):
 
 @pytest.mark.slow
 def test_a_backup_is_restored_onto_the_same_and_onto_a_new_cluster(tmp_path):
-    file, folder = tmp_path / "cluster.backup", tmp_path / "project"
+    file = tmp_path / "cluster.backup"
+    folder = tmp_path / "project"
     folder.mkdir()
     (folder / "data.txt").write_text("packaged")
     with Cluster(heads=3, nodes=1, fsync=False) as cluster:
@@ -109,7 +110,8 @@ def test_a_backup_is_restored_onto_the_same_and_onto_a_new_cluster(tmp_path):
 
 @pytest.mark.slow
 def test_submitted_jobs_are_restored_and_later_ones_stopped(tmp_path, monkeypatch):
-    file, gate = tmp_path / "cluster.backup", tmp_path / "gate"
+    file = tmp_path / "cluster.backup"
+    gate = tmp_path / "gate"
     waits = f"echo started; until test -e {gate}; do sleep 0.1; done; cat data.txt"
     (tmp_path / "project").mkdir()
     (tmp_path / "project" / "data.txt").write_text("packaged")

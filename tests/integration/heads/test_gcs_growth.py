@@ -14,7 +14,8 @@ from ftray.worker.rpc.function_table import FUNCTIONS
 
 def keys() -> set[str]:
     """The namespaces of all keys, but for what there is of the running program itself."""
-    core, found = get_core(), []
+    core = get_core()
+    found = []
     with core.runtime.lock:
         core.gcs.client.read_all(Table.KV, found.append)
         core.runtime.flush()

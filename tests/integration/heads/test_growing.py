@@ -35,7 +35,8 @@ say(ftray.get(ftray.get_actor("counter").add.remote(), timeout=30))
 
 @pytest.mark.slow
 def test_a_single_head_is_given_two_more_and_keeps_its_state():
-    ports, pids = free_ports(3), {}
+    ports = free_ports(3)
+    pids = {}
     first = f"127.0.0.1:{ports[0]}"
 
     def begin(*words):

@@ -40,7 +40,8 @@ def cluster() -> Iterator[Cluster]:
 
 def put(key: str) -> Result:
     """A write to the GCS of the program's own cluster; waits until it is acknowledged."""
-    core, results = get_core(), []
+    core = get_core()
+    results = []
     with core.runtime.lock:
         core.gcs.command(KvPut("test", key.encode(), b"v", False), results.append)
         core.runtime.flush()
@@ -50,7 +51,8 @@ def put(key: str) -> Result:
 
 
 def read(key: str) -> bytes | None:
-    core, found = get_core(), []
+    core = get_core()
+    found = []
     with core.runtime.lock:
         core.gcs.read_kv("test", key.encode(), found.append)
         core.runtime.flush()
@@ -170,7 +172,9 @@ class Client:
         self._thread.start()
 
     def _ask(self, begin: Any) -> Any:
-        core, found, there = get_core(), [], threading.Event()
+        core = get_core()
+        found = []
+        there = threading.Event()
         with core.runtime.lock:
             begin(core.gcs, lambda answer: (found.append(answer), there.set()))
             core.runtime.flush()
@@ -202,7 +206,8 @@ def test_a_rolling_restart_costs_no_request(cluster: Cluster) -> None:
     """Each head twice, the leader whenever it has not had its turn; writes, reads and lookups go on, none fails."""
     clients = [Client.remote(f"client{number}") for number in range(3)]
     named = Counter.options(name="rolling").remote()
-    lookups, stop = [0], threading.Event()
+    lookups = [0]
+    stop = threading.Event()
 
     def look_up() -> None:
         while not stop.is_set():
@@ -246,7 +251,8 @@ def test_a_rolling_restart_costs_no_request(cluster: Cluster) -> None:
         kv_key("roll", b"client%d-%d" % (number, each)) for number, (count, _) in enumerate(answers)
         for each in range(count)
     }  # fmt: skip
-    core, listed = get_core(), list[dict[bytes, Any]]()
+    core = get_core()
+    listed = list[dict[bytes, Any]]()
     with core.runtime.lock:
         core.gcs.client.read_all(Table.KV, listed.append)
         core.runtime.flush()
@@ -260,7 +266,8 @@ def test_a_rolling_restart_costs_no_request(cluster: Cluster) -> None:
 @pytest.mark.slow
 def test_heads_are_drained_while_the_others_are_a_majority(cluster: Cluster) -> None:
     index = cluster.leader()
-    first, second = cluster.heads[index], cluster.heads[index - 1]
+    first = cluster.heads[index]
+    second = cluster.heads[index - 1]
     assert first is not None and second is not None
     assert ftray_command(cluster, "drain", first.node_id)["ended"]
     assert "a head that the cluster needs" in ftray_command(cluster, "drain", second.node_id, code=1)["error"]
@@ -366,7 +373,8 @@ def test_a_head_is_added_leads_and_is_removed(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 def test_changes_succeed_if_the_leaders_answer_is_lost(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    ask, lost = heads_cli._Heads.ask, []
+    ask = heads_cli._Heads.ask
+    lost = []
 
     def lose_answer(self: Any, head: str, what: str, **arguments: Any) -> Any:
         answer = ask(self, head, what, **arguments)

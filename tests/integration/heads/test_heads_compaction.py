@@ -18,7 +18,8 @@ KEYS = 10
 
 
 def put(key: str, value: bytes) -> Result:
-    core, results = get_core(), []
+    core = get_core()
+    results = []
     with core.runtime.lock:
         core.gcs.command(KvPut("large", key.encode(), value), results.append)
         core.runtime.flush()
@@ -36,7 +37,8 @@ def test_compactions_under_writes_change_no_leader_and_fail_no_request() -> None
         def statuses() -> list[dict[str, Any]]:
             return [cluster.ask_head(index) for index in range(3)]
 
-        leader, before = cluster.leader(), statuses()
+        leader = cluster.leader()
+        before = statuses()
         assert [status["snapshot_index"] for status in before] == [0, 0, 0]
         small: list[Result] = []
         stop = threading.Event()

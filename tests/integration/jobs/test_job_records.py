@@ -20,7 +20,9 @@ OUTPUT = "".join(f"{number}\n" for number in range(1, 200_001))
 
 
 def output_of(connection, job_id):
-    logs, texts, cursor = JobLogs(connection), [], ""
+    logs = JobLogs(connection)
+    texts = []
+    cursor = ""
     while not (chunk := logs.read(job_id, cursor)).done:
         texts.append(chunk.text)
         cursor = chunk.cursor
@@ -35,7 +37,8 @@ def test_output_is_read_from_a_copy_and_outlives_the_drain_of_all_its_nodes():
         finished(client, job_id)
         job = JobTable(connection).get(job_id)
         (attempt,) = job.attempts
-        name, head = job.log_name(attempt.incarnation), cluster.heads[0]
+        name = job.log_name(attempt.incarnation)
+        head = cluster.heads[0]
         head_logs = Path(head.session_dir, "logs", "jobs")
         connection.query([(cluster.endpoints[0], "job_log_delete", {"names": [name]})], 10.0)
 
@@ -61,7 +64,8 @@ def test_a_failed_job_is_failed_also_without_a_majority():
         assert finished(client, job_id)[0].status == "FAILED"
 
         def statuses():
-            history, listed = cli(cluster, "--json", group="history"), cli(cluster, "jobs", "--json", group="list")
+            history = cli(cluster, "--json", group="history")
+            listed = cli(cluster, "jobs", "--json", group="list")
             return [row["status"] for row in (*json.loads(history.stdout)["jobs"], *json.loads(listed.stdout)["rows"])]
 
         eventually(lambda: statuses() == ["FAILED", "FAILED"])

@@ -163,7 +163,8 @@ def test_a_restarted_job_that_fails_has_one_outcome_everywhere(cluster: Cluster,
         "sys.exit(-1)"
     )
     words = ("submit", "--submission-id", "twice", "--max-restarts", "-1", "--", "python", str(tmp_path / "main.py"))
-    first, again = cli(cluster, *words), cli(cluster, *words)
+    first = cli(cluster, *words)
+    again = cli(cluster, *words)
     assert (first.returncode, again.returncode) == (255, 255)
     assert "ftray.init() ignores num_cpus" in first.stdout
     assert ("submitted successfully" in again.stdout, "nothing was started" in again.stderr) == (False, True)
@@ -312,7 +313,8 @@ def test_a_head_may_die_after_any_write(
 ) -> None:
     request = JobRequest(entrypoint=f"echo ran >> {tmp_path}/runs", submission_id=f"crash-{writes}")
     with connect(cluster) as dying:
-        command, left = dying.command, iter(range(writes))
+        command = dying.command
+        left = iter(range(writes))
 
         def limited(each: Any) -> Any:
             if next(left, None) is None:
@@ -409,7 +411,8 @@ def test_jobs_whose_node_dies_restart_or_fail_and_keep_their_logs() -> None:
         client = client_of(cluster)
         command = "echo ready $$; sleep 600"
         done = client.submit_job(entrypoint="seq 20000")
-        fails, restarts = client.submit_job(entrypoint=command), client.submit_job(entrypoint=command, max_restarts=1)
+        fails = client.submit_job(entrypoint=command)
+        restarts = client.submit_job(entrypoint=command, max_restarts=1)
         whole = finished(client, done)[1]
         followers = [client.follow_job_logs(each) for each in (fails, restarts)]
         seen = [read_until(each, "\n") for each in followers]
@@ -451,7 +454,8 @@ def test_a_job_on_a_fenced_node_is_killed_when_it_restarts_elsewhere() -> None:
 @slow
 def test_a_stop_request_ends_a_job_that_cannot_be_placed_again() -> None:
     with Cluster(heads=1, nodes=0, include_dashboard=True, fsync=False) as cluster:
-        client, node = client_of(cluster), cluster.add_node(resources={"only": 1})
+        client = client_of(cluster)
+        node = cluster.add_node(resources={"only": 1})
         job_id = client.submit_job(entrypoint="echo $$; sleep 600", entrypoint_resources={"only": 1}, max_restarts=1)
         supervisor = psutil.Process(int(read_until(client.follow_job_logs(job_id), "\n"))).parents()[1]
         freeze(supervisor.pid)
@@ -463,7 +467,8 @@ def test_a_stop_request_ends_a_job_that_cannot_be_placed_again() -> None:
 @slow
 def test_a_drain_lets_a_job_finish(tmp_path: Path) -> None:
     with Cluster(heads=1, nodes=1, include_dashboard=True, fsync=False) as cluster, connect(cluster) as connection:
-        client, node_id = client_of(cluster), cluster.nodes[0].node_id
+        client = client_of(cluster)
+        node_id = cluster.nodes[0].node_id
         os.mkfifo(tmp_path / "go")
         job_id = client.submit_job(entrypoint=f"echo ready; cat {tmp_path}/go")
         read_until(client.follow_job_logs(job_id), "ready")

@@ -41,7 +41,9 @@ sys.exit(5)
 
 def test_a_job_is_followed_while_the_leader_and_then_its_machine_lose_power() -> None:
     with network(6) as machines:
-        heads, nodes, laptop = machines[:3], machines[3:5], machines[5]
+        heads = machines[:3]
+        nodes = machines[3:5]
+        laptop = machines[5]
         address = ",".join(f"{each.address}:6380" for each in heads)
 
         def start(machine: Machine) -> None:

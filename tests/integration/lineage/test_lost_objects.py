@@ -102,7 +102,8 @@ def test_a_result_is_made_again(doomed: Doomed, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_what_is_damaged_on_another_nodes_disk_is_made_again(doomed: Doomed, tmp_path: Path) -> None:
-    path, count = tmp_path / "runs", 1_250_000
+    path = tmp_path / "runs"
+    count = 1_250_000
     made = [numbers.remote(str(path), count, number) for number in range(10)]  # more than its store holds
     ready(*made)
     folder = Path(doomed.node.session_dir, "spill")
@@ -117,7 +118,8 @@ def test_what_is_damaged_on_another_nodes_disk_is_made_again(doomed: Doomed, tmp
 
 
 def test_running_tasks_and_actors_go_on_elsewhere(doomed: Doomed, tmp_path: Path) -> None:
-    begun, path = tmp_path / "begun", tmp_path / "end"
+    begun = tmp_path / "begun"
+    path = tmp_path / "end"
 
     @ftray.remote(**THERE)
     def until() -> str:

@@ -12,7 +12,8 @@ import pytest
 import ftray
 from ftray.cluster_utils import Cluster
 
-PARTS, KEYS = 8, 150_000
+PARTS = 8
+KEYS = 150_000
 TOP = 1 << 40
 
 

@@ -93,7 +93,8 @@ class Terminal:
 
     def expect(self, prints: str, then_exit: bool) -> dict[str, str]:
         """Reads the output up to the end of `prints`, or of the command. Returns the values of its `<word>`s."""
-        wanted, output = pattern(prints), ""
+        wanted = pattern(prints)
+        output = ""
         while then_exit or not wanted.fullmatch(output):
             line = self._shell.read("")
             if line.startswith(EXIT):
@@ -115,7 +116,8 @@ def test_the_commands_work_as_written(page: str) -> None:
             machine.run("hostname", name or "laptop")
             machine.names |= {other or "laptop": each.address for other, each in machines.items()}
         terminals = {name: Terminal(machine) for name, machine in machines.items()}
-        first, values = terminals[PAGES[page][0]], {}
+        first = terminals[PAGES[page][0]]
+        values = {}
         for step in page_steps(page):
             if isinstance(step, Save):
                 first.save(step.name, step.code)

@@ -185,7 +185,8 @@ def test_a_small_result_of_a_retry_leaves_no_large_copy_behind(tmp_path: Path) -
             from ftray.worker.runtime.context import current_task
 
             # The first return is sealed, and the worker dies before it replies.
-            core, context = get_core(), current_task.get()
+            core = get_core()
+            context = current_task.get()
             assert context is not None
             owner = bytes.fromhex((tmp_path / "owner").read_text())
             core.objects.write(context.task_id + bytes(4), serialize(bytes(MB)), owner, keep=False)

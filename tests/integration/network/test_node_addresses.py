@@ -102,7 +102,9 @@ def test_a_head_and_a_node_behind_port_mappings(machines: list[Machine]) -> None
 @pytest.mark.parametrize("host", ["0.0.0.0", "head"])
 def test_loopback_is_not_advertised_to_other_machines(machines: list[Machine], host: str) -> None:
     head, node, _ = machines
-    head.names["head"], node.names["head"], node.names["myself"] = "127.0.1.1", head.address, "127.0.1.1"
+    head.names["head"] = "127.0.1.1"
+    node.names["head"] = head.address
+    node.names["myself"] = "127.0.1.1"
     finish(launch(head, "--head", "--host", host))
     finish(launch(head, "--address", "localhost:6380"))
     assert "loopback" in start(node, "--address", "head:6380", "--host", "127.0.0.1")["error"]

@@ -14,7 +14,8 @@ from support.machines import OUTAGES, Machine, Program, network, outage
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
-SHORT_S, LONG_S = 8.0, 45.0
+SHORT_S = 8.0
+LONG_S = 45.0
 Machines = dict[str, Machine]
 
 PRELUDE = """

@@ -60,7 +60,8 @@ def test_what_can_moves_and_the_rest_waits_until_it_is_over(cluster: LayeredClus
     ftray.wait([stored], fetch_local=False)
     moves = stuck_once.options(**there(cluster, True)).remote(tmp_path / "moves")
     dies = stuck_once.options(**there(cluster, False)).remote(tmp_path / "dies")
-    _, doomed = begun(tmp_path / "moves"), begun(tmp_path / "dies")
+    _ = begun(tmp_path / "moves")
+    doomed = begun(tmp_path / "dies")
     cluster.board.hold("apart", [Condition("cut", "node 0", "node 1")])
     del stored
     os.kill(doomed, signal.SIGKILL)

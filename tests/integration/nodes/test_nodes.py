@@ -153,7 +153,8 @@ def held_up(at: str, path: str) -> str:
 
 def test_what_queues_behind_long_tasks_moves_to_a_node_that_runs_dry(cluster: Cluster, tmp_path: Path) -> None:
     ftray.get([held_up.remote("", "") for _ in range(100)], timeout=LIMIT_S)  # known as quick: many go to one worker
-    free, path = cluster.nodes[2].node_id, tmp_path / "go on"
+    free = cluster.nodes[2].node_id
+    path = tmp_path / "go on"
     refs = [held_up.remote(free, str(path)) for _ in range(100)]
     done, held = ftray.wait(refs, num_returns=96, timeout=LIMIT_S)
     assert len(done) == 96 and set(ftray.get(done, timeout=LIMIT_S)) == {free}
@@ -170,7 +171,8 @@ def test_a_task_goes_to_its_arguments(cluster: Cluster) -> None:
 
 
 def test_what_no_node_has_is_said(cluster: Cluster) -> None:
-    large, nowhere = where.options(num_cpus=9).remote(), where.options(resources={"nowhere": 1}).remote()
+    large = where.options(num_cpus=9).remote()
+    nowhere = where.options(resources={"nowhere": 1}).remote()
     with pytest.raises(ftray.exceptions.TaskUnschedulableError, match="9 CPU requested .* 4 nodes has is 2 CPU"):
         ftray.get(large, timeout=LIMIT_S)
     with pytest.raises(ftray.exceptions.TaskUnschedulableError, match="none of the 4 nodes has any nowhere"):

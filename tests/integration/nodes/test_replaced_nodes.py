@@ -28,7 +28,8 @@ def cluster():
 
 
 def cli(cluster, *words):
-    command, environ = [sys.executable, "-m", "ftray.cli", *words], os.environ | cluster.environ
+    command = [sys.executable, "-m", "ftray.cli", *words]
+    environ = os.environ | cluster.environ
     return subprocess.run(command, env=environ, capture_output=True, text=True, check=True).stdout
 
 

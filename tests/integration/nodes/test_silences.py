@@ -78,7 +78,8 @@ def test_a_driver_in_one_long_call_keeps_its_objects() -> None:
 
 
 def test_who_reads_nothing_gets_everything_in_the_end(tmp_path: Path) -> None:
-    callee, caller = Keeper.remote(), Keeper.remote()
+    callee = Keeper.remote()
+    caller = Keeper.remote()
     pids = ftray.get([callee.pid.remote(), caller.pid.remote()], timeout=TIMEOUT_S)
     part = ftray.put(bytes(90_000))
     with stopped(pids[0]):
@@ -93,8 +94,10 @@ def test_who_reads_nothing_gets_everything_in_the_end(tmp_path: Path) -> None:
 
 
 def test_what_no_message_may_carry_is_refused_or_goes_another_way() -> None:
-    keeper, part = Keeper.remote(), bytes(90_000)
-    pid, ref = ftray.get(keeper.pid.remote(), timeout=TIMEOUT_S), ftray.put(part)
+    keeper = Keeper.remote()
+    part = bytes(90_000)
+    pid = ftray.get(keeper.pid.remote(), timeout=TIMEOUT_S)
+    ref = ftray.put(part)
     echo = ftray.remote(max_retries=0)(lambda *parts: parts)
     for call in (keeper.echo, echo):
         with pytest.raises(ValueError, match="frame_bytes_max is 2,000,000"):

@@ -233,7 +233,9 @@ def random_program(rng, done, retries):
     live = []
     while not done.is_set():
         inputs = rng.sample(live, min(len(live), rng.choice([0, 1, 1, 2])))
-        count, salt, size = rng.choice([1, 1, 2, 3]), rng.randrange(251), rng.choice([1, LARGE, LARGE])
+        count = rng.choice([1, 1, 2, 3])
+        salt = rng.randrange(251)
+        size = rng.choice([1, LARGE, LARGE])
         arguments = rng.choice([0, 0.01, 0.2]), count, salt, size, *(ref for ref, _ in inputs)
         if rng.random() < 0.15:
             refs = list(generate.options(max_retries=rng.choice(retries)).remote(*arguments))
@@ -251,7 +253,9 @@ def random_program(rng, done, retries):
 @pytest.mark.parametrize("seed", range(*map(int, os.environ.get("FTRAY_TEST_SEEDS", "0..2").split(".."))))
 def test_random_task_graphs_are_right_under_overlapping_outages(seed):
     """With odd seeds nodes are replaced too. The short heartbeat limit packs more suspicions into a run."""
-    kills, done, rng = seed % 2, threading.Event(), random.Random(seed)
+    kills = seed % 2
+    done = threading.Event()
+    rng = random.Random(seed)
 
     def nemesis():
         try:

@@ -93,7 +93,8 @@ def test_an_object_that_is_lost_before_it_is_read_is_waited_for_again() -> None:
         entry = core.runtime.entries[ref.binary()]
         known = entry.value
         with core.runtime.lock:
-            entry.state, entry.value = PENDING, None
+            entry.state = PENDING
+            entry.value = None
         for _ in range(5):
             await asyncio.sleep(0)
         assert not waiting.done()

@@ -63,6 +63,7 @@ def test_a_priority_is_a_finite_number(value, error):
 
 @pytest.mark.parametrize("size", [1, 4 * PART_BYTES, 5 * PART_BYTES + 3])
 def test_a_parallel_copy_writes_exactly_its_range(size):
-    data, target = np.random.default_rng(0).bytes(size), bytearray(size + 10)
+    data = np.random.default_rng(0).bytes(size)
+    target = bytearray(size + 10)
     copy_in_parallel(memoryview(target), 7, data)
     assert target == bytes(7) + data + bytes(3)

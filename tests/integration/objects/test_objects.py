@@ -171,7 +171,8 @@ def test_wait_for_duplicates_is_refused() -> None:
 
 def test_what_was_left_can_be_waited_for_again_and_is_looked_through_when_it_was_changed() -> None:
     refs = [ftray.put(i) for i in range(6)]
-    waiting, taken = refs, []
+    waiting = refs
+    taken = []
     while waiting:
         ready, waiting = ftray.wait(waiting)
         taken += ready
@@ -358,7 +359,8 @@ def test_top_level_references_are_resolved_and_nested_ones_are_not() -> None:
     def look(a: Any, b: Any, *, c: Any) -> Any:
         return a, isinstance(b[0], ftray.ObjectRef), ftray.get(b), type(c["x"]).__name__, ftray.get(c["x"])
 
-    ref, big = ftray.put("small"), ftray.put(bytes(200_000))
+    ref = ftray.put("small")
+    big = ftray.put(bytes(200_000))
     a, nested, values, kind, length = ftray.get(look.remote(ref, [ref, big], c={"x": big}))
     assert (a, nested, kind) == ("small", True, "ObjectRef")
     assert values[0] == "small"
@@ -424,7 +426,8 @@ def test_an_error_reaches_whoever_borrows_it() -> None:
 
 
 def test_references_compare_hash_and_print() -> None:
-    a, b = ftray.put(1), ftray.put(1)
+    a = ftray.put(1)
+    b = ftray.put(1)
     got = ftray.get(ftray.put([a]))[0]
     assert got == a
     assert got != b

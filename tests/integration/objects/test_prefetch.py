@@ -67,8 +67,10 @@ def test_to_all_nodes_or_some(cluster: Cluster) -> None:
 
 def test_results_are_brought_when_they_are_there(cluster: Cluster, tmp_path: Path) -> None:
     path = tmp_path / "begin"
-    made, failed = made_at_b.remote(str(path)), made_at_b.remote(str(path), 0)
-    future, bad = prefetch(made), prefetch([made, failed])
+    made = made_at_b.remote(str(path))
+    failed = made_at_b.remote(str(path), 0)
+    future = prefetch(made)
+    bad = prefetch([made, failed])
     assert not future.done() and not bad.done()
     path.touch()
     future.result(LIMIT_S)

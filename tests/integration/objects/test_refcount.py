@@ -64,7 +64,8 @@ def keeper() -> Any:
 
 
 def test_the_check_sees_what_is_held() -> None:
-    small, large = ftray.put(1), ftray.put(bytes(LARGE))
+    small = ftray.put(1)
+    large = ftray.put(bytes(LARGE))
     found = held()
     assert small.hex() in found["entries"]
     assert large.hex() in found["entries"]
@@ -129,7 +130,8 @@ def test_arguments_by_reference_and_by_value() -> None:
     def size(a: Any, box: Any = None) -> int:
         return len(a)
 
-    small, large = ftray.put(bytes(10)), ftray.put(bytes(LARGE))
+    small = ftray.put(bytes(10))
+    large = ftray.put(bytes(LARGE))
     refs = [size.remote(small), size.remote(large, [small, large]), size.remote(bytes(LARGE)), size.remote(large)]
     del small, large
     assert ftray.get(refs) == [10, LARGE, LARGE, LARGE]
@@ -259,7 +261,8 @@ def test_objects_of_an_actor_that_the_driver_borrows() -> None:
 
 
 def test_an_object_handed_from_borrower_to_borrower() -> None:
-    first, second = keeper(), keeper()
+    first = keeper()
+    second = keeper()
 
     @ftray.remote
     def hand_over(a: Any, b: Any) -> None:
@@ -287,7 +290,8 @@ def test_the_owner_dies_before_its_borrowers() -> None:
         def pid(self) -> int:
             return os.getpid()
 
-    maker, actor = Maker.remote(), keeper()
+    maker = Maker.remote()
+    actor = keeper()
     box = ftray.get(maker.make.remote())
     ftray.get(actor.keep.remote(box))
     pid = ftray.get(maker.pid.remote())

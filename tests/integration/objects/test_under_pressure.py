@@ -59,7 +59,8 @@ def test_what_is_ready_in_the_store_is_read_without_a_timeout(session: Any) -> N
 
 def test_get_of_what_an_owner_known_to_be_dead_owned_fails_at_once(session: Any) -> None:
     """The answer comes while the objects are still being asked for."""
-    owner, reader = Owner.remote(), Reader.remote()
+    owner = Owner.remote()
+    reader = Reader.remote()
     refs = ftray.get(owner.put.remote(6))
     pid = ftray.get(owner.pid.remote())
     ftray.kill(owner)

@@ -28,7 +28,8 @@ from ftray.wire.releases import PREVIOUS
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.alone, pytest.mark.timeout(900)]
 
 PROGRAMS = upgrade_programs.__file__
-HEADS, WORKERS = ("head0", "head1", "head2"), ("worker0", "worker1", "worker2")
+HEADS = ("head0", "head1", "head2")
+WORKERS = ("worker0", "worker1", "worker2")
 DETACHED = {*LEDGERS, "account", "teller", "vault", "idle"}
 """The names of the detached durable actors."""
 RECORDED_BY = {

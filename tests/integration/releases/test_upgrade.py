@@ -163,7 +163,8 @@ def test_detached_actors_restart_from_the_journal_of_an_earlier_release(
 ) -> None:
     if commit == RELEASES[0] and not hasattr(os, "memfd_create"):
         pytest.skip("the first release does not run on this build of Python")
-    release, address = extract(commit, tmp_path), cluster.heads[0]
+    release = extract(commit, tmp_path)
+    address = cluster.heads[0]
     expected = str([9, 45, "m", "full", "text"])
     head = cluster.start_only_head(release)
     pid = wait_ready(head)

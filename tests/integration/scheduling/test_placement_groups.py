@@ -123,7 +123,8 @@ def test_what_no_node_could_hold_waits_and_says_why(cluster: Cluster) -> None:
 def test_bundles_of_a_dead_node_move_and_the_others_stay(cluster: Cluster) -> None:
     group_id = cluster.create({"CPU": 1.0}, {"CPU": 1.0}, strategy="SPREAD")
     before = cluster.until_state(group_id, GroupState.CREATED)
-    head, other = cluster.head.ready["node_id"], cluster.other.ready["node_id"]
+    head = cluster.head.ready["node_id"]
+    other = cluster.other.ready["node_id"]
     assert sorted(each.node_id.hex() for each in before.bundles) == sorted((head, other))
     os.kill(cluster.other.pid, signal.SIGKILL)
     after = cluster.until(group_id, lambda each: each.state is GroupState.CREATED and each.attempt > before.attempt)

@@ -203,8 +203,10 @@ def test_a_group_that_loses_a_node_gets_its_bundles_back(cluster: Cluster, tmp_p
 
 
 def test_functions_run_as_before_when_their_classes_were_forgotten(cluster: Cluster) -> None:
-    group, removed = placement_group([{"CPU": 1}]), placement_group([{"CPU": 1}])
-    in_group, in_removed = where.options(**inside(group)), where.options(**inside(removed))
+    group = placement_group([{"CPU": 1}])
+    removed = placement_group([{"CPU": 1}])
+    in_group = where.options(**inside(group))
+    in_removed = where.options(**inside(removed))
     options = {"num_cpus": 0, "label_selector": {"zone": "b"}, "runtime_env": {"env_vars": {"SHOP": "7"}}}
     shop = ftray.remote(**options)(lambda: (here(), os.environ["SHOP"]))
     before = value([in_group.remote(), shop.remote()])

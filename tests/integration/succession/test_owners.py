@@ -228,7 +228,8 @@ def test_what_runs_for_a_parent_that_crashed_is_ended(tmp_path: Path) -> None:
         crash()
 
     for lends in (False, True):
-        keeper, mark = Keeper.remote(), tmp_path / str(lends)
+        keeper = Keeper.remote()
+        mark = tmp_path / str(lends)
         with pytest.raises(exceptions.WorkerCrashedError):
             ftray.get(parent.options(num_cpus=0).remote(keeper, lends, str(mark)), timeout=GET_S)
         assert ftray.get(child.remote(5), timeout=GET_S) == 5

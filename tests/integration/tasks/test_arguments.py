@@ -41,7 +41,9 @@ class Sizes:
 
 
 def test_each_argument_is_pickled_once_whatever_its_size() -> None:
-    small, large, other = Rows(3), Rows(60_000), Rows(50_000)
+    small = Rows(3)
+    large = Rows(60_000)
+    other = Rows(50_000)
     assert ftray.get(sizes.remote(large)) == [60_000]
     assert ftray.get(sizes.remote(small, 7, large, "x" * 200_000, np.ones(30_000), ftray.put("ab"), last=other)) == [
         3, 7, 60_000, 200_000, 30_000, 2, 50_000,

@@ -97,7 +97,8 @@ def test_exceptions_with_odd_constructors() -> None:
     class Two(Exception):
         def __init__(self, a: int, b: int) -> None:
             super().__init__("odd")
-            self.a, self.b = a, b
+            self.a = a
+            self.b = b
 
     class Keyword(RuntimeError):
         def __init__(self, *, name: str) -> None:

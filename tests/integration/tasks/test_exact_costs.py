@@ -225,7 +225,8 @@ def python_calls_per_task(outstanding: int) -> float:
 
 def test_a_task_costs_the_same_however_many_are_outstanding() -> None:
     steady(nothing.remote)
-    few, many = python_calls_per_task(100), python_calls_per_task(20_000)
+    few = python_calls_per_task(100)
+    many = python_calls_per_task(20_000)
     assert many <= few * 1.15 + 1, f"{few:.1f} Python calls a task with 100 outstanding, {many:.1f} with 20,000"
 
 
@@ -245,7 +246,8 @@ def test_a_queued_task_costs_the_same_behind_many_others() -> None:
     def blocked(_: Any) -> None:
         sum(range(3_000_000))
 
-    few, many = calls(100), calls(20_000)
+    few = calls(100)
+    many = calls(20_000)
     assert many <= few * 1.15 + 1, f"{few:.1f} Python calls a submission behind 100 tasks, {many:.1f} behind 20,000"
 
 

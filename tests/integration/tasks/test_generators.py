@@ -213,7 +213,9 @@ def test_wait_takes_generators_among_references(tmp_path: Path) -> None:
         wait_for_file(tmp_path / name)
         yield name
 
-    slow, fast, ref = when.remote("slow"), when.remote("fast"), count.options(num_returns=2).remote(2)[1]
+    slow = when.remote("slow")
+    fast = when.remote("fast")
+    ref = count.options(num_returns=2).remote(2)[1]
     assert ftray.wait([slow, fast, ref], num_returns=1, timeout=20) == ([ref], [slow, fast])
     (tmp_path / "fast").touch()
     assert ftray.wait([slow, fast], timeout=20) == ([fast], [slow])
@@ -387,7 +389,8 @@ class UnderTrio(Async):
 @pytest.mark.parametrize("cls", [UnderAsyncio, UnderTrio], ids=["asyncio", "trio"])
 def test_async_generators(cls: Any) -> None:
     actor = cls.remote()
-    one, two = actor.together.remote(100), actor.together.remote(100)
+    one = actor.together.remote(100)
+    two = actor.together.remote(100)
     assert ftray.get(list(one)) == ftray.get(list(two)) == list(range(100))
     endless = actor.endless.options(_generator_backpressure_num_objects=5).remote()
     assert [ftray.get(next(endless)) for _ in range(500)] == list(range(500))

@@ -350,7 +350,8 @@ def test_a_named_actor_whose_last_handle_goes_while_another_one_is_made() -> Non
 
         def drop(self) -> None:
             core = get_core()
-            send, kept = core.gcs.command, []
+            send = core.gcs.command
+            kept = []
 
             def release() -> None:
                 for each in kept:

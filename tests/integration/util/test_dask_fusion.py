@@ -32,7 +32,8 @@ def fused(dsk, wanted, cpus=2, apart=()):
 
 
 def evaluate(graph):
-    values, pieces = {}, {}
+    values = {}
+    pieces = {}
     for key in order_of(graph):
         node = graph[key]
         inputs = [values[need] for need in node.needs]
@@ -84,10 +85,12 @@ def test_a_result_that_is_only_cut_is_returned_in_pieces():
 def test_random_graphs_keep_their_values(seed):
     rng = random.Random(seed)
     for _ in range(50):
-        dsk, lists = {}, []
+        dsk = {}
+        lists = []
         for layer in "abcdef":
             cuts = bool(lists) and rng.random() < 0.3
-            earlier, source = list(dsk), rng.choice(lists) if cuts else None
+            earlier = list(dsk)
+            source = rng.choice(lists) if cuts else None
             for i in range(rng.randint(1, 4)):
                 pool = [key for key in earlier if key[1] == i or rng.random() < 0.1]
                 needs = rng.sample(pool, min(len(pool), rng.randint(0, 2)))
@@ -101,7 +104,8 @@ def test_random_graphs_keep_their_values(seed):
 def test_the_priority_annotation_becomes_the_option():
     with dask.annotate(priority=lambda key: key[1] + 1):
         array = da.ones(2, chunks=1)
-    graph, annotations = _needed(nodes_of(dict(array.dask)), array.__dask_keys__()), Annotations(array.dask)
+    graph = _needed(nodes_of(dict(array.dask)), array.__dask_keys__())
+    annotations = Annotations(array.dask)
     assert [annotations.of(key, graph[key]) for key in array.__dask_keys__()] == [{"priority": 1}, {"priority": 2}]
 
 

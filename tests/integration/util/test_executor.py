@@ -62,7 +62,8 @@ def raise_deep() -> None:
 class Custom(Exception):
     def __init__(self, a: int, b: int) -> None:
         super().__init__(f"{a} and {b}")
-        self.a, self.b = a, b
+        self.a = a
+        self.b = b
 
 
 def raise_custom() -> None:
@@ -234,7 +235,8 @@ def test_calls_for_one_worker_do_not_overtake_those_behind_one_that_waits() -> N
         times = list(executor.map(in_turn, range(500)))
         assert times == sorted(times)
         executor.submit(begun).result()
-        first, second = executor.submit(begun, slowly.remote(0.05)), executor.submit(begun)
+        first = executor.submit(begun, slowly.remote(0.05))
+        second = executor.submit(begun)
         assert first.result() < second.result()
 
 
@@ -247,7 +249,8 @@ def test_one_worker_gets_short_calls_ahead_but_none_behind_a_first_call(
         if folder is not None:
             touch_and_wait(folder / "held", folder / "go")
 
-    first, later = tmp_path / "first", tmp_path / "later"
+    first = tmp_path / "first"
+    later = tmp_path / "later"
     first.mkdir()
     later.mkdir()
     with FtrayExecutor(1) as executor:
@@ -268,7 +271,8 @@ def test_one_worker_keeps_the_order_through_waits_errors_and_a_crash(tmp_path: P
             file.write(f"{i} ")
         return 1 // (i % 40) and i
 
-    slowly, log = ftray.remote(num_cpus=0)(time.sleep), tmp_path / "log"
+    slowly = ftray.remote(num_cpus=0)(time.sleep)
+    log = tmp_path / "log"
     special = {
         70: slowly.remote(0.3),
         71: bytes(200_000),

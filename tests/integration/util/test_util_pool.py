@@ -71,7 +71,8 @@ def test_tasks_run_at_once_in_processes_of_their_own(tmp_path: Path) -> None:
 
 
 def test_what_queues_behind_a_long_task_is_done_by_others(tmp_path: Path) -> None:
-    before, after = tmp_path / "before", tmp_path / "after"
+    before = tmp_path / "before"
+    after = tmp_path / "after"
     before.mkdir()
     after.mkdir()
     with Pool(2) as pool:

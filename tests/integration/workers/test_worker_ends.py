@@ -110,8 +110,10 @@ def test_signal_handlers_of_the_user(tmp_path: Path) -> None:
 
     for options in ({}, {"event_loop": "trio"}):
         handles = ftray.remote(Handles).options(**options)
-        stays, leaves = tmp_path / f"stays{len(options)}", tmp_path / f"leaves{len(options)}"
-        staying, leaving = handles.remote(stays, False), handles.remote(leaves, True)
+        stays = tmp_path / f"stays{len(options)}"
+        leaves = tmp_path / f"leaves{len(options)}"
+        staying = handles.remote(stays, False)
+        leaving = handles.remote(leaves, True)
         pids = ftray.get([staying.pid.remote(), leaving.pid.remote()], timeout=20)
         for pid in pids:
             os.kill(pid, signal.SIGTERM)
@@ -134,7 +136,8 @@ def test_exit_functions_may_use_the_runtime_where_the_actor_waits_for_it(tmp_pat
         def pid(self) -> int:
             return os.getpid()
 
-    other, sleeper = ftray.remote(Plain).remote(tmp_path), ftray.remote(Plain).remote(tmp_path)
+    other = ftray.remote(Plain).remote(tmp_path)
+    sleeper = ftray.remote(Plain).remote(tmp_path)
     last = ftray.remote(Last).remote(other)
     pid = ftray.get(last.pid.remote(), timeout=20)
     last.wait.remote([sleeper.sleep.remote()])

@@ -51,7 +51,9 @@ class Scene:
     """An actor that is busy until `lose`, so that calls are pushed to it without loading `data`."""
 
     def __init__(self, cluster, tmp_path, cls=Log, group=None, threads=1, **options):
-        self.cluster, self.gate, self.group = cluster, tmp_path / "open", group
+        self.cluster = cluster
+        self.gate = tmp_path / "open"
+        self.group = group
         self.home = cluster.add_node(1, **STEADY)
         self.node = add_spot(cluster)
         self.log = ftray.remote(**STEADY, **options)(cls).remote()
@@ -119,7 +121,8 @@ def test_a_rerun_overtakes_the_deferred_calls_of_its_own_caller(cluster, tmp_pat
         return data.upper()
 
     cluster.add_node(1, **STEADY)
-    node, source = add_spot(cluster), Source.remote()
+    node = add_spot(cluster)
+    source = Source.remote()
     data = finished(upper.remote(source.make.remote()))  # the actor's result is freed, and must be reconstructed too
     source.crash_once.remote()  # the next calls become retries: only the flag distinguishes the rerun from them
     source.hold.remote(tmp_path / "open")
@@ -136,7 +139,9 @@ def test_a_rerun_overtakes_the_deferred_calls_of_its_own_caller(cluster, tmp_pat
 @simulated()
 def test_cancelling_deferred_calls_lets_the_next_ones_run(cluster, tmp_path, options):
     scene = Scene(cluster, tmp_path, **options)
-    first, second, third = scene.note("first", scene.data), scene.note("second"), scene.note("third")
+    first = scene.note("first", scene.data)
+    second = scene.note("second")
+    third = scene.note("third")
     scene.lose()
     for call in (second, first):
         ftray.cancel(call)
@@ -169,7 +174,8 @@ def test_a_failed_reconstruction_fails_the_deferred_call_only(cluster, tmp_path)
         return b"a" * SIZE
 
     scene = Scene(cluster, tmp_path)
-    first, second = scene.note("first", finished(produce_once.remote())), scene.note("second")
+    first = scene.note("first", finished(produce_once.remote()))
+    second = scene.note("second")
     scene.lose()
     add_spot(cluster)
     with pytest.raises(ftray.exceptions.FtrayError, match="produce_once"):

@@ -197,7 +197,8 @@ def test_a_folder_that_hangs_delays_the_job_once(cluster, tmp_path, monkeypatch)
 
     restart(cluster)
     first = [ftray.get(draw.remote(tmp_path))]
-    real, ends_s = storage.Folder.append, system.monotonic() + 25
+    real = storage.Folder.append
+    ends_s = system.monotonic() + 25
     monkeypatch.setattr(storage.Folder, "append", append)
     with warnings_logged() as warnings:
         first += [ftray.get(draw.remote(tmp_path), timeout=timeout) for timeout in (25, 1, 1)]

@@ -48,7 +48,8 @@ def ran(path):
 
 @contextmanager
 def warnings_logged(logger="ftray.checkpoints"):
-    handler, found = logging.Handler(), []
+    handler = logging.Handler()
+    found = []
     handler.emit = lambda record: found.append(record.getMessage())
     logging.getLogger(logger).addHandler(handler)
     yield found
@@ -114,7 +115,8 @@ def test_a_second_run_skips_what_is_done(cluster, tmp_path, location):
 
     def program():
         restart(cluster, location)
-        large, actors = draw.remote(tmp_path, LARGE), [Actor.remote(), Actor.remote()]
+        large = draw.remote(tmp_path, LARGE)
+        actors = [Actor.remote(), Actor.remote()]
         inputs = [large, [large], same.remote(large), same.remote(b"small"), ftray.put(bytes(LARGE)), bytes(LARGE)]
         refs = [draw.remote(tmp_path), draw.remote(tmp_path), *(head.remote(tmp_path, each) for each in inputs)]
         refs += [*split.remote(tmp_path, large), parent.remote(tmp_path), parent.remote(tmp_path)]
@@ -134,7 +136,8 @@ def test_a_second_run_skips_what_is_done(cluster, tmp_path, location):
 def test_no_result_is_stale_after_an_input_has_changed(cluster, tmp_path, size):
     def program():
         restart(cluster)
-        marked, unmarked = draw.remote(tmp_path, size), draw.options(checkpoint=False).remote(tmp_path, size)
+        marked = draw.remote(tmp_path, size)
+        unmarked = draw.options(checkpoint=False).remote(tmp_path, size)
         for data in (marked, unmarked, same.remote(marked)):
             assert ftray.get(head.remote(tmp_path, data)) == ftray.get(data)[:8]
         return ran(tmp_path)

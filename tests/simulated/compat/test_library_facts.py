@@ -102,7 +102,8 @@ def test_reconstructions_are_listed_with_their_labels_while_they_run(cluster):
 
 @simulated()
 def test_the_callback_for_a_freed_object_waits_for_the_tasks_that_use_it(cluster, tmp_path):
-    freed, ref = [], ftray.put(bytes(SIZE))
+    freed = []
+    ref = ftray.put(bytes(SIZE))
     object_id = ref.binary()
     assert get_core().when_freed(object_id, freed.append)
     user = ftray.remote(lambda value: wait_for_file(tmp_path / "go", TIMEOUT_S)).options(max_retries=0).remote(ref)
@@ -145,7 +146,8 @@ def test_a_draining_node_is_reported_with_its_deadline(cluster, tmp_path):
 
 @simulated()
 def test_waiting_for_a_placement_group_can_be_cancelled(cluster):
-    small, large = placement_group([{"CPU": 1}]), placement_group([{"CPU": 100}])
+    small = placement_group([{"CPU": 1}])
+    large = placement_group([{"CPU": 100}])
     ready = small.ready()
     ftray.get(ready)
     ftray.cancel(ready)

@@ -62,7 +62,8 @@ class Scanner:
 def test_a_detached_actor_without_restarts_ends_with_its_stopped_node(cluster):
     failures.end_actors_with_their_nodes(actor_module)
     node = cluster.add_node(resources={"scanner": 2})
-    once, again = Scanner.options(name="once").remote(), Scanner.options(name="again", max_restarts=1).remote()
+    once = Scanner.options(name="once").remote()
+    again = Scanner.options(name="again", max_restarts=1).remote()
     get([once.hello.remote(), again.hello.remote()])
     cluster.add_node(resources={"scanner": 2})
     assert cluster.stop_node(node) == 0

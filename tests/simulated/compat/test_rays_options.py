@@ -78,7 +78,8 @@ def test_work_spills_from_its_node_only_while_that_is_busy(cluster):
 
 @simulated()
 def test_a_failed_argument_is_a_task_error_of_its_own_type(cluster):
-    dead, live = Resident.remote(), Resident.remote()
+    dead = Resident.remote()
+    live = Resident.remote()
     ftray.kill(dead)
     cancelled = node_of.options(num_cpus=99).remote()
     ftray.cancel(cancelled)

@@ -34,7 +34,8 @@ SPEC = ClusterSpec(name="test", node_types=(CPU, BIG), idle_timeout_s=1.0)
 
 
 def start(cluster, spec=SPEC, **faults):
-    cloud, connection = SimCloud(cluster.world, spec, CloudFaults(**faults)), session_connection(running_core())
+    cloud = SimCloud(cluster.world, spec, CloudFaults(**faults))
+    connection = session_connection(running_core())
     autoscaling.store_spec(connection, spec)
     return cloud, connection
 
@@ -61,7 +62,9 @@ def shrink(cloud):
 @simulated(nodes=0)
 def test_work_that_a_type_fits_waits_and_other_work_fails(cluster):
     cloud, connection = start(cluster, call_ms=0.0, queued=("cpu", "big"))
-    task, actor, began_ms = ftray.remote(type_here), ftray.remote(Resident), cluster.world.sim.now_ms
+    task = ftray.remote(type_here)
+    actor = ftray.remote(Resident)
+    began_ms = cluster.world.sim.now_ms
     resident = actor.options(resources={"disk": 1}).remote()
     waiting = [task.options(num_cpus=2).remote(), task.options(label_selector={"zone": "b"}).remote()]
     waiting.append(resident.type_here.remote())
@@ -188,7 +191,8 @@ class Counter:
 def counters_on_two_nodes(cluster, options, kind=Counter, **settings):
     """Each is made while tasks keep the other node full."""
     cloud, connection = start(cluster, replace(SPEC, node_types=(CPU,), **settings), call_ms=0.0, boot_ms=0.0)
-    counters, tasks = [], []
+    counters = []
+    tasks = []
     for _ in range(2):
         counters.append(ftray.remote(num_cpus=1, **options)(kind).remote())
         ftray.get(counters[-1].__ftray_ready__.remote())
@@ -265,7 +269,8 @@ def test_an_actor_whose_call_crosses_the_decision_to_move_it_keeps_its_state(clu
 def test_an_actor_without_cpus_gets_a_node_instead_of_a_head_without_cpus(cluster):
     start(cluster, call_ms=0.0, boot_ms=0.0)
     time.sleep(1)
-    actor, here = ftray.remote(Resident), ftray.get_runtime_context().get_node_id()
+    actor = ftray.remote(Resident)
+    here = ftray.get_runtime_context().get_node_id()
     pinned = actor.options(scheduling_strategy=NodeAffinitySchedulingStrategy(here, soft=False)).remote()
     assert ftray.get([actor.remote().type_here.remote(), pinned.type_here.remote()]) == ["cpu", None]
 
@@ -305,7 +310,9 @@ def _claim_every_machine(patch):
 
 def _keep_the_machines_of_dead_nodes(patch):
     def forget(self, launch, now_ms):
-        self._prefix, launch.storing, launch.deleted = "0" * 6, True, True
+        self._prefix = "0" * 6
+        launch.storing = True
+        launch.deleted = True
         self.effects.append(Store(launch.record.launch_id, None))
 
     patch.setattr(Launches, "_on_node_gone", forget)

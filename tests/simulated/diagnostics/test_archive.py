@@ -59,7 +59,8 @@ def test_logs_and_samples_outlive_their_machine_and_then_a_head(cluster):
 
 @simulated(nodes=0)
 def test_a_node_that_refuses_is_asked_rarely_and_an_idle_one_sends_only_its_samples(cluster):
-    asked, sent = [], []
+    asked = []
+    sent = []
     old = cluster.add_node()
     time.sleep(1)
     handlers = old.node.raylet.query_server

@@ -141,7 +141,8 @@ def test_a_node_is_reached_through_a_head_or_named(cluster):
         view = ClusterState(admin)
         report = view.memory()
         assert report["problems"] == [] and report["pinned_bytes"] == report["reachable_bytes"] > 1_000_000
-        here, there = world.home.machine, node.machine
+        here = world.home.machine
+        there = node.machine
         world.network.cut([(here, there), (there, here)])
         status = view.status()
         assert status["unanswered"] == [] and status["cluster"]["resources"]["total"]["there"] == 1

@@ -78,7 +78,8 @@ def start_tasks(folder, count, **options):
 
 def lose_a_busy_node(cluster, folder, kill):
     doomed = cluster.add_node(0, PLACES)
-    stored, actor = [large.remote() for _ in range(3)], Counter.remote()
+    stored = [large.remote() for _ in range(3)]
+    actor = Counter.remote()
     ftray.wait(stored, num_returns=3, fetch_local=False)
     ftray.get(actor.node.remote())
     running = start_tasks(folder, 2)
@@ -124,7 +125,8 @@ def test_an_object_that_its_owner_reads_from_a_local_copy_is_recovered(cluster):
 
 @simulated(driver_on_head=False)
 def test_an_only_head_that_dies_right_after_a_node_records_that_death_when_it_is_back(cluster):
-    head, doomed = cluster.world.cluster.heads[0], cluster.add_node()
+    head = cluster.world.cluster.heads[0]
+    doomed = cluster.add_node()
     first = cluster.add_node()
     cluster.kill_node(first)
     settled(cluster)
@@ -146,7 +148,8 @@ def test_the_losses_of_an_owner_that_the_program_kills_are_no_longer_needed(clus
             self.ref = large.remote()
             ftray.wait([self.ref], fetch_local=False)
 
-    owner, doomed = Owner.remote(), cluster.add_node(0, PLACES)
+    owner = Owner.remote()
+    doomed = cluster.add_node(0, PLACES)
     ftray.get(owner.make.remote())
     cluster.kill_node(doomed)
     assert [each["state"] for each in settled(cluster)] == ["recovering"]
@@ -186,7 +189,8 @@ def test_the_incident_is_the_same_if_the_leader_dies(cluster, tmp_path, moment):
 @simulated()
 def test_what_cannot_be_recovered_is_lost_and_its_tasks_are_kept(cluster, tmp_path):
     doomed = cluster.add_node(0, PLACES)
-    stored, actor = large.options(max_retries=0).remote(), Counter.options(max_restarts=0).remote()
+    stored = large.options(max_retries=0).remote()
+    actor = Counter.options(max_restarts=0).remote()
     ftray.wait([stored, actor.node.remote()], num_returns=2, fetch_local=False)
     (running,) = start_tasks(tmp_path, 1, max_retries=0)
     cluster.kill_node(doomed)
@@ -205,7 +209,8 @@ def test_what_cannot_be_recovered_is_lost_and_its_tasks_are_kept(cluster, tmp_pa
 @simulated()
 def test_a_copy_and_a_placement_group_are_recovered(cluster):
     doomed = cluster.add_node(0, PLACES)
-    group, stored = placement_group([{"place": 1}]), large.remote()
+    group = placement_group([{"place": 1}])
+    stored = large.remote()
     ftray.get([group.ready(), stored])
     cluster.add_node(0, PLACES)
     cluster.kill_node(doomed)
@@ -294,7 +299,8 @@ def test_failing_tasks_cost_few_writes_and_the_oldest_are_dropped(cluster):
     cluster.kill_node(cluster.add_node(0))
     state = cluster.world.cluster.leader().node.hosting.replica.state
     ftray.wait([fail.remote(0)])
-    before, count = state.revision, 600
+    before = state.revision
+    count = 600
     ftray.wait([fail.remote(number) for number in range(count)], num_returns=count)
     time.sleep(5)
     assert state.revision - before < 10

@@ -101,7 +101,8 @@ def test_a_lost_node_costs_the_lost_attempt_a_reconstruction_and_the_wait_in_eve
 
     with connect(cluster) as connection:
         assert [row["cost"] for row in ClusterState(connection).list("jobs")["rows"]] == [cost]
-    lines, handler = [], logging.Handler()
+    lines = []
+    handler = logging.Handler()
     handler.emit = lambda record: lines.append(record.getMessage())
     logging.getLogger("ftray.worker").addHandler(handler)
     log_cost(get_core().runtime)

@@ -42,7 +42,8 @@ def test_each_attempt_has_its_place_its_time_and_its_end(cluster, tmp_path):
         time.sleep(100 if number == 2 else 0)
         return bytes(1 << 20)
 
-    first, ref = cluster.nodes[0], unlucky.remote()
+    first = cluster.nodes[0]
+    ref = unlucky.remote()
     wait_until((tmp_path / "2").exists, TIMEOUT_S)
     time.sleep(1)
     cluster.kill_node(first)

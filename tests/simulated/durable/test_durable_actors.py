@@ -135,7 +135,8 @@ def inject(cluster, kind, host, process):
     elif kind == "drain":
         cluster.drain(host)
     else:
-        here, there = host.machine, cluster.world.cluster.home.machine
+        here = host.machine
+        there = cluster.world.cluster.home.machine
         host.expects_exit = True
         cluster.world.cluster.network.cut([(here, there), (there, here)])
         time.sleep(3)
@@ -167,7 +168,8 @@ def test_each_call_counts_once_and_in_order(cluster, kind, every):
 @LOGS
 @simulated(nodes=0, seeds=range(10))
 def test_kills_at_any_moment_and_during_recovery(cluster, every):
-    actor, chance = ledger(cluster, checkpoint_every=every), random.Random(time.time())
+    actor = ledger(cluster, checkpoint_every=every)
+    chance = random.Random(time.time())
     refs = []
     for _ in range(6):
         host, process = place_of(cluster, actor)
@@ -189,7 +191,9 @@ def test_lost_replies_of_all_kinds_are_sent_again(cluster, every):
     _, process = place_of(cluster, actor)
     link = actor._ftray_calls.link
     link.handler, handler = Deaf(link.handler), link.handler
-    raised, large, items = actor.add_and_raise.remote("x"), actor.add_large.remote(), actor.stream.remote(2)
+    raised = actor.add_and_raise.remote("x")
+    large = actor.add_large.remote()
+    items = actor.stream.remote(2)
     pair = actor.add_large.options(num_returns=2).remote()
     wait_until(lambda: link.handler.heard == 6)
     link.handler = handler
@@ -204,7 +208,8 @@ class Deaf:
     """Drops the replies on a channel."""
 
     def __init__(self, handler):
-        self.on_closed, self.heard = handler.on_closed, 0
+        self.on_closed = handler.on_closed
+        self.heard = 0
 
     def on_message(self, link, message, payload):
         self.heard += 1
@@ -248,13 +253,16 @@ def test_only_the_call_that_spoils_the_state_fails(cluster, tmp_path):
 @simulated(nodes=0)
 def test_a_reply_does_not_wait_for_the_next_call_and_queued_calls_can_be_cancelled(cluster, tmp_path):
     actor = ledger(cluster)
-    first, _, cancelled = actor.add.remote(1), actor.hold.remote(tmp_path / "open"), actor.add.remote(2)
+    first = actor.add.remote(1)
+    _ = actor.hold.remote(tmp_path / "open")
+    cancelled = actor.add.remote(2)
     assert get(first) == 1
     ftray.cancel(cancelled)
     with pytest.raises(TaskCancelledError):
         get(cancelled)
     (tmp_path / "open").touch()
-    last, left = actor.add.remote(3), actor.leave.remote()
+    last = actor.add.remote(3)
+    left = actor.leave.remote()
     assert get(last) == 2
     with pytest.raises(ActorDiedError, match="exit_actor"):
         get(left)
@@ -262,7 +270,8 @@ def test_a_reply_does_not_wait_for_the_next_call_and_queued_calls_can_be_cancell
 
 @simulated(nodes=0)
 def test_borrowed_references_last_as_long_as_the_state_has_them(cluster):
-    actor, other = ledger(cluster), ftray.remote(durable=True)(Ledger).remote()
+    actor = ledger(cluster)
+    other = ftray.remote(durable=True)(Ledger).remote()
     get(actor.keep.remote([ftray.put("value"), other]))
     del other
     cluster.kill_node(place_of(cluster, actor)[0])
@@ -319,7 +328,8 @@ def test_replies_are_dropped_when_received_or_their_caller_is_dead(cluster):
 @pytest.mark.parametrize("kind", ["worker", "node"])
 @simulated(nodes=1)
 def test_a_result_outlives_its_caller_without_a_second_run(cluster, tmp_path, kind):
-    actor, host = ledger(cluster), cluster.add_node(1, resources={"caller": 1})
+    actor = ledger(cluster)
+    host = cluster.add_node(1, resources={"caller": 1})
     get(actor.add.remote("first"))
     actor.hold.remote(tmp_path / "open")
     writer = Writer.options(resources={"caller": 1}).remote()
@@ -334,7 +344,9 @@ def test_a_result_outlives_its_caller_without_a_second_run(cluster, tmp_path, ki
 
 @simulated(nodes=0)
 def test_a_broken_channel_to_a_live_actor_repeats_nothing(cluster):
-    actor, core, refs = ledger(cluster), get_core(), []
+    actor = ledger(cluster)
+    core = get_core()
+    refs = []
     for _ in range(3):
         get(actor.__ftray_ready__.remote())
         refs += [actor.add.remote(number) for number in range(len(refs), len(refs) + 30)]
@@ -444,7 +456,8 @@ def consume(queue, count):
 def test_queues_and_references_under_faults_of_all_kinds(cluster):
     for _ in range(3):
         add_spot(cluster)
-    chance, safe = random.Random(time.time()), {"scheduling_strategy": at_home(), "max_retries": 0}
+    chance = random.Random(time.time())
+    safe = {"scheduling_strategy": at_home(), "max_retries": 0}
     queue = Queue(2, {**SPOT, "checkpoint_every": 5}, durable=True)
     box = ftray.remote(durable=True, **SPOT)(Box).remote()
     others = [fill.options(**safe).remote(box), *(produce.options(**safe).remote(queue, 30) for _ in range(2))]

@@ -35,7 +35,9 @@ def die_once(path):
 
 class Account:
     def __init__(self, balance=100):
-        self.balance, self.deposits, self.kept = balance, [], []
+        self.balance = balance
+        self.deposits = []
+        self.kept = []
 
     def deposit(self, amount, note=None):
         self.balance += amount
@@ -468,7 +470,8 @@ class Fragile(Account):
 @simulated(nodes=0)
 def test_a_call_waits_for_a_parked_callee_unless_its_result_is_awaited(cluster, tmp_path):
     (alice,) = accounts(cluster, 1)
-    bob, broken = ftray.remote(durable=True)(Fragile).remote(), tmp_path / "broken"
+    bob = ftray.remote(durable=True)(Fragile).remote()
+    broken = tmp_path / "broken"
     get(bob.run.remote(lambda self: self.kept.append(broken)))
     broken.touch()
     ftray.kill(bob, no_restart=False)
@@ -528,11 +531,13 @@ def test_an_object_that_was_kept_for_a_lost_commit_is_released_while_the_actor_l
 
 @simulated(nodes=0)
 def test_accounts_that_pay_each_other_keep_their_sum_under_kills(cluster):
-    made, draw = accounts(cluster, 3), random.Random(cluster.world.sim.seed)
+    made = accounts(cluster, 3)
+    draw = random.Random(cluster.world.sim.seed)
     paid = []
     for _ in range(12):
         for _ in range(6):
-            sender, receiver = draw.choice(made), draw.choice(made)
+            sender = draw.choice(made)
+            receiver = draw.choice(made)
             paid.append(sender.send.remote(receiver, len(paid)))
         time.sleep(draw.random() * 0.01)
         ftray.kill(draw.choice(made), no_restart=False)

@@ -53,7 +53,8 @@ USES = {
 
 class Recorder:
     def __init__(self, box):
-        self.ref, self.outcomes = box[0], []
+        self.ref = box[0]
+        self.outcomes = []
 
     def use(self, name):
         try:

@@ -48,7 +48,8 @@ def test_a_large_result_is_in_the_store_of_its_caller_and_not_in_the_log(cluster
 
 @simulated(nodes=1, seeds=(0, 1))
 def test_large_results_arrive_once_through_kills_at_any_moment(cluster):
-    actor, results = ledger(cluster, spots=3), []
+    actor = ledger(cluster, spots=3)
+    results = []
     for step in range(8):
         host, process = place_of(cluster, actor)
         results += [actor.add_large.remote() for _ in range(2)]
@@ -69,7 +70,8 @@ class Caller:
 @pytest.mark.parametrize("wait", [False, True])
 @simulated(nodes=1)
 def test_a_large_result_that_has_left_its_caller_outlives_the_callers_node(cluster, wait):
-    actor, host = ledger(cluster, spots=1), cluster.add_node(1)
+    actor = ledger(cluster, spots=1)
+    host = cluster.add_node(1)
     caller = Caller.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(host), False)).remote()
     (ref,) = get(caller.fetch.remote(actor, wait))
     time.sleep(1)
@@ -84,7 +86,8 @@ class Table:
     saved = 0
 
     def __init__(self):
-        self.rows, self.hits = [], 0
+        self.rows = []
+        self.hits = 0
 
     def __getstate__(self):
         Table.saved += 1
@@ -132,7 +135,8 @@ def test_reads_save_nothing_and_see_every_earlier_write(cluster, every):
 
 @ftray.remote(num_cpus=0)
 def keep_reading(actor, seconds):
-    reads, end = [], time.time() + seconds
+    reads = []
+    end = time.time() + seconds
     while (began := time.time()) < end:
         reads.append((began, get(actor.read.remote())))
         time.sleep(0.005)
@@ -146,7 +150,8 @@ def test_a_replaced_incarnation_answers_no_read_after_a_write_to_its_successor(c
     beside = NodeAffinitySchedulingStrategy(id_of(host), False)
     reader = keep_reading.options(scheduling_strategy=beside, max_retries=0).remote(actor, 3)
     time.sleep(0.3)
-    network, here = cluster.world.cluster.network, host.machine
+    network = cluster.world.cluster.network
+    here = host.machine
     others = [each.machine for each in cluster.world.cluster.hosts if each is not host]
     cut = [pair for there in others for pair in ((here, there), (there, here))]
     network.cut(cut)
@@ -162,7 +167,8 @@ def test_a_replaced_incarnation_answers_no_read_after_a_write_to_its_successor(c
 
 @simulated(nodes=1, settings={"verify_read_only": 1})
 def test_a_read_only_method_that_writes_is_reported_once_with_the_attribute(cluster):
-    actor, errors = table(cluster), []
+    actor = table(cluster)
+    errors = []
     get(actor.__ftray_call__.remote(lambda _: None))
     cluster.world.fail = lambda kind, text, *_: errors.append(text)
     get([actor.read.remote(), actor.count_hit.remote(), actor.count_hit.remote()])
@@ -176,7 +182,9 @@ def test_a_read_only_method_that_writes_is_reported_once_with_the_attribute(clus
 
 class Batcher:
     def __init__(self, sink):
-        self.sink, self.buffer, self.flushed = sink, [], 0
+        self.sink = sink
+        self.buffer = []
+        self.flushed = 0
         self.start()
 
     def __setstate__(self, state):
@@ -298,7 +306,8 @@ def send_later(self, other):
 @simulated(nodes=0, driver_on_head=False)
 def test_a_transfer_between_detached_actors_outlasts_a_power_cycle(cluster):
     add_spot(cluster), add_spot(cluster)
-    alice, bob = detached("alice"), detached("bob")
+    alice = detached("alice")
+    bob = detached("bob")
     get(bob.read.remote())
     get(alice.run.remote(send_later, bob))
     cycle_power(cluster, cluster.world.cluster.heads)
@@ -349,11 +358,13 @@ class Shelf:
 @pytest.mark.parametrize("yields", [False, True])
 @simulated(nodes=0)
 def test_a_returned_reference_is_kept_through_crashes_until_its_receiver_has_registered(cluster, yields):
-    far, near = cluster.add_node(resources={"far": 1}), cluster.add_node(resources={"near": 1})
+    far = cluster.add_node(resources={"far": 1})
+    near = cluster.add_node(resources={"near": 1})
     owner = Shelf.options(resources={"far": 1}).remote()
     shelf = Shelf.options(durable=True, resources={"near": 1}).remote()
     get(owner.fill.remote(shelf))
-    network, path = cluster.world.cluster.network, [(cluster.world.cluster.home.machine, far.machine)]
+    network = cluster.world.cluster.network
+    path = [(cluster.world.cluster.home.machine, far.machine)]
     network.cut(path)
     (ref,) = get(next(shelf.take_each.remote()) if yields else shelf.take.remote())
     for _ in range(2):
@@ -366,12 +377,14 @@ def test_a_returned_reference_is_kept_through_crashes_until_its_receiver_has_reg
 
 @simulated(nodes=0)
 def test_a_yielded_reference_is_kept_through_crashes_although_its_generator_is_retried(cluster):
-    far, near = cluster.add_node(resources={"far": 1}), cluster.add_node(resources={"near": 1})
+    far = cluster.add_node(resources={"far": 1})
+    near = cluster.add_node(resources={"near": 1})
     owner = Shelf.options(resources={"far": 1}).remote()
     shelf = Shelf.options(durable=True, resources={"near": 1}).remote()
     get(owner.fill.remote(shelf))
     earlier = set(near.machine.processes) - {get(shelf.pid.remote())}
-    network, path = cluster.world.cluster.network, [(cluster.world.cluster.home.machine, far.machine)]
+    network = cluster.world.cluster.network
+    path = [(cluster.world.cluster.home.machine, far.machine)]
     network.cut(path)
     items = shelf.take_and_raise_once.options(retry_exceptions=True).remote()
     (ref,) = get(next(items))

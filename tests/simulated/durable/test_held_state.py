@@ -24,7 +24,8 @@ LIMIT_S = 100.0
 
 class Counter:
     def __init__(self, ballast=0):
-        self.count, self.ballast = 0, b"x" * ballast
+        self.count = 0
+        self.ballast = b"x" * ballast
 
     def add(self):
         self.count += 1
@@ -38,7 +39,8 @@ class Checked:
     """A durable counter whose every answer is checked."""
 
     def __init__(self, cluster, ballast=0, **options):
-        self.cluster, self.count = cluster, 0
+        self.cluster = cluster
+        self.count = 0
         self.actor = ftray.remote(durable=True, num_cpus=1)(Counter).options(**options).remote(ballast)
         self.add()
 
@@ -171,7 +173,9 @@ def test_a_copy_that_was_replaced_is_never_loaded(cluster):
 @simulated(nodes=3)
 def test_a_cut_off_actor_is_replaced_long_before_its_node_is_dead_and_is_fenced(cluster):
     counter = Checked(cluster)
-    host, worker, began_s = counter.host(), counter.worker(), time.monotonic()
+    host = counter.host()
+    worker = counter.worker()
+    began_s = time.monotonic()
     cluster.world.inject(Fault("outage", target=cluster.nodes.index(host), duration_ms=5_000))
     counter.add()
     assert time.monotonic() - began_s < 2.0 and counter.host() is not host
@@ -193,7 +197,8 @@ def keep_adding(actor, calls):
 @simulated(nodes=3)
 def test_an_old_incarnation_that_still_reaches_its_replicas_answers_no_call(cluster):
     counter = counter_apart(cluster)
-    host, head = counter.host(), cluster.world.cluster.home
+    host = counter.host()
+    head = cluster.world.cluster.home
     beside = keep_adding.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(host), False), max_retries=0)
     theirs = beside.remote(counter.actor, 30)
     time.sleep(0.5)
@@ -269,7 +274,8 @@ def test_a_detached_actor_survives_an_orderly_stop(cluster, signum):
 @pytest.mark.parametrize("damaged", [0, 1])
 @simulated(nodes=2, heads=3, driver_on_head=False)
 def test_one_of_three_heads_may_lose_its_file(cluster, damaged):
-    counter, heads = Checked(cluster, lifetime="detached", name="counter"), cluster.world.cluster.heads
+    counter = Checked(cluster, lifetime="detached", name="counter")
+    heads = cluster.world.cluster.heads
     files = [file for head in heads for file in files_of(head)]
     assert len(files) == 2
     cycle_power(cluster, heads, files[damaged].data.clear)
@@ -280,7 +286,8 @@ def test_one_of_three_heads_may_lose_its_file(cluster, damaged):
 @pytest.mark.slow
 @simulated(nodes=2, heads=3, driver_on_head=False)
 def test_the_file_of_a_head_that_was_down_is_not_used(cluster):
-    counter, heads = Checked(cluster, lifetime="detached", name="counter"), cluster.world.cluster.heads
+    counter = Checked(cluster, lifetime="detached", name="counter")
+    heads = cluster.world.cluster.heads
     stale = next(each for each in heads if files_of(each))
     stale.machine.power_off()
     counter.add()

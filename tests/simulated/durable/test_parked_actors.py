@@ -50,7 +50,9 @@ class Ledger:
     """Its `__setstate__` fails in the way that the file `trouble` names, while that exists."""
 
     def __init__(self, trouble):
-        self.trouble, self.total, self.refs = trouble, 0, []
+        self.trouble = trouble
+        self.total = 0
+        self.refs = []
 
     def __setstate__(self, state):
         how = state["trouble"].read_text() if state["trouble"].exists() else ""
@@ -77,7 +79,8 @@ class Ledger:
         return ftray.get(self.refs)
 
     def spoil(self):
-        self.total, self.unpicklable = -1, (x for x in ())
+        self.total = -1
+        self.unpicklable = (x for x in ())
 
     def where(self):
         return ftray.get_runtime_context().get_node_id(), system.getpid()
@@ -207,7 +210,8 @@ def test_a_failed_rollback_spends_no_restart(cluster, tmp_path):
 @pytest.mark.slow
 @simulated(nodes=2, heads=3, driver_on_head=False)
 def test_an_actor_stays_parked_through_a_failover_and_a_power_cycle(cluster, tmp_path):
-    ledger, world = new_ledger(tmp_path, name="ledger", lifetime="detached"), cluster.world.cluster
+    ledger = new_ledger(tmp_path, name="ledger", lifetime="detached")
+    world = cluster.world.cluster
     crash(cluster, ledger, tmp_path)
     time.sleep(2.0)
     leader = world.leader()
@@ -323,7 +327,8 @@ def test_new_code_that_fails_loses_nothing(cluster, tmp_path):
 def test_an_export_has_every_answered_call_and_disturbs_none(cluster, tmp_path):
     ledger = new_ledger(tmp_path)
     get(ledger.keep.remote([ftray.put(0)]))
-    process, totals = get(ledger.where.remote()), [ledger.add.remote(1, 0.001) for _ in range(50)]
+    process = get(ledger.where.remote())
+    totals = [ledger.add.remote(1, 0.001) for _ in range(50)]
     for answered in (0, 20, 49):
         assert get(totals[answered]) <= export(cluster, ledger).state["total"] <= 1050
     assert get(ledger.where.remote()) == process
@@ -344,7 +349,8 @@ def test_the_state_is_kept_while_the_heads_refuse_to_record_a_failed_load(cluste
 
 def survive_random_faults(cluster, tmp_path):
     """A call that fails because the actor is parked has had no effect, since none is in flight when it crashes."""
-    rng, total = random.Random(system.urandom(8)), 1000
+    rng = random.Random(system.urandom(8))
+    total = 1000
     ledger = new_ledger(tmp_path, name="ledger", lifetime="detached", checkpoint_every=rng.choice((None, 5)))
     for _ in range(3):
         crash(cluster, ledger, tmp_path, rng.choice(("raises", "exits", "crashes")))
@@ -408,7 +414,8 @@ def test_an_actor_stays_parked_until_an_interrupted_restore_is_finished(cluster,
 @pytest.mark.slow
 @simulated(heads=3, driver_on_head=False)
 def test_the_leader_dies_at_each_step_of_restoring_a_state(cluster, tmp_path):
-    file, ledger = str(tmp_path / "backup"), new_ledger(tmp_path, name="ledger", lifetime="detached")
+    file = str(tmp_path / "backup")
+    ledger = new_ledger(tmp_path, name="ledger", lifetime="detached")
     with KillsLeader(cluster.world.cluster, 3) as connection:
         assert back_up(connection, file, "test")["actor_states"] == 1
     for at in (8, 11):
@@ -429,8 +436,10 @@ def add_in_turn(ledgers, rounds):
 
 @simulated(nodes=2, seeds=range(2))
 def test_the_states_in_a_backup_are_of_one_moment(cluster, tmp_path):
-    file, ledgers = str(tmp_path / "backup"), [new_ledger(tmp_path, lifetime="detached") for _ in range(4)]
-    adding, seen = add_in_turn.remote(ledgers, 15), set()
+    file = str(tmp_path / "backup")
+    ledgers = [new_ledger(tmp_path, lifetime="detached") for _ in range(4)]
+    adding = add_in_turn.remote(ledgers, 15)
+    seen = set()
     with connect(cluster) as connection:
         while not ftray.wait([adding], timeout=0.003)[0]:
             assert not back_up(connection, file, "test")["warnings"]

@@ -48,7 +48,8 @@ def all_vote(status):
 
 
 def add_heads(cluster):
-    machines, first = cluster.world.cluster, cluster.world.cluster.heads[0]
+    machines = cluster.world.cluster
+    first = cluster.world.cluster.heads[0]
     for number in (1, 2):
         spec = NodeSpec(
             num_cpus=0, num_gpus=0, memory=MEMORY_BYTES, object_store_bytes=1 << 20, token=TOKEN, port=PORT,
@@ -125,10 +126,12 @@ def test_an_idle_durable_actor_moves_to_the_disks_of_a_majority(cluster, has_dir
 
 @simulated(nodes=1, driver_on_head=False, seeds=range(8))
 def test_a_power_cut_during_the_conversion_loses_no_write(cluster):
-    first, rng = cluster.world.cluster.heads[0], random.Random(cluster.world.cluster.sim.seed)
+    first = cluster.world.cluster.heads[0]
+    rng = random.Random(cluster.world.cluster.sim.seed)
     writing = write_keys.remote(40)
     wait_until(lambda: internal_kv._internal_kv_exists("key5"), LIMIT_S)
-    names, sim = first.machine.disk, cluster.world.cluster.sim
+    names = first.machine.disk
+    sim = cluster.world.cluster.sim
     names.fsync_ms = (2.0, 2.0)
 
     def cut_once_begun():

@@ -48,7 +48,9 @@ class KillsLeader(ClusterConnection):
 
     def __init__(self, cluster, at):
         super().__init__(ClusterAddress(tuple(cluster.heads[0].spec.heads), bytes.fromhex(TOKEN)))
-        self.cluster, self.left, self.victim = cluster, at, None
+        self.cluster = cluster
+        self.left = at
+        self.victim = None
 
     def _wait_for_gcs(self, outcomes):
         self.left -= 1
@@ -68,7 +70,8 @@ class KillsLeader(ClusterConnection):
 @pytest.mark.slow
 @simulated(heads=3, driver_on_head=False)
 def test_the_leader_dies_at_each_step(cluster, tmp_path):
-    file, world = str(tmp_path / "backup"), cluster.world.cluster
+    file = str(tmp_path / "backup")
+    world = cluster.world.cluster
     original = Named.options(name="a", lifetime="detached").remote("original")
     assert ftray.get(original.get.remote()) == "original"
     with KillsLeader(world, 2) as connection:
@@ -88,7 +91,8 @@ def test_the_leader_dies_at_each_step(cluster, tmp_path):
 
 @simulated(heads=3)
 def test_a_detached_actors_large_argument_is_in_its_backup(cluster, tmp_path):
-    options, file = {"lifetime": "detached", "max_restarts": -1}, str(tmp_path / "backup")
+    options = {"lifetime": "detached", "max_restarts": -1}
+    file = str(tmp_path / "backup")
     actor = Named.options(name="model", **options).remote(bytes(3 << 20))
     ftray.get(actor.get.remote())
     with KillsLeader(cluster.world.cluster, at=0) as connection:

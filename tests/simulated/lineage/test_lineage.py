@@ -141,7 +141,8 @@ def lose_the_first_item(node, items):
 @pytest.mark.parametrize("has_later_call", [False, True])
 @simulated(store_bytes=2 << 20)
 def test_an_actors_endless_generator_is_restarted_for_a_lost_item_and_keeps_its_backpressure(cluster, has_later_call):
-    node, source = add_spot(cluster), Source.remote()
+    node = add_spot(cluster)
+    source = Source.remote()
     items = source.items.remote()
     later = source.count.remote() if has_later_call else None
     refs = lose_the_first_item(node, items)
@@ -155,8 +156,10 @@ def test_an_actors_endless_generator_is_restarted_for_a_lost_item_and_keeps_its_
 
 @simulated(store_bytes=2 << 20)
 def test_an_actors_generator_that_has_lost_an_item_ends_before_a_later_call(cluster):
-    node, source = add_spot(cluster), Source.remote()
-    items, later = source.items.remote(100), source.count.remote()
+    node = add_spot(cluster)
+    source = Source.remote()
+    items = source.items.remote(100)
+    later = source.count.remote()
     refs = lose_the_first_item(node, items)
     assert get(refs[0])[0] == 0
     assert get(later) == 100
@@ -165,7 +168,8 @@ def test_an_actors_generator_that_has_lost_an_item_ends_before_a_later_call(clus
 
 @simulated()
 def test_an_actors_generator_keeps_its_backpressure_when_its_node_is_lost(cluster):
-    node, source = add_spot(cluster), Source.remote()
+    node = add_spot(cluster)
+    source = Source.remote()
     items = source.items.remote()
     first = next(items)
     replace(cluster, node)
@@ -177,7 +181,8 @@ def test_an_actors_generator_keeps_its_backpressure_when_its_node_is_lost(cluste
 
 @simulated()
 def test_a_durable_actors_large_items_are_not_lost_with_its_node(cluster):
-    node, source = add_spot(cluster), Source.options(durable=True).remote()
+    node = add_spot(cluster)
+    source = Source.options(durable=True).remote()
     items = source.items.remote(10)
     first = next(items)
     replace(cluster, node)
@@ -306,7 +311,8 @@ def test_an_actor_waits_for_an_argument_that_is_lost_while_it_waits_for_another(
             return self.size
 
     node = add_spot(cluster)
-    data, opened = finished(make.remote()), gate.options(resources={"steady": 1}).remote()
+    data = finished(make.remote())
+    opened = gate.options(resources={"steady": 1}).remote()
     cluster.add_node(1, resources={"steady": 1})
     sizer = Sizer.remote(data, opened)
     cluster.kill_node(node)
@@ -325,7 +331,8 @@ def test_lineage_survives_a_rerun_whose_only_lost_result_is_dropped(cluster):
         time.sleep(1)
         return data, data
 
-    node, other = add_spot(cluster), cluster.add_node(1, resources={"other": 1})
+    node = add_spot(cluster)
+    other = cluster.add_node(1, resources={"other": 1})
     first, second = halves.remote(ftray.put(b"a" * SIZE))
     last = finished(upper.options(resources={"other": 1}).remote(second))
     del second
@@ -372,7 +379,8 @@ def test_a_task_returned_for_a_lost_argument_does_not_count_towards_max_calls(cl
         def ping(self):
             return True
 
-    node, other = add_spot(cluster), cluster.add_node(1, **reader)
+    node = add_spot(cluster)
+    other = cluster.add_node(1, **reader)
     ref = finished(make.remote())
     both_ways = [(node.machine, other.machine), (other.machine, node.machine)]
     both_ways += [(node.machine, head.machine) for head in cluster.world.cluster.heads]

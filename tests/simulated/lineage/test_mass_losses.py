@@ -18,7 +18,8 @@ from ftray.worker.runtime.user_calls import UserCall
 
 pytestmark = pytest.mark.heavy
 
-REMOTE, STORED = Where("remote"), (200_000,)
+REMOTE = Where("remote")
+STORED = (200_000,)
 KEPT = (
     Actor(1, restarts=-1, retries=-1, durable=True, where=REMOTE), Call(2, actor="a1"),
     Call(3, sizes=STORED, copies=2, retries=0, where=REMOTE), Call(4, "put_box", sizes=STORED, where=REMOTE),

@@ -153,7 +153,8 @@ def test_items_of_generators_come_back(cluster, tmp_path, kind):
 @with_one_node
 def test_items_that_are_lost_with_a_running_generator_come_once_more(cluster, tmp_path, kind):
     doomed = Doomed(cluster)
-    path, go = tmp_path / "runs", tmp_path / "go"
+    path = tmp_path / "runs"
+    go = tmp_path / "go"
 
     @ftray.remote(num_returns=kind, max_retries=1, **THERE)
     def items() -> Iterator[np.ndarray]:
@@ -192,7 +193,8 @@ def test_a_queued_task_waits_for_its_lost_arguments_without_a_worker(cluster, tm
     holder = busy.remote()
     wait_for_file(tmp_path / "busy")
     summed = total.options(num_cpus=2).remote(array)
-    waits, waited = TaskSubmitter.waits, []
+    waits = TaskSubmitter.waits
+    waited = []
 
     def noted(submitter: TaskSubmitter, task: Any) -> bool:
         waited.append((task.task_id, found := waits(submitter, task)))
@@ -218,7 +220,8 @@ def test_a_copy_that_lives_is_taken_first(cluster, tmp_path):
 
 @with_one_node
 def test_an_object_that_is_freed_while_it_is_lost_releases_its_pin(cluster, tmp_path):
-    doomed, core = Doomed(cluster), get_core()
+    doomed = Doomed(cluster)
+    core = get_core()
     ref = numbers.remote(str(tmp_path / "runs"))
     ftray.get(ref)
     doomed.die()
@@ -260,7 +263,8 @@ def test_what_an_actor_has_returned_comes_back_if_its_calls_may_be_repeated(clus
 @with_one_node
 def test_running_tasks_and_actors_go_on_elsewhere(cluster, tmp_path):
     doomed = Doomed(cluster)
-    begun, path = tmp_path / "begun", tmp_path / "end"
+    begun = tmp_path / "begun"
+    path = tmp_path / "end"
 
     @ftray.remote(**THERE)
     def until() -> str:
@@ -371,7 +375,8 @@ def stored_here(ref_hex: str) -> bool:
 @with_one_node
 def test_a_waiting_task_has_its_argument_made_again_and_that_is_not_lost_twice(cluster, tmp_path):
     doomed = Doomed(cluster)
-    path, gate = tmp_path / "runs", tmp_path / "gate"
+    path = tmp_path / "runs"
+    gate = tmp_path / "gate"
     made = numbers.remote(str(path))
     ready(made)
     waits = total.remote(made, ftray.remote(lambda: (wait_for_file(gate), np.zeros(1))[1]).remote())
@@ -408,7 +413,8 @@ def test_copies_go_with_their_object_though_the_node_that_knew_of_them_is_dead(c
 @with_one_node
 def test_get_waits_for_what_is_lost_while_it_waits_for_others(cluster, tmp_path):
     doomed = Doomed(cluster)
-    made, gate = numbers.remote(str(tmp_path / "runs")), tmp_path / "gate"
+    made = numbers.remote(str(tmp_path / "runs"))
+    gate = tmp_path / "gate"
     ready(made)
     other = ftray.remote(lambda: wait_for_file(gate)).remote()
     waits = ftray.remote(lambda *both: None).remote(made, other)
@@ -437,7 +443,8 @@ def test_an_item_that_a_running_generator_has_got_past_comes_back(cluster, of_ac
     if of_actor:
         source = ftray.remote(max_task_retries=1, **THERE)(type("Source", (), {"items": items})).remote().items
     stream = source.options(_generator_backpressure_num_objects=2).remote()
-    first, core = next(stream), get_core()
+    first = next(stream)
+    core = get_core()
     name = first.hex()
     with core.runtime.lock:  # as if its file were damaged
         core.objects.free_in_store(first.binary())
@@ -451,7 +458,8 @@ def test_an_item_that_a_running_generator_has_got_past_comes_back(cluster, of_ac
 @pytest.mark.parametrize("has_copy", [True, False])
 @simulated(nodes=0)
 def test_an_object_whose_node_has_rejoined_without_it_waits_for_the_answer_of_a_silent_node(cluster, has_copy):
-    origin, _ = cluster.add_node(resources={"origin": 1}), cluster.add_node(resources={"other": 1})
+    origin = cluster.add_node(resources={"origin": 1})
+    _ = cluster.add_node(resources={"other": 1})
     ref = ftray.remote(lambda: bytes(200_000)).options(resources={"origin": 1}, max_retries=0).remote()
     ftray.wait([ref], fetch_local=False)
     ftray.get(ftray.remote(len).options(resources={"other": 1}).remote(ref if has_copy else ""))

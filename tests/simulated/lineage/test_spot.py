@@ -84,7 +84,8 @@ class Counter:
 
 def cut_off(cluster, hosts):
     """Returns the function that heals it."""
-    network, others = cluster.world.cluster.network, cluster.world.cluster.hosts
+    network = cluster.world.cluster.network
+    others = cluster.world.cluster.hosts
     pairs = [(host.machine, other.machine) for host in hosts for other in others if other is not host]
     network.cut(directions := list(dict.fromkeys([*pairs, *(pair[::-1] for pair in pairs)])))
     return lambda: network.heal(directions)
@@ -132,7 +133,8 @@ def test_a_successor_knows_that_lineage_was_evicted_before_or_after_the_referenc
             ready(self.refs)
             return self.refs[:1]
 
-    hosts, owner = add(cluster, 1, places=2), Owner.remote()
+    hosts = add(cluster, 1, places=2)
+    owner = Owner.remote()
     (ref,) = get(owner.make.remote(30 if when == "before" else 1))
     get(owner.make.remote(30))
     time.sleep(1)
@@ -144,10 +146,12 @@ def test_a_successor_knows_that_lineage_was_evicted_before_or_after_the_referenc
 
 @simulated(nodes=0)
 def test_a_durable_actor_moves_within_seconds_when_all_spot_nodes_fall_silent(cluster):
-    hosts, counter = add(cluster, 4), Counter.remote()
+    hosts = add(cluster, 4)
+    counter = Counter.remote()
     assert get(counter.add.remote()) == 1
     add(cluster, 1)
-    began_s, heal = time.monotonic(), cut_off(cluster, hosts)
+    began_s = time.monotonic()
+    heal = cut_off(cluster, hosts)
     assert get(counter.add.remote()) == 2 and time.monotonic() - began_s < 5
     time.sleep(20)  # beyond the timeout of a single node: the fault may be the head's
     assert all(node["Alive"] for node in ftray.nodes())
@@ -167,7 +171,8 @@ def test_an_owner_on_a_replacement_waits_for_a_node_that_was_lost_before_it_join
 
 @simulated(nodes=0)
 def test_a_wrong_label_gives_an_error_that_names_the_lost_nodes(cluster):
-    hosts, counter = add(cluster, 1, {MARKET_LABEL: "on-demand"}, places=0), Counter.remote()
+    hosts = add(cluster, 1, {MARKET_LABEL: "on-demand"}, places=0)
+    counter = Counter.remote()
     hosts += add(cluster, 1)
     assert get(counter.add.remote()) == 1
     kill(cluster, hosts)
@@ -283,11 +288,13 @@ def test_a_successor_recomputes_a_protected_input_whose_stable_node_is_lost(clus
     def build():
         return system.getpid(), [step.remote(tmp_path / "runs", 1, step.remote(tmp_path / "runs", 0))]
 
-    hosts, stable = add(cluster, 1), cluster.add_node(1, labels={MARKET_LABEL: "on-demand"})
+    hosts = add(cluster, 1)
+    stable = cluster.add_node(1, labels={MARKET_LABEL: "on-demand"})
     home = cluster.add_node(1, {"own": 1}, labels=dict(SPOT))
     pid, refs = get(build.remote())
     ready(refs)
-    task_id, records = refs[0].binary()[:16], home.node.raylet.succession.logic.records.own.values()
+    task_id = refs[0].binary()[:16]
+    records = home.node.raylet.succession.logic.records.own.values()
     wait_until(lambda: is_pinning(records, task_id), what="the input's protection")
     (input_id,) = recorded_task(records, task_id).needs
     wait_until(lambda: not any(input_id in each.items for each in records), what="the input's release")

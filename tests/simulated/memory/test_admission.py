@@ -107,7 +107,9 @@ def test_a_kill_for_memory_spends_no_other_retry_if_its_notice_is_late(cluster):
         hold(100_000 if attempt == 1 else 0, 2)
         return attempt
 
-    ref, relay, monitor = work.remote(), cluster.world.cluster.home.process, cluster.nodes[0].node.raylet.memory
+    ref = work.remote()
+    relay = cluster.world.cluster.home.process
+    monitor = cluster.nodes[0].node.raylet.memory
     choose = monitor._kill_one
 
     def choose_while_the_relay_is_stopped(*arguments):
@@ -321,9 +323,11 @@ def test_a_node_that_joins_follows_the_switch_of_its_cluster(cluster):
 
 @simulated(cpus=4)
 def test_only_short_tasks_use_the_cpus_that_are_reserved_for_a_large_one(cluster):
-    nap, quick = ftray.remote(time.sleep), ftray.remote(lambda: time.sleep(0.05))
+    nap = ftray.remote(time.sleep)
+    quick = ftray.remote(lambda: time.sleep(0.05))
     ftray.get([quick.remote(), nap.remote(0)])
-    started, running = time.monotonic(), nap.remote(15)
+    started = time.monotonic()
+    running = nap.remote(15)
     time.sleep(0.3)
     large = ftray.remote(num_cpus=4)(lambda: time.monotonic()).remote()
     time.sleep(1.5)

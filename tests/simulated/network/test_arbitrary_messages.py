@@ -107,7 +107,8 @@ class Values:
         return self.draw(type_info(kind), "")
 
     def _scalar(self, name, kind, usual, odd):
-        known, chance = self._known(name, kind), self.rng.random()
+        known = self._known(name, kind)
+        chance = self.rng.random()
         return self.rng.choice(odd if chance < 0.1 else known if known and chance < 0.8 else usual)
 
     def draw(self, info, name):
@@ -151,7 +152,8 @@ class Values:
         if hasattr(message, "header") and self.rng.random() < 0.95:
             message.header = m.encode(self.of(self.rng.choice(wrapped)))
         if hasattr(message, "args_bytes") and self.rng.random() < 0.5:
-            message.args_bytes, message.deps = 0, ()
+            message.args_bytes = 0
+            message.deps = ()
         if type(message) in PAYLOAD_TYPES:
             return message, msgspec.msgpack.encode(self.of(PAYLOAD_TYPES[type(message)]))
         if type(message) is m.GcsCommand:
@@ -177,8 +179,11 @@ class Stranger:
     """A process that poses as a driver, a worker's peer, a tool and a node, and answers those who connect to it."""
 
     def __init__(self, world, values):
-        self.cluster, self.values, self.rng = world.cluster, values, values.rng
-        self.links, self.accepted = {}, []
+        self.cluster = world.cluster
+        self.values = values
+        self.rng = values.rng
+        self.links = {}
+        self.accepted = []
         self.sequence = 0
         self.node_id = b"s" * 16
         self.address = f"tcp:{self.cluster.home.machine.address}:{PORT + 1}"
@@ -237,7 +242,8 @@ class Stranger:
         note("function_id", [row.key for row in store.kv.values() if len(row.key) == 16])
 
     def send(self, role, node):
-        values, raylet = self.values, node.raylet
+        values = self.values
+        raylet = node.raylet
         cores = [core for _, core in self.cluster.cores()]
         from_peers = list(self.rng.choice(cores).peers.router.routes) if cores else MESSAGES
         if role is None:
@@ -250,7 +256,8 @@ class Stranger:
                 }  # fmt: skip
                 link.send(*values.message(likely.get(link.role, get_args(StateReplicaMessage)), to_clients))
             return
-        process, push = b"", m.PushTask
+        process = b""
+        push = m.PushTask
         if role in (h.ROLE_PEER, h.ROLE_TASK):
             real = [each.runtime.worker_id for each in cores if each.runtime.node_id == node.info.node_id]
             process = self.rng.choice([b"a" * 16, *raylet.clients.by_id, *real * 10])
@@ -282,7 +289,9 @@ class Stranger:
         values = self.values
         if role == h.ROLE_CLIENT:
             hello = values.of(m.RegisterClient)
-            hello.worker_id, hello.driver, hello.collects_garbage = self.rng.randbytes(16), True, True
+            hello.worker_id = self.rng.randbytes(16)
+            hello.driver = True
+            hello.collects_garbage = True
             values.note("worker_id", hello.worker_id)
             link.send(hello)
         elif role == h.ROLE_RAYLET:
@@ -320,7 +329,8 @@ def program(node, values):
     joining.join({**node.ready(), "token": TOKEN}, "simulated", False, 30.0)
     kept = [placement_group([{"CPU": 0.5}]), ftray.put(bytes(200_000))]
     actor = ftray.remote(Counter).options(max_restarts=-1, num_cpus=0).remote()
-    task, likely = ftray.remote(say), list(node.raylet.client_server.router.routes)
+    task = ftray.remote(say)
+    likely = list(node.raylet.client_server.router.routes)
     while True:
         with contextlib.suppress(Exception):  # The stranger may break anything that the program has.
             message, payload = values.message(likely)
@@ -342,14 +352,18 @@ def internal_errors(seed):
             found.append(message)
 
     # Arbitrary names and pids must not reach the real machine, nor arbitrary sizes its memory.
-    NAMES._look_up, profiles.dump_stack = no_such_host, no_stack
+    NAMES._look_up = no_such_host
+    profiles.dump_stack = no_stack
     with open("/proc/self/statm") as file:
         limit = int(file.read().split()[0]) * resource.getpagesize() + (1 << 30)
     resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
-    found, values = [], Values(random.Random(seed))
+    found = []
+    values = Values(random.Random(seed))
     shape = Shape(nodes=1, cpus=2, driver_cpus=0, store_bytes=4 << 20, remote="", scarce="")
     world = World(seed, Layout(spare_nodes=0), shape, (), logging.ERROR)
-    world.fail, cluster, sim = on_failure, world.cluster, world.sim
+    world.fail = on_failure
+    cluster = world.cluster
+    sim = world.sim
     for host in cluster.hosts:
         host.start()
         while not host.running:

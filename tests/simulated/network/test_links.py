@@ -64,7 +64,8 @@ def test_an_idle_node_is_linked_with_four_neighbours(cluster):
 @simulated(nodes=3, cpus=1, settings=SPARSE)
 def test_a_lease_links_two_nodes_until_it_is_returned(cluster):
     first, second, third = cluster.nodes
-    head, owner = cluster.world.cluster.home, Resident.options(**on(first)).remote()
+    head = cluster.world.cluster.home
+    owner = Resident.options(**on(first)).remote()
     assert ftray.get(owner.submit.remote(on(second)["scheduling_strategy"])) == id_of(second)
     assert id_of(second) in linked(first) and not linked(third)
     links_settle(first, head)  # which receives the job's output

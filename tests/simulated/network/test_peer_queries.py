@@ -27,7 +27,8 @@ class Server:
     """Holds its replies back until `answer` is called."""
 
     def start(self):
-        core, self.asked = get_core(), []
+        core = get_core()
+        self.asked = []
         core.peers.serve(Echo, lambda peer, query, reply: self.asked.append((query, reply)))
         return core.runtime.worker_id, core.runtime.endpoint
 
@@ -44,7 +45,9 @@ class Server:
 
 def ask(query):
     """Returns a new server, the line to it, and the list that gets the replies."""
-    core, server, replies = get_core(), Server.remote(), []
+    core = get_core()
+    server = Server.remote()
+    replies = []
     address = ftray.get(server.start.remote())
     with core.runtime.lock:
         line = core.peers.link_to(*address)
@@ -80,7 +83,8 @@ def test_a_query_fails_when_its_peer_dies(cluster):
 def test_an_unknown_query_is_refused_and_a_malformed_one_closes_its_link(cluster):
     server, line, replies = ask(Unserved())
     wait_until(lambda: replies == [None], what="the refusal")
-    runtime, link = get_core().runtime, line.link
+    runtime = get_core().runtime
+    link = line.link
     with runtime.lock:
         link.send(ClientQuery(0, Echo.what, {"data": 1}))
         runtime.flush()

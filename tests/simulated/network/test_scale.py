@@ -26,7 +26,8 @@ def scale(*arguments):
 
 
 def test_three_times_the_nodes_cost_no_more_for_each_node_and_task():
-    small, large = phases(5), phases(15)
+    small = phases(5)
+    large = phases(15)
     for name in ("idle", "tasks"):
         assert large[name].per_unit.messages <= 1.1 * small[name].per_unit.messages, large[name].by_type
         assert large[name].per_unit.size_bytes <= 1.1 * small[name].per_unit.size_bytes

@@ -15,7 +15,8 @@ from ftray.sim.cluster.scenario import Fault
 pytestmark = pytest.mark.heavy
 
 SIZE = 200_000
-A, B = {"resources": {"a": 1}}, {"resources": {"b": 1}}
+A = {"resources": {"a": 1}}
+B = {"resources": {"b": 1}}
 
 
 def primaries(host):
@@ -38,7 +39,8 @@ def keep_busy(path):
 
 @simulated(nodes=0, seeds=range(2))
 def test_a_reference_that_names_the_former_node_of_an_owner_does_not_tie_its_objects_to_that_node(cluster, tmp_path):
-    a, _ = cluster.add_node(resources={"a": 9}), cluster.add_node(resources={"b": 9})
+    a = cluster.add_node(resources={"a": 9})
+    _ = cluster.add_node(resources={"b": 9})
     busy = keep_busy(tmp_path / "go")
 
     @ftray.remote(**A)
@@ -60,14 +62,16 @@ def test_a_reference_that_names_the_former_node_of_an_owner_does_not_tie_its_obj
 
 def cut(cluster, source, target):
     """Holds back all packets in one direction. Returns the function that ends this."""
-    network, directions = cluster.world.cluster.network, [(source.machine, target.machine)]
+    network = cluster.world.cluster.network
+    directions = [(source.machine, target.machine)]
     network.cut(directions)
     return lambda: network.heal(directions)
 
 
 @simulated(nodes=0)
 def test_a_moved_result_is_freed_although_its_owner_never_heard_of_it(cluster, tmp_path):
-    a, b = cluster.add_node(resources={"a": 9}), cluster.add_node(resources={"b": 9})
+    a = cluster.add_node(resources={"a": 9})
+    b = cluster.add_node(resources={"b": 9})
 
     @ftray.remote(num_returns=4, **A)
     def results():
@@ -121,7 +125,8 @@ def successors(cluster):
 
 @simulated(nodes=0, settings={"owner_fate_sharing": 1}, stable=True)
 def test_a_successor_that_starts_after_its_holders_gave_up_on_it_ends(cluster):
-    a, b = cluster.add_node(resources={"a": 9}), cluster.add_node(resources={"b": 9})
+    a = cluster.add_node(resources={"a": 9})
+    b = cluster.add_node(resources={"b": 9})
     ballast = ftray.put(bytes(8 << 20))  # The successor goes to the node with the emptiest store.
     refs = ftray.get(lend.remote(0.0))
     ftray.wait(list(refs), num_returns=2)
@@ -141,7 +146,8 @@ def test_a_successor_that_starts_after_its_holders_gave_up_on_it_ends(cluster):
 
 @simulated(nodes=0)
 def test_an_actor_that_is_interrupted_waits_briefly_for_results_that_it_has_lent(cluster):
-    a, _ = cluster.add_node(resources={"a": 9}), cluster.add_node(resources={"b": 9})
+    a = cluster.add_node(resources={"a": 9})
+    _ = cluster.add_node(resources={"b": 9})
 
     @ftray.remote(**A)
     class Lender:
@@ -159,7 +165,8 @@ def test_an_actor_that_is_interrupted_waits_briefly_for_results_that_it_has_lent
 @pytest.mark.parametrize("how", ["sigterm", "drain"])
 @simulated(nodes=0)
 def test_a_slow_submitted_task_does_not_cost_an_idle_owner_its_other_objects(cluster, how):
-    a, _ = cluster.add_node(resources={"a": 9}), cluster.add_node(resources={"b": 9})
+    a = cluster.add_node(resources={"a": 9})
+    _ = cluster.add_node(resources={"b": 9})
     ready, slow = ftray.get(lend.remote(1000.0))
     if how == "sigterm":
         assert cluster.stop_node(a) == 0
@@ -234,7 +241,8 @@ def test_cancelled_calls_do_not_follow_an_actor_that_moves(cluster, tmp_path, de
                 file.write(name)
             time.sleep(5)
 
-    host, actor = cluster.add_node(2, {"place": 1}), Slow.remote()
+    host = cluster.add_node(2, {"place": 1})
+    actor = Slow.remote()
     refs = [actor.run.remote(name) for name in "rrq"]
     wait_until(lambda: (tmp_path / "runs").exists(), TIMEOUT_S, "the calls start")
     cluster.add_node(2, {"place": 1})

@@ -46,7 +46,8 @@ def test_the_simulator_reports_one_with_its_traceback():
 
 @simulated(nodes=1, heads=3)
 def test_of_three_broken_heads_only_one_exits(cluster):
-    failures, heads = expect_errors(cluster), cluster.world.cluster.heads
+    failures = expect_errors(cluster)
+    heads = cluster.world.cluster.heads
     for head in heads:
         break_on_next_tidy(head)
     time.sleep(5)
@@ -60,8 +61,10 @@ def test_of_three_broken_heads_only_one_exits(cluster):
 
 @simulated(nodes=1)
 def test_a_query_and_a_turn_of_the_gcs_fail_alone(cluster):
-    failures, head = expect_errors(cluster), cluster.world.cluster.heads[0]
-    raylet, serving = head.node.raylet, head.node.hosting.server.serving
+    failures = expect_errors(cluster)
+    head = cluster.world.cluster.heads[0]
+    raylet = head.node.raylet
+    serving = head.node.hosting.server.serving
     raylet.metrics._describe = serving.answer_deferred = bug
     with pytest.raises(FtrayError, match="internal error"):
         cluster.query(head, "metrics")

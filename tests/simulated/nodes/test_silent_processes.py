@@ -60,7 +60,8 @@ def stopped(cluster, pid):
 
 @on_one_node
 def test_a_stopped_owner_answers_when_it_goes_on(cluster):
-    owner, borrower = Keeper.remote(), Keeper.remote()
+    owner = Keeper.remote()
+    borrower = Keeper.remote()
     pid = ftray.get(owner.pid.remote(), timeout=TIMEOUT_S)
     made = ftray.get(owner.make.remote(), timeout=TIMEOUT_S)
     with stopped(cluster, pid):
@@ -73,9 +74,11 @@ def test_a_stopped_owner_answers_when_it_goes_on(cluster):
 @on_one_node
 def test_broken_connections_cost_nothing_while_both_ends_live(cluster):
     core = get_core()
-    owner, borrower = Keeper.remote(), Keeper.remote()
+    owner = Keeper.remote()
+    borrower = Keeper.remote()
     pids = ftray.get([owner.pid.remote(), borrower.pid.remote()], timeout=TIMEOUT_S)
-    ours, theirs = ftray.put("ours"), ftray.get(owner.make.remote(), timeout=TIMEOUT_S)
+    ours = ftray.put("ours")
+    theirs = ftray.get(owner.make.remote(), timeout=TIMEOUT_S)
     ftray.get(borrower.keep.remote([ours]), timeout=TIMEOUT_S)
     assert ftray.get(borrower.look.remote(), timeout=TIMEOUT_S) == "ours"
     for _ in range(3):

@@ -101,7 +101,8 @@ def test_each_item_has_its_copies_when_it_is_ready(cluster, num_returns):
     def items():
         yield from (value(0), b"small", value(2))
 
-    made, refs = items.remote(), []
+    made = items.remote()
+    refs = []
     for ref in ftray.get(made) if num_returns == "dynamic" else made:
         ready(ref)
         assert len(copy_hosts(cluster, ref)) == (0 if len(refs) == 1 else 2)

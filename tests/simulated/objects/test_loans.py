@@ -25,7 +25,8 @@ def following(data):
 
 def count_calls(name):
     """The body of a simulated test has a process of its own, so nothing has to be undone."""
-    calls, original = [], getattr(StoreService, name)
+    calls = []
+    original = getattr(StoreService, name)
     setattr(StoreService, name, lambda *args: (calls.append(1), original(*args))[1])
     return calls
 
@@ -33,7 +34,8 @@ def count_calls(name):
 @simulated(nodes=0, driver_cpus=2, store_bytes=256 << 20)
 def test_a_chain_needs_few_requests(cluster):
     step = ftray.remote(following)
-    creations, pins = count_calls("create"), count_calls("pin")
+    creations = count_calls("create")
+    pins = count_calls("pin")
     ref = ftray.put(value(0))
     for _ in range(100):
         ref = step.remote(ref)
@@ -45,7 +47,8 @@ def test_a_chain_needs_few_requests(cluster):
 @simulated(nodes=0, driver_cpus=2, store_bytes=256 << 20)
 def test_a_batch_needs_few_requests(cluster):
     step = ftray.remote(following)
-    creations, pins = count_calls("create"), count_calls("pin")
+    creations = count_calls("create")
+    pins = count_calls("pin")
     assert ftray.get([step.remote(value(number)) for number in range(100)]) == list(map(value, range(1, 101)))
     assert len(creations) <= 30
     assert len(pins) <= 40

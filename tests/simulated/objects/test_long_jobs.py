@@ -32,7 +32,8 @@ def step(state, batch, size=150_000):
 
 
 def run_loop(cluster, size):
-    node, state = add_place(cluster), None
+    node = add_place(cluster)
+    state = None
     for _ in range(25):
         state = step.remote(state, ftray.put(bytes(200_000)), size)
         ftray.wait([state], fetch_local=False)
@@ -59,11 +60,14 @@ def test_a_loop_with_too_large_a_state_says_why_it_does_not(cluster):
 
 def release_at_once():
     """The body runs in a process of its own."""
-    function_table.PERMANENT_BYTES, function_table.RELEASE_BYTES, functions.CHECK_BYTES = 0, 1, 1
+    function_table.PERMANENT_BYTES = 0
+    function_table.RELEASE_BYTES = 1
+    functions.CHECK_BYTES = 1
 
 
 def exported():
-    core, found = get_core(), []
+    core = get_core()
+    found = []
     with core.runtime.lock:
         core.functions.list_exported(found.append)
         core.runtime.flush()
@@ -107,7 +111,8 @@ def test_a_class_stays_for_its_actors(cluster):
     def make(value, **options):
         return ftray.remote(type("Actor", (), {"get": lambda self: value})).options(max_restarts=1, **options).remote()
 
-    owned, detached = make(1), make(2, lifetime="detached")
+    owned = make(1)
+    detached = make(2, lifetime="detached")
     assert ftray.get([owned.get.remote(), detached.get.remote()]) == [1, 2]
     time.sleep(1)
     gc.collect()
@@ -133,7 +138,8 @@ def test_a_large_idle_owner_is_replaced_unless_its_globals_hold_references(clust
         get_core().cache = ref if caches else None
         return ftray.get_runtime_context().get_node_id(), system.getpid(), [ref]
 
-    leaves, stays = ftray.get(make.remote(False)), ftray.get(make.options(name="other").remote(True))
+    leaves = ftray.get(make.remote(False))
+    stays = ftray.get(make.options(name="other").remote(True))
     assert leaves[:2] != stays[:2]
     wait_until(lambda: cluster.process(*leaves[:2]) is None)
     time.sleep(10)

@@ -120,7 +120,8 @@ def test_a_result_that_is_moved_to_the_node_of_a_dead_owner_is_freed(cluster):
         ftray.get(maker.make.remote())
 
     source, home = (cluster.add_node(1, {name: 1}) for name in ("actor", "owner"))
-    raylet, moved = home.node.raylet, []
+    raylet = home.node.raylet
+    moved = []
     take_over = raylet.pulls.take_over
 
     def kill_the_owner_first(objects, done):
@@ -157,7 +158,8 @@ def test_the_result_of_a_crashed_attempt_is_never_read(cluster, is_owner_there, 
 
     second = cluster.add_node(1, {"maker": 1})
     first = cluster.world.cluster.home if is_owner_there else cluster.add_node(1, {"maker": 1})
-    raylet, killed = first.node.raylet, []
+    raylet = first.node.raylet
+    killed = []
 
     def kill_after_seal(object_id):
         if object_id == ref.binary():
@@ -187,7 +189,8 @@ def test_a_reported_result_is_not_in_doubt_after_its_worker_has_died(cluster, is
     host = cluster.world.cluster.home if is_owner_there else cluster.add_node(1)
     make = ftray.remote(num_returns=2, scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(host), soft=False))
     pid, ref = make(lambda: (system.getpid(), bytes(LARGE))).remote()
-    raylet, pid = host.node.raylet, ftray.get(pid)
+    raylet = host.node.raylet
+    pid = ftray.get(pid)
     host.machine.processes[pid].send_signal(signal.SIGKILL)
     wait_until(lambda: all(x.pid != pid for x in raylet.clients.by_id.values()), 5, "the worker is gone")
     wait_until(lambda: not raylet.store.table.is_in_doubt(ref.binary()), 5, "its owner confirms it")
@@ -198,7 +201,8 @@ def test_a_search_finds_a_result_in_doubt_on_the_node_where_its_owner_has_locate
     host = cluster.add_node(1, {"maker": 1})
     make = ftray.remote(num_returns=2, max_retries=0, resources={"maker": 1})
     pid, ref = make(lambda: (system.getpid(), bytes(LARGE))).remote()
-    raylet, refused = host.node.raylet, []
+    raylet = host.node.raylet
+    refused = []
 
     def refuse_once(request):
         refused.append(request.object_id)
@@ -219,7 +223,8 @@ def test_the_results_of_an_attempt_that_could_not_store_them_all_are_freed_and_n
     def make():
         return [(ftray.get_runtime_context().get_node_id(), bytes(size)) for size in (LARGE, 2 << 20)]
 
-    full, other = cluster.add_node(1), cluster.add_node(1)
+    full = cluster.add_node(1)
+    other = cluster.add_node(1)
     full.machine.disk.full = True
     first, _ = make.options(scheduling_strategy=NodeAffinitySchedulingStrategy(id_of(full), soft=True)).remote()
     there = NodeAffinitySchedulingStrategy(id_of(full), soft=False)

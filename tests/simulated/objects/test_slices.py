@@ -17,7 +17,8 @@ from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 
-PIECE, COUNT = 30_000, 10
+PIECE = 30_000
+COUNT = 10
 SPOT = {"resources": {"spot": 0.01}}
 
 
@@ -125,7 +126,8 @@ def test_other_nodes_get_only_the_slices_that_they_read(store_bytes):
 
 @simulated(nodes=2)
 def test_borrowers_actors_and_coroutines_read_slices(cluster):
-    refs, expected = cut.remote(5)[:3], [piece(5, index) for index in range(3)]
+    refs = cut.remote(5)[:3]
+    expected = [piece(5, index) for index in range(3)]
     for joiner in Joiner.remote(), Joiner.options(durable=True, max_concurrency=1).remote():
         assert get(joiner.join.remote(*refs)) == b"".join(expected)
         assert get(joiner.pass_on.remote(refs)) == (expected, b"".join(expected))

@@ -47,7 +47,8 @@ WAYS = {
 
 def wait_in_threads(way, source):
     """The results arrive two seconds apart."""
-    wait, results = WAYS[way](source), []
+    wait = WAYS[way](source)
+    results = []
     threads = [system.Thread(target=lambda: results.append(wait())) for _ in range(THREADS)]
     for thread in threads:
         thread.start()
@@ -76,14 +77,16 @@ def test_a_threaded_actor_sleeps_until_borrowed_results(cluster):
         def read(self, refs):
             return ftray.get(refs[0])
 
-    reader, source = Reader.remote(), Source.remote()
+    reader = Reader.remote()
+    source = Source.remote()
     assert sum(ftray.get([reader.read.remote([source.item.remote()]) for _ in range(THREADS)])) == THREADS
     assert len(SLEEPS) <= 8 * THREADS
 
 
 @simulated(seeds=(0, 1))
 def test_timeouts_and_errors_end_the_waits(cluster):
-    ref, ended = ftray.remote(lambda: time.sleep(1_000)).remote(), []
+    ref = ftray.remote(lambda: time.sleep(1_000)).remote()
+    ended = []
 
     def wait(timeout_s):
         try:

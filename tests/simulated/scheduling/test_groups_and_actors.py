@@ -138,7 +138,8 @@ class Checks:
 
 
 def _mismatch(state, node):
-    node_id, wanted = node.info.node_id, {}
+    node_id = node.info.node_id
+    wanted = {}
     for group in state.store.groups_on(node_id):
         for index, bundle in enumerate(group.bundles):
             if bundle.node_id == node_id and bundle.state is BundleState.COMMITTED:
@@ -163,7 +164,9 @@ class Driver:
         self._checks = Checks(world)
         self._nap = ftray.remote(max_retries=0)(nap)
         self._named = ftray.remote(num_cpus=0, resources={"remote": 1}, max_restarts=-1, max_task_retries=-1)(Named)
-        self._groups, self._actors, self._tasks = [], [], []
+        self._groups = []
+        self._actors = []
+        self._tasks = []
 
     def run_mixed(self):
         rng = self._rng
@@ -210,7 +213,8 @@ class Driver:
         self._checks.settle()
 
     def _change_groups(self):
-        rng, groups = self._rng, self._groups
+        rng = self._rng
+        groups = self._groups
         if groups and (len(groups) >= GROUPS_MAX or rng.random() < 0.3):
             remove_placement_group(groups.pop(rng.randrange(len(groups)))[1])
             return
@@ -225,7 +229,8 @@ class Driver:
             groups.append((name, create()))
 
     def _change_actors(self, name):
-        rng, actors = self._rng, self._actors
+        rng = self._rng
+        actors = self._actors
         if actors and rng.random() < 0.4:
             ftray.kill(rng.choice(actors), no_restart=False)
         elif len(actors) >= ACTORS_MAX:
@@ -235,7 +240,8 @@ class Driver:
 
     def _submit_task(self):
         """In one bundle, in any bundle of a group, or beside them, so that resources are not always free at once."""
-        rng, options = self._rng, {}
+        rng = self._rng
+        options = {}
         if self._groups and rng.random() < 0.7:
             _, group = rng.choice(self._groups)
             options = {"placement_group": group, "placement_group_bundle_index": rng.choice((-1, 0))}

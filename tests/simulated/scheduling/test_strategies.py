@@ -160,7 +160,8 @@ def test_tasks_that_are_submitted_one_by_one_spread(cluster) -> None:
 
 @on_empty_cluster
 def test_actors_spare_a_node_with_gpus_unless_they_spread(cluster) -> None:
-    with_gpu, plain = id_of(cluster.add_node(8, num_gpus=1)), id_of(cluster.add_node(2))
+    with_gpu = id_of(cluster.add_node(8, num_gpus=1))
+    plain = id_of(cluster.add_node(2))
     first = Keeper.remote()
     assert value(first.where.remote()) == plain
     assert value(Keeper.options(scheduling_strategy="SPREAD").remote().where.remote()) == with_gpu

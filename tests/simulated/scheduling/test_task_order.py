@@ -15,7 +15,9 @@ from ftray.worker.core import get_core
 
 pytestmark = pytest.mark.heavy
 
-BLOCK, STORE, COUNT = 200_000, 16 * 200_000, 48
+BLOCK = 200_000
+STORE = 16 * 200_000
+COUNT = 48
 small_store = simulated(nodes=0, driver_cpus=2, store_bytes=STORE)
 
 
@@ -77,7 +79,8 @@ def stages():
 
 
 def pairs():
-    left, right = [copy.remote(ref) for ref in loads()], loads()
+    left = [copy.remote(ref) for ref in loads()]
+    right = loads()
     return [first.remote(a, b) for a, b in zip(left, right)], list(range(0, 2 * COUNT, 2))
 
 
@@ -134,7 +137,8 @@ def actor_source():
 
 
 def slow_submission():
-    reader, refs = Reader.remote(), []
+    reader = Reader.remote()
+    refs = []
     for number in range(COUNT):
         refs.append(reader.first.remote(load.remote(number)))
         time.sleep(0.01)
@@ -142,7 +146,8 @@ def slow_submission():
 
 
 def wait_loop():
-    pending, numbers = loads(), []
+    pending = loads()
+    numbers = []
     while pending:
         done, pending = ftray.wait(pending)
         numbers.append(get(done)[0][0])
@@ -201,7 +206,8 @@ def test_nor_does_it_on_several_nodes(cluster, name):
 
 @small_store
 def test_a_barrier_gets_its_arguments_without_waiting_for_a_slow_reader(cluster):
-    reader, refs = Reader.remote(), loads()
+    reader = Reader.remote()
+    refs = loads()
     read = [reader.first.remote(ref, 1.0) for ref in refs]
     total = first.remote(*refs)
     del refs
@@ -224,7 +230,8 @@ def test_slow_producers_use_all_cpus_although_their_results_fill_the_store(clust
 
 @small_store
 def test_a_reader_that_waits_for_all_producers_gets_them(cluster):
-    reader, refs = Reader.remote(), loads()
+    reader = Reader.remote()
+    refs = loads()
     done = [reader.wait_for.remote(refs[0], refs), *(reader.first.remote(ref, 0) for ref in refs)]
     assert get(done)[1:] == list(range(COUNT))
 
@@ -267,7 +274,8 @@ def test_throttled_tasks_say_why_are_passed_and_can_be_cancelled(cluster, tmp_pa
         def read(self, block):
             wait_for_file(tmp_path / "go")
 
-    reader, refs = Stuck.remote(), loads()
+    reader = Stuck.remote()
+    refs = loads()
     done = [reader.read.remote(ref) for ref in refs]
     wait_until(lambda: status(cluster)["waiting_tasks"], 3, "the node knows")
     reason = "waits until results that fill the object store have been read"
@@ -286,7 +294,8 @@ def test_throttled_tasks_say_why_are_passed_and_can_be_cancelled(cluster, tmp_pa
 
 @small_store
 def test_actors_that_are_fed_in_turn_work_together(cluster):
-    readers, started = [Reader.remote() for _ in range(6)], time.monotonic()
+    readers = [Reader.remote() for _ in range(6)]
+    started = time.monotonic()
     get([reader.first.remote(copy.remote(load.remote(0)), 0.25) for reader in readers for _ in range(12)])
     assert time.monotonic() - started < 3.5
 
@@ -294,7 +303,8 @@ def test_actors_that_are_fed_in_turn_work_together(cluster):
 @pytest.mark.parametrize("in_order", [True, False])
 @small_store
 def test_a_program_that_keeps_what_it_reads_does_not_wait_for_a_stall(cluster, in_order):
-    refs, started = loads(), time.monotonic()
+    refs = loads()
+    started = time.monotonic()
     for ref in refs if in_order else ftray.util.as_completed(refs, yield_obj_refs=True):
         get(ref)
         time.sleep(0.01)
@@ -304,7 +314,8 @@ def test_a_program_that_keeps_what_it_reads_does_not_wait_for_a_stall(cluster, i
 @pytest.mark.parametrize("caller", ["the owner", "another process"])
 @small_store
 def test_a_paused_actor_does_not_keep_a_caller_waiting(cluster, caller):
-    camera, reader = Camera.remote(), Reader.remote()
+    camera = Camera.remote()
+    reader = Reader.remote()
     done = [reader.first.remote(camera.frame.remote(number), 0.1) for number in range(COUNT)]
     wait_until(lambda: status(cluster)["waiting_tasks"], 3, "the actor is paused")
     ask = ftray.remote(lambda camera: get(camera.ping.remote()))
@@ -355,7 +366,8 @@ def test_an_endless_chain_does_not_starve_an_older_task(cluster):
     get(kept)
     chain = [copy.remote(load.remote(1))]
     chain.append(copy.remote(chain[0]))
-    other, started = first.remote(load.remote(0)), time.monotonic()
+    other = first.remote(load.remote(0))
+    started = time.monotonic()
     while not ftray.wait([other], timeout=0)[0]:
         assert time.monotonic() < started + 5
         chain.append(copy.remote(chain[-1]))

@@ -36,7 +36,8 @@ def takeovers_of(host):
 
 @simulated(nodes=0)
 def test_a_drained_object_is_freed_if_its_owners_node_has_already_died(cluster):
-    home, store = cluster.add_node(resources={"home": 1}), cluster.add_node(resources={"store": 1})
+    home = cluster.add_node(resources={"home": 1})
+    store = cluster.add_node(resources={"store": 1})
 
     def keep_result(maker):
         maker.kept = owners.make.options(resources={"store": 1}).remote(b"x", SIZE)

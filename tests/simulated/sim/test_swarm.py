@@ -152,7 +152,8 @@ def test_a_memory_kill_that_counts_as_a_crash_is_noticed():
 
     def kill_like_a_crash(monitor, usage, threshold):
         if victim := memory_monitor.choose(monitor._candidates()):
-            monitor._victim, monitor.kills = monitor._processes.by_id[victim.worker_id], monitor.kills + 1
+            monitor._victim = monitor._processes.by_id[victim.worker_id]
+            monitor.kills = monitor.kills + 1
             monitor._processes.kill(victim.worker_id, "a crash")
 
     assert "raised WorkerCrashedError" in run_scenario(short_of_memory(1), plant).message

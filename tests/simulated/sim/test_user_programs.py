@@ -25,7 +25,8 @@ from ftray.sim.user.records import Usage
 pytest.importorskip("greenlet")
 
 pytestmark = pytest.mark.timeout(300)
-heavy, slow = pytest.mark.heavy, pytest.mark.slow
+heavy = pytest.mark.heavy
+slow = pytest.mark.slow
 imported_state: list[int] = []
 
 
@@ -265,7 +266,9 @@ def use_the_system() -> dict[str, Any]:
             await asyncio.sleep(3600)
             return count_in_module(), random.random()
 
-    began, one, other = monotonic(), Process.remote(), Process.remote()
+    began = monotonic()
+    one = Process.remote()
+    other = Process.remote()
     states = ftray.get([one.state.remote(), other.state.remote()])
     states += [ftray.get(one.state.remote()), ftray.get(one.state.remote(exits=True))]
     timer = threading.Timer(86_400, (event := threading.Event()).set)

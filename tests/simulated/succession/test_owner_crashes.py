@@ -123,7 +123,8 @@ def successor_of(cluster, ref):
 
 def wait_until_held(cluster, host, ref):
     """Waits until another node has the records of an owner that runs on `host`."""
-    owner, records = ref.wire().owner, records_of(host)
+    owner = ref.wire().owner
+    records = records_of(host)
 
     def is_held():
         return records.is_protected and any(x.succession.logic.replica.has(owner) for _, x in raylets(cluster))
@@ -250,7 +251,8 @@ def test_values_that_replies_have_carried_are_brought_to_the_successor(cluster, 
 
 @simulated(nodes=1, seeds=SEEDS)
 def test_a_reference_in_a_call_that_is_still_queued_when_its_owner_crashes(cluster, tmp_path):
-    keeper, maker = Keeper.remote(), Maker.remote()
+    keeper = Keeper.remote()
+    maker = Maker.remote()
     get(keeper.read.remote())
     keeper.wait.remote(tmp_path / "gate")
     get(maker.run.remote(lambda self, keeper: bool(keeper.keep.remote([ftray.put("item")])), keeper))
@@ -264,7 +266,8 @@ def test_a_reference_in_a_call_that_is_still_queued_when_its_owner_crashes(clust
 
 @simulated(nodes=1)
 def test_a_stopped_borrower_keeps_its_objects_and_those_that_never_escaped_are_freed(cluster):
-    maker, keeper = Maker.remote(), Maker.remote()
+    maker = Maker.remote()
+    keeper = Maker.remote()
 
     def make_and_keep(self, keeper):
         self.private = ftray.put(bytes(LARGE))
@@ -283,7 +286,8 @@ def test_a_stopped_borrower_keeps_its_objects_and_those_that_never_escaped_are_f
 
 @simulated(nodes=1)
 def test_a_successor_releases_what_only_the_crashed_process_had_borrowed(cluster):
-    maker, lent = Maker.remote(), ftray.put("lent")
+    maker = Maker.remote()
+    lent = ftray.put("lent")
     (ref,) = get(maker.run.remote(lambda self, refs: setattr(self, "refs", refs) or [ftray.put(1)], [lent]))
     assert get_core().runtime.table.borrowed_by
     crash(cluster, maker)
@@ -377,7 +381,8 @@ def test_ftray_kill_loses_everything_but_the_arguments_of_detached_actors(cluste
         ftray.get(Keeper.options(name="k", lifetime="detached").remote(ftray.put(bytes(LARGE))).read.remote())
         return [ftray.put("returned")]
 
-    plain, deployer = Maker.remote(), Maker.remote()
+    plain = Maker.remote()
+    deployer = Maker.remote()
     refs = get(plain.put.remote("returned")) + get(deployer.run.remote(deploy))
     for actor, ref in zip((plain, deployer), refs, strict=True):
         ftray.kill(actor)
@@ -396,7 +401,8 @@ def test_ftray_kill_loses_everything_but_the_arguments_of_detached_actors(cluste
 def test_an_actor_that_is_killed_with_any_reason_loses_its_objects(cluster):
     maker = Maker.remote()
     (ref,) = get(maker.put.remote("returned"))
-    core, command = get_core(), KillActor(maker._actor_id.binary(), True, "killed by `ftray kill-actor`")
+    core = get_core()
+    command = KillActor(maker._actor_id.binary(), True, "killed by `ftray kill-actor`")
     with core.runtime.lock:
         core.gcs.command(command, lambda result: None)
         core.runtime.flush()
@@ -408,7 +414,9 @@ def test_an_actor_that_is_killed_with_any_reason_loses_its_objects(cluster):
 
 @simulated(nodes=1)
 def test_a_stopped_driver_of_another_job_does_not_hang_the_reader_of_a_lost_put(cluster):
-    home, joined, ended = cluster.world.cluster.home, [], []
+    home = cluster.world.cluster.home
+    joined = []
+    ended = []
 
     def other_job():
         core, _ = joining.join({**home.node.ready(), "token": TOKEN}, "other", True, TIMEOUT_S)
@@ -437,7 +445,8 @@ def test_a_large_put_that_waits_for_its_second_copy_does_not_delay_later_replies
     maker = Maker.options(max_concurrency=2).remote()
     get(maker.put.remote("first"))
     head = cluster.world.cluster.home.node.raylet
-    take, takes = head.replicas.on_take, []
+    take = head.replicas.on_take
+    takes = []
     head.replicas.on_take = lambda *request: takes.append(head.reactor.call_later(1_500, lambda: take(*request)))
     large = maker.put.remote(bytes(LARGE))
     wait_until(lambda: takes, TIMEOUT_S, "the copy is requested")
@@ -540,7 +549,8 @@ def test_a_frozen_node_that_comes_back_starts_no_second_successor(cluster):
 
 @simulated(nodes=1, driver_cpus=2, settings={"lineage_bytes_max": 2_000})
 def test_an_unfinished_task_runs_again_although_its_argument_exceeds_the_limit_of_the_lineage(cluster, tmp_path):
-    maker, gate = Maker.remote(), tmp_path / "gate"
+    maker = Maker.remote()
+    gate = tmp_path / "gate"
     refs = get(maker.run.remote(lambda _: [make.options(num_cpus=0).remote(ftray.put(bytes(LARGE)), 1, gate)]))
     crash(cluster, maker)
     successor_of(cluster, refs[0])
@@ -550,7 +560,10 @@ def test_an_unfinished_task_runs_again_although_its_argument_exceeds_the_limit_o
 
 @simulated(nodes=1, driver_cpus=2)
 def test_a_call_stops_waiting_for_a_reference_that_is_freed_after_its_callers_death(cluster, tmp_path):
-    caller, callee, gate, waiting = Maker.remote(), Maker.remote(), tmp_path / "gate", tmp_path / "waiting"
+    caller = Maker.remote()
+    callee = Maker.remote()
+    gate = tmp_path / "gate"
+    waiting = tmp_path / "waiting"
     process = cluster.process(*get(caller.where.remote()))
 
     def read(_, box):

@@ -84,7 +84,8 @@ def test_a_successor_runs_a_task_once_for_all_results_that_were_lost_before_its_
 def test_a_successor_keeps_the_results_that_a_node_has_made_since_it_was_fenced(cluster, tmp_path):
     (runs := tmp_path / "runs").touch()
     _, maker = maker_on_new_node(cluster)
-    host, reader = cluster.add_node(1, {"near": 1}), cluster.add_node(1, {"reader": 1})
+    host = cluster.add_node(1, {"near": 1})
+    reader = cluster.add_node(1, {"reader": 1})
     fence(cluster, host)
 
     def submit(_):
@@ -154,7 +155,8 @@ def test_a_successor_gets_the_inputs_that_were_made_again_for_lost_results(clust
 @pytest.mark.parametrize("when", ["before", "after"])
 @simulated(nodes=2)
 def test_a_borrower_cancels_a_task_whose_owner_crashes_meanwhile(cluster, tmp_path, when):
-    maker, gate = Maker.remote(), tmp_path / "gate"
+    maker = Maker.remote()
+    gate = tmp_path / "gate"
     process = cluster.process(*get(maker.where.remote()))
     (ref,) = get(maker.run.remote(lambda _: [make.remote(b"p", 1, gate)]))
     if when == "before":
@@ -197,7 +199,9 @@ def test_a_task_spends_no_retry_when_its_owner_leaves(cluster, tmp_path, kind, h
 @pytest.mark.parametrize("kind", ["task", "call"])
 @simulated(nodes=1)
 def test_a_task_without_retries_does_not_run_again_when_its_owner_exits(cluster, tmp_path, kind):
-    maker, keeper, gate = Maker.remote(), Keeper.options(max_task_retries=0).remote(), tmp_path / "gate"
+    maker = Maker.remote()
+    keeper = Keeper.options(max_task_retries=0).remote()
+    gate = tmp_path / "gate"
     if kind == "task":
         (ref,) = get(maker.run.remote(lambda _: [make.options(max_retries=0).remote(b"p", 1, gate)]))
     else:
@@ -391,7 +395,8 @@ def test_a_call_that_is_cancelled_after_its_owners_crash_does_not_run_again(clus
         count_run(runs)
         wait_until(gate.exists, 10 * TIMEOUT_S, "the gate opens")
 
-    maker, callee = Maker.remote(), Maker.options(max_restarts=-1, max_task_retries=-1).remote()
+    maker = Maker.remote()
+    callee = Maker.options(max_restarts=-1, max_task_retries=-1).remote()
     refs = get(maker.run.remote(lambda _, actor: [actor.run.remote(work) for _ in ("running", "queued")], callee))
     wait_for_run(runs, 1)
     crash(cluster, maker)

@@ -49,7 +49,8 @@ def test_an_actor_releases_the_references_in_a_reply_that_was_never_read(cluster
 def test_the_news_of_an_exit_waits_for_the_last_replies_but_not_for_ever(cluster, heals):
     maker = Maker.remote()
     ftray.get(maker.owned.remote())
-    network, actors = cluster.world.cluster.network, get_core().actors
+    network = cluster.world.cluster.network
+    actors = get_core().actors
     replies = [(cluster.nodes[0].machine, cluster.world.cluster.home.machine)]
     network.cut(replies)
     last = maker.owned.remote()
@@ -72,7 +73,8 @@ def test_an_actor_releases_the_references_in_a_reply_that_was_declined_before_it
             self.gate = self.started = False
 
         def make(self):
-            box, self.started = [ftray.put("value")], True
+            box = [ftray.put("value")]
+            self.started = True
             wait_until(lambda: self.gate, 30.0, "the gate opens")
             return box
 
@@ -82,7 +84,8 @@ def test_an_actor_releases_the_references_in_a_reply_that_was_declined_before_it
         def open(self):
             self.gate = True
 
-    actor, core = Gated.remote(), get_core()
+    actor = Gated.remote()
+    core = get_core()
     result = actor.make.remote()
     wait_until(lambda: ftray.get(actor.has_started.remote()), 5.0, "the call starts")
     (calls,) = core.actors.calls.values()

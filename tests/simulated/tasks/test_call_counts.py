@@ -40,7 +40,8 @@ def in_flight(call):
 
 def calls_for_each(run, call):
     counted = []
-    runtime, simulator = f"{SOURCE}/", f"{SOURCE}/sim/"
+    runtime = f"{SOURCE}/"
+    simulator = f"{SOURCE}/sim/"
 
     def profile(frame, event, argument):
         if event == "call":

@@ -136,7 +136,8 @@ class Model:
 
 @simulated(cpus=2)
 def test_a_fatal_constructor_fails_alone(cluster, tmp_path):
-    innocent, fatal = Model.remote(seconds=10), Model.remote(tmp_path)
+    innocent = Model.remote(seconds=10)
+    fatal = Model.remote(tmp_path)
     refs = [innocent.run.remote(), fatal.run.remote()]
     assert serve(cluster, tmp_path, refs, 2) == 5
     assert ftray.get(refs[0]) is None

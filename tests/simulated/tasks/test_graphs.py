@@ -69,7 +69,8 @@ def test_class_nodes_make_new_actors_and_keep_the_order_of_calls(cluster):
 
 def test_inputs_are_read_by_index_and_name(local: None) -> None:
     with InputNode() as given:
-        by_index, by_name = add.bind(given[0], given[1]), add.bind(given.a, more=given.b)
+        by_index = add.bind(given[0], given[1])
+        by_name = add.bind(given.a, more=given.b)
         nested = add.bind(given["rows"][0].size)
     assert ftray.get([by_index.execute(1, 2), by_index.execute([3, 4])]) == [3, 7]
     assert ftray.get([by_name.execute(a=1, b=2), by_name.execute(SimpleNamespace(a=3, b=4))]) == [3, 7]
@@ -86,7 +87,8 @@ def test_nothing_runs_if_an_input_is_missing(local: None) -> None:
 
 
 def test_nodes_inside_values_become_references(local: None) -> None:
-    one, two = add.bind(1), ftray.put(2)
+    one = add.bind(1)
+    two = ftray.put(2)
     read = ftray.remote(lambda box: ftray.get(box.content["refs"]))
     assert ftray.get(read.bind(Box({"refs": [one, two, one]})).execute()) == [1, 2, 1]
 

@@ -76,7 +76,8 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_two_observers_each_get_their_events_from_all_processes(case):
     submit, expected = CASES[case]
-    log, waits = Log(), Waits()
+    log = Log()
+    waits = Waits()
 
     def attach():
         for observer in (log, waits):

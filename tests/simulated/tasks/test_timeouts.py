@@ -128,8 +128,10 @@ def test_a_result_in_time_counts_although_its_owner_was_stopped(cluster, tmp_pat
 
 @simulated(nodes=0)
 def test_a_result_in_time_counts_although_its_copies_are_late(cluster):
-    source, target = cluster.add_node(resources=PLACES), cluster.add_node()
-    network, directions = cluster.world.cluster.network, [(source.machine, target.machine)]
+    source = cluster.add_node(resources=PLACES)
+    target = cluster.add_node()
+    network = cluster.world.cluster.network
+    directions = [(source.machine, target.machine)]
     network.cut(directions)
     make = ftray.remote(**THERE, timeout_s=0.2, copies=3, max_retries=0)(lambda: (system.getpid(), bytes(300_000)))
     ref = make.remote()

@@ -33,7 +33,8 @@ def test_calls_follow_labels_and_affinity(cluster):
 def test_calls_wait_for_their_placement_group_and_fail_with_it(cluster):
     group = placement_group([{"CPU": 1, "late": 1}])
     with FtrayExecutor(scheduling_strategy=PlacementGroupSchedulingStrategy(group)) as executor:
-        first, second = executor.submit(node_here), executor.submit(time.sleep, 100)
+        first = executor.submit(node_here)
+        second = executor.submit(time.sleep, 100)
         time.sleep(10)
         host = cluster.add_node(1, {"late": 1})
         assert first.result(TIMEOUT_S) == id_of(host)

@@ -22,7 +22,10 @@ from ftray.wire.frames import FrameDecoder, encode_frame
 from ftray.wire.handshake import ROLE_GCS
 from ftray.wire.reactor import Reactor
 
-NODE, WORKER, ACTOR, JOB = b"n" * 16, b"w" * 16, b"a" * 16, b"job1"
+NODE = b"n" * 16
+WORKER = b"w" * 16
+ACTOR = b"a" * 16
+JOB = b"job1"
 CLIENT = b"c" * 16
 
 

@@ -14,7 +14,8 @@ from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import GroupRecord, Result
 from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 
-G, H = ident("g"), ident("h")
+G = ident("g")
+H = ident("h")
 
 
 class Leader:

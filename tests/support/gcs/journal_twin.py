@@ -28,7 +28,8 @@ class Pieces:
         self._rest = text.encode()
 
     def read(self, limit_bytes: int) -> bytes:
-        part, self._rest = self._rest[:limit_bytes], self._rest[limit_bytes:]
+        part = self._rest[:limit_bytes]
+        self._rest = self._rest[limit_bytes:]
         return part
 
     def head(self, body_bytes: int, body_crc: int) -> bytes:
@@ -46,11 +47,15 @@ def entry(index: int, term: int = 1) -> Record:
 
 def folded(records: list[Record]) -> tuple[str, int, list[int]]:
     """A replica's view of them: the state after all entries, its term, the terms of the entries."""
-    state, base, term = "", 0, 0
+    state = ""
+    base = 0
+    term = 0
     later: list[tuple[str, int]] = []
     for record in records:
         if record.kind == SNAPSHOT:
-            state, base, later = text_of(record.payload), record.index, []
+            state = text_of(record.payload)
+            base = record.index
+            later = []
         elif record.kind == ENTRY:
             assert record.index <= base + len(later) + 1, "an entry is missing"
             later = [*later[: record.index - base - 1], (record.payload.decode(), record.term)]
@@ -115,7 +120,8 @@ class Scene:
                 self.refused += 1
                 journal.append([entry(index), Record(META, index, 0, b"")])
                 journal.sync()
-            self.acknowledged, self.term = self.asked, index
+            self.acknowledged = self.asked
+            self.term = index
             if index == 20:
                 before = "".join(f"{each};" for each in range(1, 17))
                 keep = [*(entry(each) for each in range(17, 21)), Record(META, 20, 0, b"")]
@@ -125,7 +131,8 @@ class Scene:
                     self.refused += 1
             try:
                 if running is not None and running.step():
-                    running, self.compacted = None, True
+                    running = None
+                    self.compacted = True
             except JournalWriteError:
                 running = None
                 self.refused += 1

@@ -156,7 +156,9 @@ class MemorySnapshot:
     """The snapshot in a `MemoryJournal`."""
 
     def __init__(self, record: Record) -> None:
-        self.index, self.term, self.data = record.index, record.term, record.payload
+        self.index = record.index
+        self.term = record.term
+        self.data = record.payload
         self.total_bytes = len(self.data)
         self.crc = zlib.crc32(self.data)
         self.closed = False

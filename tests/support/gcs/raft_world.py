@@ -155,7 +155,8 @@ class Host:
         if self.replica is None:
             return
         self.world.note("crash", self.endpoint)
-        self.replica, self.frozen = None, None
+        self.replica = None
+        self.frozen = None
         self.life += 1
         self.disk.crash_in_sync = None
         for link in sorted(self.links, key=lambda link: link.peer.endpoint):
@@ -319,8 +320,10 @@ class World:
     def connect(self, dialler: Host, other: Host) -> None:
         if self.is_stalled(dialler, other) or self.is_stalled(other, dialler):
             return
-        a, b = Link(self, dialler, other), Link(self, other, dialler)
-        a.other, b.other = b, a
+        a = Link(self, dialler, other)
+        b = Link(self, other, dialler)
+        a.other = b
+        b.other = a
         dialler.links.add(a)
         other.links.add(b)
         for link, dialled in ((a, True), (b, False)):

@@ -272,7 +272,8 @@ class World:
         result = self.put(at, ())
         process.table.add_submitted(arguments)
         process.submitted[token] = (to, arguments, result)
-        self.executors[token], self.results[token] = to, result
+        self.executors[token] = to
+        self.results[token] = result
         self.send(at, to, Message("task", tuple(arguments), token))
         return token
 

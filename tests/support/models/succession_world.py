@@ -47,8 +47,11 @@ NODES_MAX = 4
 OWNERS_MAX = 4
 EVENTS_MAX = 30_000
 """After so many events without a fault, the cluster counts as never coming to rest."""
-ALIVE, DRAINING, DEAD = "alive", "draining", "dead"
-HELLO, CLOSED = "hello", "closed"
+ALIVE = "alive"
+DRAINING = "draining"
+DEAD = "dead"
+HELLO = "hello"
+CLOSED = "closed"
 
 
 def name(some_id):
@@ -89,11 +92,15 @@ class Identity:
 
 class Process:
     def __init__(self, node, identity, original):
-        self.node, self.identity, self.worker_id, self.original = node, identity, identity.worker_id, original
+        self.node = node
+        self.identity = identity
+        self.worker_id = identity.worker_id
+        self.original = original
         self.table = ReferenceTable(self.worker_id)
         self.states = ObjectTable(self.table.entries)
         self.rebuilding = Rebuilding(self.table, self.states, False, False)
-        self.inbox, self.outbox = deque(), deque()
+        self.inbox = deque()
+        self.outbox = deque()
         self.generation = self.version = 0
         self.connected = self.ready = original
         self.stopped = self.ended = self.killed = False
@@ -117,7 +124,8 @@ class Process:
             snapshot = pickle.loads(payload)
         restore_objects(self.table, self.states, snapshot)
         self.rebuilding = Rebuilding(self.table, self.states, message.crashed, message.killed)
-        self.generation, self.ready = message.generation, True
+        self.generation = message.generation
+        self.ready = True
         self.record()
         self.outbox.append(SuccessorReady())
 
@@ -143,16 +151,19 @@ class Link:
     """The successive connections that one node opens to another."""
 
     def __init__(self, source, target):
-        self.source, self.target = source, target
+        self.source = source
+        self.target = target
         self.number = 0
         """That of the connection which the source believes to be open."""
         self.broken = False
-        self.out, self.back = deque(), deque()
+        self.out = deque()
+        self.back = deque()
         self.undelivered = []
 
     @property
     def is_welcome(self):
-        source, target = self.source, self.target
+        source = self.source
+        target = self.target
         is_current = source.alive.get(target.node_id) == target.incarnation
         return is_current and target.running and target.accepts(source.node_id, source.incarnation, target.incarnation)
 
@@ -185,16 +196,29 @@ class Node:
     """Implements `NodeView`, and does the work of `succession/node/service.py`."""
 
     def __init__(self, world, node_id):
-        self.world, self.node_id = world, node_id
+        self.world = world
+        self.node_id = node_id
         self.logic = NodeSuccession(self)
         self.owners = self.logic.owners
-        self.incarnation, self.running, self.draining = 1, True, False
+        self.incarnation = 1
+        self.running = True
+        self.draining = False
         self.seen = 0
         """How much of the GCS's log of nodes it has read."""
-        self.alive, self.dead, self.leaving, self.suspects, self.acquainted = {}, set(), set(), set(), set()
-        self.links, self.inbound, self.procs = {}, {}, {}
-        self.requests, self.replies, self.when_decided = deque(), deque(), deque()
-        self.timers, self.expiries, self.barriers = [], [], []
+        self.alive = {}
+        self.dead = set()
+        self.leaving = set()
+        self.suspects = set()
+        self.acquainted = set()
+        self.links = {}
+        self.inbound = {}
+        self.procs = {}
+        self.requests = deque()
+        self.replies = deque()
+        self.when_decided = deque()
+        self.timers = []
+        self.expiries = []
+        self.barriers = []
 
     def __repr__(self):
         return name(self.node_id)
@@ -341,7 +365,8 @@ class Node:
         self.handle(self.logic.on_connected, link.target.node_id)
 
     def notice_break(self, link):
-        link.number, link.broken = 0, False
+        link.number = 0
+        link.broken = False
         self.handle(self.logic.records.on_link_changed, link.target.node_id)
 
     def close_inbound(self, node_id):
@@ -423,7 +448,9 @@ class Node:
             self.handle(self.logic.on_earlier_death, node_id, incarnation)
             return
         link = self.links[node_id]
-        link.number, link.broken, link.undelivered = 0, False, []
+        link.number = 0
+        link.broken = False
+        link.undelivered = []
         link.back.clear()
         self.handle(self.logic.on_node_death, node_id, incarnation)
         for barrier in self.barriers:
@@ -449,7 +476,8 @@ class Node:
         self.requests.append(ALIVE)
 
     def ask_gcs(self, refused=False):
-        request, table = self.requests.popleft(), self.world.kv
+        request = self.requests.popleft()
+        table = self.world.kv
         if request is ALIVE:
             self.world.list_node(self)
         elif isinstance(request, e.Read):
@@ -464,7 +492,9 @@ class Node:
     # --- its processes ---
 
     def read_from(self, process):
-        worker_id, job_id, message = process.worker_id, process.identity.job_id, process.outbox.popleft()
+        worker_id = process.worker_id
+        job_id = process.identity.job_id
+        message = process.outbox.popleft()
         self.world.trace.append((process, "sends", message))
         match message:
             case RecordObjects():
@@ -502,8 +532,13 @@ class Node:
 
 class World:
     def __init__(self, nodes, seed=0):
-        self.random, self.numbers = random.Random(seed), itertools.count(1)
-        self.nodes, self.identities, self.listed, self.kv, self.log = {}, {}, {}, {}, []
+        self.random = random.Random(seed)
+        self.numbers = itertools.count(1)
+        self.nodes = {}
+        self.identities = {}
+        self.listed = {}
+        self.kv = {}
+        self.log = []
         self.held = set()
         """The channels that are held back."""
         self.speeds = defaultdict(lambda: self.random.choice((1, 1, 1, 0.1, 0.01)))
@@ -716,7 +751,8 @@ class World:
                 each.guards = set()
             if each.home is node:
                 requesters = (x for x in self.members() if x.delegate_of(each.worker_id) == node.node_id)
-                each.home, each.lost_home = None if each.has_served else next(requesters, None), node
+                each.home = None if each.has_served else next(requesters, None)
+                each.lost_home = node
             each.may_end |= each.home is None and not each.guards
             for other in self.nodes.values():  # a requester and its replica both die, before the replica's claim
                 if other.delegate_of(each.worker_id) == node.node_id and not other.is_listed:
@@ -743,9 +779,13 @@ class World:
             if each.claimant is not None and self.listed.get(each.claimant[0]) != each.claimant[1] and not hosts:
                 each.may_end = True  # its node and that node's replica have both died
             if hosts and each.home not in hosts:
-                each.home, each.guards, each.has_served = hosts[0], set(), False
+                each.home = hosts[0]
+                each.guards = set()
+                each.has_served = False
             if each.home is not None and not hosts and each.home.owners.phase_of(worker_id) is REMOTE:
-                each.home, each.guards = None, set()  # it has gone to a replica that was already declared dead
+                # it has gone to a replica that was already declared dead
+                each.home = None
+                each.guards = set()
             if each.home is not None:
                 each.has_served |= each.home.owners.phase_of(worker_id) is SERVING
             self.update_guards(each)
@@ -756,7 +796,8 @@ class World:
 
     def update_guards(self, identity):
         """The node that has its records may run on after it was declared dead."""
-        worker_id, home = identity.worker_id, identity.home
+        worker_id = identity.worker_id
+        home = identity.home
         for node in self.nodes.values():
             records = node.logic.records
             if not node.running or worker_id not in records.own or (home is not None and node is not home):
@@ -805,7 +846,8 @@ class World:
             assert not self.holders(process.worker_id), f"{process} has freed an object that is held"
 
     def judge_message(self, process, message):
-        node, identity = process.node, process.identity
+        node = process.node
+        identity = process.identity
         if not node.is_listed or identity.may_end or process.ended:
             return
         if isinstance(message, BorrowersKnown):
@@ -815,7 +857,8 @@ class World:
                     registered = each.worker_id in process.table.borrowers()
                     assert registered, f"the roll call of {process} has missed {name(each.worker_id)}"
         elif isinstance(message, RecordsHeld):
-            records, key = node.logic.records, life_key(node.node_id, node.incarnation)
+            records = node.logic.records
+            key = life_key(node.node_id, node.incarnation)
             if records.phase in (NONE, LATE) or node.is_suspect(records.replica):
                 return
             if self.is_reachable(node, records.replica):
@@ -875,11 +918,14 @@ class World:
 def act(world, action, seed):
     """Does one of `ACTIONS`, if it is possible, and then runs some events."""
     world.random.seed(seed)
-    pick, members, processes = world.random.choice, world.members(), world.processes()
+    pick = world.random.choice
+    members = world.members()
+    processes = world.processes()
     running = [x for x in processes if x.runs]
     reachable = [x for x in running if x.node.is_listed]
     busy = [x for x in members if any(each.phase in HERE for each in x.owners.by_id.values())]
-    node, process = pick(members + 3 * busy or [None]), pick(processes or [None])
+    node = pick(members + 3 * busy or [None])
+    process = pick(processes or [None])
     world.trace.append((action.upper(), node, process))
     match action:
         case "start" if node and not node.draining and world.is_known(node) and len(processes) < OWNERS_MAX:
@@ -966,7 +1012,8 @@ def chase(world, seed, steps=14):
         if len([x for x in members if not x.draining]) < 3 and len(members) <= NODES_MAX:
             world.join()
         homes = [x.home for x in world.identities.values() if x.home in members and not x.may_end]
-        node, kind = chooser.choice(3 * homes + members), chooser.randrange(10)
+        node = chooser.choice(3 * homes + members)
+        kind = chooser.randrange(10)
         world.trace.append((f"FAULT {kind}", node))
         if kind < 3 and not node.draining and any(map(node.stays, node.alive)):
             world.drain(node)

@@ -24,7 +24,8 @@ def journals_are_not_written(_: str) -> None:
     """After a while, what a head writes down is in the memory of its process alone."""
     from ftray.gcs.files import OsFiles
 
-    write, writes = OsFiles.pwrite, itertools.count()
+    write = OsFiles.pwrite
+    writes = itertools.count()
 
     def pwrite(files: OsFiles, fd: int, data: bytes | memoryview, offset: int) -> int:
         return write(files, fd, data, offset) if next(writes) < HONEST_WRITES else len(data)
@@ -68,7 +69,8 @@ def sockets_are_left_open(_: str) -> None:
     """A link that is over keeps its descriptor, as if somebody still had a reference to it."""
     from ftray.wire.reactor import Reactor
 
-    hang_up, kept = Reactor._close_socket, []
+    hang_up = Reactor._close_socket
+    kept = []
 
     def keep(reactor: Reactor, link: Any) -> None:
         if link.sock is not None:
@@ -105,7 +107,8 @@ def buffers_of_dead_workers_are_kept(_: str) -> None:
     """A node keeps some megabytes for each process that it has lost."""
     from ftray.raylet.workers.exit_records import ExitRecords
 
-    reaped, kept = ExitRecords.on_reaped, []
+    reaped = ExitRecords.on_reaped
+    kept = []
     _patch(ExitRecords, "on_reaped", lambda *arguments: kept.append(b"x" * 20_000_000) or reaped(*arguments))
 
 

@@ -164,7 +164,8 @@ def term_forgotten(patch: Patch) -> None:
     """A restarted head knows the term of its last entry only."""
 
     def forget(log: RaftLog) -> None:
-        log.term, log.vote = (log[-1][2] if len(log) else 0), None
+        log.term = log[-1][2] if len(log) else 0
+        log.vote = None
 
     _after_replay(patch, forget)
 
@@ -243,7 +244,8 @@ def flipped_bit_accepted(patch: Patch) -> None:
 
 def replayed_is_not_synced(patch: Patch) -> None:
     """A restarted head's replayed records may not be durable: its predecessor stopped between write and sync."""
-    real, replay = Journal._make_durable, Journal.replay
+    real = Journal._make_durable
+    replay = Journal.replay
     replaying: list[bool] = []
 
     def replay_unsynced(journal: Journal) -> Any:
@@ -283,7 +285,8 @@ def _carries_without(patch: Patch, kept: Callable[[int], bool]) -> None:
     """A compaction copies only some kinds of the records that were synced while it ran."""
 
     def copy(running: Compaction, at_least_bytes: int) -> int:
-        file, start = running._journal._file, running._copied_offset
+        file = running._journal._file
+        start = running._copied_offset
         bodies: list[bytes] = []
         size = 0
         while running._copied_offset - start < at_least_bytes:

@@ -16,7 +16,8 @@ VARIABLE = "FTRAY_REQUIRED_TESTS"
 def fail_if_required(report):
     required = tuple(os.environ.get(VARIABLE, "").split())
     if report.skipped and not hasattr(report, "wasxfail") and report.nodeid.startswith(required):
-        report.outcome, report.longrepr = "failed", f"{VARIABLE} requires this test. {report.longrepr[2]}"
+        report.outcome = "failed"
+        report.longrepr = f"{VARIABLE} requires this test. {report.longrepr[2]}"
     return report
 
 

@@ -125,7 +125,8 @@ Local = make_local()
 class BadRow(Exception):
     def __init__(self, row: int, *, why: str) -> None:
         super().__init__(f"row {row}")
-        self.row, self.why = row, why
+        self.row = row
+        self.why = why
 
 
 VALUES: list[Any] = [Point(1), Slotted(2), Planet.EARTH, Mode(3), Pair(1, 2), Square(3), Local(4), Point, Planet, Local]
@@ -229,7 +230,8 @@ def check(way: str, run: Callable[[Any, Any], Any]) -> None:
         raised = error
     assert (raised.row, raised.why) == (5, "it is odd"), way
     # What comes back leaves the program's own class as it is.
-    scaled, late = Point.scaled, run(same, Point(3))
+    scaled = Point.scaled
+    late = run(same, Point(3))
     SETTING = 10
     assert late.scaled() == 30, way
     SETTING = 1

@@ -58,7 +58,10 @@ class Ledger:
     """Records the numbers that each caller has sent. Heads have no CPUs, so one that needs a CPU is on another node."""
 
     def __init__(self, size=0):
-        self.calls, self.size, self.ballast, self.kept = {}, size, payload(0, size), {}
+        self.calls = {}
+        self.size = size
+        self.ballast = payload(0, size)
+        self.kept = {}
 
     def add(self, caller, number):
         time.sleep(WORK_S)
@@ -71,7 +74,8 @@ class Ledger:
 
     @ftray.method(read_only=True)  # Its result names the release, so a replay could not repeat it.
     def audit(self):
-        whole, lost = self.ballast == payload(0, self.size), []
+        whole = self.ballast == payload(0, self.size)
+        lost = []
         for (giver, _), (seed, size, ref) in self.kept.items():
             try:
                 whole &= get(ref) == payload(seed, size)
@@ -97,7 +101,8 @@ class Vault(Ledger):
 class Teller(Ledger):
     def __init__(self, account):
         super().__init__()
-        self.account, self.receipts = account, {}
+        self.account = account
+        self.receipts = {}
 
     def forward(self, caller, number):
         self.calls.setdefault(caller, []).append(number)
@@ -208,7 +213,9 @@ def streams_of(driver, folder):
     """Each stream is a function that makes the calls with the given numbers, and checks their results."""
     owned = durable(Ledger, f"{driver}-owned").remote(200_000)
     owned_logged = durable(Ledger, f"{driver}-owned-logged", checkpoint_every=15).remote(1_000_000)
-    teller, vault, group = ftray.get_actor("teller"), ftray.get_actor("vault"), get_placement_group("group")
+    teller = ftray.get_actor("teller")
+    vault = ftray.get_actor("vault")
+    group = get_placement_group("group")
 
     def call(method, caller, numbers):
         assert (results := get([method.remote(caller, number) for number in numbers])) == numbers, (results, numbers)
@@ -250,8 +257,11 @@ def streams_of(driver, folder):
 def traffic(driver, folder):
     """Runs each stream in a thread. Answers a line on stdin once each has made calls that began after it, or has
     failed. At the end of stdin, it answers when they have finished."""
-    streams, changed, stop = streams_of(driver, folder), threading.Condition(), threading.Event()
-    answered, errors = dict.fromkeys(streams, 0), {}
+    streams = streams_of(driver, folder)
+    changed = threading.Condition()
+    stop = threading.Event()
+    answered = dict.fromkeys(streams, 0)
+    errors = {}
     early = [produce.remote(seed) for seed in range(3)]  # They cannot be reconstructed, so they must move.
     ftray.wait(early, num_returns=len(early), fetch_local=False)
 

@@ -25,7 +25,8 @@ from ftray.ids import group_among, group_resource
 from ftray.wire.placement import EXISTS, LabelRule, Where
 from ftray.wire.values import ActorCreation
 
-JOB, LATER_JOB = b"job1", b"job2"
+JOB = b"job1"
+LATER_JOB = b"job2"
 NODE, DRIVER, KEPT, GROUPED, OWNED, LATER, GROUP, DIGEST = (bytes([n]) * 16 for n in range(1, 9))
 WHERE = Where(hard=(LabelRule("zone", EXISTS),))
 
@@ -107,7 +108,8 @@ def wrecked(backup):
 def assert_restored(state):
     live = {key: each for key, each in state.store.actors.items() if each.state is not ActorState.DEAD}
     assert live.keys() == {KEPT, GROUPED}
-    kept, group = state.named_actor("ns", "kept"), state.named_group("ns", "group")
+    kept = state.named_actor("ns", "kept")
+    group = state.named_group("ns", "group")
     assert (kept.actor_id, kept.detached, kept.max_restarts, kept.where) == (KEPT, True, 2, WHERE)
     assert [each for each in state.store.placement_groups.values() if each.state is not GroupState.REMOVED] == [group]
     assert group.bundles[0].where == WHERE.hard
@@ -178,7 +180,8 @@ def test_restored_keys_end_with_the_restored_actors(backup):
 def test_a_second_restore_spares_what_restored_actors_have_created(backup):
     state = new_cluster(backup)
     plan_restore(backup, state)
-    node, worker = state.cluster_id, b"w" * 16
+    node = state.cluster_id
+    worker = b"w" * 16
     child = msgspec.structs.replace(actor(LATER, "", state.actor(KEPT).job_id, worker), owner_node_id=node)
     apply(state, c.ActorPlacing(KEPT, 0, node), c.ActorAlive(KEPT, 0, worker, "unix:w", node, 9), child)
     assert not plan_restore(backup, state).commands
@@ -191,7 +194,10 @@ class Head:
     """Serves snapshot reads, and calls `between` after each."""
 
     def __init__(self, state, between):
-        self.state, self.between, self.reader, self.reads = state, between, snapshot_reads.SnapshotReader(), 0
+        self.state = state
+        self.between = between
+        self.reader = snapshot_reads.SnapshotReader()
+        self.reads = 0
 
     def kv_get(self, namespace, key):
         record = self.reader.read(self.state, key)

@@ -6,7 +6,8 @@ from typing import Any
 
 from ftray.admin.memory_report import build, confirmed
 
-DRIVER, WORKER = "d" * 32, "e" * 32
+DRIVER = "d" * 32
+WORKER = "e" * 32
 PINNERS = {"driver": DRIVER, "worker": WORKER, "gone": "f" * 32}
 
 

@@ -37,9 +37,18 @@ def spec_of(*types, **more):
 
 class Rig:
     def __init__(self, spec, waiting=0):
-        self.now_ms, self.waiting, self.request = 0.0, waiting, ResourceRequest()
-        self.wanted, self.queued, self.actors, self.usage, self.drains = {"CPU": 1}, True, [], {}, []
-        self.stored, self.machines, self.nodes, self.started = {}, {}, {}, []
+        self.now_ms = 0.0
+        self.waiting = waiting
+        self.request = ResourceRequest()
+        self.wanted = {"CPU": 1}
+        self.queued = True
+        self.actors = []
+        self.usage = {}
+        self.drains = []
+        self.stored = {}
+        self.machines = {}
+        self.nodes = {}
+        self.started = []
         self.refuse = lambda record: None
         self.state = lambda record: MachineState.RUNNING
         self._ids = (f"{number:04x}" for number in itertools.count())
@@ -51,14 +60,16 @@ class Rig:
 
     def join(self):
         for launch_id in self.machines:
-            resources, labels = self.stored[launch_id].node_type.resources, {LAUNCH_LABEL: launch_id}
+            resources = self.stored[launch_id].node_type.resources
+            labels = {LAUNCH_LABEL: launch_id}
             self.nodes.setdefault(launch_id, NodeRecord(launch_id.encode(), "", resources, labels, 1, "", 1))
 
     def kill(self, launch_id):
         self.nodes[launch_id] = replace(self.nodes[launch_id], state=NodeState.DEAD)
 
     def run(self, seconds):
-        until_ms, launches = self.now_ms + seconds * 1000.0, self.scaler.launches
+        until_ms = self.now_ms + seconds * 1000.0
+        launches = self.scaler.launches
         while self.now_ms < until_ms:
             usage = {each.node_id: NodeUsage() for each in self.nodes.values()} | self.usage
             usage[b"head"] = NodeUsage(True, (ClassUsage(self.wanted, None, self.waiting, {}),))
@@ -101,7 +112,8 @@ def test_the_type_that_the_work_fills_best_is_launched_within_a_second(count, ty
 
 
 def test_planning_does_not_repeat_itself_for_equal_work(monkeypatch):
-    calls, room = [], Bin.room
+    calls = []
+    room = Bin.room
     monkeypatch.setattr(Bin, "room", lambda *arguments: calls.append(1) or room(*arguments))
     made = plan(spec_of(SMALL), [], {Demand(TASK, ((ONE_CPU, 1),)): 10**9}, {}, {}, {})
     assert len(made.launches) == 50 and len(calls) < 200
@@ -174,7 +186,8 @@ def test_a_queued_machine_keeps_its_place_until_another_type_serves():
 
 def test_a_pending_machine_that_is_in_no_queue_is_replaced():
     rig = Rig(spec_of(SMALL), 2)
-    rig.state, rig.queued = lambda record: MachineState.PENDING, False
+    rig.state = lambda record: MachineState.PENDING
+    rig.queued = False
     rig.run(19)
     (stuck,) = rig.machines
     rig.run(11)
@@ -186,7 +199,8 @@ def test_at_the_limit_only_as_many_idle_nodes_make_way_as_are_needed(min_nodes, 
     rig = Rig(spec_of(replace(SMALL, min_nodes=min_nodes), GPU, max_nodes=2, idle_timeout_s=600.0), 4)
     rig.run(1)
     rig.join()
-    rig.wanted, rig.waiting = {"GPU": 1}, 1
+    rig.wanted = {"GPU": 1}
+    rig.waiting = 1
     rig.run(10)
     assert rig.types() == types
 

@@ -137,7 +137,8 @@ def test_the_planner_sees_the_labels_that_a_pods_placement_implies(settings: str
     text += f"[node_types.t]\nresources.CPU = 1\nmax_nodes = 1\n{settings}"
     (node_type,) = parse_cluster_file(text.encode(), "/").spec.node_types
     assert node_type.labels == labels
-    on_spot, planned = Need.of({}, Where(hard=(LabelRule(MARKET_LABEL, IN, (SPOT,)),))), Bin.of(node_type)
+    on_spot = Need.of({}, Where(hard=(LabelRule(MARKET_LABEL, IN, (SPOT,)),)))
+    planned = Bin.of(node_type)
     assert planned.room(on_spot, planned.total, 1) == (labels.get(MARKET_LABEL) == SPOT)
 
 

@@ -9,8 +9,10 @@ from ftray.chaos.scripts.aiming import Site, aims, gaps
 from ftray.chaos.verdicts.diagnosis import Callee
 
 TOTALS = Callee("Totals", actor=True, retries=-1, restarts=1)
-READ, ADD = Site("Totals.read", TOTALS, 1), Site("Totals.add", TOTALS, 30)
-FETCH, WRITE = Site("fetch", Callee("fetch"), 10, 200), Site("write", Callee("write"), 1)
+READ = Site("Totals.read", TOTALS, 1)
+ADD = Site("Totals.add", TOTALS, 30)
+FETCH = Site("fetch", Callee("fetch"), 10, 200)
+WRITE = Site("write", Callee("write"), 1)
 
 
 def test_the_first_faults_reach_each_function_and_actor_late_in_its_calls() -> None:
@@ -26,7 +28,8 @@ def test_the_first_faults_reach_each_function_and_actor_late_in_its_calls() -> N
 
 
 def test_nothing_can_hit_a_task_without_a_retry_to_spend() -> None:
-    once, spent = Site("pay", Callee("pay", retries=0), 5), Site("flaky", Callee("flaky", retries=2), 5, attempts=2)
+    once = Site("pay", Callee("pay", retries=0), 5)
+    spent = Site("flaky", Callee("flaky", retries=2), 5, attempts=2)
     plan = list(islice(aims([once, FETCH, spent], Random(1)), 200))
     assert {(aim.target, aim.site) for aim in plan} == {("worker", FETCH)}
     assert all(1 <= aim.call <= 10 and aim.moment != "after" for aim in plan)

@@ -10,7 +10,10 @@ import pytest
 from ftray.chaos.board import Board, Reader
 from ftray.chaos.conditions import CLEAR, Condition, Conditions
 
-ONE, TWO, THREE, NOBODY = "node 1", "node 2", "head 0", ""
+ONE = "node 1"
+TWO = "node 2"
+THREE = "head 0"
+NOBODY = ""
 
 
 @pytest.mark.parametrize(
@@ -44,7 +47,8 @@ def test_what_is_wrong_with_a_member_itself() -> None:
 
 
 def test_a_reader_sees_each_change_of_the_board(tmp_path: Path) -> None:
-    board, reader = Board(str(tmp_path)), Reader(str(tmp_path))
+    board = Board(str(tmp_path))
+    reader = Reader(str(tmp_path))
     assert not reader.conditions()
     board.hold("a", [Condition("cut", ONE)])
     board.hold("b", [Condition("full-disk", TWO)])
@@ -57,8 +61,10 @@ def test_a_reader_sees_each_change_of_the_board(tmp_path: Path) -> None:
 
 def test_the_newest_owner_of_an_address_counts(tmp_path: Path) -> None:
     Board(str(tmp_path))
-    reader, other = Reader(str(tmp_path)), Reader(str(tmp_path))
-    first, second = ("10.0.0.1", 5), ("10.0.0.2", 5)
+    reader = Reader(str(tmp_path))
+    other = Reader(str(tmp_path))
+    first = ("10.0.0.1", 5)
+    second = ("10.0.0.2", 5)
     assert reader.member_at(first) == ""
     other.register(first, ONE)
     other.register(second, THREE)
@@ -85,7 +91,8 @@ def test_a_new_process_finds_an_address_without_loading_those_of_the_whole_run(t
 
 def test_a_half_written_address_does_not_count(tmp_path: Path) -> None:
     Board(str(tmp_path))
-    reader, address = Reader(str(tmp_path)), ("10.0.0.1", 5)
+    reader = Reader(str(tmp_path))
+    address = ("10.0.0.1", 5)
     reader.register(address, ONE)
     reader.register(address, TWO)
     (shard,) = tmp_path.glob("board-ports-*")

@@ -142,7 +142,8 @@ def full_run() -> Run:
     run.checks = [Check("results", "failed", "wrong", ["one", "two"])]
     run.deaths = [Death(3.0, "node ab", 5, "gone")]
     run.notes = ["no cuts here"]
-    run.outcome, run.error = "failed", ""
+    run.outcome = "failed"
+    run.error = ""
     return run
 
 
@@ -151,7 +152,8 @@ def test_a_report_is_read_back() -> None:
 
 
 def test_all_that_happens_has_a_line_but_samples() -> None:
-    run, said = full_run(), []
+    run = full_run()
+    said = []
     lines = Lines(said.append)
     for kind in ("phase", "fault", "recovery", "check", "death", "note", "sample", "end"):
         lines(run, Event(kind, 1500.0))  # type: ignore[arg-type]
@@ -175,7 +177,9 @@ def test_what_programs_say_does_not_reach_the_terminal_as_commands() -> None:
 
 def test_the_live_view_shows_phase_faults_throughput_and_failures() -> None:
     run = full_run()
-    run.duration_s, run.checks, run.deaths = 20, [], []
+    run.duration_s = 20
+    run.checks = []
+    run.deaths = []
     run.phases = [Phase("start", 0, 1000), Phase("faults", 1000)]
     run.faults.append(Fault(1, 0, "kill", "worker", 9.0, why_not="no worker was running a task"))
     run.samples = [Sample(100.0 * at, 4 * at, at) for at in range(51)]

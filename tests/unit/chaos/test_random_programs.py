@@ -51,7 +51,8 @@ def sample():
 
 def assert_valid(program):
     """Variables exist when they are used, and nothing waits for what cannot come."""
-    alive, makers = set(), program.makers()
+    alive = set()
+    makers = program.makers()
     ids = [each for step in program.steps for each in (step.id, *getattr(step, "children", ()))]
     assert ids == sorted(set(ids))
     for step in program.steps:
@@ -110,7 +111,8 @@ def test_each_feature_is_in_some_programs_and_not_in_most(sample):
 
 
 def test_durable_programs_use_each_feature_and_stay_valid_when_they_shrink():
-    rng, sources = random.Random(0), []
+    rng = random.Random(0)
+    sources = []
     for seed in range(100):
         program = drawn(seed, Shape(durable=True, checkpoints=True))
         assert Program.from_json(program.to_json()) == program == program.without(())
@@ -231,7 +233,8 @@ def test_shrinking_finds_the_cause(sample):
 
 @pytest.mark.parametrize("budget", [0, 7])
 def test_shrinking_keeps_to_its_budget_and_returns_a_failing_case(sample, budget):
-    program, tried = next(each for each in sample if has_planted_defect(each, FAULTS)), []
+    program = next(each for each in sample if has_planted_defect(each, FAULTS))
+    tried = []
     result = shrink(program, FAULTS, lambda *case: tried.append(case) or has_planted_defect(*case), budget)
     assert len(tried) == budget and has_planted_defect(*result)
 

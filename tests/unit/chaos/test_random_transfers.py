@@ -92,7 +92,8 @@ def test_an_account_may_die_only_with_both_replicas_of_its_state():
 
 
 def test_what_an_account_has_answered_stays_true():
-    steps, before = (PAY, Inspect(8, "b2")), [(6, 20), (7, -10)]
+    steps = (PAY, Inspect(8, "b2"))
+    before = [(6, 20), (7, -10)]
     assert problems(Outcome(8, statements=(statement([(5, 10)]),)), audit(), steps=steps) == []
     assert problems(Outcome(8, statements=(statement(before),)), audit(), steps=steps) == ["forgotten"]
     stale = Outcome(8, statements=(statement([]),))

@@ -26,7 +26,9 @@ from ftray.chaos.workloads.random_programs import summarize
 from ftray.config import Config
 
 BIG = (200_000,)
-NONE, DEATH, KILL = FaultSummary(), FaultSummary(node_deaths=1), FaultSummary(worker_kills=1)
+NONE = FaultSummary()
+DEATH = FaultSummary(node_deaths=1)
+KILL = FaultSummary(worker_kills=1)
 DRAIN = FaultSummary(drains=1, drain_deadline_s=5)
 MANY = FaultSummary(worker_kills=9, node_deaths=9, drains=9, silences=9)
 TWO_DEATHS = FaultSummary(node_deaths=2)
@@ -109,7 +111,8 @@ def test_allowed_outcomes(steps, faults, allowed):
 )
 def test_what_cannot_be_recovered_is_lost_only_with_its_own_node(steps, error):
     steps = (*steps, Read(9, ("r5",)))
-    outcomes, runs = [Outcome(9, error=error)], [Run(1, node="a"), Run(5, node="b", sequence=0)]
+    outcomes = [Outcome(9, error=error)]
+    runs = [Run(1, node="a"), Run(5, node="b", sequence=0)]
     assert kinds(steps, outcomes, runs, FaultSummary(node_deaths=1, dead_nodes=("a",))) == []
     assert kinds(steps, outcomes, runs, FaultSummary(node_deaths=1, dead_nodes=("b",))) == [("error", 9)]
 
@@ -125,7 +128,8 @@ def test_planted_outcomes_are_caught():
 
 
 def test_only_a_full_disk_excuses_a_put_that_raises():
-    steps, outcomes = (Put(1, *BIG), Read(2, ("r1",))), [Outcome(1, error="OutOfDiskError", aborted=True)]
+    steps = (Put(1, *BIG), Read(2, ("r1",)))
+    outcomes = [Outcome(1, error="OutOfDiskError", aborted=True)]
     assert kinds(steps, outcomes, [], FaultSummary(disk_full=1)) == []
     assert kinds(steps, outcomes, [], DEATH) == [("error", 1)]
 
@@ -205,7 +209,8 @@ def test_a_durable_actor_remembers_each_call_once_however_often_it_ran(history, 
 
 
 def test_a_generator_that_is_dropped_need_not_take_effect():
-    stream, rest = Call(2, "stream", actor="a1", count=2), (Call(4, "history", actor="a1"), Read(5, ("r4",)))
+    stream = Call(2, "stream", actor="a1", count=2)
+    rest = (Call(4, "history", actor="a1"), Read(5, ("r4",)))
     assert kinds((DURABLE, stream, *rest), [Outcome(5, history=(4,))], life(0, 4)) == [("state", 5)]
     assert kinds((DURABLE, stream, Drop(3, "g2"), *rest), [Outcome(5, history=(4,))], life(0, 4)) == []
 
@@ -222,7 +227,8 @@ def test_a_resumed_program_skips_what_was_read_and_gives_the_same_values():
 
 
 def test_the_workload_counts_the_faults_that_overlap_a_program(tmp_path):
-    writer, reader = FaultLog(str(tmp_path)), FaultLog(str(tmp_path))
+    writer = FaultLog(str(tmp_path))
+    reader = FaultLog(str(tmp_path))
     writer.append(LoggedFault(0, FaultKind.KILL_NODE, 1, 100))
     writer.append(LoggedFault(1, FaultKind.KILL_PROCESS, 1, 100, 110))
     assert summarize(reader.since(105), 200, Config(), 0).total == 2

@@ -82,7 +82,8 @@ def test_a_page_says_what_happened_in_words() -> None:
 
 
 def test_what_users_and_programs_say_stays_text() -> None:
-    found, plain = Page(render(a_run(NASTY), NASTY)), Page(render(a_run(), "run.json"))
+    found = Page(render(a_run(NASTY), NASTY))
+    plain = Page(render(a_run(), "run.json"))
     assert [name for name, _ in found.elements] == [name for name, _ in plain.elements]
     assert [set(attributes) for _, attributes in found.elements] == [set(each) for _, each in plain.elements]
     assert found.text.count("<script>alert(1)</script>") >= 10

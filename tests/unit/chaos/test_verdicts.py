@@ -236,8 +236,12 @@ def test_a_read_only_method_that_writes_fails_with_the_same_output() -> None:
     assert "remove read_only=True from Cache.get" in line
 
 
-TASK, ACTOR, DURABLE = Callee("f"), Callee("A", True, -1, -1), Callee("A", True, -1, -1, durable=True)
-WRITES, FORGETS, MORE = Fact("file", "f", "/data/ledger"), Fact("state", "A"), Finding("output", "", growth=1)
+TASK = Callee("f")
+ACTOR = Callee("A", True, -1, -1)
+DURABLE = Callee("A", True, -1, -1, durable=True)
+WRITES = Fact("file", "f", "/data/ledger")
+FORGETS = Fact("state", "A")
+MORE = Finding("output", "", growth=1)
 
 
 @pytest.mark.parametrize(
@@ -329,7 +333,8 @@ def test_a_report_replaces_only_reports(tmp_path: Path) -> None:
 
 
 def test_compared_files_are_put_back(tmp_path: Path) -> None:
-    work, store = tmp_path / "work", tmp_path / "store"
+    work = tmp_path / "work"
+    store = tmp_path / "store"
     work.mkdir()
     store.mkdir()
     (work / "ledger.txt").write_text("old\n")

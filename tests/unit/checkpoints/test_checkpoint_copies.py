@@ -22,7 +22,8 @@ def test_each_run_gets_what_the_directory_had(form: str, tmp_path: Path, monkeyp
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "saved" / "inner").mkdir(parents=True)
     (tmp_path / "saved" / "inner" / "log").write_bytes(b"old")
-    location, root = form.format(tmp_path), tmp_path / "harness"
+    location = form.format(tmp_path)
+    root = tmp_path / "harness"
     first = checkpoint_copies.private(location, str(root / "1"))
     Path(first, "inner", "log").write_bytes(b"changed")
     Path(first, "new").touch()
@@ -33,7 +34,8 @@ def test_each_run_gets_what_the_directory_had(form: str, tmp_path: Path, monkeyp
 
 
 def test_a_missing_directory_exists_only_during_the_command(tmp_path: Path) -> None:
-    root, location = tmp_path / "harness", tmp_path / "new" / "saved"
+    root = tmp_path / "harness"
+    location = tmp_path / "new" / "saved"
     assert contents(checkpoint_copies.private(str(location), str(root / "1"))) == {}
     assert location.is_dir() and checkpoint_copies.used(str(root)) == []
     checkpoint_copies.remove_stand_ins(str(root))

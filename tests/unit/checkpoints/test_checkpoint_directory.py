@@ -74,7 +74,8 @@ def job():
 @pytest.fixture
 def virtual_sleep(monkeypatch):
     """Sleeping only advances the clock."""
-    slept, real = [0.0], system.monotonic
+    slept = [0.0]
+    real = system.monotonic
     monkeypatch.setattr(system, "monotonic", lambda: real() + sum(slept))
     monkeypatch.setattr(system, "sleep", slept.append)
 
@@ -194,7 +195,8 @@ def test_writes_are_retried_at_the_end_for_a_bounded_time(job, caplog, virtual_s
 
 
 def test_a_directory_that_fails_again_and_again_is_reported_less_often():
-    outages, reports = Outages(), 0
+    outages = Outages()
+    reports = 0
     for second in range(100):
         reports += outages.on_failure(Activity.WRITE_LOGS, OSError(), second, second)
         outages.on_success(Activity.WRITE_LOGS, second)
@@ -209,7 +211,8 @@ def test_a_failed_write_leaves_the_earlier_file(tmp_path, monkeypatch, scheme, s
             return 1
 
     pytest.importorskip("fsspec")
-    storage, name = open_storage(f"{scheme}{tmp_path}"), formats.value_name("0" * 16, bytes(16))
+    storage = open_storage(f"{scheme}{tmp_path}")
+    name = formats.value_name("0" * 16, bytes(16))
     storage.write(name, [b"good"])
     with pytest.raises((OSError, TypeError)):
         storage.write(name, [bytes(size), Unreadable()])
@@ -233,7 +236,8 @@ def test_the_newer_record_counts_when_the_clock_steps_back(job, tmp_path, monkey
 
 @pytest.mark.parametrize("keeps_files", [False, True])
 def test_a_job_merges_its_logs_while_it_runs_and_at_its_end(job, keeps_files):
-    bucket, numbers = FakeBucket(), range(1, 2 * merging.FAN_IN + 6)
+    bucket = FakeBucket()
+    numbers = range(1, 2 * merging.FAN_IN + 6)
     bucket.keeps_files = keeps_files
     store = job(bucket)
     for number in numbers:

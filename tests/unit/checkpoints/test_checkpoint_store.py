@@ -25,7 +25,9 @@ from ftray.cli import main
 from ftray.exceptions import CheckpointError
 
 SAMPLES = Path(__file__).parent / "checkpoint_samples"
-A, B, C = b"a" * 16, b"b" * 16, b"c" * 16
+A = b"a" * 16
+B = b"b" * 16
+C = b"c" * 16
 
 
 def opened(location):
@@ -50,7 +52,8 @@ def test_jobs_share_a_directory_and_the_newest_record_counts(tmp_path, scheme):
     if scheme == "memory://":
         pytest.importorskip("fsspec")
     location = f"{scheme}{tmp_path}/new/folder"
-    one, two = opened(location), opened(location)
+    one = opened(location)
+    two = opened(location)
     append(one, "f", [(A, Record([b"old"]))])
     append(two, "f", [(A, Record([b"new" * 99])), (B, Record([]))])
     append(one, "f", [(C, large := large_record(one, "f", b"x" * 99))])
@@ -62,7 +65,8 @@ def test_jobs_share_a_directory_and_the_newest_record_counts(tmp_path, scheme):
 
 
 def test_records_are_synced_once_for_each_batch(tmp_path, monkeypatch):
-    store, synced = opened(tmp_path), []
+    store = opened(tmp_path)
+    synced = []
     store.writer.own_log("f")
     monkeypatch.setattr(system, "fsync", lambda fd: synced.append(system.file_size(fd)))
     append(store, "f", [(A, Record([b"1"])), (B, Record([b"2"]))])

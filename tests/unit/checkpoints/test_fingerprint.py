@@ -202,7 +202,8 @@ def test_a_package_in_a_target_folder_is_installed_too(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setitem(sys.modules, "targeted", module := importlib.import_module("targeted"))
     assert (version_of("targeted"), version_of("beside_it")) == ("1.5", None)
-    now, first = Fingerprinter(), FirstFingerprinter()
+    now = Fingerprinter()
+    first = FirstFingerprinter()
     for each in (now, first):
         each.digest(module.Tensor())
     assert (now.classes, first.classes) == ([], [module.Tensor])
@@ -291,7 +292,8 @@ def test_arrow_columns_count_by_content_and_not_by_layout():
     ]  # fmt: skip
     digests = []
     for values, kind in columns:
-        whole, padded = pa.array(values, kind), pa.array(values * 5, kind)
+        whole = pa.array(values, kind)
+        padded = pa.array(values * 5, kind)
         digests.append(digest(pa.table({"x": whole})))
         assert digest(pa.table({"x": pa.chunked_array([padded[9:10], padded[:0], padded[4:6]])})) == digests[-1], values
     encoded = [pa.array(list(text)).dictionary_encode() for text in ("aba", "abb", "cbc")]

@@ -35,7 +35,8 @@ def query(world: HeadsWorld, head: Head, what: str, **arguments: Any) -> tuple[T
     link = reactor.connect(head.endpoint, ROLE_TOOL, recorder)
     link.send(ToolQuery(1, what, arguments))
     world.until(lambda: recorder.messages)
-    message, payload = recorder.messages[0], recorder.payloads[0]
+    message = recorder.messages[0]
+    payload = recorder.payloads[0]
     assert isinstance(message, ToolReply)
     link.close("done")
     return message, payload
@@ -222,7 +223,9 @@ def test_a_new_head_may_take_a_moment_to_find_the_leader(monkeypatch: pytest.Mon
 def test_a_change_that_is_undone_before_its_commit_is_requested_again(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = {each: status("leader" if each == "a" else "follower", each) for each in "abc"}
     heads = asked(answers, monkeypatch)
-    ask, everyone, requests = heads.ask, answers["a"]["members"], []
+    ask = heads.ask
+    everyone = answers["a"]["members"]
+    requests = []
 
     def answer(at: str, what: str, **arguments: Any) -> Any:
         if what == "heads":
@@ -244,7 +247,8 @@ def test_a_change_that_is_undone_before_its_commit_is_requested_again(monkeypatc
 def test_a_change_that_stays_uncommitted_is_not_reported_as_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = {each: status("leader" if each == "a" else "follower", each) for each in "abc"}
     heads = asked(answers, monkeypatch)
-    ask, everyone = heads.ask, answers["a"]["members"]
+    ask = heads.ask
+    everyone = answers["a"]["members"]
     answers["a"] = status("leader", "a", members=everyone[:2], members_committed=False)
 
     def answer(at: str, what: str, **arguments: Any) -> Any:
@@ -291,7 +295,8 @@ def test_a_transfer_reports_the_new_leader_or_the_failure(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     heads = asked({"a": status("leader", "a"), "b": status("follower", "b"), "c": status("follower", "c")}, monkeypatch)
-    real, done = heads.ask, list[Any]()
+    real = heads.ask
+    done = list[Any]()
 
     def transfers(at: str, what: str, **arguments: Any) -> Any:
         if what != "transfer":

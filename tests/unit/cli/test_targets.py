@@ -18,7 +18,8 @@ from ftray.autoscaler.cluster_file import read_cluster_file
 from ftray.cli import confirmation, main, up_record
 from ftray.session import folders
 
-A, B = "127.0.0.1:1", "127.0.0.1:2"
+A = "127.0.0.1:1"
+B = "127.0.0.1:2"
 NO_CLUSTER = ("certs", "check", "checkpoints", "sim", "chaos list")
 CREATES_CLUSTER = ("start", "up", "run", "slurm run", "chaos run", "microbenchmark")
 DESTRUCTIVE = {

@@ -54,8 +54,11 @@ async def talk(websocket):
 
 @contextmanager
 def serving():
-    listener, started, scope = dashboard.listen("127.0.0.1", 0), threading.Event(), trio.CancelScope()
-    port, tokens = listener.getsockname()[1], []
+    listener = dashboard.listen("127.0.0.1", 0)
+    started = threading.Event()
+    scope = trio.CancelScope()
+    port = listener.getsockname()[1]
+    tokens = []
     with ClusterConnection(ClusterAddress(("unix:/nonexistent",), TOKEN)) as connection:
         routes = [
             *login.routes(connection), Route("/echo", echo, methods=["GET", "POST"]), Route("/fail", fail),
@@ -220,8 +223,10 @@ def test_a_health_probe_is_not_refused_at_the_limit_of_connections(monkeypatch):
 
 
 def test_tickets_and_cookies_expire_and_are_not_interchangeable():
-    ours, theirs = Credentials(TOKEN), Credentials(bytes(32))
-    ticket, cookie = ours.ticket(100), ours.cookie(100, b"n")
+    ours = Credentials(TOKEN)
+    theirs = Credentials(bytes(32))
+    ticket = ours.ticket(100)
+    cookie = ours.cookie(100, b"n")
     assert ours.is_ticket(ticket, 99 + TICKET_LIFETIME_S) and not ours.is_ticket(ticket, 100 + TICKET_LIFETIME_S)
     assert ours.is_cookie(cookie, 99 + SESSION_LIFETIME_S) and not ours.is_cookie(cookie, 100 + SESSION_LIFETIME_S)
     assert not (ours.is_cookie(ticket, 0) or ours.is_ticket(cookie, 0) or theirs.is_ticket(ticket, 0))

@@ -69,7 +69,8 @@ def test_the_most_frequent_come_first_and_equals_by_name() -> None:
 
 
 def test_differences_name_what_differs() -> None:
-    found, expected = counts_of(b"a = b\n"), counts_of(b"a = b\n")
+    found = counts_of(b"a = b\n")
+    expected = counts_of(b"a = b\n")
     assert differences(found, expected) == []
     found.words["a"] += 1
     found.identifiers["new"] = 2

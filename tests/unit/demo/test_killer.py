@@ -148,7 +148,9 @@ def scene(request: pytest.FixtureRequest) -> Any:
 
 @pytest.mark.parametrize("scene", [[WORKER]], indirect=True)
 def test_only_a_worker_of_the_session_that_is_in_a_task_is_killed(scene: Scene) -> None:
-    idle, busy, actor = scene.start(), scene.start(), scene.start(actor_id="ab")
+    idle = scene.start()
+    busy = scene.start()
+    actor = scene.start(actor_id="ab")
     scene.killer.step()
     assert scene.said == []
     scene.history.add("begin", "gather/0/0", actor, clock_ms())
@@ -189,7 +191,8 @@ def test_the_gatherer_is_killed_once_it_is_there(scene: Scene) -> None:
 
 @pytest.mark.parametrize("scene", [[WORKER, WORKER]], indirect=True)
 def test_the_next_kill_waits_for_the_recovery_from_the_last(scene: Scene) -> None:
-    first, second = scene.start(), scene.start()
+    first = scene.start()
+    second = scene.start()
     scene.history.add("begin", "a", first, clock_ms())
     scene.killer.step()
     scene.history.add("begin", "b", second, clock_ms())
@@ -203,7 +206,8 @@ def test_the_next_kill_waits_for_the_recovery_from_the_last(scene: Scene) -> Non
 
 @pytest.mark.parametrize("scene", [[WORKER, WORKER]], indirect=True)
 def test_a_kill_between_two_tasks_interrupts_nothing_and_holds_up_nothing(scene: Scene) -> None:
-    first, second = scene.start(), scene.start()
+    first = scene.start()
+    second = scene.start()
     scene.history.add("begin", "a", first, clock_ms())
     scene.killer.step()
     scene.history.add("end", "a", first, clock_ms())
@@ -217,7 +221,8 @@ def test_a_kill_between_two_tasks_interrupts_nothing_and_holds_up_nothing(scene:
 @pytest.mark.parametrize("scene", [[WORKER, WORKER]], indirect=True)
 def test_the_next_kill_waits_until_something_has_ended(scene: Scene) -> None:
     """However long that takes: on a slow machine tasks would else be killed for ever."""
-    first, second = scene.start(), scene.start()
+    first = scene.start()
+    second = scene.start()
     scene.history.add("begin", "a", first, clock_ms())
     scene.killer.step()
     scene.history.add("begin", "a", second, clock_ms() + 60_000.0)

@@ -37,7 +37,8 @@ def test_read_only_takes_a_bool():
 def test_only_what_is_saved_counts_as_the_state():
     class Cached:
         def __init__(self):
-            self.rows, self.cache = [1], {}
+            self.rows = [1]
+            self.cache = {}
 
         def __getstate__(self):
             return {"rows": self.rows}

@@ -56,7 +56,8 @@ def test_a_state_keeps_its_class_cycles_and_writable_arrays():
 
     state = Slotted()
     state.arrays = [np.arange(20_000), np.ones((3, 2), order="F"), np.arange(9)[::2]]
-    state.item, state.myself = Item("a"), state
+    state.item = Item("a")
+    state.myself = state
     codec = StateCodec(Slotted, 1 << 19)
     data, _ = codec.dump(state)
     assert codec.dump(state)[0] == data
@@ -68,7 +69,8 @@ def test_a_state_keeps_its_class_cycles_and_writable_arrays():
 
 
 def test_errors_name_the_attribute_or_the_limit():
-    codec, state = StateCodec(Plain, 1 << 20), Plain()
+    codec = StateCodec(Plain, 1 << 20)
+    state = Plain()
     state.parts = {"guard": threading.Lock()}
     with pytest.raises(SerializationError, match=r"Plain cannot be pickled: self.parts\['guard'\].*__getstate__"):
         codec.dump(state)
@@ -92,7 +94,8 @@ def test_digests_depend_on_values_alone():
 
 class Methods:
     def __init__(self):
-        self.count, self.items = 0, []
+        self.count = 0
+        self.items = []
 
     def reads_nothing(self):
         return os.getpid()

@@ -141,7 +141,8 @@ def test_subclasses_and_records_keep_their_memory_and_attributes():
 
 
 def test_a_frozen_array_can_be_made_writable_again_and_a_stored_one_stays_read_only():
-    frozen, stored = np.zeros(3), deserialize(serialize(np.arange(50_000.0)).to_bytes())
+    frozen = np.zeros(3)
+    stored = deserialize(serialize(np.arange(50_000.0)).to_bytes())
     frozen.flags.writeable = False
     loaded = restarted(frozen=frozen, stored=stored, part=stored[::2])
     assert not any(each.flags.writeable for each in vars(loaded).values())
@@ -205,7 +206,8 @@ def test_a_state_that_only_plain_pickle_can_save_goes_on_with_a_warning(caplog):
 
 
 def test_a_release_without_the_loaders_reads_the_state(tmp_path, monkeypatch):
-    flat, mapped = np.zeros(4), np.memmap(tmp_path / "data", "f8", "w+", shape=(2,))
+    flat = np.zeros(4)
+    mapped = np.memmap(tmp_path / "data", "f8", "w+", shape=(2,))
     data, _ = StateCodec(State, 1 << 20).dump([flat, flat[2:], mapped, MARK])
     monkeypatch.delattr(actor_state, "load_map")
     monkeypatch.delattr(actor_state, "load_sentinel")
@@ -236,7 +238,8 @@ class Tally:
             nonlocal count
             count += 1
 
-        self.add, self.read = add, lambda: count
+        self.add = add
+        self.read = lambda: count
 
 
 def test_closures_keep_sharing_their_variable():

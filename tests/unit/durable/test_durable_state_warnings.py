@@ -29,7 +29,8 @@ class Actor:
     """An incarnation of the class `A` of a program, which is run anew as in another process."""
 
     def __init__(self, source, data=None, **names):
-        self.source, self.names = source, {"__name__": "program", **NAMES, **names}
+        self.source = source
+        self.names = {"__name__": "program", **NAMES, **names}
         exec(compile(source, "program.py", "exec", dont_inherit=True), self.names)
         self.codec = StateCodec(self.names["A"], 1 << 24)
         self.instance = self.names["A"]() if data is None else self.codec.load(data)
@@ -199,7 +200,8 @@ class A:
 
 
 def test_what_first_appears_after_many_calls_is_reported(caplog):
-    stop, before = threading.Event(), set(threading.enumerate())
+    stop = threading.Event()
+    before = set(threading.enumerate())
     actor = Actor(LATE, STOP=stop)
     try:
         for name, text in [("alias", "self.r is"), ("thread", "a thread runs poll"), ("library", "thread runs print")]:

@@ -14,7 +14,8 @@ ADDRESSES = {b"1": "tcp:far:1", b"3": "tcp:here:3", b"4": "tcp:near:4", b"5": "t
 
 def candidates(suspects=(), draining=(), stable=()):
     """For node 2, on the machine `here`."""
-    alive, domains = {node_id: Peer(node_id, address, 1) for node_id, address in ADDRESSES.items()}, Domains()
+    alive = {node_id: Peer(node_id, address, 1) for node_id, address in ADDRESSES.items()}
+    domains = Domains()
     for node_id, address in {**ADDRESSES, b"2": "tcp:here:2"}.items():
         domains.add(node_id, Domain(address.split(":")[1], is_stable=node_id in stable))
     peers = SimpleNamespace(alive=alive, domains=domains, suspicion=SimpleNamespace(suspects=set(suspects)))

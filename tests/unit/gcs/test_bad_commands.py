@@ -154,7 +154,8 @@ def test_an_undecodable_command_is_not_written(served: Any) -> None:
 
 
 def test_a_frame_that_claims_too_much_costs_its_link_at_once(served: Any) -> None:
-    client, other = RawClient(served), RawClient(served, b"other")
+    client = RawClient(served)
+    other = RawClient(served, b"other")
     client.peer.send(PREFIX.pack(20, (1 << 31)))
     served.settle()
     assert client.peer.is_cut_off()
@@ -176,9 +177,11 @@ def test_a_client_id_that_is_too_long_costs_its_link(served: Any) -> None:
 
 
 def test_a_stolen_number_changes_nothing_and_its_owner_gets_no_foreign_answer(served: Any) -> None:
-    owner, thief = RawClient(served), RawClient(served)
+    owner = RawClient(served)
+    thief = RawClient(served)
     answers(owner), answers(thief)
-    mine, theirs = encode_command(put(b"mine", overwrite=False)), encode_command(put(b"theirs"))
+    mine = encode_command(put(b"mine", overwrite=False))
+    theirs = encode_command(put(b"theirs"))
     assert ask(owner, 5, mine).code == ""
     same = ask(thief, 5, theirs)
     assert same.code == Code.STALE.value and "two processes use the same client id" in same.message
@@ -227,7 +230,8 @@ def test_numbers_at_the_ends_of_their_range(served: Any, sequence: int, code: st
 
 def test_two_links_of_one_client_take_turns(served: Any) -> None:
     """As when a link has died and its client does not know yet."""
-    one, two = RawClient(served), RawClient(served)
+    one = RawClient(served)
+    two = RawClient(served)
     answers(one), answers(two)
     for sequence in range(1, 9):
         used, other = (one, two) if sequence % 2 else (two, one)

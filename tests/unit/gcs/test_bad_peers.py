@@ -38,7 +38,8 @@ def a_follower(world: World) -> Host:
 
 def copy_of(disk: Disk) -> Disk:
     copy = Disk(disk.replica_id)
-    copy.records, copy.size = list(disk.records), disk.size
+    copy.records = list(disk.records)
+    copy.size = disk.size
     return copy
 
 

@@ -38,7 +38,8 @@ CLUSTER = b"C" * 16
 def test_checksums_of_parts_are_joined() -> None:
     rng = random.Random(1)
     for size in (*range(40), 255, 256, 65_537, 300_001):
-        first, second = rng.randbytes(rng.randrange(40)), rng.randbytes(size)
+        first = rng.randbytes(rng.randrange(40))
+        second = rng.randbytes(size)
         assert joined_crc(zlib.crc32(first), zlib.crc32(second), size) == zlib.crc32(first + second)
 
 
@@ -66,7 +67,8 @@ def test_a_snapshot_read_in_chunks_equals_one_read_at_once() -> None:
 
 def test_a_snapshot_does_not_change_with_the_state() -> None:
     state = filled()
-    before, picture = state.snapshot(), state.capture()
+    before = state.snapshot()
+    picture = state.capture()
     parts = [picture.read(500)]
     for number in range(0, 300, 3):
         state.apply(b"d%d" % number, 1, KvPut("n", b"k%d" % number, b"another"))
@@ -95,7 +97,8 @@ def test_a_journal_in_the_layout_of_former_versions_is_read(tmp_path: Path) -> N
     journal = Journal.open(tmp_path / "journal", CLUSTER)
     list(journal.replay())
     log = RaftLog(journal)
-    log.term, log.vote = 7, "aa"
+    log.term = 7
+    log.vote = "aa"
     old_frame = [Record(SNAPSHOT, 2, 20, body), Record(ENTRY, 3, 21, b"\x00x"), log._meta()]
     journal.append(old_frame)
     journal.sync()
@@ -126,7 +129,8 @@ def test_records_synced_during_a_compaction_are_copied(monkeypatch: pytest.Monke
     running = journal.begin_compaction(Pieces("".join(f"{index};" for index in range(1, 31))), 1, 30, [
         *(entry(index) for index in range(31, 40)), Record(META, 1, 30, b"")
     ])  # fmt: skip
-    steps, index = 0, 39
+    steps = 0
+    index = 39
     while not running.step():
         steps += 1
         if index < 80:
@@ -192,7 +196,9 @@ def test_no_step_writes_much_though_much_has_come_meanwhile(monkeypatch: pytest.
     journal, _ = opened(files)
     running = journal.begin_compaction(Pieces("x" * 30_000), 1, 1)
     monkeypatch.setattr(files, "pwrite", pwrite)
-    index, grown, ended = 1, 0, False
+    index = 1
+    grown = 0
+    ended = False
     while not ended:
         index += 1
         before = journal.size_bytes
@@ -457,7 +463,9 @@ def test_a_full_disk_gives_the_compaction_up_first(tmp_path: Path, monkeypatch: 
 def test_a_background_sync_outlives_the_descriptor_and_reports_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    go, files, numbers = threading.Event(), OsFiles(), count()
+    go = threading.Event()
+    files = OsFiles()
+    numbers = count()
     seen: list[int] = []
     real = os.fdatasync
 

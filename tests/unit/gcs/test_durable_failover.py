@@ -33,7 +33,8 @@ def record(leader, incarnation, *node_ids):
 
 
 def test_it_waits_for_a_node_that_is_connected():
-    leader, current = Leader(8, 1), set()
+    leader = Leader(8, 1)
+    current = set()
     leader.actors.is_connected = current.__contains__
     register(leader)
     assert not leader.node_of()
@@ -80,7 +81,8 @@ def test_records_go_when_they_are_outranked_and_when_the_last_process_has_gone()
     leader = Leader(1)
     register(leader)
     leader.start()
-    newer, late = record(leader, 1, N1), record(leader, 0, N1)
+    newer = record(leader, 1, N1)
+    late = record(leader, 0, N1)
     leader.do(c.ActorOutOfScope(A))
     assert deleted() == [late]
     leader.do(c.ActorDied(A, 0, c.DeathCauseRecord()))

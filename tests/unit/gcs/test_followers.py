@@ -166,7 +166,8 @@ def test_deferred_requests_are_answered_in_order_or_dropped_with_their_link(worl
     client, _, (_, late) = begin(world)
     assert late.host is not None
     seen = client.seen
-    raw, gone = Raw(world, late), Raw(world, late)
+    raw = Raw(world, late)
+    gone = Raw(world, late)
     raw.say(m.GcsWatch(("kv",), seen, (), seen + 2))
     raw.say(m.GcsRead(1, "kv", key(b"b"), cached=True, seen=seen + 2))
     raw.say(m.GcsRead(2, "kv", key(b"a"), cached=True, seen=seen + 1))

@@ -227,7 +227,8 @@ def test_nodes_reported_free_are_preferred_over_busy_ones() -> None:
 
 def test_the_same_view_gives_the_same_choice() -> None:
     nodes = [{"CPU": 4.0} for _ in range(20)]
-    forward, backward = Placement(), Placement()
+    forward = Placement()
+    backward = Placement()
     for number in range(20):
         forward.set_node(node(number), nodes[number])
         backward.set_node(node(19 - number), nodes[19 - number])

@@ -14,7 +14,8 @@ from ftray.gcs.state.groups import reason_of, unplaced
 from ftray.ids import group_resource
 from ftray.wire.group_messages import ReturnBundles
 
-K, NEW = ident("k"), ident("new")
+K = ident("k")
+NEW = ident("new")
 
 
 def run(leader: Leader, ms: float = 0.0) -> list[Effect]:

@@ -26,7 +26,8 @@ from ftray.gcs.state.tables import (
     Table,
 )
 
-G, H = ident("g"), ident("h")
+G = ident("g")
+H = ident("h")
 CPU = {"CPU": 1.0}
 
 
@@ -441,7 +442,8 @@ def test_groups_are_in_snapshots(gcs: Groups) -> None:
 
 def test_broken_tables_are_noticed(gcs: Groups) -> None:
     gcs.make(strategy="STRICT_SPREAD")
-    store, group = gcs.state.store, gcs.group()
+    store = gcs.state.store
+    group = gcs.group()
     for broken in (
         groups.replace(group, bundles=[group.bundles[0], group.bundles[0]]),
         groups.replace(group, state=GroupState.COMMITTING),

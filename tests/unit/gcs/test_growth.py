@@ -19,7 +19,8 @@ from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, Change, Code, Result, Table, kv_key
 
-OTHER, DRIVER2 = b"job2", ident("driver2")
+OTHER = b"job2"
+DRIVER2 = ident("driver2")
 
 
 @pytest.fixture
@@ -165,7 +166,8 @@ def test_an_actor_that_fails_for_ever_is_not_remembered_for_ever() -> None:
 
 
 def test_the_server_forgets_keys_that_are_not_watched_any_more(world: World) -> None:
-    watcher, writer = world.client(b"watcher"), world.client(b"writer")
+    watcher = world.client(b"watcher")
+    writer = world.client(b"writer")
     changes: list[Change] = []
     watch = watcher.watch([Table.KV], (), changes.append)
     for number in range(50):

@@ -305,11 +305,13 @@ def test_a_client_without_requests_stops_pinging_and_still_leaves_a_frozen_leade
 
 
 def freeze(head: Scripted) -> None:
-    head.awake, head.role = False, None
+    head.awake = False
+    head.role = None
 
 
 def thaw(head: Scripted, role: m.Message) -> None:
-    head.awake, head.role = True, role
+    head.awake = True
+    head.role = role
 
 
 def test_a_head_that_was_silent_is_tried_at_once_when_it_becomes_leader(play: Play) -> None:
@@ -345,7 +347,8 @@ def test_a_silent_leader_is_kept_until_a_follower_has_lost_it_too(play: Play) ->
 
 def test_a_large_answer_in_transit_is_not_silence(play: Play) -> None:
     first, second, _ = play.heads
-    first.role, first.awake = play.leads(0), False
+    first.role = play.leads(0)
+    first.awake = False
     play.client.command(put(b"k"), lambda result: None)
     play.settle()
     first.links[0].sock.send(PREFIX.pack(10, 1 << 20))
@@ -375,7 +378,8 @@ def test_a_client_without_a_link_learns_of_new_heads(play: Play) -> None:
 
 def test_nothing_is_left_of_a_client_that_was_closed(play: Play) -> None:
     first, second, _ = play.heads
-    first.role, second.role = play.follows(1, revision=-1), None
+    first.role = play.follows(1, revision=-1)
+    second.role = None
     play.client.watch([Table.KV], None, lambda change: None)
     play.client.command(put(b"k"), lambda result: None)
     play.settle()

@@ -22,7 +22,8 @@ class Watch:
     def __init__(self):
         self.state = GcsState(b"C" * 16)
         self.now_ms = 0
-        self.deaths, self.probes = {}, []
+        self.deaths = {}
+        self.probes = []
         self.elect()
         for node_id in NODES:
             self.join(node_id)
@@ -188,7 +189,8 @@ def test_a_dead_node_is_fenced_and_its_probe_does_not_hit_the_next_incarnation(w
 def test_suspicion_needs_both_real_silence_and_several_checks(steps):
     suspicion = Suspicion(1_000, 0)
     suspicion.on_heartbeat(A, 0)
-    now_ms, gaps = 0, []
+    now_ms = 0
+    gaps = []
     for gap_ms, heard in steps:
         now_ms += gap_ms
         gaps = [] if heard else [*gaps, gap_ms]

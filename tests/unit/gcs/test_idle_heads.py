@@ -110,11 +110,14 @@ def test_a_leader_without_replies_steps_down(cluster: Cluster) -> None:
 def test_only_redundant_messages_take_the_fast_path(cluster: Cluster) -> None:
     leader = cluster.until_led()
     cluster.rest(1)
-    replica, engine = leader.replica, leader.engine
+    replica = leader.replica
+    engine = leader.engine
     follower = next(head for head in cluster.world.heads if head is not leader)
     idle = follower.replica._idle
     hello = follower.replica._peers.sender(follower.replica._peers.link_to(leader.replica_id))
-    term, last, last_term = engine.term, engine.last_index, engine.last_term
+    term = engine.term
+    last = engine.last_index
+    last_term = engine.last_term
     same = m.Append(term, 0, last, last, last_term, ())
     answer = m.Ack(term, 0, last + 1, False, True)
     answers = [idle.answer(hello, same) for _ in range(2 * ACK_EVERY)]
@@ -146,7 +149,8 @@ def test_only_redundant_messages_take_the_fast_path(cluster: Cluster) -> None:
 def test_the_fast_path_never_overtakes_pending_work_or_a_sync(cluster: Cluster) -> None:
     leader = cluster.until_led()
     cluster.rest(1)
-    replica, engine = leader.replica, leader.engine
+    replica = leader.replica
+    engine = leader.engine
     follower = next(head for head in cluster.world.heads if head is not leader)
     follows = follower.replica
     link = follows._peers.link_to(leader.replica_id)
@@ -206,7 +210,9 @@ def test_the_fast_path_never_overtakes_pending_work_or_a_sync(cluster: Cluster) 
 def test_a_leader_that_has_something_to_do_takes_a_turn(cluster: Cluster) -> None:
     leader = cluster.until_led()
     cluster.rest(1)
-    replica, engine, raft = leader.replica, leader.engine, leader.engine._raft
+    replica = leader.replica
+    engine = leader.engine
+    raft = leader.engine._raft
     peers = [head.replica_id for head in cluster.world.heads if head is not leader]
     nodes = [engine.node(peer) for peer in peers]
 

@@ -69,7 +69,8 @@ def path(tmp_path: Path) -> Path:
 
 
 def test_synced_records_are_replayed(path: Path) -> None:
-    first, second = [entry(1), entry(2, b""), Record(META, 3, 0, b"vote")], [entry(3, bytes(3 << 20))]
+    first = [entry(1), entry(2, b""), Record(META, 3, 0, b"vote")]
+    second = [entry(3, bytes(3 << 20))]
     write(path, first, second)
     assert read(path) == (first + second, "")
     write(path, [entry(4)])

@@ -26,7 +26,8 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 
 def test_an_actors_way_from_registration_to_its_end(world: World) -> None:
     events = Events()
-    node, driver = raylet(world, events), world.client(WORKER)
+    node = raylet(world, events)
+    driver = world.client(WORKER)
     assert world.add_job(driver).ok
     actors: list[Change] = []
     driver.watch([Table.ACTORS], [ACTOR], actors.append)
@@ -54,7 +55,8 @@ def test_the_node_is_asked_only_when_the_placement_is_durable(world: World, monk
     driver = world.client(WORKER)
     world.add_job(driver)
     order: list[str] = []
-    sync, send = journal_module.Journal._make_durable, Link.send
+    sync = journal_module.Journal._make_durable
+    send = Link.send
 
     def noted_sync(journal: Any, fd: int) -> None:
         sync(journal, fd)
@@ -185,9 +187,11 @@ def test_a_reachable_node_survives_a_broken_link(world: World) -> None:
 
 
 def test_the_actor_of_a_dead_node_starts_on_another(world: World) -> None:
-    events, later = Events(), Events()
+    events = Events()
+    later = Events()
     driver = world.client(WORKER)
-    owner_node, other_node = b"o" * 16, b"p" * 16
+    owner_node = b"o" * 16
+    other_node = b"p" * 16
     assert world.run(driver, c.RegisterNode(owner_node, "unix:/o", {}, {}, 1, "host", 1)).ok
     assert world.run(driver, c.AddJob(JOB, WORKER, 2, owner_node, "main.py", "")).ok
     node = raylet(world, events)

@@ -23,8 +23,11 @@ def ident(name: str) -> bytes:
     return name.encode().ljust(16, b".")
 
 
-N1, N2, N3 = ident("n1"), ident("n2"), ident("n3")
-A, B = ident("a"), ident("b")
+N1 = ident("n1")
+N2 = ident("n2")
+N3 = ident("n3")
+A = ident("a")
+B = ident("b")
 
 
 class Leader:

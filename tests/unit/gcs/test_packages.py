@@ -9,7 +9,8 @@ from ftray.gcs.state.packages import PACKAGES, USERS
 from ftray.gcs.state.tables import kv_key
 
 OTHER = b"job2"
-ONE, TWO = b"1" * 16, b"2" * 16
+ONE = b"1" * 16
+TWO = b"2" * 16
 
 
 def use(gcs: Gcs, job: bytes, *digests: bytes) -> None:

@@ -120,7 +120,8 @@ class Ledger:
 
 
 def exported(instance, tmp_path):
-    log, path = DurableLog(), str(tmp_path / "export")
+    log = DurableLog()
+    path = str(tmp_path / "export")
     log.set_state(StateCodec(type(instance), 1 << 20).dump(instance)[0])
     ActorExport("01", "name", "ns", "Ledger", 0.0, [log.take_record(1 << 20)[0]]).write(path)
     with open(path, "rb") as file:

@@ -72,9 +72,11 @@ def test_only_the_terms_own_votes_count() -> None:
 
 def test_an_acknowledgement_does_not_overstate_the_log() -> None:
     world = made()
-    leader, follower = world.leader(), followers(world)[0]
+    leader = world.leader()
+    follower = followers(world)[0]
     assert leader.replica is not None and leader.replica._leader_role is not None
-    term, last = leader.engine.term, leader.engine.last_index
+    term = leader.engine.term
+    last = leader.engine.last_index
     tell(leader, follower, m.Ack(term, 0, last + 1000, False, True))
     assert leader.engine.match_index(follower.disk.replica_id) == last
     leader.replica._leader_role.on_ack(b"no member", m.Ack(term, 99, last, True, True), world.now_ms)
@@ -84,7 +86,8 @@ def test_an_acknowledgement_does_not_overstate_the_log() -> None:
 def test_any_reply_counts_as_contact() -> None:
     """A leader that sends a snapshot gets no acknowledgements of entries for a while, and stays leader."""
     world = made()
-    leader, follower = world.leader(), followers(world)[0]
+    leader = world.leader()
+    follower = followers(world)[0]
     world.cut(leader.endpoint)
     world.run(200)
     peer = follower.disk.replica_id
@@ -124,7 +127,9 @@ def test_a_pre_vote_is_granted_to_an_eligible_head_and_changes_nothing() -> None
     leader, (host, other) = world.leader(), followers(world)
     world.write(b"k")
     world.run(100)
-    term, last, last_term = host.engine.term, host.engine.last_index, host.engine.last_term
+    term = host.engine.term
+    last = host.engine.last_index
+    last_term = host.engine.last_term
 
     def promises(ask_term: int, index: int, index_term: int) -> bool:
         before = (host.engine.term, host.replica.raft_log.vote, host.engine.leader)  # type: ignore[union-attr]
@@ -171,7 +176,8 @@ def test_promises_count_that_were_given_now_by_voters() -> None:
     assert host.replica is not None and host.replica._elections is not None
     elections = host.replica._elections
     world.run_until(lambda: elections._promises == set())
-    term, attempt = host.engine.term, elections._attempt
+    term = host.engine.term
+    attempt = elections._attempt
     tell(host, others[0], m.PreVote(term, attempt - 1, True), m.PreVote(term, attempt, False))
     assert elections._promises == set()
     elections.on_answer(b"no voter", m.PreVote(term, attempt, True), world.now_ms)
@@ -181,7 +187,8 @@ def test_promises_count_that_were_given_now_by_voters() -> None:
     # Contact with a leader voids them, and so does a later term.
     tell(host, others[1], m.Ping(term, 0))
     assert elections._promises is None
-    elections._promises, elections._asked_term = set(), term
+    elections._promises = set()
+    elections._asked_term = term
     host.engine.observe(term + 1)
     for other in others:
         elections.on_answer(other.disk.replica_id, m.PreVote(term, attempt, True), world.now_ms)

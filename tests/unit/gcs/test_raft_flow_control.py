@@ -94,8 +94,10 @@ def test_entries_dropped_by_a_full_disk_do_not_stay_in_flight(monkeypatch: pytes
 
 def test_a_new_link_or_a_log_gap_resets_the_window() -> None:
     world = made()
-    leader, peer = world.leader(), followers(world)[0].disk.replica_id
-    engine, term = leader.engine, leader.engine.term
+    leader = world.leader()
+    peer = followers(world)[0].disk.replica_id
+    engine = leader.engine
+    term = leader.engine.term
 
     def fill() -> None:
         assert engine.window.take(peer, term, 10**6, 10**9) and not engine.window.take(peer, term, 10**6, 1)
@@ -112,8 +114,10 @@ def test_more_is_sent_as_soon_as_the_window_opens(monkeypatch: pytest.MonkeyPatc
     world = made()
     world.write(b"a")
     world.run(100)
-    leader, peer = world.leader(), followers(world)[0].disk.replica_id
-    engine, last = leader.engine, leader.engine.last_index
+    leader = world.leader()
+    peer = followers(world)[0].disk.replica_id
+    engine = leader.engine
+    last = leader.engine.last_index
     monkeypatch.setattr(window_module, "WINDOW_BYTES", 100)
     assert engine.window.take(peer, engine.term, last, 90) and not engine.window.take(peer, engine.term, last + 1, 90)
     assert engine.next_wake_ms() > world.now_ms

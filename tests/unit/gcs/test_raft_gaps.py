@@ -63,7 +63,8 @@ def test_an_unreadable_snapshot_from_the_leader_stops_the_head_with_a_reason() -
     """Its checksum is right: it is of another version, and the leader will send no other one."""
     world = made()
     world.write(b"a")
-    leader, follower = world.leader(), followers(world)[0]
+    leader = world.leader()
+    follower = followers(world)[0]
     replica = follower.replica
     assert replica is not None
     kept = list(follower.disk.records)
@@ -165,7 +166,8 @@ def test_a_part_that_was_lost_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> 
     world = made()
     late = behind(world)
     late.start()
-    send, lost = Host.send, list[bytes]()
+    send = Host.send
+    lost = list[bytes]()
 
     def loses_one(host: Host, link: Any, data: bytes) -> None:
         if isinstance(m.decode(data), m.SnapshotPart) and not lost:
@@ -183,7 +185,9 @@ def test_parts_of_two_snapshots_are_not_mixed() -> None:
     def part(index: int, data: bytes, offset: int) -> m.SnapshotPart:
         return m.SnapshotPart(1, 0, index, 1, len(data), zlib.crc32(data), offset, data[offset : offset + 100])
 
-    receiver, old, new = Receiver(), bytes(250), bytes(range(250))
+    receiver = Receiver()
+    old = bytes(250)
+    new = bytes(range(250))
     assert receiver.take(part(10, old, 0)) == 100
     assert receiver.take(part(20, new, 100)) == 0
     assert receiver.take(part(20, new, 0)) == 100
@@ -208,7 +212,8 @@ def test_a_head_that_sees_its_removal_committed_stops() -> None:
     world = made()
     host = followers(world)[0]
     assert host.replica is not None
-    index, term = host.engine.last_index + 1, host.engine.term
+    index = host.engine.last_index + 1
+    term = host.engine.term
     command = without(world, host)
     host.replica.raft_log.add(command, index, term)
     host.replica.raft_log.setRaftCommitIndex(index)
@@ -229,7 +234,8 @@ def test_a_head_that_was_added_later_does_not_stop_at_an_earlier_table() -> None
         world.hosts[name] = host
         host.start()
         world.run(100)
-        leader, results = world.leader(), list[Result]()
+        leader = world.leader()
+        results = list[Result]()
         assert leader.replica is not None
         leader.replica.add_head(host.disk.replica_id, host.endpoint, results.append)
         leader.turn()
@@ -271,7 +277,8 @@ def test_a_new_heads_table_is_not_believed_before_it_is_agreed_upon() -> None:
 
 def test_a_learner_counts_for_nothing() -> None:
     world = made(heads=2)
-    leader, follower = world.leader(), followers(world)[0]
+    leader = world.leader()
+    follower = followers(world)[0]
     new = Host(world, "new:1", tuple(world.hosts), Disk(world.new_id()), join=True)
     world.hosts["new:1"] = new
     new.start()
@@ -295,7 +302,8 @@ def test_the_state_of_a_removed_head_is_forgotten() -> None:
     leader.replica.remove_head(gone.disk.replica_id, results.append)
     leader.turn()
     world.run_until(lambda: bool(results))
-    raft, node = leader.engine._raft, leader.engine.node(gone.disk.replica_id)
+    raft = leader.engine._raft
+    node = leader.engine.node(gone.disk.replica_id)
     assert all(
         node not in each
         for each in (raft._SyncObj__raftNextIndex, raft._SyncObj__raftMatchIndex, raft._SyncObj__lastResponseTime)
@@ -331,7 +339,8 @@ def desk() -> Any:
 
 
 def test_an_entry_that_took_anothers_place_is_not_its_success() -> None:
-    box, results = desk(), list[Result]()
+    box = desk()
+    results = list[Result]()
     box.wait(5, 2, results.append)
     box.wait(6, 2, results.append)
     box.applied(5, 3, Result(Code.OK, "", 7))
@@ -341,7 +350,9 @@ def test_an_entry_that_took_anothers_place_is_not_its_success() -> None:
 
 
 def test_pending_requests_get_an_unknown_outcome_when_the_replica_ends() -> None:
-    box, results, reads = desk(), list[Result](), list[bool]()
+    box = desk()
+    results = list[Result]()
+    reads = list[bool]()
     box.queue_result(results.append, Result(Code.OK, "", 7))
     box.wait(5, 2, results.append)
     box.wait_for_leader(results.append)

@@ -82,7 +82,8 @@ def test_a_client_that_comes_before_there_is_a_leader_is_served_when_there_is_on
 def test_the_cluster_survives_the_leaders_death(world: HeadsWorld) -> None:
     world.start()
     leader = world.leader()
-    writer, watcher = world.client(), world.client()
+    writer = world.client()
+    watcher = world.client()
     told: list[Change] = []
     watcher.watch([Table.KV], [kv_key("ns", b"k%d" % number) for number in range(20)], told.append)
     results = Events()
@@ -190,7 +191,8 @@ def test_leadership_is_transferred_and_clients_follow(world: HeadsWorld) -> None
 def test_a_watch_resumes_at_a_head_that_got_its_state_as_a_snapshot(world: HeadsWorld) -> None:
     world.start()
     world.leader()
-    client, watcher = world.client(), world.client()
+    client = world.client()
+    watcher = world.client()
     told: list[Change] = []
     watcher.watch([Table.KV], None, told.append)
     assert world.run(client, put(b"a")).ok

@@ -204,7 +204,8 @@ def test_a_leader_that_is_replaced_lets_the_next_one_remove_it() -> None:
 
 
 def transfer(world: World, to: Host | None = None) -> list[Result]:
-    leader, results = world.leader(), list[Result]()
+    leader = world.leader()
+    results = list[Result]()
     assert leader.replica is not None
     leader.replica.transfer_leadership(b"" if to is None else to.disk.replica_id, results.append)
     leader.turn()
@@ -216,7 +217,8 @@ def test_the_head_that_is_named_leads(seed: int) -> None:
     world = made(seed, heads=5)
     for _ in range(6):
         target = world.rng.choice(followers(world))
-        began_ms, former = world.now_ms, world.leader()
+        began_ms = world.now_ms
+        former = world.leader()
         written = world.put(former, b"written meanwhile")
         results = transfer(world, target)
         assert not former.leads
@@ -287,12 +289,14 @@ def test_a_head_that_does_not_take_over_is_given_up(monkeypatch: pytest.MonkeyPa
     """It freezes at that moment. The leader stays, and can later transfer to another head."""
     world = made()
     steps: list[str] = []
-    ask, end = Engine.transfer_leadership, LeadershipTransfer._end
+    ask = Engine.transfer_leadership
+    end = LeadershipTransfer._end
     monkeypatch.setattr(
         Engine, "transfer_leadership", lambda engine, peer: (steps.append("asked"), ask(engine, peer))[1]
     )
     monkeypatch.setattr(LeadershipTransfer, "_end", lambda each, *why: (steps.append("given up"), end(each, *why))[1])
-    leader, target = world.leader(), followers(world)[0]
+    leader = world.leader()
+    target = followers(world)[0]
     target.freeze()
     began_ms = world.now_ms
     results = transfer(world, target)
@@ -320,7 +324,8 @@ def transfer_at(host: Host) -> list[Result]:
 
 def test_a_head_that_has_given_the_lead_away_can_have_it_again() -> None:
     world = made()
-    former, results = world.leader(), list[Result]()
+    former = world.leader()
+    results = list[Result]()
     assert former.replica is not None
     former.replica.remove_head(
         former.disk.replica_id, results.append
@@ -348,7 +353,8 @@ def test_when_none_is_named_a_frozen_head_is_passed_over() -> None:
 
 def test_a_transfer_is_answered_when_no_head_takes_over() -> None:
     world = made()
-    leader, target = world.leader(), followers(world)[0]
+    leader = world.leader()
+    target = followers(world)[0]
     results = transfer(world, target)
     world.run_until(lambda: not leader.engine.leads, 50.0)
     target.crash(silently=True)

@@ -149,7 +149,8 @@ def test_no_randomness_but_the_replicas_own() -> None:
 
 def test_the_library_never_cuts_or_compacts_the_log() -> None:
     world = made()
-    leader, follower = world.leader(), followers(world)[0]
+    leader = world.leader()
+    follower = followers(world)[0]
     for number in range(5):
         world.write(b"k%d" % number)
     world.run(100)

@@ -77,7 +77,8 @@ def test_a_snapshot_that_the_disk_cannot_hold_is_requested_again(monkeypatch: py
     short_logs(monkeypatch)
     world = made()
     late = behind(world)
-    real, tries = MemoryJournal.compact, list[int]()
+    real = MemoryJournal.compact
+    tries = list[int]()
 
     def full(journal: MemoryJournal, *arguments: Any) -> None:
         if journal.replica_id == late.disk.replica_id:
@@ -209,7 +210,8 @@ def test_a_follower_that_went_another_way_goes_back_in_one_step() -> None:
     assert log.first_of_term(15) == 11
     # The replica reports the same.
     world = made()
-    leader, follower = world.leader(), followers(world)[0]
+    leader = world.leader()
+    follower = followers(world)[0]
     world.cut(follower.endpoint)
     assert follower.replica is not None
     first = follower.engine.last_index + 1

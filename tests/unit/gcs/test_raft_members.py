@@ -33,7 +33,8 @@ def endpoints(host: Host) -> list[str]:
 def ask(world: World, what: str, replica_id: bytes, *args: object) -> list[Result]:
     """Asks the leader for a change, again and again until it is taken."""
     while True:
-        leader, results = world.leader(), list[Result]()
+        leader = world.leader()
+        results = list[Result]()
         assert leader.replica is not None
         getattr(leader.replica, what)(replica_id, *args[:1], results.append, *args[1:])
         leader.turn()
@@ -210,7 +211,8 @@ def test_a_head_removed_while_offline_learns_it_and_disturbs_no_other() -> None:
     victim = next(host for host in world.hosts.values() if not host.leads)
     victim.crash()
     assert ask(world, "remove_head", victim.disk.replica_id)[0].ok
-    leader, term = world.leader(), world.leader().engine.term
+    leader = world.leader()
+    term = world.leader().engine.term
     victim.start()
     world.run(3000)
     assert isinstance(victim.error, ReplicaRemovedError)
@@ -273,7 +275,8 @@ def test_changes_under_faults(seed: int) -> None:
 
 
 def test_invalid_membership_changes_are_refused() -> None:
-    a, b = Member(b"a" * 16, "a:1"), Member(b"b" * 16, "b:1")
+    a = Member(b"a" * 16, "a:1")
+    b = Member(b"b" * 16, "b:1")
     table = (a, b)
     assert "a member already" in str(membership.add(table, a.replica_id, "c:1"))
     assert "ftray heads replace" in str(membership.add(table, b"c" * 16, "a:1"))

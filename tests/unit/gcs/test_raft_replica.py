@@ -114,7 +114,8 @@ def test_on_a_real_journal(tmp_path: Path) -> None:
         if number == 10:
             replica.compact()
     assert len(results) == 20 and all(result.ok for result in results)
-    identity, state = replica.replica_id, replica.state.snapshot()
+    identity = replica.replica_id
+    state = replica.state.snapshot()
     replica.close()
     replica.close()
     with pytest.raises(ReplicaClosedError):
@@ -195,7 +196,8 @@ def test_a_vote_survives_a_restart() -> None:
     world = made()
     follower = followers(world)[0]
     assert follower.replica is not None
-    term, candidates = follower.engine.term + 5, list(follower.links)
+    term = follower.engine.term + 5
+    candidates = list(follower.links)
     votes = []
     for link in candidates:
         world.stall(follower.endpoint, link.peer.endpoint)
@@ -295,7 +297,8 @@ def test_a_leader_that_dies_is_replaced_within_a_few_round_trips() -> None:
 def test_a_partitioned_head_does_not_depose_the_leader() -> None:
     world = made()
     world.write(b"a")
-    leader, follower = world.leader(), followers(world)[0]
+    leader = world.leader()
+    follower = followers(world)[0]
     term = leader.engine.term
     world.cut(follower.endpoint)
     world.run(5000)
@@ -307,7 +310,8 @@ def test_a_partitioned_head_does_not_depose_the_leader() -> None:
 
 def test_a_broken_link_does_not_depose_the_leader() -> None:
     world = made()
-    leader, follower = world.leader(), followers(world)[0]
+    leader = world.leader()
+    follower = followers(world)[0]
     term = leader.engine.term
     for _ in range(5):
         world.break_links(follower.endpoint, leader.endpoint)
@@ -454,7 +458,8 @@ def test_a_replica_that_has_diverged_stops() -> None:
     world = made()
     world.write(b"a")
     world.run(100)
-    follower, leader = followers(world)[0], world.leader()
+    follower = followers(world)[0]
+    leader = world.leader()
     link = next(link for link in follower.links if link.peer is leader)
     assert follower.replica is not None
     follower.replica.link_message(link, m.encode(m.Append(99, 0, 0, 1, 0, ((NO_OP_COMMAND, 2, 99),))))
@@ -465,12 +470,14 @@ def test_a_replica_that_has_diverged_stops() -> None:
 def test_commit_advances_only_over_matching_entries() -> None:
     """A message's commit index may exceed the entries that it matches; the rest may be another leader's."""
     world = made()
-    leader, follower = world.leader(), followers(world)[0]
+    leader = world.leader()
+    follower = followers(world)[0]
     world.run(100)
     replica = follower.replica
     assert replica is not None
     replica.raft_log.add(NO_OP_COMMAND, follower.engine.last_index + 1, 1)
-    applied, last = follower.engine.last_applied, follower.engine.last_index
+    applied = follower.engine.last_applied
+    last = follower.engine.last_index
     link = next(link for link in follower.links if link.peer is leader)
     event = m.Append(leader.engine.term, 0, last, last - 1, replica.raft_log[-2][2], ())
     replica.link_message(link, m.encode(event))
@@ -525,7 +532,8 @@ def test_a_head_far_behind_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_damaged_snapshot_is_not_taken() -> None:
     world = made()
     world.write(b"a")
-    follower, leader = followers(world)[0], world.leader()
+    follower = followers(world)[0]
+    leader = world.leader()
     replica = follower.replica
     assert replica is not None
     link = next(link for link in follower.links if link.peer is leader)
@@ -545,7 +553,9 @@ def test_a_snapshot_that_is_older_than_the_log_takes_nothing_back() -> None:
     leader.replica.compact()
     kept = leader.replica.raft_log.journal.open_snapshot()
     assert kept is not None
-    index, term, data = kept.index, kept.term, kept.read(0, kept.total_bytes)
+    index = kept.index
+    term = kept.term
+    data = kept.read(0, kept.total_bytes)
     for number in range(5):
         world.write(b"k%d" % number)
     world.run(100)

@@ -21,8 +21,11 @@ class Memory:
     """A snapshot in memory."""
 
     def __init__(self, index: int, data: bytes) -> None:
-        self.index, self.term, self.data = index, 1, data
-        self.total_bytes, self.crc = len(data), zlib.crc32(data)
+        self.index = index
+        self.term = 1
+        self.data = data
+        self.total_bytes = len(data)
+        self.crc = zlib.crc32(data)
         self.closed = 0
 
     def read(self, offset: int, length: int) -> bytes:

@@ -208,7 +208,9 @@ class OurNode:
 def history(wires: Wires) -> list[bytes]:
     """Runs it up to the crash; the steps are those of the module's text. Returns the writes that node A has
     acknowledged in its second term."""
-    nodes, lost, acknowledged = wires.nodes, list[bytes](), list[bytes]()
+    nodes = wires.nodes
+    lost = list[bytes]()
+    acknowledged = list[bytes]()
     wires.elect("A", NAMES)
     wires.beat("A")
     wires.pump(NAMES)

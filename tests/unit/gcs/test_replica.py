@@ -29,7 +29,8 @@ from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Change, Code, Result
 
 CLUSTER = b"C" * 16
-ME, YOU = b"me", b"you"
+ME = b"me"
+YOU = b"you"
 
 
 def put(key: str, value: str = "v") -> bytes:

@@ -100,7 +100,8 @@ def test_commands_survive_a_restart_of_the_head(world: World, size: int) -> None
 
 def test_persist_before_reply_and_one_sync_for_a_batch(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     events = Events()
-    sync, send = journal_module.Journal._make_durable, Link.send
+    sync = journal_module.Journal._make_durable
+    send = Link.send
 
     def noted_sync(journal: Any, fd: int) -> None:
         sync(journal, fd)
@@ -261,7 +262,8 @@ def test_a_read_sees_the_clients_own_write_of_the_same_batch(world: World) -> No
 
 
 def test_a_waiting_read_is_answered_when_the_key_exists(world: World) -> None:
-    reader, writer = world.client(b"reader"), world.client(b"writer")
+    reader = world.client(b"reader")
+    writer = world.client(b"writer")
     events = Events()
     key = kv_key("ns", b"later")
     reader.read(Table.KV, key, events.note("read"), wait=True)
@@ -278,7 +280,8 @@ def test_a_waiting_read_is_answered_when_the_key_exists(world: World) -> None:
 
 
 def test_a_waiting_read_survives_a_restart_of_the_head(world: World) -> None:
-    reader, writer = world.client(b"reader"), world.client(b"writer")
+    reader = world.client(b"reader")
+    writer = world.client(b"writer")
     events = Events()
     reader.read(Table.KV, kv_key("ns", b"later"), events.note("read"), wait=True)
     world.settle()

@@ -41,7 +41,10 @@ class Lag(NamedTuple):
         return 1_200.0 + 12 * self.round_trip_ms + 8 * self.sync_ms + 60_000 * self.loss
 
 
-FAR, THROTTLED, BOTH, LOSSY = Lag(150.0), Lag(0.0, 500.0), Lag(150.0, 500.0), Lag(loss=0.1)
+FAR = Lag(150.0)
+THROTTLED = Lag(0.0, 500.0)
+BOTH = Lag(150.0, 500.0)
+LOSSY = Lag(loss=0.1)
 FAILURES: dict[str, Callable[[Head], None]] = {
     "kill": Head.crash, "freeze": Head.freeze, "power": lambda head: head.crash(power=True),
 }  # fmt: skip
@@ -135,7 +138,8 @@ class Cluster:
             assert not process.errors and not (process.reactor and process.reactor.handler_errors)
 
     def write_ms(self) -> float:
-        began_ms, count = self.sim.now_ms, len(self.writer.results)
+        began_ms = self.sim.now_ms
+        count = len(self.writer.results)
         self.writer.handle(self.writer.put)
         self.run(30_000.0, lambda: len(self.writer.results) > count)
         return self.sim.now_ms - began_ms
@@ -169,7 +173,8 @@ def test_distant_heads_do_not_split_the_vote(seed: int) -> None:
 def test_the_leader_stays_when_slowness_starts_and_ends(which: str) -> None:
     cluster = Cluster()
     cluster.run(1_500.0)
-    leader, term = cluster.leader, cluster.leader.engine.term
+    leader = cluster.leader
+    term = cluster.leader.engine.term
     follower = next(head for head in cluster.heads if head is not leader)
     cluster.set_lag(BOTH, *{"all": [], "leader": [leader], "follower": [follower]}[which])
     assert max(cluster.write_ms() for _ in range(4)) < (50.0 if which == "follower" else 3_500.0)
@@ -197,7 +202,8 @@ def test_a_lossy_network_causes_few_elections() -> None:
 def test_leadership_is_transferred_between_slow_heads() -> None:
     cluster = Cluster(lag=BOTH)
     cluster.add_load()
-    leader, results = cluster.leader, []
+    leader = cluster.leader
+    results = []
     successor = next(head for head in cluster.heads if head is not leader)
     leader.replica.transfer_leadership(successor.replica_id, results.append)
     cluster.run(10_000.0, lambda: results)
@@ -227,7 +233,8 @@ def test_slow_syncs_and_compactions_do_not_block_the_loop(heads: int, monkeypatc
 def test_a_fresh_read_waits_for_the_write_before_it(heads: int) -> None:
     cluster = Cluster(heads=heads, lag=THROTTLED)
     cluster.add_load()
-    writer, records = cluster.writer, []
+    writer = cluster.writer
+    records = []
     writer.handle(writer.put)
     writer.handle(lambda: writer.gcs.read(Table.KV, kv_key(writer.name, b"1"), records.append))
     cluster.run(5_000.0, lambda: records)

@@ -30,7 +30,8 @@ def values(changes: list[Change]) -> list[tuple[bytes, bytes | None]]:
 
 
 def test_a_watch_delivers_the_current_state_and_then_each_change(world: World) -> None:
-    watcher, writer = world.client(b"watcher"), world.client(b"writer")
+    watcher = world.client(b"watcher")
+    writer = world.client(b"writer")
     world.run(writer, put(b"a", b"1"))
     changes: list[Change] = []
     watcher.watch([Table.KV], None, changes.append)
@@ -42,7 +43,8 @@ def test_a_watch_delivers_the_current_state_and_then_each_change(world: World) -
 
 
 def test_a_watch_of_keys_gets_only_their_changes_and_keys_can_be_added(world: World) -> None:
-    watcher, writer = world.client(b"watcher"), world.client(b"writer")
+    watcher = world.client(b"watcher")
+    writer = world.client(b"writer")
     world.run(writer, put(b"b", b"1"))
     changes: list[Change] = []
     watch = watcher.watch([Table.KV], [kv_key("ns", b"a")], changes.append)
@@ -61,7 +63,8 @@ def test_a_watch_of_keys_gets_only_their_changes_and_keys_can_be_added(world: Wo
 
 
 def test_watchers_of_other_things_get_no_messages(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    watcher, writer = world.client(b"watcher"), world.client(b"writer")
+    watcher = world.client(b"watcher")
+    writer = world.client(b"writer")
     watcher.watch([Table.ACTORS], None, lambda change: None)
     watcher.watch([Table.KV], [kv_key("ns", b"mine")], lambda change: None)
     world.run(writer, put(b"start"))
@@ -81,7 +84,8 @@ def test_watchers_of_other_things_get_no_messages(world: World, monkeypatch: pyt
 
 
 def test_a_watch_resumes_from_its_revision_after_a_restart(world: World) -> None:
-    watcher, writer = world.client(b"watcher"), world.client(b"writer")
+    watcher = world.client(b"watcher")
+    writer = world.client(b"writer")
     changes: list[Change] = []
     watcher.watch([Table.KV], None, changes.append)
     world.run(writer, put(b"a", b"1"))
@@ -104,7 +108,8 @@ def test_after_compaction_a_watch_resumes_with_a_snapshot(
     world: World, monkeypatch: pytest.MonkeyPatch, whole: bool
 ) -> None:
     monkeypatch.setattr(state_module, "RING_CHANGES_MAX", 3)
-    watcher, writer = world.client(b"watcher"), world.client(b"writer")
+    watcher = world.client(b"watcher")
+    writer = world.client(b"writer")
     changes: list[Change] = []
     keys = None if whole else [kv_key("ns", key) for key in (b"gone", b"kept", b"new")]
     watcher.watch([Table.KV], keys, changes.append)
@@ -137,7 +142,8 @@ def test_two_watches_in_one_client_get_the_same_changes(world: World) -> None:
 
 def test_a_watcher_that_does_not_read_is_bounded_and_misses_only_states_in_between(world: World) -> None:
     world.restart(output_backlog_bytes_max=400_000)
-    watcher, writer = RawClient(world, b"watcher"), world.client(b"writer")
+    watcher = RawClient(world, b"watcher")
+    writer = world.client(b"writer")
     watcher.send(m.GcsWatch(("kv",)))
     world.settle()
     for number in range(40):
@@ -172,7 +178,8 @@ def test_a_raising_callback_affects_no_other(world: World) -> None:
 
 
 def test_node_changes_in_a_large_cluster_are_sent_together_and_in_order(world: World) -> None:
-    writer, watchers = world.client(b"writer"), [RawClient(world, b"watcher %d" % number) for number in range(25)]
+    writer = world.client(b"writer")
+    watchers = [RawClient(world, b"watcher %d" % number) for number in range(25)]
     for each in watchers:
         each.send(m.GcsWatch((Table.NODES.value,)))
     plain, keyed, late = watchers[:3]

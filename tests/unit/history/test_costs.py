@@ -12,7 +12,8 @@ from ftray.history import costs
 from ftray.history.costs import Account
 from ftray.history.storage import VERSION
 
-JOB, OTHER = b"\1\2\3\4", b"\5\6\7\10"
+JOB = b"\1\2\3\4"
+OTHER = b"\5\6\7\10"
 WAITS = st.lists(st.tuples(st.integers(0, 40), st.integers(0, 40)), max_size=8)
 
 

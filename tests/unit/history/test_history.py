@@ -27,7 +27,8 @@ def incidents_of(events):
 
 
 def test_a_buffer_is_bounded_and_counts_what_it_drops():
-    held, count = Buffer(), 2_000
+    held = Buffer()
+    count = 2_000
     for number in range(count):
         held.add(Event(number, "tasks_interrupted", fault=FAULT, examples=(Example(b"", str(number)),)))
         held.add(Event(number, "worker_crashed", fault=f"worker:{number}"))
@@ -49,7 +50,8 @@ def test_writes_are_spaced_after_a_burst():
 
 @given(st.lists(st.tuples(st.sampled_from([*storage.LIMITS, b"?"]), st.integers(1, 700_000))))
 def test_retention_keeps_the_latest_arrivals_of_each_stream(writes):
-    retention, stored = storage.Retention(), {}
+    retention = storage.Retention()
+    stored = {}
     for number, (stream, size_bytes) in enumerate(writes):
         key = storage.key_of(stream, 1_000 - number, NODE, number)  # The writer's clock runs backwards.
         stored[key] = size_bytes
@@ -125,7 +127,8 @@ def test_merged_outcomes_may_begin_before_the_incident_of_the_last():
 
 class Head:
     def __init__(self):
-        self.state, self.events = GcsState(bytes(16)), []
+        self.state = GcsState(bytes(16))
+        self.events = []
         self.restart()
 
     def restart(self):
@@ -156,7 +159,8 @@ def head_with_a_submitted_job():
 
 @pytest.mark.parametrize("from_snapshot", [False, True])
 def test_a_job_that_is_stopped_by_request_has_not_failed(from_snapshot):
-    head, submission = head_with_a_submitted_job(), job_records.Submission("nightly", ACTOR, 0, None)
+    head = head_with_a_submitted_job()
+    submission = job_records.Submission("nightly", ACTOR, 0, None)
     head.apply(c.KvPut(job_records.RECORDS, job_records.key_of(submission, job_records.STOP), b""))
     if from_snapshot:
         head.restart()

@@ -83,7 +83,8 @@ OUTPUT = bytes(range(200))
 @given(st.lists(st.tuples(st.integers(0, 150), st.integers(1, 50)), max_size=8), st.integers(0, 210))
 def test_a_copy_returns_the_right_bytes_despite_repeats_and_gaps(writes: list[tuple[int, int]], wanted: int) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        files, stored = JobLogFiles(folder), set[int]()
+        files = JobLogFiles(folder)
+        stored = set[int]()
         for offset, size in writes:
             files.write("log", offset, OUTPUT[offset : offset + size], 20, 100)
             stored.update(range(offset, offset + size))

@@ -16,7 +16,8 @@ MB = 1_000_000
 
 class Owner:
     def __init__(self) -> None:
-        self.table, self.lineage = ReferenceTable(b"owner"), Lineage(10 * MB)
+        self.table = ReferenceTable(b"owner")
+        self.lineage = Lineage(10 * MB)
         self.references = LineageReferences(self.lineage, self.table, lambda object_id: None)
         self.copied: list[bytes] = []
         self._count = 0
@@ -74,7 +75,8 @@ def test_an_argument_counts_once_and_only_when_nothing_else_holds_it():
 def test_contents_count_when_the_program_has_dropped_them_too():
     owner = Owner()
     inner = owner.put(3 * MB)
-    outer, other = owner.put(MB, inner), owner.put(MB, inner)
+    outer = owner.put(MB, inner)
+    other = owner.put(MB, inner)
     result = owner.call(outer, drop=[outer, inner])
     assert owner.counted_mb == 1
     owner.drop(other)
@@ -85,9 +87,11 @@ def test_contents_count_when_the_program_has_dropped_them_too():
 
 def test_only_the_tasks_that_keep_large_arguments_are_evicted():
     owner = Owner()
-    small, huge = owner.put(100), owner.put(50 * MB)
+    small = owner.put(100)
+    huge = owner.put(50 * MB)
     outer = owner.put(100, huge)
-    old, heavy = owner.call(small), owner.call(small, outer)
+    old = owner.call(small)
+    heavy = owner.call(small, outer)
     owner.drop(small, outer)
     assert len(owner.lineage.tasks) == 2
     owner.drop(huge)

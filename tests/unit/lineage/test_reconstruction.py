@@ -8,7 +8,9 @@ from support.models.recovery_world import World
 from ftray.exceptions import ObjectReconstructionFailedError
 from ftray.lineage.references import TASK_BYTES
 
-A, B, C = b"a", b"b", b"c"
+A = b"a"
+B = b"b"
+C = b"c"
 
 
 def start_rerun(world, object_id):

@@ -74,7 +74,10 @@ def test_a_growing_worker_is_stopped_before_the_kernel_would_kill_its_whole_pod(
     whole: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It takes 2 GiB a second of a pod with 2 GiB, and its owner is slow to answer."""
-    limit, now_ms, timers, signals = 2 * GIB, 0.0, [], []
+    limit = 2 * GIB
+    now_ms = 0.0
+    timers = []
+    signals = []
     files = {
         "/proc/self/cgroup": "0::/\n", "/proc/self/mountinfo": "31 22 0:27 / /cg rw - cgroup2 cgroup2 rw\n",
         "/cg/memory.max": str(limit), "/cg/memory.oom.group": str(int(whole)),
@@ -89,9 +92,11 @@ def test_a_growing_worker_is_stopped_before_the_kernel_would_kill_its_whole_pod(
     monkeypatch.setattr(system, "machine_memory", lambda: (0, 100 * GIB))
     monkeypatch.setattr(system, "kill", lambda pid, signum: signals.append((pid, signum, used() < limit)))
     monkeypatch.setattr(MemoryMonitor, "_candidates", lambda self: [Candidate(b"w", 7, "f", 0.0, True, False, GIB)])
-    reactor, rest = Mock(config=Config()), MagicMock()
+    reactor = Mock(config=Config())
+    rest = MagicMock()
     reactor.call_later = lambda delay_ms, action: timers.append((now_ms + delay_ms, action))
-    rest.scheduler.needs_memory_readings, rest.preloading.free_memory = False, lambda: False
+    rest.scheduler.needs_memory_readings = False
+    rest.preloading.free_memory = lambda: False
     monitor = MemoryMonitor(reactor, rest, rest, rest, rest, rest)
     monitor.heap = Mock(hungry_bytes=lambda lease: 0)
     monitor.poll()

@@ -15,7 +15,9 @@ from ftray.ownership.failure_detector import (
 )
 from ftray.ownership.outbox import ASK_EVERY, Outbox
 
-A, NODE, AT = b"a" * 16, b"n" * 16, "unix:/a"
+A = b"a" * 16
+NODE = b"n" * 16
+AT = "unix:/a"
 
 
 def test_a_lost_connection_is_no_death() -> None:

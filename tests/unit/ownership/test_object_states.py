@@ -52,7 +52,8 @@ def test_only_the_listed_transitions_are_possible(state, operation, arguments, n
 
 
 def test_waiters_keep_waiting_if_an_earlier_one_finds_the_object_lost():
-    entry, seen = Entry(), []
+    entry = Entry()
+    seen = []
     table = ObjectTable({ID: entry})
     entry.waiters = [SimpleNamespace(ready=table.mark_lost), SimpleNamespace(ready=lambda _, e: seen.append(e.value))]
     table.resolve(ID, entry, HERE)
@@ -66,7 +67,8 @@ def test_waiters_keep_waiting_if_an_earlier_one_finds_the_object_lost():
 
 def state_writes(source):
     """Lines that assign to the state or value of an entry, or any object state to an attribute."""
-    lines, nodes = set(), list(ast.walk(ast.parse(source)))
+    lines = set()
+    nodes = list(ast.walk(ast.parse(source)))
     imports = [x for x in nodes if isinstance(x, ast.ImportFrom) and x.module == "ftray.ownership.objects"]
     imported = {alias.name for each in imports for alias in each.names}
     for node in nodes:

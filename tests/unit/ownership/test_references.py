@@ -27,9 +27,13 @@ from ftray.ownership.references import (
     is_held,
 )
 
-ME, OWNER, OTHER = b"me", b"owner", b"other"
+ME = b"me"
+OWNER = b"owner"
+OTHER = b"other"
 AT_OWNER = "unix:/owner"
-A, B, C = b"a" * 20, b"b" * 20, b"c" * 20
+A = b"a" * 20
+B = b"b" * 20
+C = b"c" * 20
 
 
 @pytest.fixture

@@ -47,7 +47,8 @@ def test_a_limit_is_from_below_or_from_above() -> None:
 
 
 def test_a_ratio_over_one_means_that_ours_is_better() -> None:
-    fast, slow = Figures((100.0,)), Figures((25.0,))
+    fast = Figures((100.0,))
+    slow = Figures((25.0,))
     assert ratio(fast, slow, more_is_better=True) == 4.0
     assert ratio(fast, slow, more_is_better=False) == 0.25
     assert math.isinf(ratio(fast, Figures((0.0,)), more_is_better=True))

@@ -27,7 +27,8 @@ RESULTS = Results("Made up.", {"date": "Monday", "processor": "small"}, ROWS)
 
 
 def test_the_published_files_follow_from_the_published_results() -> None:
-    results, readme = read(CHECKOUT / "docs" / "benchmarks.json"), (CHECKOUT / "README.md").read_text("utf-8")
+    results = read(CHECKOUT / "docs" / "benchmarks.json")
+    readme = (CHECKOUT / "README.md").read_text("utf-8")
     remedy = "run: make benchmarks BENCHMARKS_ARGS='--publish docs/benchmarks.json'"
     assert (CHECKOUT / "docs" / "benchmarks.md").read_text("utf-8") == page(results), remedy
     assert (CHECKOUT / "docs" / "benchmarks.svg").read_text("utf-8") == chart(results), remedy

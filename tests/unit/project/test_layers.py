@@ -86,7 +86,8 @@ LEAVES = (
     "ftray.ids", "ftray.config", "ftray.exceptions", "ftray.backoff", "ftray.holds", "ftray.inert_pickles",
     "ftray.fatal_work",
 )  # fmt: skip
-SYSTEM, ATOMIC_FILES = "ftray.system", "ftray.atomic_files"
+SYSTEM = "ftray.system"
+ATOMIC_FILES = "ftray.atomic_files"
 CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
     "ftray.store", "ftray.gcs", "ftray.history", "ftray.durable.replication", ATOMIC_FILES, "ftray.user_input",
@@ -351,7 +352,8 @@ def in_cycles(graph: dict[str, set[str]]) -> list[str]:
     """The nodes that reach themselves."""
 
     def reachable(start: str) -> set[str]:
-        found, todo = set(), [start]
+        found = set()
+        todo = [start]
         while todo:
             new = graph.get(todo.pop(), set()) - found
             found |= new
@@ -365,7 +367,8 @@ def packages_in_cycles(edges: set[tuple[str, str]], packages: set[str]) -> list[
     """The packages that import themselves through their siblings, given all imports between modules."""
     siblings: dict[str, set[str]] = {}
     for importer, imported in edges:
-        one, other = importer.split("."), imported.split(".")
+        one = importer.split(".")
+        other = imported.split(".")
         depth = next((index for index, (a, b) in enumerate(zip(one, other)) if a != b), None)
         if depth is not None:
             siblings.setdefault(".".join(one[: depth + 1]), set()).add(".".join(other[: depth + 1]))

@@ -54,7 +54,8 @@ def wanted(extra: str | None) -> list[Requirement]:
 def test_each_supported_python_has_what_the_project_asks_for() -> None:
     assert PYTHONS[0] == "3.11" and len(PYTHONS) >= 3
     for python in PYTHONS:
-        runtime, dev = locked("runtime.txt", python), locked("dev.txt", python)
+        runtime = locked("runtime.txt", python)
+        dev = locked("dev.txt", python)
         image = locked("kubernetes.txt", python), wanted(None) + wanted("kubernetes")
         libraries = locked("libraries.txt", python), wanted(None)
         for found, requirements in ((runtime, wanted(None)), (dev, wanted(None) + wanted("dev")), image, libraries):

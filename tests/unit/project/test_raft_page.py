@@ -38,7 +38,8 @@ def tests() -> set[str]:
 
 @pytest.mark.parametrize("cells", ROWS, ids=[cells[0][:60] for cells in ROWS])
 def test_a_row_names_modules_and_tests_that_exist(cells: list[str], tests: set[str]) -> None:
-    modules, named = NAME.findall(cells[-2]), NAME.findall(cells[-1])
+    modules = NAME.findall(cells[-2])
+    named = NAME.findall(cells[-1])
     assert modules and named
     assert [name for name in modules if not (ROOT / "ftray" / name).is_file()] == []
     assert [name for name in named if name not in tests] == []

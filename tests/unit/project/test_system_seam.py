@@ -91,7 +91,8 @@ def direct_uses(source: str) -> dict[str, int]:
     tree = ast.parse(source)
     annotations = [getattr(node, name, None) for node in ast.walk(tree) for name in ("annotation", "returns")]
     skipped = {inner for each in annotations if each is not None for inner in ast.walk(each)}
-    names, found = {}, {}
+    names = {}
+    found = {}
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             for alias in node.names:

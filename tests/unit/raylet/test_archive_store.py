@@ -24,10 +24,14 @@ def lines(first, count):
 
 
 def test_a_copy_equals_the_log_while_the_rate_suffices_also_across_reconnections():
-    draw, node, head = random.Random(0), LogTails(), ArchiveStore()
-    written, sent = {f"worker-{pid}.out": b"" for pid in range(5)}, {}
+    draw = random.Random(0)
+    node = LogTails()
+    head = ArchiveStore()
+    written = {f"worker-{pid}.out": b"" for pid in range(5)}
+    sent = {}
     for step in range(300):
-        name, data = draw.choice([*written]), lines(step * 100, draw.randrange(1, 20))
+        name = draw.choice([*written])
+        data = lines(step * 100, draw.randrange(1, 20))
         node.append(name, data, len(written[name]), 0)
         written[name] += data
         pieces, complete = node.take(sent, 64 << 10)
@@ -40,7 +44,9 @@ def test_a_copy_equals_the_log_while_the_rate_suffices_also_across_reconnections
 
 
 def test_a_flood_is_skipped_with_a_note_and_does_not_hold_up_a_quiet_file():
-    node, head, sent = LogTails(), ArchiveStore(), {}
+    node = LogTails()
+    head = ArchiveStore()
+    sent = {}
     node.append(OUT, lines(0, 1), 0, 0)
     head.add("n", update(*node.take(sent, 4096)[0]), 1.0)
     node.append("worker-2.err", b"Traceback\n", 0, 0)
@@ -55,7 +61,9 @@ def test_a_flood_is_skipped_with_a_note_and_does_not_hold_up_a_quiet_file():
 
 
 def test_files_that_do_not_fit_a_tick_follow_later():
-    node, sent, names = LogTails(), {}, []
+    node = LogTails()
+    sent = {}
+    names = []
     for pid in range(10):
         node.append(f"worker-{pid}.out", lines(0, 100), 0, 0)
     for _ in range(4):

@@ -16,7 +16,8 @@ from ftray.scheduling.bundles import PREPARE_WAIT_MS, BundleToken
 from ftray.scheduling.leases import DedicatedGrant, LeaseScheduler
 from ftray.wire.group_messages import CommitBundles, PrepareBundles, ReturnBundles
 
-GROUP, NODE = b"g" * 16, b"n" * 16
+GROUP = b"g" * 16
+NODE = b"n" * 16
 OK = Result(Code.OK, "", 0)
 
 
@@ -37,7 +38,8 @@ class Node:
         reactor: Any = SimpleNamespace(now_ms=lambda: self.now_ms, call_later=lambda *timer: self.timers.append(timer))
         actors: Any = SimpleNamespace(revoke_lease=lambda lease, reason: self.ended.append(("actor", lease, reason)))
         gcs: Any = SimpleNamespace(node_id=NODE, command=self._command)
-        self.clients, self.status = Clients(), NodeStatus()
+        self.clients = Clients()
+        self.status = NodeStatus()
         self.groups = PlacementGroups(reactor, self.status, gcs, self.clients, self.leases, actors)
 
     def _command(self, command: Any, done: Callable[[Result], None]) -> None:

@@ -54,7 +54,8 @@ def package(text: str) -> bytes:
 
 
 def upload(gcs: GcsPeer, data: bytes, chunk_bytes: int = 40) -> str:
-    digest, manifest = content_hash(data), Manifest(len(data), chunk_bytes)
+    digest = content_hash(data)
+    manifest = Manifest(len(data), chunk_bytes)
     for number in range(manifest.chunks):
         part = data[number * chunk_bytes : (number + 1) * chunk_bytes]
         assert gcs.command(KvPut(PACKAGES, chunk_key(digest, number), part)).ok
@@ -91,7 +92,8 @@ def test_without_an_environment_nothing_is_said_or_kept(node: NodeProcess, drive
 def test_packages_are_unpacked_once_and_leave_when_nobody_needs_them(
     node: NodeProcess, driver: Driver, gcs: GcsPeer
 ) -> None:
-    one, two = upload(gcs, package("one")), upload(gcs, package("two"))
+    one = upload(gcs, package("one"))
+    two = upload(gcs, package("two"))
     driver.say(demand(1, 1, said({"working_dir": one, "env_vars": {"A": "1"}})))
     grant, _ = driver.take(m.LeaseGranted)
     meaning = told(driver, grant)

@@ -15,7 +15,8 @@ from ftray.wire.router import Router
 
 
 def test_a_router_has_one_handler_for_a_type_and_refuses_other_types():
-    router, calls = Router("a client"), []
+    router = Router("a client")
+    calls = []
     router.register_with_payload(SequencedMessage, lambda *call: calls.append(call))
     router.dispatch(SequencedMessage(1, b""), bytearray(b"payload"), "sender")
     assert calls == [("sender", SequencedMessage(1, b""), b"payload")]
@@ -26,8 +27,10 @@ def test_a_router_has_one_handler_for_a_type_and_refuses_other_types():
 
 
 def test_a_request_is_answered_once_and_only_by_its_peer():
-    pending, replies = PendingRequests(), []
-    number, cancelled = pending.add("a", replies.append), pending.add("a", replies.append)
+    pending = PendingRequests()
+    replies = []
+    number = pending.add("a", replies.append)
+    cancelled = pending.add("a", replies.append)
     pending.cancel(cancelled)
     pending.answer("b", number, "from another peer")
     pending.answer("a", cancelled, "late")
@@ -37,7 +40,8 @@ def test_a_request_is_answered_once_and_only_by_its_peer():
 
 
 def test_only_the_requests_to_one_peer_are_resent_or_failed():
-    pending, failed = PendingRequests(), []
+    pending = PendingRequests()
+    failed = []
     for peer, resend in (("a", True), ("b", True), ("a", False), ("a", True)):
         make = (lambda number: FindObjects(number, ())) if resend else None
         pending.add(peer, lambda reply, peer=peer: failed.append((peer, reply)), make)
@@ -57,7 +61,9 @@ def test_debounced_work_runs_once_and_may_schedule_itself():
 
 
 def test_periodic_work_ends_when_it_is_not_needed_and_starts_again():
-    timers, runs, now = [], [], 0.0
+    timers = []
+    runs = []
+    now = 0.0
     reactor = SimpleNamespace(call_later=lambda ms, call: timers.append((now + ms / 1000, call)))
     work = Periodic(reactor, lambda: runs.append(now), lambda: not 2.5 < now < 5)
     for start in (0.0, 4.5):
@@ -72,7 +78,9 @@ def test_periodic_work_ends_when_it_is_not_needed_and_starts_again():
 
 @pytest.mark.parametrize("always_answered", [False, True])
 def test_a_late_reply_of_a_peer_counts_for_the_next_query_only_if_replies_may_be_missing(always_answered):
-    timers, done, peer = [], [], SimpleNamespace(node_id=b"n", link="open", opening=False)
+    timers = []
+    done = []
+    peer = SimpleNamespace(node_id=b"n", link="open", opening=False)
     reactor = SimpleNamespace(call_later=lambda ms, call: timers.append(call))
     queries = PeerQueries(reactor, always_answered)
     queries.start([peer], lambda peer: None, lambda: done.append("first"), 100)

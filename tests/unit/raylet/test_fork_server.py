@@ -149,7 +149,8 @@ def test_exit_statuses_are_reported(harness: Harness) -> None:
         (b"d", "raise", 0, 70),
     ):
         pipes = harness.fork(name, what, int(argument))
-        forked, reaped = harness.report(), harness.report()
+        forked = harness.report()
+        reaped = harness.report()
         assert isinstance(forked, Forked)
         assert reaped == Reaped(name, forked.pid, status)
         _, errors = read_all(*pipes)
@@ -170,7 +171,8 @@ def test_a_kill_takes_the_whole_group(harness: Harness) -> None:
 
 def test_what_a_worker_leaves_behind_is_killed_and_reaped(harness: Harness) -> None:
     out, err = harness.fork(b"w1", "family", 5)
-    forked, reaped = harness.report(), harness.report()
+    forked = harness.report()
+    reaped = harness.report()
     assert isinstance(forked, Forked)
     assert reaped == Reaped(b"w1", forked.pid, 5)
     text, _ = read_all(out, err)

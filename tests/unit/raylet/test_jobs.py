@@ -12,7 +12,8 @@ from ftray.raylet.base.logs import LogHub
 from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.jobs import Jobs
 
-DRIVER_HERE, DRIVER_THERE = b"h" * 16, b"t" * 16
+DRIVER_HERE = b"h" * 16
+DRIVER_THERE = b"t" * 16
 
 
 class Node:

@@ -17,7 +17,8 @@ from ftray.scheduling.leases import LeaseScheduler
 from ftray.session.gpus import NO_GPUS
 from ftray.wire import messages as m
 
-JOB, WORKER = b"job_", b"w" * 16
+JOB = b"job_"
+WORKER = b"w" * 16
 
 
 @pytest.mark.parametrize("over", [False, True])
@@ -50,7 +51,9 @@ def test_a_lease_in_setup_survives_a_reconnect_of_its_owners_node() -> None:
     """The node does not list it, since it has not been granted yet."""
     sent: list[m.Message] = []
     link: Any = SimpleNamespace(send=sent.append)
-    clients, pool, scheduler = Clients(), WorkerPool(1, 0, 10_000), LeaseScheduler({"CPU": 1.0})
+    clients = Clients()
+    pool = WorkerPool(1, 0, 10_000)
+    scheduler = LeaseScheduler({"CPU": 1.0})
     owner = clients.remote[b"owner"] = Client(link, m.RegisterClient(b"owner", 0, "", driver=True), b"node")
     worker = clients.by_id[WORKER] = Client(link, m.RegisterClient(WORKER, 1, "", driver=False))
     owner.job_id = JOB

@@ -283,7 +283,9 @@ def test_the_files_of_the_oldest_ended_workers_are_deleted(hub: LogHub, reactor:
 def test_a_detached_actors_lines_wait_until_their_caller_is_known(
     tmp_path: Path, reactor: Reactor, running: bool
 ) -> None:
-    creator, caller, waiting = FakeLink(), FakeLink(), []
+    creator = FakeLink()
+    caller = FakeLink()
+    waiting = []
     hub = LogHub(reactor, str(tmp_path), lambda job_id, then: waiting.append(then))
     hub.forward(b"jobA", creator)
     pipes = Pipes(hub, reactor)

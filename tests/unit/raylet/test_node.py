@@ -166,7 +166,8 @@ def test_infeasible_demand_is_reported(connect: Connect, tool: Tool) -> None:
 
 
 def test_idle_leases_are_reclaimed_when_others_wait(connect: Connect) -> None:
-    first, second = connect(), connect()
+    first = connect()
+    second = connect()
     grants = first.lease(2)
     second.say(m.LeaseDemand(1, 1, {"CPU": 1.0}, "late"))
     assert first.take(m.LeaseReclaim)[0].lease_id == 0
@@ -177,7 +178,8 @@ def test_idle_leases_are_reclaimed_when_others_wait(connect: Connect) -> None:
 
 
 def test_only_the_lease_holder_may_kill_a_worker(connect: Connect) -> None:
-    driver, other = connect(), connect()
+    driver = connect()
+    other = connect()
     (grant,) = driver.lease(1)
     other.say(m.KillWorker(grant.worker_id, "out of spite"))
     assert other.cause(os.urandom(16)) is None  # by now that has been handled
@@ -206,7 +208,7 @@ def test_a_child_that_keeps_the_sockets_does_not_hide_a_death(connect: Connect) 
 def test_a_disconnected_drivers_workers_are_ended(node: NodeProcess, connect: Connect, tool: Tool) -> None:
     driver = connect()
     grants = driver.lease(2)
-    (nested,) = (grants[0],)
+    nested = grants[0]
     driver.run(nested, b"block")
     driver.run(nested, b"demand", b"1")  # that worker becomes an owner itself
     status = tool.ask_until(lambda status: len([each for each in status["workers"] if each["job_id"]]) == 3)
@@ -267,7 +269,8 @@ def test_a_bad_message_costs_the_driver_what_it_held(connect: Connect, tool: Too
 
 
 def test_leases_and_objects_of_others_are_left_alone(connect: Connect) -> None:
-    driver, other = connect(), connect()
+    driver = connect()
+    other = connect()
     (grant,) = driver.lease(1)
     object_id = os.urandom(20)
     driver.say(m.CreateObject(1, object_id, 10, driver.worker_id))
@@ -286,8 +289,10 @@ def test_leases_and_objects_of_others_are_left_alone(connect: Connect) -> None:
 
 
 def test_objects_are_created_sealed_pinned_and_freed(connect: Connect, tool: Tool) -> None:
-    driver, reader = connect(), connect()
-    one, two = os.urandom(20), os.urandom(20)
+    driver = connect()
+    reader = connect()
+    one = os.urandom(20)
+    two = os.urandom(20)
     driver.say(m.CreateObject(1, one, 1000, driver.worker_id))
     created = driver.take(m.ObjectCreated)[0]
     assert (created.request, created.offset >= 0, created.error) == (1, True, "")
@@ -307,8 +312,10 @@ def test_objects_are_created_sealed_pinned_and_freed(connect: Connect, tool: Too
 
 
 def test_a_reader_of_a_dead_writers_object_gets_missing(connect: Connect, tool: Tool) -> None:
-    writer, reader = connect(), connect()
-    one, two = os.urandom(20), os.urandom(20)
+    writer = connect()
+    reader = connect()
+    one = os.urandom(20)
+    two = os.urandom(20)
     for request, object_id in enumerate((one, two)):
         writer.say(m.CreateObject(request, object_id, 10, reader.worker_id))
         writer.take(m.ObjectCreated)
@@ -324,7 +331,8 @@ def test_a_reader_of_a_dead_writers_object_gets_missing(connect: Connect, tool: 
 def test_a_full_store_falls_back_to_a_file_and_a_full_disk_blocks_the_creator(connect: Connect, tool: Tool) -> None:
     driver = connect()
     whole = 16 << 20
-    one, two = os.urandom(20), os.urandom(20)
+    one = os.urandom(20)
+    two = os.urandom(20)
 
     def no_file(request: int, object_id: bytes, size: int) -> None:
         """The disk does not take the file for which there is leave, and the driver asks anew."""
@@ -368,7 +376,8 @@ def test_a_dead_drivers_objects_are_freed(connect: Connect, tool: Tool) -> None:
 
 
 def test_worker_output_reaches_the_driver_and_the_files(node: NodeProcess, connect: Connect, tool: Tool) -> None:
-    driver, quiet = connect(), connect(log_to_driver=False)
+    driver = connect()
+    quiet = connect(log_to_driver=False)
     (grant,) = driver.lease(1)
     (other,) = quiet.lease(1)
     quiet.run(other, b"print", b"unheard\n")
@@ -453,7 +462,8 @@ def assert_nothing_is_left(node: NodeProcess, pids: list[int]) -> None:
 @pytest.mark.parametrize("how", ["tool", "SIGTERM", "SIGINT", "lifeline"])
 def test_a_clean_stop_leaves_nothing(how: str) -> None:
     node = NodeProcess(lifeline=how == "lifeline")
-    driver, tool = Driver(node), Tool(node)
+    driver = Driver(node)
+    tool = Tool(node)
     (grant,) = driver.lease(1)
     child = int(driver.run(grant, b"child"))
     pids = [*node.children(), child]

@@ -17,14 +17,16 @@ def peer_nodes() -> PeerNodes:
 
 def test_the_link_of_a_dead_node_is_closed_although_it_never_was_a_peer() -> None:
     """Roll calls would wait for ever for a successor that it announces afterwards."""
-    peers, link = peer_nodes(), MagicMock()
+    peers = peer_nodes()
+    link = MagicMock()
     peers.inbound[OTHER] = link
     peers._remove(OTHER, "no heartbeat", routine=False)
     assert link.close.called and not peers.inbound
 
 
 def test_a_fenced_node_closes_its_links_and_dials_again_as_its_next_incarnation() -> None:
-    peers, link = peer_nodes(), MagicMock()
+    peers = peer_nodes()
+    link = MagicMock()
     link.tag = peers.alive[OTHER] = peers.linked[OTHER] = Peer(OTHER, "tcp:other:1", 1, link=link, needs_us=True)
     peers.on_fenced(1)
     assert link.close.called and (link.tag.link, peers.incarnation) == (None, 2)

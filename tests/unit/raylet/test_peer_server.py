@@ -111,8 +111,11 @@ def test_a_link_is_refused_unless_each_node_knows_the_others_incarnation(
     sender: int, expected: int, accepted: bool
 ) -> None:
     """A dead incarnation's announcements would count as those of a live one, and the reverse."""
-    own, reactor, link = b"h" * 16, MagicMock(), MagicMock(peer=None)
-    peers, store = MagicMock(inbound={}, dead={}, incarnation=3), MagicMock(owner_nodes=set)
+    own = b"h" * 16
+    reactor = MagicMock()
+    link = MagicMock(peer=None)
+    peers = MagicMock(inbound={}, dead={}, incarnation=3)
+    store = MagicMock(owner_nodes=set)
     peers.alive = {OTHER: MagicMock(incarnation=5)}
     server = PeerServer(reactor, own, MagicMock(), peers, MagicMock(), store, MagicMock(), MagicMock())
     server.on_message(link, n.NodeHello(OTHER, {}, own, to_incarnation=expected, incarnation=sender), b"")

@@ -58,7 +58,8 @@ def test_a_worker_stays_bound_to_its_environment() -> None:
     first = made.acquire(b"J", environment="E")
     assert first is not None
     made.release(first.worker_id, 1)
-    plain, other = made.acquire(b"J"), made.acquire(b"J", environment="F")
+    plain = made.acquire(b"J")
+    other = made.acquire(b"J", environment="F")
     assert plain is not None and other is not None and first not in (plain, other)
     assert made.acquire(b"J") is None and made.acquire(b"K", environment="E") is None
     assert made.acquire(b"J", environment="E") is first
@@ -84,7 +85,8 @@ def test_workers_of_many_environments_do_not_pile_up() -> None:
 def test_the_last_to_become_idle_works_next() -> None:
     made = pool()
     ready(made, b"a", b"b")
-    one, two = made.acquire(b"J"), made.acquire(b"J")
+    one = made.acquire(b"J")
+    two = made.acquire(b"J")
     assert one is not None and two is not None
     made.release(two.worker_id, 1)
     made.release(one.worker_id, 2)

@@ -8,7 +8,8 @@ from typing import Any
 from ftray.raylet.objects.prefetches import Prefetches
 from ftray.wire.store_messages import ObjectsPrefetched, PrefetchObjects
 
-HERE, THERE = b"h" * 16, b"t" * 16
+HERE = b"h" * 16
+THERE = b"t" * 16
 
 
 class Node:
@@ -28,7 +29,8 @@ class Node:
 
 def test_unanswered_requests_are_resent_and_answered_once() -> None:
     node = Node()
-    first, second = PrefetchObjects(1, {}, THERE), PrefetchObjects(2, {}, THERE)
+    first = PrefetchObjects(1, {}, THERE)
+    second = PrefetchObjects(2, {}, THERE)
     node.prefetches.on_request(node.client, first)
     node.prefetches.on_request(node.client, second)
     assert node.passed == [first, second]

@@ -29,7 +29,9 @@ from ftray.wire.store_messages import RemoteLocation
 
 OBJECT = b"o" * 20
 SIZE = 4096
-HERE, THERE, THIRD = b"h" * 16, b"t" * 16, b"3" * 16
+HERE = b"h" * 16
+THERE = b"t" * 16
+THIRD = b"3" * 16
 
 
 class FakeTransfers:
@@ -62,7 +64,8 @@ class Node:
         self.arena = Arena.create(16 << 20)
         self.services = Services(self.reactor)
         store = StoreService(self.reactor, self.services, self.arena, HERE, spill, print, print, print)
-        self.store, self.transfers = store, FakeTransfers()
+        self.store = store
+        self.transfers = FakeTransfers()
         others = {x: SimpleNamespace(node_id=x, address=f"tcp:{x[:1].decode()}:1", link=None) for x in (THERE, THIRD)}
         self.searches: list[Any] = []
         self.peers = SimpleNamespace(alive=others, dead={}, reachable=others.get)

@@ -137,7 +137,8 @@ def test_a_lack_of_threads_differs_from_an_error_in_the_thread(
 
 def test_a_hung_thread_does_not_block_the_stop(services: Services, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(services_module, "THREADS_STOP_S", 0.01)
-    started, released = threading.Event(), threading.Event()
+    started = threading.Event()
+    released = threading.Event()
 
     async def body() -> None:
         services.start(services.in_thread, lambda: (started.set(), released.wait(30)))

@@ -149,7 +149,8 @@ def arena() -> Iterator[Arena]:
 
 @pytest.fixture
 def files(tmp_path: Path, arena: Arena) -> Iterator[SpillFiles]:
-    loop, results = ServiceThread(make_reactor()), queue.SimpleQueue()
+    loop = ServiceThread(make_reactor())
+    results = queue.SimpleQueue()
     made = loop.proxy(SpillFiles(loop.services, str(tmp_path / "spill"), arena, results.put))
     made.results = results
     yield made
@@ -203,7 +204,8 @@ def test_a_write_that_hangs_delays_neither_reads_nor_removals(
     files.submit(Job(1, 0, SIZE))
     files.submit(Job(2, 0, SIZE))
     checksum = done(files, 2)[0].checksum
-    go_on, real = threading.Event(), write_file
+    go_on = threading.Event()
+    real = write_file
 
     def hang(*args: Any) -> int:
         assert go_on.wait(LIMIT_S)
@@ -251,7 +253,8 @@ def test_without_a_thread_jobs_fail_and_removals_wait(
 
 
 def test_a_stop_interrupts_a_write(files: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    writing, real = threading.Event(), write_file
+    writing = threading.Event()
+    real = write_file
 
     def write(path: str, view: memoryview, is_stopped: Any) -> int:
         def look() -> bool:
@@ -274,7 +277,8 @@ def test_a_stop_interrupts_a_write(files: Any, tmp_path: Path, monkeypatch: pyte
 
 
 def test_files_elsewhere_go_with_the_session(tmp_path: Path, data: memoryview) -> None:
-    disk, folder = tmp_path / "disk", str(tmp_path / "session")
+    disk = tmp_path / "disk"
+    folder = str(tmp_path / "session")
     disk.mkdir()
     os.mkdir(folder)
     folders.spill_elsewhere(folder, str(disk))

@@ -173,7 +173,8 @@ def test_a_neighbour_with_inaccessible_memory_uses_the_socket(here: Node, monkey
 @pytest.mark.parametrize("found", ["another arena", "a mapped arena", "a pipe"])
 def test_a_twin_machine_sends_over_the_socket(here: Node, monkeypatch: pytest.MonkeyPatch, found: str) -> None:
     """The sender's pid and descriptor lead to something else on this machine."""
-    twin, real = Node(host="127.0.0.1"), transfers.pack_arena_address
+    twin = Node(host="127.0.0.1")
+    real = transfers.pack_arena_address
     pipe, writer = os.pipe()
     os.close(writer)
     place = ArenaAddress(*PLACE.unpack(real(twin.arena.fd, 0)))._replace(
@@ -268,7 +269,8 @@ def test_connections_to_a_dead_node_are_closed(here: Node, there: Node) -> None:
 
 
 def test_a_fetch_cancelled_before_it_starts_ends_once(here: Node, there: Node) -> None:
-    real, here.numbers = here.transfers.component, 1
+    real = here.transfers.component
+    here.numbers = 1
     here.loop.call(
         lambda: (real.fetch(Fetch(1, there.address, OBJECT, SIZE, 0, node_id=there.node_id)), real.cancel(1))
     )

@@ -37,7 +37,8 @@ def test_a_killed_task_is_charged_what_was_sampled_since_the_last_report() -> No
 
 
 def test_it_is_bounded_and_loses_no_time() -> None:
-    ledger, count = UsageLedger(), usage_ledger.TASKS_MAX + 5
+    ledger = UsageLedger()
+    count = usage_ledger.TASKS_MAX + 5
     ledger.on_report(7, b"j", report(*(TaskUsage(f"f{n}", b"%d" % n, 1.0) for n in range(count))))
     for n in range(1_000):
         ledger.worker(7).add_size(20.0 + n, 5_000 - n)

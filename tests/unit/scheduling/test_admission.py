@@ -96,7 +96,8 @@ def test_a_request_that_lacks_what_a_blocked_task_holds_lets_its_child_run() -> 
 def test_a_new_priority_is_sent_to_the_nodes_though_their_levels_stay() -> None:
     view = ClusterView(b"own")
     view.report(b"own", CPU, {"CPU": 0.0})
-    demands, key = Demands(view, lambda client, class_id: 0), (b"a", 1)
+    demands = Demands(view, lambda client, class_id: 0)
+    key = (b"a", 1)
     demands.declare(key, ResourceSet.of(CPU))
     for priority, sent in ((0, 1), (0, 0), (3, 1), (3, 0)):
         demands.want(key, 1, priority=priority)

@@ -15,7 +15,8 @@ from ftray.scheduling.bundles import (
 )
 from ftray.scheduling.leases import DedicatedGrant, DedicatedInfeasible, Grant, Infeasible, LeaseScheduler
 
-G, H = b"g" * 16, b"h" * 16
+G = b"g" * 16
+H = b"h" * 16
 OWNER = b"owner"
 NODE = b"n" * 16
 ONE = {0: {"CPU": 1.0}}

@@ -8,7 +8,9 @@ from ftray.scheduling.cluster import GUESSES_MIN, MISS_MS, QUEUE_NODES, ClusterV
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.placement import DRIVER_NODE_LABEL, Where
 
-A, B, C = b"a", b"b", b"c"
+A = b"a"
+B = b"b"
+C = b"c"
 CPU = ResourceSet.of({"CPU": 1})
 
 
@@ -89,7 +91,8 @@ def test_without_cpus_nodes_that_have_some_are_taken(spread: bool) -> None:
 
 
 def test_a_drivers_private_node_gets_only_work_that_names_it() -> None:
-    nodes, nothing = view(a=(0, 0), b=(0, 0)), ResourceSet.of({})
+    nodes = view(a=(0, 0), b=(0, 0))
+    nothing = ResourceSet.of({})
     nodes.label(A, {DRIVER_NODE_LABEL: "true"})
     nodes.silence(B)
     assert nodes.divide("x", nothing, 2, {}) == {B: 2}

@@ -11,7 +11,8 @@ from ftray.scheduling.demands import STARVED_MS, Demands
 from ftray.scheduling.resources import ResourceSet
 from ftray.wire.placement import IN, NODE_ID_LABELS, LabelRule, Where
 
-OWN, OTHER = b"own" + bytes(13), b"other" + bytes(11)
+OWN = b"own" + bytes(13)
+OTHER = b"other" + bytes(11)
 
 
 def test_demand_for_a_node_waits_while_its_link_is_broken_and_fails_when_it_dies() -> None:
@@ -73,7 +74,8 @@ def test_a_retry_returns_to_the_node_of_its_failure_only_if_the_others_are_full(
 
 
 def test_an_avoided_node_is_used_when_a_client_starves_or_nothing_else_fits():
-    demands, large = two_nodes(free_there=0.0), two_nodes(resources={"CPU": 2.0})
+    demands = two_nodes(free_there=0.0)
+    large = two_nodes(resources={"CPU": 2.0})
     for each in (demands, large):
         each.set_avoided(OWN, "its disk is full")
     assert asked(large) == {OWN} and asked(demands) == {OTHER}
@@ -85,7 +87,8 @@ def test_an_avoided_node_is_used_when_a_client_starves_or_nothing_else_fits():
 
 
 def test_an_environment_is_tried_on_another_node_with_capacity():
-    demands, busy = two_nodes(), two_nodes(free_there=0.0)
+    demands = two_nodes()
+    busy = two_nodes(free_there=0.0)
     assert asked(demands) == asked(busy) == {OWN}
     assert not busy.try_elsewhere(KEY, OWN)
     assert demands.try_elsewhere(KEY, OWN) and asked(demands) == {OTHER}

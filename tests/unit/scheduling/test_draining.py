@@ -42,7 +42,8 @@ def test_running_tasks_may_finish_in_time_and_are_recalled_once() -> None:
 
 
 def test_an_actor_that_no_other_node_could_host_waits_for_one_until_the_deadline() -> None:
-    drain, actors = Drain(0, 1_000), {"lucky": True, "other": True}
+    drain = Drain(0, 1_000)
+    actors = {"lucky": True, "other": True}
     assert drain.plan(NodeContents(actors=actors, unschedulable=set(actors)), NODES, 0) == []
     assert drain.plan(NodeContents(actors=actors, unschedulable={"other"}), NODES, 1) == [MoveActor("lucky", False)]
     assert drain.plan(NodeContents(actors={"other": True}, unschedulable={"other"}), NODES, 1_000) == [
@@ -86,7 +87,8 @@ def test_a_refused_object_is_resent_or_goes_to_another_node() -> None:
 
 def test_a_stuck_drain_is_abandoned_after_a_while() -> None:
     drain = Drain(0, 1_000)
-    two, one = NodeContents(objects={b"1": Primary(1), b"2": Primary(1)}), NodeContents(objects={b"1": Primary(1)})
+    two = NodeContents(objects={b"1": Primary(1), b"2": Primary(1)})
+    one = NodeContents(objects={b"1": Primary(1)})
     drain.plan(two, NODES, 0)
     drain.plan(one, NODES, 5_000)
     assert drain.plan(one, NODES, 5_000 + STUCK_MS - 1) == []
@@ -114,7 +116,8 @@ def test_without_a_deadline_tasks_are_waited_for() -> None:
 
 
 def test_a_slow_owner_is_waited_for_longer_than_anything_else():
-    drain, here = Drain(0, 0), NodeContents(owners=[b"w"])
+    drain = Drain(0, 0)
+    here = NodeContents(owners=[b"w"])
     assert drain.plan(here, NODES, 0) == [StartOwnerTransfer(b"w")]
     assert drain.plan(here, NODES, 2 * STUCK_MS) == []
     assert drain.plan(here, NODES, OWNERS_STUCK_MS) == [Finish({"owners": 1})]

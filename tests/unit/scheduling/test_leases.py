@@ -336,7 +336,8 @@ def test_even_one_lease_on_one_cpu_changes_hands() -> None:
     scheduler = LeaseScheduler({"CPU": 1})
     scheduler.set_demand(b"a", 1, 9, CPU)
     scheduler.set_demand(b"b", 1, 9, CPU)
-    now, served = 0.0, []
+    now = 0.0
+    served = []
     for _ in range(6):
         [grant] = grants(scheduler, now)
         served.append(grant.client)

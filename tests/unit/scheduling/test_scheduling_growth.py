@@ -18,7 +18,9 @@ from ftray.tasks.table import TaskTable
 
 def reachable(root: object) -> int:
     """How many references there are in what it holds."""
-    seen, left, count = {id(root)}, [root], 0
+    seen = {id(root)}
+    left = [root]
+    count = 0
     while left:
         for each in gc.get_referents(left.pop()):
             count += 1
@@ -62,7 +64,8 @@ def test_other_nodes_are_notified_when_their_last_lease_is_returned() -> None:
     demands = Demands(ClusterView(b"own"), lambda client, class_id: 0)
 
     def group(number: int) -> None:
-        key, needs = (b"a", number), {f"bundle{number}": 1.0}
+        key = (b"a", number)
+        needs = {f"bundle{number}": 1.0}
         demands.view.report(b"far", needs, needs)
         demands.declare(key, ResourceSet.of(needs))
         demands.want(key, 1)
@@ -80,7 +83,8 @@ def test_an_owner_forgets_idle_classes_and_gives_them_new_ids_on_reuse() -> None
     dispatcher = TaskDispatcher(TaskTable(), want_max=64, depth_max=4, pipeline_work_us=4000.0)
     busy, idle = (dispatcher.class_for(name, {"CPU": 1.0}, name) for name in ("busy", "idle"))
     dispatcher.class_for("never used", {}, "f")
-    function, former = FunctionInfo(b"f", "f"), idle.class_id
+    function = FunctionInfo(b"f", "f")
+    former = idle.class_id
     dispatcher.enqueue(TaskRecord(b"1", function, 1, 0, cls=busy))
     busy.declared = idle.declared = True
     assert dispatcher.forget_idle() == [former]

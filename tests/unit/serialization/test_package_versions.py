@@ -124,7 +124,8 @@ def test_an_exception_that_cannot_be_rebuilt_names_both_versions(install: Instal
 
 @pytest.mark.parametrize("value", [np.ones(3), np.float32(1), {"a": (np.ones(3),)}])
 def test_the_fast_path_records_the_version_of_numpy(value: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    payload, written = serialize(value).to_bytes(), np.__version__
+    payload = serialize(value).to_bytes()
+    written = np.__version__
     monkeypatch.setattr(np, "__version__", "0.1")
     assert f"numpy (writer: {written}, reader: 0.1)" in error_of(payload.replace(b"dtype", b"dtypo"))
 

@@ -246,7 +246,8 @@ def test_a_setstate_that_raises_is_chained() -> None:
 
 
 def test_references_inside_are_captured_once_in_order() -> None:
-    first, second = Ref(1), Ref(2)
+    first = Ref(1)
+    second = Ref(2)
     serialized = serialize({"a": [second, first], "b": Holder(r=Ref(2)), "c": lambda: first})
     assert list(serialized.refs) == [second, first]
     assert serialize([1, 2]).refs == ()
@@ -367,7 +368,8 @@ def test_top_level_references_become_dependencies_and_nested_ones_do_not() -> No
 
 def test_an_object_shared_by_small_arguments_stays_shared_beside_large_ones() -> None:
     shared = [1]
-    first, second = Holder(x=shared), Holder(x=shared)
+    first = Holder(x=shared)
+    second = Holder(x=shared)
     model = Holder(rows=[str(i) for i in range(500)], x=shared)
     packed = serialize_args((first, model, second), {"k": first}, Ref, 1000)
     (left, none, right), named = deserialize_args(packed.payload.to_bytes())
@@ -580,7 +582,8 @@ def test_a_class_that_comes_back_stays_as_it_is() -> None:
             return self.calls
 
     data = serialize(Own()).to_bytes()
-    get, Own.calls = Own.get, 5
+    get = Own.get
+    Own.calls = 5
     again = deserialize(data)
     assert type(again) is Own
     assert Own.get is get

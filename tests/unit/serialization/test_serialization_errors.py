@@ -40,7 +40,8 @@ def through(value: Any) -> Any:
 class Coded(ValueError):
     def __init__(self, code: int, *, where: str) -> None:
         super().__init__(f"code {code}")
-        self.code, self.where = code, where
+        self.code = code
+        self.where = where
 
 
 class CustomReduce(Exception):
@@ -198,8 +199,10 @@ def test_exceptions_that_are_no_exception(cause: BaseException) -> None:
 
 
 def test_odd_chains_end() -> None:
-    first, second = ValueError(1), ValueError(2)
-    first.__cause__, second.__cause__ = second, first
+    first = ValueError(1)
+    second = ValueError(2)
+    first.__cause__ = second
+    second.__cause__ = first
     error: Any = load_task_error(task_error_payload(first, "f", 1, ""))
     assert error.cause.__cause__.args == (2,)
     last: BaseException = ValueError(0)

@@ -159,7 +159,8 @@ def test_what_cleans_up_old_files_spares_folders_that_are_held(tmp_path: Path) -
         pytest.skip("this machine has no systemd-tmpfiles")
     (tmp_path / "root").mkdir()
     folder = dir_lock.make(str(tmp_path / "root"), "mine")
-    spared, left = tmp_path / "root" / "spared", tmp_path / "root" / "left"
+    spared = tmp_path / "root" / "spared"
+    left = tmp_path / "root" / "left"
     for path in (Path(folder, "logs"), spared, left):
         path.mkdir()
         (path / "file").touch()

@@ -13,7 +13,8 @@ from ftray.exceptions import FtrayError
 from ftray.raylet.main import read_spec
 from ftray.session.spec import NodeSpec, SpecError, parse_spec
 
-A, B = "tcp:127.0.0.1:1", "tcp:127.0.0.1:2"
+A = "tcp:127.0.0.1:1"
+B = "tcp:127.0.0.1:2"
 
 
 def parse(**fields: Any) -> NodeSpec:

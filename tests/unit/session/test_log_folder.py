@@ -38,7 +38,8 @@ def test_a_read_is_limited_and_ends_with_a_line_if_it_can(tmp_path: Path) -> Non
 @given(st.lists(st.integers(0, 12), max_size=8), st.integers(1, 30))
 def test_a_follower_gets_each_line_once_or_is_told_of_the_gap(bursts: list[int], size_bytes_max: int) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        file, count = RotatedFile(os.path.join(folder, "w.out"), bytes_max=10, files_max=3), 0
+        file = RotatedFile(os.path.join(folder, "w.out"), bytes_max=10, files_max=3)
+        count = 0
         file.write(b"0000\n")
         chunk = read_chunk(folder, "w.out")
         for burst in bursts:
@@ -46,17 +47,22 @@ def test_a_follower_gets_each_line_once_or_is_told_of_the_gap(bursts: list[int],
             count += burst
             for line in written:
                 file.write(line)
-            got, skipped, more = b"", False, True
+            got = b""
+            skipped = False
+            more = True
             while more:
                 chunk = read_chunk(folder, "w.out", cursor=chunk.cursor, size_bytes_max=size_bytes_max)
-                got, skipped, more = got + chunk.data, skipped or chunk.skipped, chunk.more
+                got = got + chunk.data
+                skipped = skipped or chunk.skipped
+                more = chunk.more
             assert b"".join(written).endswith(got) if skipped else got == b"".join(written)
             assert burst > 4 or not skipped
         file.close()
 
 
 def test_only_regular_files_in_the_folder_are_logs(tmp_path: Path) -> None:
-    logs, outside = tmp_path / "logs", tmp_path / "token"
+    logs = tmp_path / "logs"
+    outside = tmp_path / "token"
     (logs / "folder").mkdir(parents=True)
     outside.write_text("secret")
     (logs / "a.log").write_text("a\n")

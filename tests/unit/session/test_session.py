@@ -169,7 +169,8 @@ def test_dead_sessions_are_swept_and_the_newest_kept(root: Path) -> None:
 
 
 def test_folders_whose_maker_was_killed_are_swept(root: Path) -> None:
-    old, new = root / f"{claims.NEW}a", root / f"{claims.NEW}b"
+    old = root / f"{claims.NEW}a"
+    new = root / f"{claims.NEW}b"
     for path in (old, new):
         path.mkdir()
     os.utime(old, (0, 0))

@@ -68,7 +68,8 @@ def no_workers() -> bool:
 
 
 def test_several_processes_find_the_same_as_one() -> None:
-    one, several = Kept(), Kept()
+    one = Kept()
+    several = Kept()
     run_batch(range(5), HeadSearch(SHORT), one, keep_log=True)
     run_batch(range(5), HeadSearch(SHORT), several, jobs=2, keep_log=True)
     assert sorted(several.outcomes) == list(range(5)) == several.running == one.running

@@ -39,7 +39,8 @@ def test_the_last_head_serves_for_as_long_as_there_is_no_leader(kind: str, seed:
     schedule = (fault(0, kind, 0), fault(1, kind, 1))
     world = _Watched(seed, Options(schedule=schedule, seconds=LENGTH_MS / 1000.0))
     assert world.run() == "" and not world.problems and not world.errors
-    middle, end = world.counts[0], world.counts[-1]
+    middle = world.counts[0]
+    end = world.counts[-1]
     # A client does something every 180 ms on average, and half of that is a cached read; there are two of them.
     assert end - middle >= 5, world.counts
     assert world.tellings[-1] > world.tellings[0], world.tellings

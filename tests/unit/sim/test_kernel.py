@@ -37,7 +37,8 @@ ALL_EVENTS = POLLIN | POLLOUT | POLLRDHUP
 
 def on_the_simulated_kernel(body):
     sim = Simulation(0)
-    scheduler, network = Scheduler(sim, 0.1), Network(sim, (0.1, 0.3), 64 << 10)
+    scheduler = Scheduler(sim, 0.1)
+    network = Network(sim, (0.1, 0.3), 64 << 10)
     install(scheduler, network)
     errors = []
     scheduler.on_exception = lambda thread, error: errors.append(error)
@@ -200,7 +201,8 @@ def test_a_write_after_the_peer_has_closed(one, other):
 def fill(sock):
     """Writes until the buffers are full. Returns what was written."""
     sock.setblocking(False)
-    block, written = bytes(range(251)) * 400, []
+    block = bytes(range(251)) * 400
+    written = []
     with pytest.raises(BlockingIOError):
         for _ in range(1_000):
             written.append(block[: sock.send(block)])
@@ -209,7 +211,8 @@ def fill(sock):
 
 @stream_contract
 def test_a_full_buffer_takes_more_once_it_is_read(one, other):
-    written, received = fill(one), bytearray()
+    written = fill(one)
+    received = bytearray()
     assert one.family == socket.AF_INET or not events(one, POLLOUT)  # A late acknowledgement may make room in TCP.
     while len(received) < len(written):
         received += other.recv(1 << 16)
@@ -254,7 +257,8 @@ def test_the_path_of_a_unix_socket_outlives_it():
 
 @contract
 def test_a_nonblocking_tcp_connect_reports_its_result_later():
-    listener, bound = listening(socket.AF_INET), system.Socket()
+    listener = listening(socket.AF_INET)
+    bound = system.Socket()
     assert error_of(bound.bind, listener.getsockname()) == errno.EADDRINUSE
     bound.bind(("127.0.0.1", 0))
     for target, result in ((listener, 0), (bound, errno.ECONNREFUSED)):
@@ -358,7 +362,8 @@ def test_poll_reports_a_closed_descriptor():
 
 @contract
 def test_epoll_is_level_triggered_unless_it_is_one_shot():
-    epoll, counter = system.epoll(), system.eventfd()
+    epoll = system.epoll()
+    counter = system.eventfd()
     epoll.register(counter, POLLIN)
     assert error_of(epoll.register, counter, POLLIN) == errno.EEXIST and epoll.poll(BRIEF_S) == []
     system.eventfd_write(counter, 1)
@@ -372,7 +377,9 @@ def test_epoll_is_level_triggered_unless_it_is_one_shot():
 
 @contract
 def test_epoll_forgets_a_file_with_its_last_descriptor():
-    epoll, counter, copy = system.epoll(), system.eventfd(), system.eventfd()
+    epoll = system.epoll()
+    counter = system.eventfd()
+    copy = system.eventfd()
     system.dup2(counter, copy)
     epoll.register(counter, POLLIN)
     system.eventfd_write(counter, 1)
@@ -384,7 +391,9 @@ def test_epoll_forgets_a_file_with_its_last_descriptor():
 
 @contract
 def test_a_nested_epoll_is_readable_while_it_has_events():
-    outer, inner, counter = system.epoll(), system.epoll(), system.eventfd()
+    outer = system.epoll()
+    inner = system.epoll()
+    counter = system.eventfd()
     inner.register(counter, POLLIN)
     outer.register(inner.fileno(), POLLIN)
     assert outer.poll(0) == []
@@ -396,7 +405,8 @@ def test_a_nested_epoll_is_readable_while_it_has_events():
 
 @contract
 def test_a_waiting_epoll_sees_what_another_thread_registers():
-    epoll, counter = system.epoll(), system.eventfd()
+    epoll = system.epoll()
+    counter = system.eventfd()
     system.eventfd_write(counter, 1)
     started(epoll.register, counter, POLLIN)
     assert epoll.poll(TIMEOUT_S) == [(counter, POLLIN)]
@@ -418,7 +428,8 @@ def test_a_lock_excludes_and_any_thread_releases_it():
 
 @contract
 def test_a_reentrant_lock_belongs_to_its_thread():
-    lock, got = system.RLock(), []
+    lock = system.RLock()
+    got = []
     with lock:
         with lock:
             pass
@@ -431,7 +442,8 @@ def test_a_reentrant_lock_belongs_to_its_thread():
 
 @contract
 def test_events_queues_timers_and_joins():
-    event, items = system.Event(), system.SimpleQueue()
+    event = system.Event()
+    items = system.SimpleQueue()
     thread = started(lambda: (event.wait(), items.put(system.current_thread() is system.main_thread())))
     thread.join(BRIEF_S)
     assert thread.is_alive() and not event.wait(BRIEF_S)
@@ -446,7 +458,8 @@ def test_events_queues_timers_and_joins():
 
 @contract
 def test_each_thread_has_its_own_running_task_of_asyncio():
-    first_runs, second_has_run = system.Event(), system.Event()
+    first_runs = system.Event()
+    second_has_run = system.Event()
 
     async def first():
         task = asyncio.current_task()

@@ -157,7 +157,8 @@ class _KilledInSync(_Led):
             first = self.begin()
             self.until_true(lambda: first.engine.own_term_applied)
             follower = next(head for head in self.heads if head is not first)
-            follower.disk.crash_in_sync, follower.disk.kill_in_sync = False, True
+            follower.disk.crash_in_sync = False
+            follower.disk.kill_in_sync = True
             self.write(first, 1)
             self.until_true(lambda: not follower.running)
             follower.run()
@@ -221,7 +222,8 @@ class _History(_Led):
 
 
 def test_a_stale_acknowledgement_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    led, found = 0, []
+    led = 0
+    found = []
     for seed in range(12):
         options = Options(heads=5, clients=0, faults=())
         right = _History(seed, options)

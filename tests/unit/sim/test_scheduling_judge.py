@@ -53,7 +53,8 @@ def test_a_list_schedule_of_any_graph_passes(cpus, tasks):
     for number, (duration_ms, priority, inputs) in enumerate(tasks):
         arguments = tuple(each for each in inputs if each < number)
         add(record, Work("task", duration_ms, priority=priority), None, arguments=arguments)
-    free_at_ms, waiting = [0.0] * cpus, list(record.requests)
+    free_at_ms = [0.0] * cpus
+    waiting = list(record.requests)
     while waiting:
         now_ms = max(free_at_ms[0], min(map(record.ready_ms, waiting)))
         ready = [each for each in waiting if record.ready_ms(each) <= now_ms]
@@ -204,7 +205,8 @@ def test_a_pipeline_must_not_spill():
     ],
 )
 def test_what_the_soft_limits_may_cost(store, trait, delay_ms, is_slow):
-    limited, unlimited = node(1), node(1, store=store)
+    limited = node(1)
+    unlimited = node(1, store=store)
     in_a_row(limited, 10, delay_ms)
     in_a_row(unlimited, 10)
     assert (slowdown(limited, unlimited, trait) is not None) == is_slow

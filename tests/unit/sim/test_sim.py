@@ -44,7 +44,8 @@ def test_events_run_in_the_order_of_their_times_and_then_of_asking() -> None:
 
 
 def test_streams_of_a_seed_are_apart_and_always_the_same() -> None:
-    one, other = Simulation(3), Simulation(3)
+    one = Simulation(3)
+    other = Simulation(3)
     one.stream("a").random()
     assert one.stream("b").random() == other.stream("b").random() != one.stream("a").random()
     assert Simulation(4).stream("b").random() != other.stream("b").random()
@@ -192,7 +193,8 @@ class Peer(Process):
 def pair(latency_ms: tuple[float, float] = (1.0, 9.0)) -> tuple[Simulation, Peer, Peer, SimLink]:
     sim = Simulation(5)
     network = Network(sim, latency_ms)
-    a, b = Peer(sim, network, "a"), Peer(sim, network, "b")
+    a = Peer(sim, network, "a")
+    b = Peer(sim, network, "b")
     link = a.dial("b")
     sim.run(sim.now_ms + 200)
     assert a.seen == ["open"]

@@ -80,7 +80,8 @@ def test_a_planted_leak_is_found(planted: dict[str, Plant], monkeypatch: pytest.
 
 
 def test_the_verdict() -> None:
-    capped, free = Column("capped", 10.0), Column("free", None, 5.0)
+    capped = Column("capped", 10.0)
+    free = Column("free", None, 5.0)
     days = [{"capped": value, "free": value * 10} for value in (1.0, 2.0, 3.0)]
     assert judge(days, [capped, free]) == ["free grows: 30 on day 3, and it was 20 on day 2 (at most 29 are allowed)"]
     assert judge([*days[:2], {"capped": 11.0, "free": 29.0}], [capped, free]) == ["capped: 11, and 10 are allowed"]

@@ -125,7 +125,8 @@ def test_nothing_outside_of_the_arena(arena: Arena, offset: int, size: int) -> N
 
 
 def test_past_the_number_of_maps_there_are_copies(arena: Arena) -> None:
-    arena.maps_max, arena.shared_bytes_max = 2, 0
+    arena.maps_max = 2
+    arena.shared_bytes_max = 0
     arena.write_view(0, 3)[:] = b"abc"
     released: deque[int] = deque()
     views = [arena.read_view(0, 3, partial(released.append, number)) for number in range(3)]

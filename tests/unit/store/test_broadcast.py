@@ -69,7 +69,8 @@ class Network:
         node = self.nodes.get(name)
         if node is not None:
             node.asked += 1
-            asked, number = node.arrival.asks, node.asked
+            asked = node.arrival.asks
+            number = node.asked
             self.at(self.now_ms + DELAY_MS, lambda: self.answer(name, number, asked))
 
     def answer(self, name: bytes, number: int, asked: bytes) -> None:
@@ -98,7 +99,8 @@ class Network:
 
     def send(self, source: bytes, name: bytes, number: int, start: int) -> None:
         """Sends the next piece when it is there, and both links are free."""
-        node, other = self.nodes.get(name), self.nodes.get(source)
+        node = self.nodes.get(name)
+        other = self.nodes.get(source)
         if node is None or node.asked != number:
             return
         if start == SIZE:

@@ -54,7 +54,8 @@ def test_an_absent_slice_is_no_damage(path, index):
 
 def test_any_damage_to_a_slice_or_its_entry_is_found(path):
     data = path.read_bytes()
-    entry, start = 11 + 3 * 24, data.index(b"last")
+    entry = 11 + 3 * 24
+    start = data.index(b"last")
     flipped = [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in (*range(entry, entry + 24), start)]
     for damaged in (*flipped, data[: start + 2], b""):
         path.write_bytes(damaged)

@@ -21,8 +21,12 @@ from ftray.store.records import (
 from ftray.store.table import ObjectTable
 
 P = 4096
-A, B, OWNER = b"a", b"b", b"owner"
-X, Y, Z = b"x" * 20, b"y" * 20, b"z" * 20
+A = b"a"
+B = b"b"
+OWNER = b"owner"
+X = b"x" * 20
+Y = b"y" * 20
+Z = b"z" * 20
 
 
 def sealed(table: ObjectTable, object_id: bytes, size: int = P, client: bytes = A, primary: bool = True) -> int:

@@ -27,7 +27,8 @@ def arena() -> Iterator[Arena]:
 def test_a_write_changes_only_that_view_which_keeps_the_pin(arena: Arena, object_bytes: int) -> None:
     released = []
     part = arena.read_view(8_960, object_bytes, lambda: released.append(True))[40 : 40 + len(DATA)]
-    first, second = private_view(part), private_view(part)
+    first = private_view(part)
+    second = private_view(part)
     assert first is not None and second is not None and first == DATA
     first[:] = bytes(len(DATA))
     assert second == DATA and part == DATA

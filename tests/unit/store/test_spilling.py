@@ -27,7 +27,10 @@ from ftray.store.spilling import (
 )
 
 P = 4096
-A, B, C, OWNER = b"a", b"b", b"c", b"owner"
+A = b"a"
+B = b"b"
+C = b"c"
+OWNER = b"owner"
 WAIT_MS = 1_000.0
 
 

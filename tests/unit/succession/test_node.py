@@ -27,7 +27,8 @@ class Script(World):
         self.speeds.clear()
         self.speeds.default_factory = lambda: 1
         self.a, self.b, self.c, self.d = (self.nodes[x] for x in sorted(self.nodes))
-        self.owner, self.borrower = self.start(self.a), self.start(self.d)
+        self.owner = self.start(self.a)
+        self.borrower = self.start(self.d)
         self.worker_id = self.owner.worker_id
         self.owner.record()
         self.run()
@@ -79,8 +80,11 @@ def test_records_that_exceed_the_window_are_copied_by_acknowledgements_alone():
 
 @pytest.mark.parametrize("is_reached", [True, False])
 def test_owners_wait_for_a_link_to_the_stable_node_but_not_for_ever(world, is_reached):
-    node, stable, process = world.c, world.a, world.start(world.c)
-    records, link = node.logic.records, node.links[stable.node_id]
+    node = world.c
+    stable = world.a
+    process = world.start(world.c)
+    records = node.logic.records
+    link = node.links[stable.node_id]
     world.stable = stable.node_id
     world.hold("link", node, stable)
     world.hold("timers", node)
@@ -95,7 +99,8 @@ def test_owners_wait_for_a_link_to_the_stable_node_but_not_for_ever(world, is_re
 
 
 def test_a_refused_naming_is_repeated_and_the_owner_does_not_wait_for_that(world):
-    records, process = world.c.logic.records, world.start(world.c)
+    records = world.c.logic.records
+    process = world.start(world.c)
     process.record()
     world.run(until=lambda: records.phase is NAMING)
     world.c.ask_gcs(refused=True)
@@ -108,7 +113,8 @@ def test_a_refused_naming_is_repeated_and_the_owner_does_not_wait_for_that(world
 
 
 def test_owners_wait_while_their_node_alone_is_cut_off_from_the_gcs(world):
-    records, process = world.c.logic.records, world.start(world.c)
+    records = world.c.logic.records
+    process = world.start(world.c)
     world.hold("gcs", world.c)
     world.hold("timers", world.c)
     process.record()

@@ -5,7 +5,8 @@ from __future__ import annotations
 from ftray.tasks.call_turns import WAIT_MS, WAIT_TOTAL_MS, CallTurns, Load, Phase, Turn
 
 IDLE = Load((), False, False)
-FIRST, SECOND = Turn(b"a", 1), Turn(b"b", 1)
+FIRST = Turn(b"a", 1)
+SECOND = Turn(b"b", 1)
 
 
 def asked(*wanted):
@@ -41,7 +42,8 @@ def test_a_stuck_caller_loses_its_turn():
 
 
 def test_an_endless_call_is_waited_for_once():
-    turns, polling = asked(FIRST, SECOND), Load((b"poll",), False, False)
+    turns = asked(FIRST, SECOND)
+    polling = Load((b"poll",), False, False)
     assert turns.advance(polling, WAIT_MS) == FIRST
     turns.end(FIRST)
     assert turns.advance(polling, 0) == SECOND

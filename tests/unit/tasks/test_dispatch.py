@@ -100,7 +100,8 @@ def test_one_owner_can_fill_a_large_cluster(
     want_max: int, resources: dict[str, float], nodes: int, workers_max: int, held: int
 ) -> None:
     dispatcher = TaskDispatcher(TaskTable(), want_max, depth_max=1, pipeline_work_us=4000.0)
-    cls, function = dispatcher.class_for("c", resources, "f"), FunctionInfo(b"f", "f")
+    cls = dispatcher.class_for("c", resources, "f")
+    function = FunctionInfo(b"f", "f")
     cls.workers_max = workers_max
     for number in range(2_000):
         dispatcher.enqueue(TaskRecord(b"t%d" % number, function, 1, 3, cls=cls))
@@ -119,7 +120,9 @@ def test_demand_has_a_ceiling() -> None:
 def workers_after(seconds: float, waits: bool, workers_max: int = 10_000, one_ends_each_s: float = 1e9) -> int:
     """How many leases a class with the limit 4 and a long queue has by then."""
     setup = Setup()
-    setup.cls.want_max, setup.cls.workers_max, setup.dispatcher.tick_us = 4, workers_max, 1e5
+    setup.cls.want_max = 4
+    setup.cls.workers_max = workers_max
+    setup.dispatcher.tick_us = 1e5
     policy = OwnerPolicy(setup.dispatcher, {})
     for _ in range(300):
         setup.submit()
@@ -417,14 +420,16 @@ def test_an_infeasible_class_fails_only_uncancelled_tasks() -> None:
 
 def test_a_worker_that_owns_objects_runs_only_its_own_function() -> None:
     setup = Setup(leases=1)
-    lends, other = setup.function, FunctionInfo(b"g", "g")
+    lends = setup.function
+    other = FunctionInfo(b"g", "g")
     lends.mean_us = other.mean_us = 10.0
     setup.submit()
     setup.submit()
     setup.function = other
     setup.submit()
     assert setup.pushed() == [(1, b"t1"), (1, b"t2"), (1, b"t3")]
-    dispatcher, lease = setup.dispatcher, setup.leases[0]
+    dispatcher = setup.dispatcher
+    lease = setup.leases[0]
     dispatcher.owns(lease)
     assert dispatcher.recalls == [(lease, (b"t3",))]  # it may have been on its way when the worker looked
     dispatcher.on_tasks_returned(lease, (b"t3",), False)
@@ -456,7 +461,8 @@ def test_a_worker_that_owns_something_is_kept_by_a_program_of_one_function() -> 
 def test_stragglers_are_reported_when_nothing_else_waits() -> None:
     setup = Setup(leases=2, work_us=1.0)
     setup.function.speculative = True
-    long, other = setup.submit(), setup.submit()
+    long = setup.submit()
+    other = setup.submit()
     first, second = setup.leases
     for _ in range(20):
         setup.dispatcher.tick(5)

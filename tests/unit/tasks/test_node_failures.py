@@ -26,11 +26,13 @@ class Run:
         self.dispatcher = dispatcher = TaskDispatcher(TaskTable(), 256, 100, 4000.0)
         self.retries = Retries(dispatcher, lambda: True)
         self.retries.has_peers = True
-        cls, function = dispatcher.class_for("c", {"CPU": 1.0}, "f"), FunctionInfo(b"f", "f")
+        cls = dispatcher.class_for("c", {"CPU": 1.0}, "f")
+        function = FunctionInfo(b"f", "f")
         for number in range(60):
             dispatcher.enqueue(TaskRecord(bytes([number]), function, 1, retries, True, cls=cls))
         self.failed = self.now_ms = 0
-        self.ids, running = itertools.count(1), {}
+        self.ids = itertools.count(1)
+        running = {}
         while any(task.state in (QUEUED, SENT) for task in dispatcher.tasks.by_id.values()):
             self.now_ms += STEP_MS
             self.retries.nodes.tick(self.now_ms)

@@ -119,7 +119,9 @@ def test_a_killer_convicts_itself() -> None:
     batches = [batch(index, function) for index in range(3)]  # the last one kills
     for each in batches:
         scheduler.submit(each)
-    number, rest, alive = 1, set(range(3)), 3
+    number = 1
+    rest = set(range(3))
+    alive = 3
     while alive:
         sent = [index for _, index in runs(scheduler)]
         if 2 in sent:
@@ -149,7 +151,8 @@ def test_a_batch_waits_for_a_worker_that_has_started() -> None:
 
 def test_a_lost_batch_goes_first_on_another_worker_and_fails_in_the_end() -> None:
     scheduler = scheduler_of(1)
-    killer, other = batch(0), batch(1)
+    killer = batch(0)
+    other = batch(1)
     scheduler.submit(killer)
     scheduler.submit(other)
     number = 1
@@ -192,7 +195,9 @@ def test_a_worker_leaves_after_its_last_batch() -> None:
 
 def test_close_finishes_the_work_and_lets_everybody_leave() -> None:
     scheduler = scheduler_of(2)
-    one, two, three = batch(0), batch(1), batch(2)
+    one = batch(0)
+    two = batch(1)
+    three = batch(2)
     scheduler.feeds = 1
     for each in (one, two):
         scheduler.submit(each)
@@ -229,7 +234,8 @@ def test_without_a_worker_that_starts_everything_fails() -> None:
 
 def test_terminate_drops_what_runs_and_what_waits() -> None:
     scheduler = scheduler_of(1)
-    running, waiting = batch(0), batch(1)
+    running = batch(0)
+    waiting = batch(1)
     scheduler.submit(running)
     scheduler.submit(waiting)
     scheduler.take_effects()
@@ -287,7 +293,8 @@ def test_whatever_happens_each_batch_has_one_end(seed: int) -> None:
             scheduler.measured(done, rng.choice([0.5, 10.0, 3 * AHEAD_US]))
         elif kind < 0.8 and busy:
             number = rng.choice(busy)
-            queued, running[number] = running[number][1:], running[number][:1]
+            queued = running[number][1:]
+            running[number] = running[number][:1]
             for each in queued:
                 scheduler.on_returned(number, each)
         elif kind < 0.85 and busy:

@@ -27,7 +27,8 @@ def test_what_comes_soon_is_found() -> None:
     epoll = Epoll()
     busy_poller = BusyPoller(epoll.poll)
     for _ in range(5):
-        epoll.looks, epoll.at = 0, system.busy_polls
+        epoll.looks = 0
+        epoll.at = system.busy_polls
         assert busy_poller.spin() == [(7, 1)]
 
 
@@ -54,7 +55,8 @@ def test_unsuccessful_spins_become_rare_until_one_succeeds() -> None:
 
 @pytest.mark.parametrize("polls", [0, 200, 500, 900])
 def test_waits_that_are_longer_than_a_spin_cost_few_polls(polls: int) -> None:
-    epoll, waits = Epoll(), 100_000
+    epoll = Epoll()
+    waits = 100_000
     busy_poller = BusyPoller(epoll.poll)
     for _ in range(waits):
         wait(busy_poller, epoll, polls)

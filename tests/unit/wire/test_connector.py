@@ -57,7 +57,8 @@ def test_both_ends_send_keepalives(reactor: Reactor, role: int) -> None:
 
 
 def test_the_reactor_serves_other_links_during_a_lookup(reactor: Reactor, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer, server = threading.Event(), Recorder()
+    answer = threading.Event()
+    server = Recorder()
     monkeypatch.setattr(NAMES, "_hosts", {})
     monkeypatch.setattr(NAMES, "_look_up", lambda host: ("127.0.0.1",) * answer.wait(LIMIT_S))
     endpoint = reactor.listen("tcp:127.0.0.1:0", server.accept)

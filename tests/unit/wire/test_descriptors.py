@@ -26,7 +26,8 @@ def node() -> Iterator[NodeProcess]:
 
 def test_a_driver_is_given_the_memory_of_the_store(node: NodeProcess) -> None:
     before = len(os.listdir("/proc/self/fd"))
-    token, cluster_id = bytes.fromhex(node.ready["token"]), bytes.fromhex(node.ready["cluster_id"])
+    token = bytes.fromhex(node.ready["token"])
+    cluster_id = bytes.fromhex(node.ready["cluster_id"])
     endpoint = node.ready["raylet_endpoint"]
     first, second = (fetch_store_fd(endpoint, token, cluster_id, 20.0) for _ in range(2))
     assert os.fstat(first).st_size == (16 << 20) + SCOREBOARDS_MAX * SCOREBOARD_BYTES
@@ -58,7 +59,8 @@ def test_the_memory_is_given_to_programs_of_this_machine_only() -> None:
 
 
 def test_who_has_too_many_files_open_is_told_so(node: NodeProcess) -> None:
-    token, cluster_id = bytes.fromhex(node.ready["token"]), bytes.fromhex(node.ready["cluster_id"])
+    token = bytes.fromhex(node.ready["token"])
+    cluster_id = bytes.fromhex(node.ready["cluster_id"])
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     sock = socket.socket()
     free = sock.fileno() + 1  # for the connection, and none for what comes over it

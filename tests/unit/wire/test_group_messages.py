@@ -14,7 +14,8 @@ from ftray.gcs.state import commands as c
 from ftray.gcs.state.tables import GroupState, Table
 from ftray.wire.group_messages import BundlesHeld, CommitBundles, PrepareBundles, ReturnBundles
 
-GROUP, STRANGER = b"g" * 16, b"s" * 16
+GROUP = b"g" * 16
+STRANGER = b"s" * 16
 
 
 @pytest.fixture

@@ -17,7 +17,8 @@ def test_a_process_with_a_pending_successor_is_not_reported_as_gone(
     awaits_successor: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     install_clock(monkeypatch)
-    node, client = make_reactor(), make_reactor()
+    node = make_reactor()
+    client = make_reactor()
     handover = Handover(node, lambda process: "", lambda process: awaits_successor)
     endpoint = node.listen(f"unix:{tmp_path}/s", handover.accept)
     failed: list[bool] = []

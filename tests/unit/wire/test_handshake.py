@@ -19,9 +19,12 @@ from ftray.wire.handshake import (
     ServerHandshake,
 )
 
-TOKEN, OTHER_TOKEN = b"t" * 32, b"u" * 32
-CLUSTER, OTHER_CLUSTER = b"c" * 16, b"d" * 16
-CLIENT_NONCE, SERVER_NONCE = b"1" * 32, b"2" * 32
+TOKEN = b"t" * 32
+OTHER_TOKEN = b"u" * 32
+CLUSTER = b"c" * 16
+OTHER_CLUSTER = b"d" * 16
+CLIENT_NONCE = b"1" * 32
+SERVER_NONCE = b"2" * 32
 
 
 def client(token: bytes = TOKEN, cluster: bytes = CLUSTER, nonce: bytes = CLIENT_NONCE) -> ClientHandshake:
@@ -39,7 +42,8 @@ def shake(one: ClientHandshake, other: ServerHandshake) -> None:
 
 @pytest.mark.parametrize("cluster", [CLUSTER, ANY_CLUSTER])
 def test_both_sides_agree(cluster: bytes) -> None:
-    one, other = client(cluster=cluster), server()
+    one = client(cluster=cluster)
+    other = server()
     shake(one, other)
     assert one.done and other.done
     assert other.role == ROLE_CLIENT
@@ -47,7 +51,8 @@ def test_both_sides_agree(cluster: bytes) -> None:
 
 
 def test_what_follows_at_once_is_kept() -> None:
-    one, other = client(), server()
+    one = client()
+    other = server()
     proof = one.receive(other.receive(one.hello))
     verdict = other.receive(proof + b"first frame")
     one.receive(verdict + b"greeting")
@@ -55,8 +60,10 @@ def test_what_follows_at_once_is_kept() -> None:
 
 
 def test_byte_by_byte_in_both_directions() -> None:
-    one, other = client(), server()
-    to_server, to_client = one.hello, b""
+    one = client()
+    other = server()
+    to_server = one.hello
+    to_client = b""
     for _ in range(500):
         if to_server:
             to_client += other.receive(to_server[:1])
@@ -68,14 +75,16 @@ def test_byte_by_byte_in_both_directions() -> None:
 
 
 def test_wrong_token_is_noticed_by_the_client_and_its_proof_is_not_sent() -> None:
-    one, other = client(token=OTHER_TOKEN), server()
+    one = client(token=OTHER_TOKEN)
+    other = server()
     with pytest.raises(AuthenticationError, match="FTRAY_TOKEN"):
         one.receive(other.receive(one.hello))
     assert not one.done and not other.done
 
 
 def test_wrong_proof_is_refused_by_the_server() -> None:
-    one, other = client(), server()
+    one = client()
+    other = server()
     other.receive(one.hello)
     with pytest.raises(AuthenticationError):
         other.receive(bytes(PROOF_BYTES))
@@ -84,7 +93,8 @@ def test_wrong_proof_is_refused_by_the_server() -> None:
 
 
 def test_the_servers_refusal_reaches_the_client_as_a_typed_error() -> None:
-    one, other = client(), server()
+    one = client()
+    other = server()
     one.receive(other.receive(one.hello))
     with pytest.raises(AuthenticationError):
         other.receive(bytes(PROOF_BYTES))
@@ -94,7 +104,8 @@ def test_the_servers_refusal_reaches_the_client_as_a_typed_error() -> None:
 
 
 def test_wrong_cluster() -> None:
-    one, other = client(cluster=OTHER_CLUSTER), server()
+    one = client(cluster=OTHER_CLUSTER)
+    other = server()
     with pytest.raises(AuthenticationError):
         other.receive(one.hello)
     with pytest.raises(AuthenticationError, match="different cluster"):
@@ -102,7 +113,8 @@ def test_wrong_cluster() -> None:
 
 
 def test_wrong_version_says_both_versions_on_both_sides() -> None:
-    one, other = client(), server()
+    one = client()
+    other = server()
     newer = HELLO.pack(MAGIC, PROTOCOL_VERSION + 1, ROLE_CLIENT, 0, CLUSTER, CLIENT_NONCE)
     with pytest.raises(ProtocolVersionError, match=str(PROTOCOL_VERSION + 1)):
         other.receive(newer)
@@ -124,7 +136,8 @@ def test_a_server_of_another_protocol_is_recognised() -> None:
 
 
 def test_a_recorded_handshake_does_not_work_again() -> None:
-    one, other = client(), server()
+    one = client()
+    other = server()
     proof = one.receive(other.receive(one.hello))
     other.receive(proof)
     assert other.done
@@ -135,7 +148,8 @@ def test_a_recorded_handshake_does_not_work_again() -> None:
 
 
 def test_a_recorded_challenge_does_not_work_again() -> None:
-    one, other = client(), server()
+    one = client()
+    other = server()
     challenge = other.receive(one.hello)
     with pytest.raises(AuthenticationError):
         client(nonce=b"4" * 32).receive(challenge)
@@ -162,7 +176,8 @@ def test_a_client_is_not_fooled_by_its_own_words() -> None:
 
 
 def test_the_role_is_part_of_the_proof() -> None:
-    one, other = client(), server()
+    one = client()
+    other = server()
     challenge = other.receive(HELLO.pack(MAGIC, PROTOCOL_VERSION, ROLE_GCS, 0, CLUSTER, CLIENT_NONCE))
     with pytest.raises(AuthenticationError):
         one.receive(challenge)

@@ -47,7 +47,8 @@ def page(store=None, now_ms=0.0):
 
 
 def test_counters_and_histograms_are_summed_over_reports_and_processes():
-    store, counter = MetricStore(), Counter("requests", tag_keys=("a", "b")).set_default_tags({"a": "1", "b": "2"})
+    store = MetricStore()
+    counter = Counter("requests", tag_keys=("a", "b")).set_default_tags({"a": "1", "b": "2"})
     histogram = Histogram("latency", boundaries=[10, 1])
     for worker_id in (b"w", b"w", b"x"):
         counter.inc()
@@ -63,7 +64,8 @@ def test_counters_and_histograms_are_summed_over_reports_and_processes():
 
 
 def test_a_gauge_is_its_process_s_and_outlives_it_briefly():
-    store, gauge = MetricStore(), Gauge("depth")
+    store = MetricStore()
+    gauge = Gauge("depth")
     for worker_id, value in ((b"\1", 4), (b"\1", -math.inf), (b"\2", 7)):
         gauge.set(value)
         gauge.set(None)
@@ -115,7 +117,8 @@ def test_a_pickled_metric_keeps_its_description_and_default_tags():
 
 
 def test_no_update_is_lost_between_threads_and_reports():
-    store, interval = MetricStore(), sys.getswitchinterval()
+    store = MetricStore()
+    interval = sys.getswitchinterval()
     threads = [threading.Thread(target=lambda: [Counter("c").inc() for _ in range(2_000)]) for _ in range(3)]
     sys.setswitchinterval(1e-5)
     try:

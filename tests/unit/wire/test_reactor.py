@@ -137,7 +137,8 @@ def test_peer_and_tag_are_the_handlers_from_the_start(world: World) -> None:
     endpoint = world.server.listen("tcp:127.0.0.1:0", world.service.accept)
     user = Recorder()
     link = world.client.connect(endpoint, ROLE_CLIENT, user)
-    link.tag, link.peer = b"mine", "also mine"
+    link.tag = b"mine"
+    link.peer = "also mine"
     link.send(WorkerBlocked())
     for _ in range(100):
         world.settle()

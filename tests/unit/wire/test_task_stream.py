@@ -23,7 +23,8 @@ def test_short_spans_merge_and_long_ones_keep_their_tasks():
 
 @pytest.mark.parametrize("longest_s", [0.0001, 1, 50])
 def test_a_lane_has_few_spans_however_many_tasks_overlap(longest_s):
-    draw, stream = random.Random(0), Stream(0)
+    draw = random.Random(0)
+    stream = Stream(0)
     for _ in range(5_000):
         start_s = draw.uniform(0, 100)
         stream.add(("n", 1, RUNNING), start_s, start_s + draw.uniform(0, longest_s), "f", "1")

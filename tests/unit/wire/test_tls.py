@@ -30,7 +30,8 @@ from ftray.wire.reactor import Link, Reactor
 from ftray.wire.tls_folder import DAY_S, TlsFolder
 from ftray.wire.tls_socket import TlsSocket
 
-TOKEN, PROCESS = b"t" * 32, b"p" * 16
+TOKEN = b"t" * 32
+PROCESS = b"p" * 16
 
 
 @pytest.fixture(scope="module")
@@ -89,7 +90,8 @@ class TestCommands:
     def test_a_strict_client_that_checks_names_accepts_the_certificate(self, ours: str) -> None:
         client = ssl.create_default_context(cafile=f"{ours}/ca.crt")
         client.verify_flags |= ssl.VERIFY_X509_STRICT
-        up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+        up = ssl.MemoryBIO()
+        down = ssl.MemoryBIO()
         browser = client.wrap_bio(down, up, server_hostname="127.0.0.1")
         for end in (browser, folders.load(ours).https.wrap_bio(up, down, server_side=True)):
             with pytest.raises(ssl.SSLWantReadError):
@@ -107,13 +109,15 @@ class TestFolders:
     @pytest.mark.parametrize("name", ["ca.crt", "tls.crt", "tls.key"])
     @pytest.mark.parametrize("fault", ["missing", "empty", "cut", "damaged", "binary", "pipe", "foreign"])
     def test_an_unusable_file_is_named(self, name: str, fault: str, copy: Path, foreign: str) -> None:
-        path, data = copy / name, (copy / name).read_bytes()
+        path = copy / name
+        data = (copy / name).read_bytes()
         path.unlink()
         if fault == "pipe":
             os.mkfifo(path)
         elif fault != "missing":
             lines = data.splitlines(keepends=True)
-            damaged, other = b"".join(lines[:1] + lines[2:]), Path(foreign, name).read_bytes()
+            damaged = b"".join(lines[:1] + lines[2:])
+            other = Path(foreign, name).read_bytes()
             faults = {"empty": b"", "cut": data[:99], "damaged": damaged, "binary": b"0\x82\x81", "foreign": other}
             path.write_bytes(faults[fault])
         with pytest.raises(TlsError, match=str(path)):
@@ -146,8 +150,11 @@ def test_a_stream_survives_partial_writes_and_reads(into: bool, ours: str) -> No
         left.setblocking(False)
         right.setblocking(False)
         left.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 5000)
-        sender, receiver = TlsSocket(left, ours, False), TlsSocket(right, ours, True)
-        data, queued, received = chance.randbytes(600_000), 1, bytearray()
+        sender = TlsSocket(left, ours, False)
+        receiver = TlsSocket(right, ours, True)
+        data = chance.randbytes(600_000)
+        queued = 1
+        received = bytearray()
         out = bytearray(data[:1])
         for _ in range(100_000):
             with contextlib.suppress(BlockingIOError):

@@ -269,7 +269,8 @@ def test_ctrl_c_comes_at_once_but_never_inside_the_runtime(driver: None) -> None
 def test_a_signal_that_interrupts_the_deferral_of_another_is_deferred_too(
     driver: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    start, nested = system.start_new_thread, [signal.SIGINT]
+    start = system.start_new_thread
+    nested = [signal.SIGINT]
 
     def interrupted_start(*arguments: Any) -> Any:
         if nested:

@@ -65,7 +65,9 @@ def test_all_output_of_an_actor_is_attributed_to_it() -> None:
 
 
 def test_a_detached_actors_output_names_the_job_of_its_call() -> None:
-    out, first, second = Written(), TaskContext(b"", b""), TaskContext(b"", b"")
+    out = Written()
+    first = TaskContext(b"", b"")
+    second = TaskContext(b"", b"")
     out.capture.set_actor("Counter")
     out.capture.on_detached_call(first, b"", 1.0)
     out.capture.on_detached_call(second, b"\0\0\0\2", 1.0)

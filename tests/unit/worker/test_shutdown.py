@@ -13,7 +13,8 @@ from ftray.worker.runtime.waiting import wait_events
 
 
 def test_a_second_signal_during_the_exit_leaves_the_reactor_to_its_new_reader():
-    reactor, reads = Mock(reader=threading.Lock()), []
+    reactor = Mock(reader=threading.Lock())
+    reads = []
     reactor.busy_poller.spin.return_value = []
     shutdown = Mock(_started=False, _deferrals=1_000_000, _runtime=Mock(reactor=reactor, inside=lambda: False))
 
@@ -26,7 +27,8 @@ def test_a_second_signal_during_the_exit_leaves_the_reactor_to_its_new_reader():
             signal()
         raise SystemExit
 
-    shutdown.exit, reactor.poll_events = exit_and_be_interrupted, signal
+    shutdown.exit = exit_and_be_interrupted
+    reactor.poll_events = signal
     reactor.reader.acquire()
     with pytest.raises(SystemExit):
         wait_events(reactor, -1)

@@ -45,7 +45,8 @@ def test_other_errors_of_a_waiting_thread_are_told() -> None:
 @pytest.mark.parametrize("closes", [False, True])
 def test_followers_take_over_from_the_reader_or_end_with_the_reactor(closes: bool) -> None:
     """There is no background loop here that could read instead."""
-    reactor, waiters = make_reactor(name="followers"), [Waiter(1) for _ in range(3)]
+    reactor = make_reactor(name="followers")
+    waiters = [Waiter(1) for _ in range(3)]
     threads = [threading.Thread(target=block, args=(reactor, waiter, None), daemon=True) for waiter in waiters]
     with reactor.reader:
         for thread in threads:

@@ -9,7 +9,8 @@ from ftray.wire.messages import CheckLiveness, LivenessReply
 from ftray.worker.rpc.liveness import Liveness
 
 PEER = b"p" * 16
-FIRST, SUCCESSOR = "unix:/first", "unix:/successor"
+FIRST = "unix:/first"
+SUCCESSOR = "unix:/successor"
 
 
 def test_the_query_about_a_process_follows_it_to_its_successor():

@@ -11,7 +11,9 @@ from ftray.worker.core import core_or_none
 
 __all__ = ["LOCAL_MODE", "SCRIPT_MODE", "WORKER_MODE", "Worker", "get_dashboard_url", "global_worker"]
 
-SCRIPT_MODE, WORKER_MODE, LOCAL_MODE = 0, 1, 2
+SCRIPT_MODE = 0
+WORKER_MODE = 1
+LOCAL_MODE = 2
 _post_init_hooks = after_init
 
 

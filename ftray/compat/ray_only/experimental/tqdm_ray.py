@@ -21,7 +21,9 @@ class _SilentBar:
     def __init__(
         self, iterable: Iterable[Any] = (), desc: str | None = None, total: float | None = None, **options: Any
     ) -> None:
-        self.iterable, self.desc, self.total = iterable, desc, total
+        self.iterable = iterable
+        self.desc = desc
+        self.total = total
         self.n: float = 0
 
     def __iter__(self) -> Iterator[Any]:

@@ -28,9 +28,12 @@ def labels_match(labels: Mapping[str, str], selector: Mapping[str, str]) -> bool
 
 
 def validate_group(
-    bundles: Sequence[Mapping[str, float]], strategy: str = "PACK", lifetime: str | None = None,
-    _soft_target_node_id: str | None = None, bundle_label_selector: Sequence[Mapping[str, str]] | None = None,
-) -> bool:  # fmt: skip
+    bundles: Sequence[Mapping[str, float]],
+    strategy: str = "PACK",
+    lifetime: str | None = None,
+    _soft_target_node_id: str | None = None,
+    bundle_label_selector: Sequence[Mapping[str, str]] | None = None,
+) -> bool:
     """Raises what `placement_group` would raise for these arguments."""
     checked_request(bundles, strategy, lifetime, bundle_label_selector)
     return True
@@ -40,9 +43,12 @@ def adapt_scheduler(module: ModuleType) -> None:
     schedule = module.DeploymentScheduler._schedule_replica
 
     def schedule_when_possible(
-        scheduler: Any, scheduling_request: Any, default_scheduling_strategy: str, target_node_id: str | None = None,
+        scheduler: Any,
+        scheduling_request: Any,
+        default_scheduling_strategy: str,
+        target_node_id: str | None = None,
         target_labels: Any = None,
-    ) -> Any:  # fmt: skip
+    ) -> Any:
         request = scheduling_request
         if not request.max_replicas_per_node:
             if not _could_be_hosted(scheduler, request) and cluster.get_cluster_config() is None:

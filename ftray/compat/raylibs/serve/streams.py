@@ -17,7 +17,8 @@ from ftray.worker.runtime.coroutines import waker
 def get_next_ref_n(generator: ObjectRefGenerator[Any], num_refs: int) -> list[ObjectRef[Any]]:
     """The next item's reference, without reading it or waiting for it. Raises ValueError at the end."""
     _check_count(num_refs)
-    core, record = generator._core, generator._record
+    core = generator._core
+    record = generator._record
     with core.runtime.lock:
         if generator.is_finished():
             raise ValueError(f"{generator!r} has no further item")

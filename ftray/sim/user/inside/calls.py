@@ -49,10 +49,15 @@ class Calls(TaskObserver):
     """`on_moment` gets the call, the moment, and for a write what was done. It may kill the running process."""
 
     def __init__(
-        self, sim: Simulation, on_user_process: Callable[[Process], None],
-        on_moment: Callable[[Call, Moment, str], None], on_failed: Callable[[TaskRecord, object], None],
-    ) -> None:  # fmt: skip
-        self._on_user_process, self._on_moment, self._on_failed = on_user_process, on_moment, on_failed
+        self,
+        sim: Simulation,
+        on_user_process: Callable[[Process], None],
+        on_moment: Callable[[Call, Moment, str], None],
+        on_failed: Callable[[TaskRecord, object], None],
+    ) -> None:
+        self._on_user_process = on_user_process
+        self._on_moment = on_moment
+        self._on_failed = on_failed
         self._tasks: dict[Process, str] = {}
         """The function that each worker has started last."""
         self.by_id: dict[bytes, Call] = {}
@@ -112,8 +117,12 @@ class Calls(TaskObserver):
         if not call.runs:
             usage = self.usage.setdefault(call.name, Usage(call.actor))
             call.number, usage.calls = usage.calls, usage.calls + 1
-        call.runs, call.process, call.started_ms = call.runs + 1, running.thread.process, self._sim.now_ms
-        call.writes, call.yields, call.ran = 0, 0, False
+        call.runs = call.runs + 1
+        call.process = running.thread.process
+        call.started_ms = self._sim.now_ms
+        call.writes = 0
+        call.yields = 0
+        call.ran = False
         self._note(call, "starts" if call.runs == 1 else "starts again")
         self._on_moment(call, "start", "")
 
@@ -124,7 +133,8 @@ class Calls(TaskObserver):
 
     def _on_ran(self, call: Call) -> None:
         if call.runs and not call.ran:
-            call.ran, usage = True, self.usage[call.name]
+            call.ran = True
+            usage = self.usage[call.name]
             usage.duration_ms = max(usage.duration_ms, self._sim.now_ms - call.started_ms)
             self._note(call, "has run")
             self._on_moment(call, "ran", "")
@@ -152,7 +162,8 @@ class Calls(TaskObserver):
         else:  # a thread that the call has started
             call = next(iter(self.running_in(running.thread.process)), None)
         if call is not None and call.runs and not call.ran:
-            call.writes, call.has_effects = call.writes + 1, True
+            call.writes = call.writes + 1
+            call.has_effects = True
             usage = self.usage[call.name]
             usage.writes = max(usage.writes, call.writes)
             self._on_moment(call, "write", what)

@@ -24,7 +24,10 @@ class CheckpointDirectories:
         self, machine: Machine, folder: Folder, downloads: Mapping[str, str], on_used: Callable[[str], None]
     ) -> None:
         self.urls: list[str] = []
-        self._machine, self._folder, self._downloads, self._on_used = machine, folder, downloads, on_used
+        self._machine = machine
+        self._folder = folder
+        self._downloads = downloads
+        self._on_used = on_used
         self._simulated: dict[str, str] = {}
 
     def simulated(self, location: str) -> str:

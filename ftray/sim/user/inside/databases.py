@@ -87,12 +87,15 @@ class Databases:
                 return real(database, timeout, *args, **kwargs) if args else real(database, timeout=timeout, **kwargs)
             kwargs.update(zip(("detect_types", "isolation_level", "check_same_thread"), args))
             made: _Connection = real(database, timeout=0.0, factory=_Connection, **kwargs)
-            made.on_write, made.process, made.timeout_s = on_write, running.thread.process, timeout
+            made.on_write = on_write
+            made.process = running.thread.process
+            made.timeout_s = timeout
             made.cursors = weakref.WeakSet()
             self._open.add(made)
             return made
 
-        connect.__module__, connect.__qualname__ = "sqlite3", "connect"
+        connect.__module__ = "sqlite3"
+        connect.__qualname__ = "connect"
         vars(sqlite3)["connect"] = vars(sqlite3.dbapi2)["connect"] = connect
 
     def close_those_of_the_dead(self) -> None:

@@ -69,5 +69,6 @@ def install(debugger: Debugger | None) -> None:
         if debugger is not None:
             debugger.set_trace(sys._getframe(1))
 
-    set_trace.__module__, set_trace.__qualname__ = "pdb", "set_trace"
+    set_trace.__module__ = "pdb"
+    set_trace.__qualname__ = "set_trace"
     sys.breakpointhook = pdb.set_trace = set_trace

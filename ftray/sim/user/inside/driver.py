@@ -63,7 +63,8 @@ class Driver:
         system.exit_now(code)
 
     def _run(self) -> None:
-        program, main = self._program, vars(sys.modules["__main__"])
+        program = self._program
+        main = vars(sys.modules["__main__"])
         sys.argv = [program.path or program.name, *program.arguments]
         if program.module:
             runpy._run_module_as_main(program.module)  # type: ignore[attr-defined]

@@ -44,9 +44,12 @@ class Files:
     file before it is changed, and whether by an append."""
 
     def __init__(
-        self, folder: Folder, own_paths: tuple[str, ...], on_write: Callable[[str], None],
+        self,
+        folder: Folder,
+        own_paths: tuple[str, ...],
+        on_write: Callable[[str], None],
         on_path: Callable[[str, bool], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._on_path = on_path
         self.overwritten: dict[str, None] = {}
         self.outside: dict[str, None] = {}

@@ -14,7 +14,8 @@ import os
 import shutil
 from collections.abc import Sequence
 
-COPIED_ENTRIES_MAX, COPIED_BYTES_MAX = 200, 8 << 20
+COPIED_ENTRIES_MAX = 200
+COPIED_BYTES_MAX = 8 << 20
 
 
 class Folder:
@@ -27,7 +28,8 @@ class Folder:
         self.source = source
         self._left_out = [os.path.normpath(each) for each in left_out]
         self._links: set[str] = set()
-        self._entries_left, self._bytes_left = COPIED_ENTRIES_MAX, COPIED_BYTES_MAX
+        self._entries_left = COPIED_ENTRIES_MAX
+        self._bytes_left = COPIED_BYTES_MAX
         os.mkdir(path)
         self._fill("")
 

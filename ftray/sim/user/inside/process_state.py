@@ -26,10 +26,11 @@ GENERATORS: dict[str, _Generator] = {
     "random": (lambda x: x.getstate(), lambda x, state: x.setstate(state), lambda x, seed: x.seed(seed)),
     "numpy.random": (lambda x: x.get_state(), lambda x, state: x.set_state(state), lambda x, seed: x.seed(seed)),
     "torch.random": (
-        lambda x: x.get_rng_state(), lambda x, state: x.set_rng_state(state),
+        lambda x: x.get_rng_state(),
+        lambda x, state: x.set_rng_state(state),
         lambda x, seed: x.default_generator.manual_seed(seed),
     ),
-}  # fmt: skip
+}
 """By module: how to read, set and seed its global generator."""
 
 
@@ -58,12 +59,17 @@ class ProcessStates:
         if process in self._states:
             return
         attributes = [
-            (os.environ, "_data", dict(self._environment)), (sys, "path", process.import_path), (sys, "argv", [""]),
-            (logging.root, "handlers", []), (logging.root, "level", logging.WARNING),
-            (logging.root.manager, "loggerDict", dict(self._loggers)), (logging.root.manager, "_disable", 0),
-            (lifecycle, "_session", None), (lifecycle, "_starting", False),
+            (os.environ, "_data", dict(self._environment)),
+            (sys, "path", process.import_path),
+            (sys, "argv", [""]),
+            (logging.root, "handlers", []),
+            (logging.root, "level", logging.WARNING),
+            (logging.root.manager, "loggerDict", dict(self._loggers)),
+            (logging.root.manager, "_disable", 0),
+            (lifecycle, "_session", None),
+            (lifecycle, "_starting", False),
             (lifecycle, "_session_lock", system.RLock()),
-        ]  # fmt: skip
+        ]
         # The driver draws the same numbers with and without faults.
         rng = self._scheduler.sim.stream("driver" if is_driver else f"worker {process.pid}")
         self._states[process] = _State(attributes, self._folder, rng)
@@ -74,7 +80,8 @@ class ProcessStates:
 
     def _on_load(self, process: Process) -> None:
         self._load_libraries(process)
-        state, before = self._states.get(process), self._loaded
+        state = self._states.get(process)
+        before = self._loaded
         if state is None or state is before:
             return
         if before is not None:

@@ -45,7 +45,8 @@ def install(refuse: Callable[[str], None]) -> None:
         call = name if entry in ("", name) or frame is None or entry == "socket.socket" else f"{entry} (through {name})"
         where = ""
         if frame is not None:
-            path, line = frame.f_code.co_filename, frame.f_lineno
+            path = frame.f_code.co_filename
+            line = frame.f_lineno
             where = f"\n  {path}:{line}, in {frame.f_code.co_name}: {linecache.getline(path, line).strip()}"
         refuse(
             f"{call} cannot be simulated: {why}. Replace the call with a fake in simulations, where FTRAY_SIM is set, "

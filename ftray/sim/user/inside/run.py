@@ -88,7 +88,8 @@ class Run:
     """`root` is an empty folder."""
 
     def __init__(self, order: Order, root: str) -> None:
-        self._order, self._root = order, root
+        self._order = order
+        self._root = root
         self._outcome = Outcome()
         self._hang: list[str] = []
         self._over = False
@@ -120,7 +121,8 @@ class Run:
         self._on_machine(cluster.home.machine)
         self._injector = Injector(cluster, ())
         logger = logging.getLogger("ftray")
-        logger.handlers, logger.propagate = [LogHandler(self._on_log)], False
+        logger.handlers = [LogHandler(self._on_log)]
+        logger.propagate = False
         logger.setLevel(logging.WARNING)
 
         adopt(program)
@@ -144,7 +146,8 @@ class Run:
             cluster.home.machine, folder, dict(order.downloads), lambda name: recorder.add("checkpoints", name)
         )
         self._sessions = Sessions(cluster, self._injector, order, self._refuse, self._checkpoints.simulated)
-        on_write, on_change = self._guarded(self._calls.on_write), self._guarded(recorder.changes)
+        on_write = self._guarded(self._calls.on_write)
+        on_change = self._guarded(recorder.changes)
         self._files = Files(folder, (root, self._alias), on_write, on_change)
         refusals.install(self._refuse)
         self._debugger = (
@@ -154,10 +157,12 @@ class Run:
 
         self._driver = Driver(program)
         self._process = process = cluster.home.machine.spawn("driver", self._drive)
-        self._stdout, self._stderr = _Output(self._transcript), _Output(self._transcript)
+        self._stdout = _Output(self._transcript)
+        self._stderr = _Output(self._transcript)
         process.install(self._stdout, 1)
         process.install(self._stderr, 2)
-        process.import_path, process.cwd = list(program.import_path), f"{self._alias}/work"
+        process.import_path = list(program.import_path)
+        process.cwd = f"{self._alias}/work"
 
     def _urandom(self, size: int) -> bytes:
         """What is typed in a debugger must not change the program's numbers."""
@@ -195,10 +200,12 @@ class Run:
     # --- the main loop ------------------------------------------------------------------------------------------------
 
     def run(self) -> Outcome:
-        sim, steps_max = self._sim, self._order.steps_max or math.inf
+        sim = self._sim
+        steps_max = self._order.steps_max or math.inf
         if self._debugger is not None:
             self._debugger.watch(self._order.breakpoints)
-        collected_steps, collected_ms = 0, 0.0
+        collected_steps = 0
+        collected_ms = 0.0
         while not sim.run(sim.now_ms + TURN_MS, self._has_ended):
             self._files.release_locks_of_the_dead()  # A loss of power reports no exit.
             quiet_ms = sim.now_ms - self._calls.changed_ms
@@ -206,7 +213,8 @@ class Run:
             if sim.steps > collected_steps + COLLECT_EVERY_STEPS or (
                 quiet_ms > QUIET_MS and collected_ms < self._calls.changed_ms
             ):
-                collected_steps, collected_ms = sim.steps, sim.now_ms
+                collected_steps = sim.steps
+                collected_ms = sim.now_ms
                 gc.collect()
             if sim.steps > steps_max:
                 self._report_hang("it went on for far longer than without faults")
@@ -255,7 +263,10 @@ class Run:
 
     def _watch_real_time(self) -> None:
         limit_s = self._order.cpu_limit_s
-        self._cpu_s, self._blocked, self._checked_steps, self._checks_left = 0.0, 0, -1, 1
+        self._cpu_s = 0.0
+        self._blocked = 0
+        self._checked_steps = -1
+        self._checks_left = 1
         signal.signal(signal.SIGPROF, self._on_cpu_limit)
         signal.signal(signal.SIGALRM, self._on_alarm)
         signal.setitimer(signal.ITIMER_PROF, limit_s, 0.2)
@@ -270,7 +281,8 @@ class Run:
             return
         why = f"stopped after {self._order.cpu_limit_s:g} s of CPU time"
         # A thread that has had the CPU since the last check has not waited in between.
-        computes, self._checked_steps = self._checked_steps == self._sim.steps, self._sim.steps
+        computes = self._checked_steps == self._sim.steps
+        self._checked_steps = self._sim.steps
         if self._checks_left:
             self._checks_left -= 1
             return
@@ -291,7 +303,8 @@ class Run:
             self._refuse(f"this call cannot be simulated, because it waits for something real:\n{stack}")
 
     def _on_pause(self, paused: bool) -> None:
-        self._clocks.stopped, self._files.watching = paused, not paused
+        self._clocks.stopped = paused
+        self._files.watching = not paused
         stand_ins.real("signal.setitimer")(signal.ITIMER_PROF, 0)
         stand_ins.real("signal.setitimer")(signal.ITIMER_REAL, 0)
         if paused:
@@ -303,7 +316,8 @@ class Run:
     def _on_machine(self, machine: Machine) -> None:
         first = virtual.PIDS_PER_MACHINE * (len(self._cluster.machines) % 400)
         machine.pids = itertools.count(first + 37 * self._order.seed % 1000)  # As real ones, they vary between runs.
-        machine.on_exit, machine.on_stderr = self._on_exit, self._on_stderr
+        machine.on_exit = self._on_exit
+        machine.on_stderr = self._on_stderr
 
     def _on_stderr(self, process: Process, data: bytes) -> None:
         if process is not self._process and process not in self._calls.workers:
@@ -330,7 +344,10 @@ class Run:
         return data.decode("utf-8", "replace").replace(f"{self._folder.path}/", "").replace(self._root, self._alias)
 
     def _finish(self) -> Outcome:
-        outcome, program, triggers, sim = self._outcome, self._order.program, self._triggers, self._sim
+        outcome = self._outcome
+        program = self._order.program
+        triggers = self._triggers
+        sim = self._sim
         self._files.watching = False
         aliases = (self._root,)
         output = ADDRESS.sub("0x", self._stdout.data.decode("utf-8", "replace") + self._driver.value_text)
@@ -340,24 +357,30 @@ class Run:
         paths = [msgspec.structs.replace(each, what=each.what.replace(self._alias, self._root)) for each in facts]
         written = self._written.read(paths, program.compare, program.ignore, aliases)
         outcome.observation = Observation(
-            exit_code=status, output=content_of(output, ignore=program.ignore, aliases=aliases),
+            exit_code=status,
+            output=content_of(output, ignore=program.ignore, aliases=aliases),
             errors=ADDRESS.sub("0x", self._text(self._stderr.data[-TAIL_BYTES:])),
             files=compared_files.read(program.compare, self._folder.path, ignore=program.ignore, aliases=aliases),
-            duration_s=sim.now_ms / 1000.0 - 1.0, hang=tuple(self._hang),
-            log=log_of([log.encode()], ignore=program.ignore, aliases=aliases), facts=facts,
+            duration_s=sim.now_ms / 1000.0 - 1.0,
+            hang=tuple(self._hang),
+            log=log_of([log.encode()], ignore=program.ignore, aliases=aliases),
+            facts=facts,
             written={name.replace(f"{self._root}/tmp", "$TMPDIR"): each for name, each in written.items()},
-        )  # fmt: skip
-        outcome.transcript, outcome.value = (
-            self._text(self._transcript[self._shown :][-TAIL_BYTES:]),
-            self._driver.value,
         )
+        outcome.transcript = self._text(self._transcript[self._shown :][-TAIL_BYTES:])
+        outcome.value = self._driver.value
         outcome.excuse = triggers.excuse or (self._driver.excuse if triggers.fired else "")
         outcome.fired, outcome.hits = [x.fault for x in triggers.fired], [x.blamed() for x in triggers.fired]
-        outcome.story, outcome.spared, outcome.usage = triggers.story(), list(triggers.spared), self._calls.usage
-        outcome.libraries, outcome.cluster = self._imports.libraries(), self._sessions.description
-        outcome.overwritten, outcome.outside = tuple(self._files.overwritten), tuple(self._files.outside)
+        outcome.story = triggers.story()
+        outcome.spared = list(triggers.spared)
+        outcome.usage = self._calls.usage
+        outcome.libraries = self._imports.libraries()
+        outcome.cluster = self._sessions.description
+        outcome.overwritten = tuple(self._files.overwritten)
+        outcome.outside = tuple(self._files.outside)
         outcome.urls = tuple(self._checkpoints.urls)
-        outcome.log, outcome.steps = list(sim.log)[-LOG_LINES:], sim.steps
+        outcome.log = list(sim.log)[-LOG_LINES:]
+        outcome.steps = sim.steps
         seen = (sim.trace, sim.now_ms, status, outcome.observation.output, sorted(outcome.observation.files.items()))
         outcome.trace = hashlib.blake2b(repr(seen).encode(), digest_size=16).hexdigest()
         outcome.cpu_s = stand_ins.real("time.process_time")()

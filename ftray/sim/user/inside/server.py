@@ -24,7 +24,8 @@ from ftray.sim.user.records import ALIAS, Order, Outcome
 
 def serve() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    sock, root = socket.socket(fileno=int(sys.argv[1])), sys.argv[2]
+    sock = socket.socket(fileno=int(sys.argv[1]))
+    root = sys.argv[2]
     sock.set_inheritable(False)
     from ftray.sim.cluster import isolation
     from ftray.sim.user.inside import run, stand_ins  # noqa: F401

@@ -24,7 +24,8 @@ from ftray.sim.cluster.nodes import TOKEN, Host, SimCluster
 from ftray.sim.user.records import Order
 from ftray.wire.domains import MARKET_LABEL, SPOT
 
-NODES, NUM_CPUS = 2, 4
+NODES = 2
+NUM_CPUS = 4
 STORE_BYTES = 1 << 30
 POLL_S = 0.002
 _RESOURCES = ("num_cpus", "num_gpus", "resources")
@@ -34,9 +35,13 @@ class Sessions:
     """`refuse` ends the run with a message. `directory` gives the simulated place of a checkpoint directory."""
 
     def __init__(
-        self, cluster: SimCluster, injector: Injector, order: Order, refuse: Callable[[str], None],
+        self,
+        cluster: SimCluster,
+        injector: Injector,
+        order: Order,
+        refuse: Callable[[str], None],
         directory: Callable[[str], str],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._directory = directory
         self.description = "no cluster"
         self._cluster = cluster
@@ -46,7 +51,8 @@ class Sessions:
         self._refuse = refuse
         self._settings = {**cluster.home.spec.config, "verify_read_only": 1}
         self._started = 0
-        signature, pack = inspect.signature(lifecycle._begin), packaging.pack_environment
+        signature = inspect.signature(lifecycle._begin)
+        pack = packaging.pack_environment
         vars(lifecycle).update(
             _begin=lambda *args, **kwargs: self._begin(**signature.bind(*args, **kwargs).arguments),
             _start_session=lambda *args, **kwargs: refuse(
@@ -56,10 +62,16 @@ class Sessions:
         vars(packaging).update(pack_environment=lambda core, own: pack(core, self._simulated_environment(own)))
 
     def _begin(
-        self, address: str | None, new_node: Mapping[str, Any], namespace: str, log_to_driver: bool,
-        runtime_env: Mapping[str, Any] | None, system_config: Mapping[str, Any] | None,
-        checkpoint_dir: str, **others: Any,
-    ) -> lifecycle.Session:  # fmt: skip
+        self,
+        address: str | None,
+        new_node: Mapping[str, Any],
+        namespace: str,
+        log_to_driver: bool,
+        runtime_env: Mapping[str, Any] | None,
+        system_config: Mapping[str, Any] | None,
+        checkpoint_dir: str,
+        **others: Any,
+    ) -> lifecycle.Session:
         check_new_node(new_node)
         if runtime_env is not None:
             runtime_env = check_environment(self._simulated_environment(runtime_env))
@@ -78,16 +90,20 @@ class Sessions:
         return session
 
     def _start_cluster(self, wanted: Mapping[str, Any], states_resources: bool) -> None:
-        cluster, program, head = self._cluster, self._program, self._cluster.home
+        cluster = self._cluster
+        program = self._program
+        head = self._cluster.home
         count = program.nodes or (1 if states_resources else NODES)
         cpus = next(each for each in (program.num_cpus, wanted["num_cpus"], NUM_CPUS) if each is not None)
         nodes = f"{count} {'spot ' * bool(self._labels)}node{'s' * (count > 1)}"
         self.description = f"a head for the driver, and {nodes} with {cpus:g} CPUs"
         self._started += 1
-        head.spec.config, head.spec.gcs_dir = {**wanted["config"], **self._settings}, f"/gcs{self._started}"
+        head.spec.config = {**wanted["config"], **self._settings}
+        head.spec.gcs_dir = f"/gcs{self._started}"
         cluster.nodes[:] = [cluster.new_host(f"node{x + 1}", cpus, dict(wanted["resources"])) for x in range(count)]
         for host in cluster.nodes:
-            host.spec.num_gpus, host.spec.labels = wanted["num_gpus"] or 0, {**(wanted["labels"] or {}), **self._labels}
+            host.spec.num_gpus = wanted["num_gpus"] or 0
+            host.spec.labels = {**(wanted["labels"] or {}), **self._labels}
             host.spec.memory = wanted["memory"] or host.spec.memory
         for group in ([head], cluster.nodes):
             for host in group:

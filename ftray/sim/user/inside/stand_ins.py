@@ -30,7 +30,10 @@ _KEPT = ("posix", "_thread", "_signal", "ftray.system")
 
 class StandIn:
     def __init__(self, module: str, name: str, target: Callable[..., Any]) -> None:
-        self.__module__, self.__name__, self.__qualname__, self.__doc__ = module, name, name, target.__doc__
+        self.__module__ = module
+        self.__name__ = name
+        self.__qualname__ = name
+        self.__doc__ = target.__doc__
         self.real = self.target = target
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:

@@ -22,7 +22,8 @@ from ftray.sim.kernel.processes import Process
 from ftray.sim.kernel.scheduler import KernelThread, running
 from ftray.sim.user.inside import stand_ins
 
-Thread, Timer = threading.Thread, threading.Timer
+Thread = threading.Thread
+Timer = threading.Timer
 
 
 def install() -> None:
@@ -33,9 +34,11 @@ def install() -> None:
     vars(threading).update(Thread=Thread, Timer=Timer, local=_threading_local.local)
     vars(_thread).update(start_new_thread=threads.start_new_thread)
     stand_ins.point(
-        "threading", get_native_id=system.get_ident, active_count=lambda: len(running.thread.process.threads),
+        "threading",
+        get_native_id=system.get_ident,
+        active_count=lambda: len(running.thread.process.threads),
         enumerate=lambda: [each.handle for each in running.thread.process.threads],
-    )  # fmt: skip
+    )
     for kind in (threads.Lock, threads.RLock):
         copyreg.pickle(kind, _refuse_to_pickle)
     # Executors keep futures and threads in sets, whose order would follow their addresses.

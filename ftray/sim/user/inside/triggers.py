@@ -46,7 +46,8 @@ WHAT_HAPPENS = {
     Kind.PREEMPT_GROUP: "{node} got a notice of 2 s", Kind.PREEMPT_NODES: "{node} got a notice of 2 s",
 }  # fmt: skip
 CONSEQUENCES_MAX = 4
-RECOVERY_MS, SILENCE_RECOVERY_MS = 3_000.0, 15_000.0
+RECOVERY_MS = 3_000.0
+SILENCE_RECOVERY_MS = 15_000.0
 
 
 @dataclass
@@ -71,9 +72,12 @@ class _Fired:
 
 class FaultTriggers:
     def __init__(
-        self, cluster: SimCluster, injector: Injector, faults: Sequence[Trigger],
+        self,
+        cluster: SimCluster,
+        injector: Injector,
+        faults: Sequence[Trigger],
         on_user_process: Callable[[Process], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.fired: list[_Fired] = []
         self.spared: dict[str, None] = {}
         self.excuse = ""
@@ -171,7 +175,8 @@ class FaultTriggers:
         """Whether a worker may have the only record of something, because a lost node had the other."""
         if self._sim.now_ms >= self.recovered_ms or not any(each.hit.node for each in self.fired):
             return False
-        state, core = self.calls.workers[process], dict(self._cluster.cores()).get(process)
+        state = self.calls.workers[process]
+        core = dict(self._cluster.cores()).get(process)
         if state.creation is not None and state.creation.durable:
             return state.actor_id not in self._held_state(self._cluster.hosts)
         return core is not None and bool(core.runtime.table.borrowers())
@@ -219,10 +224,12 @@ class FaultTriggers:
             text = f"after {name} had returned"
         else:
             text = {
-                "start": f"just before {name} ran", "ran": f"after {name} had run and before it replied",
-                "write": f"in {name}, {what}", "yield": f"after {name} had yielded {counted(call.yields, 'item')}",
+                "start": f"just before {name} ran",
+                "ran": f"after {name} had run and before it replied",
+                "write": f"in {name}, {what}",
+                "yield": f"after {name} had yielded {counted(call.yields, 'item')}",
                 "during": f"{(self._sim.now_ms - call.started_ms) / 1000.0:.4g} s into {name}",
-            }[fault.moment]  # fmt: skip
+            }[fault.moment]
         return f"{text} ({'the retry of ' * fault.again}call {call.number + 1})"
 
     # --- consequences -------------------------------------------------------------------------------------------------
@@ -238,7 +245,8 @@ class FaultTriggers:
     def _on_start(self, call: Call, process: Process) -> None:
         state = self.calls.workers[process]
         if (actor := state.creation) is not None:
-            earlier, self._actors[state.actor_id] = self._actors.get(state.actor_id, process), process
+            earlier = self._actors.get(state.actor_id, process)
+            self._actors[state.actor_id] = process
             if earlier is not process and (cause := self._cause(earlier)) is not None:
                 how = "with its saved state" if actor.durable else "from `__init__`, without its state"
                 cause.restarts[f"`{actor.class_name}` restarted {how}"] = None

@@ -72,16 +72,22 @@ class Clocks:
             return self.wall() if clock == time.CLOCK_REALTIME else self.monotonic()
 
         clocks: dict[str, Callable[..., float]] = {
-            "time": self.wall, "monotonic": self.monotonic, "perf_counter": self.monotonic, "process_time": self.cpu,
-            "thread_time": self.cpu, "clock_gettime": by_id,
-        }  # fmt: skip
+            "time": self.wall,
+            "monotonic": self.monotonic,
+            "perf_counter": self.monotonic,
+            "process_time": self.cpu,
+            "thread_time": self.cpu,
+            "clock_gettime": by_id,
+        }
         stand_ins.point("time", **clocks, **{f"{name}_ns": _in_nanoseconds(each) for name, each in clocks.items()})
         stand_ins.point("time", **{name: self._with_now(f"time.{name}") for name in ("localtime", "gmtime", "ctime")})
-        strftime, asctime = stand_ins.real("time.strftime"), stand_ins.real("time.asctime")
+        strftime = stand_ins.real("time.strftime")
+        asctime = stand_ins.real("time.asctime")
         stand_ins.point(
-            "time", strftime=lambda form, *when: strftime(form, *(when or [time.localtime()])),
+            "time",
+            strftime=lambda form, *when: strftime(form, *(when or [time.localtime()])),
             asctime=lambda *when: asctime(*(when or [time.localtime()])),
-        )  # fmt: skip
+        )
 
         def now(cls: Any, tz: Any = None) -> Any:
             return cls.fromtimestamp(self.wall(), tz)
@@ -108,7 +114,8 @@ def _set_class_methods(kind: type, *functions: Callable[..., Any]) -> None:
     """Changes a built-in class in place. A subclass would break `isinstance`, `repr` and extension modules."""
     (attributes,) = gc.get_referents(vars(kind))
     for function in functions:
-        function.__module__, function.__qualname__ = kind.__module__, f"{kind.__name__}.{function.__name__}"
+        function.__module__ = kind.__module__
+        function.__qualname__ = f"{kind.__name__}.{function.__name__}"
         attributes[function.__name__] = classmethod(function)
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
 
@@ -157,9 +164,14 @@ def install_processes(machines: list[Machine], on_exit: Callable[[Process], None
         return function
 
     stand_ins.point(
-        "os", getpid=lambda: system.getpid() + PID_OFFSET, getppid=lambda: system.getppid() + PID_OFFSET, kill=kill,
-        killpg=lambda group, signum: system.killpg(group % PID_OFFSET, signum), _exit=exit_now,
-        abort=lambda: running.thread.process.terminate(-signal.SIGABRT), write=write,
-    )  # fmt: skip
+        "os",
+        getpid=lambda: system.getpid() + PID_OFFSET,
+        getppid=lambda: system.getppid() + PID_OFFSET,
+        kill=kill,
+        killpg=lambda group, signum: system.killpg(group % PID_OFFSET, signum),
+        _exit=exit_now,
+        abort=lambda: running.thread.process.terminate(-signal.SIGABRT),
+        write=write,
+    )
     stand_ins.point("atexit", register=register, unregister=system.cancel_at_exit)
     os.register_at_fork = system.register_at_fork

@@ -21,7 +21,9 @@ from ftray.sim.kernel.processes import Process
 from ftray.sim.user.inside.calls import Calls
 from ftray.worker.runtime.waiting import block
 
-FRAMES_MAX, STACKS_MAX, WAITS_MAX = 6, 8, 4
+FRAMES_MAX = 6
+STACKS_MAX = 8
+WAITS_MAX = 4
 _RUNTIME = ("ftray.wire.", "ftray.worker.", "ftray.raylet.", "ftray.durable.", "ftray.succession.", "ftray.memory.")
 
 

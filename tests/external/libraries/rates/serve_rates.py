@@ -24,7 +24,8 @@ class Nothing:
 
 async def figures(name, connect):
     """Each caller sends its next request when it has the answer to the last."""
-    began, latencies = time.perf_counter() + WARM_UP_S, []
+    began = time.perf_counter() + WARM_UP_S
+    latencies = []
 
     async def caller():
         request = await connect()

@@ -61,7 +61,8 @@ class Nodes:
     @contextlib.contextmanager
     def on_request(self, marker: Path, notice_s: float = 0) -> Iterator[None]:
         """Replaces the node of the first worker that calls `request_fault(marker)` during the block."""
-        ended, struck = threading.Event(), []
+        ended = threading.Event()
+        struck = []
 
         def watch() -> None:
             while not ended.wait(0.02):
@@ -117,7 +118,8 @@ def crash_once(marker: Path) -> None:
 
 def main(program: dict[str, object]) -> None:
     cases = {name.removeprefix("case_"): case for name, case in program.items() if name.startswith("case_")}
-    nodes, failures = Nodes(), []
+    nodes = Nodes()
+    failures = []
     try:
         nodes.connect()
         for name in sys.argv[1:] or cases:

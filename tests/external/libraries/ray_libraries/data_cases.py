@@ -33,7 +33,8 @@ def case_files(nodes, folder):
 
 class Add:
     def __init__(self, amount, fault=None):
-        self.amount, self.fault = amount, fault
+        self.amount = amount
+        self.fault = fault
 
     def __call__(self, batch):
         if self.fault is not None and 500 in batch["id"]:

@@ -57,7 +57,8 @@ def controller():
 @contextlib.contextmanager
 def load(request, threads=2):
     """Calls `request` over and over during the block. Gives a count of its results and of its errors' texts."""
-    outcomes, ended = Counter(), threading.Event()
+    outcomes = Counter()
+    ended = threading.Event()
 
     def repeat():
         while not ended.wait(0.02):
@@ -323,7 +324,8 @@ def case_killed_heads_with_the_controller(nodes, folder):
         for index in (cluster.leader(), None, None):
             before = controller()["node_id"]
             index = [head.node_id for head in cluster.heads].index(before) if index is None else index
-            killed, began = cluster.heads[index].node_id, time.monotonic()
+            killed = cluster.heads[index].node_id
+            began = time.monotonic()
             cluster.kill_head(index)
             until(lambda killed=killed: controller()["node_id"] != killed, "the controller is on a live head")
             print(

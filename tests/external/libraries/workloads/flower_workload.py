@@ -66,7 +66,8 @@ def client_of(context):
     return Client(int(context.node_config["partition-id"])).to_client()
 
 
-strategy, config = Recording(), ServerConfig(num_rounds=STEPS * probe.rounds)
+strategy = Recording()
+config = ServerConfig(num_rounds=STEPS * probe.rounds)
 resources = {"num_cpus": 1, "num_gpus": 0.0}
 if sys.argv[1:] == ["legacy"]:
     start_simulation(

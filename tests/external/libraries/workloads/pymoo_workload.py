@@ -22,7 +22,9 @@ class Oscillator(ElementwiseProblem):
     def _evaluate(self, x, out):
         self.visit()
         stiffness, damping = map(float, x)
-        position, speed, error = 1.0, 0.0, 0.0
+        position = 1.0
+        speed = 0.0
+        error = 0.0
         for _ in range(10_000):
             speed -= 0.001 * (stiffness * position + damping * speed)
             position += 0.001 * speed

@@ -32,7 +32,9 @@ def descend(model, x, average=lambda gradient: gradient):
 @ray.remote(num_cpus=1)
 class Trainer:
     def __init__(self, rank, size):
-        self.rank, self.size, self.model = rank, size, new_model()
+        self.rank = rank
+        self.size = size
+        self.model = new_model()
 
     def listen(self):
         host = ray.util.get_node_ip_address()
@@ -67,13 +69,16 @@ def start_trainers():
 
 
 def train():
-    weights, epoch, failures = new_model().state_dict(), 0, 0
+    weights = new_model().state_dict()
+    epoch = 0
+    failures = 0
     while epoch < EPOCHS:
         try:
             ray.get([trainer.load.remote(weights) for trainer in trainers])
             for batch in map(ray.put, batches):
                 ray.get([trainer.step.remote(batch, epoch) for trainer in trainers])
-            weights, epoch = ray.get(trainers[0].weights.remote()), epoch + 1
+            weights = ray.get(trainers[0].weights.remote())
+            epoch = epoch + 1
         except ray.exceptions.RayError:
             failures += 1
             if failures > probe.faulty:
