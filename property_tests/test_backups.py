@@ -38,7 +38,7 @@ class Owner:
     def submit(self, max_retries=None, num_returns=1):
         budgets = (3, 100) if max_retries is None else (max_retries, None)
         task = TaskRecord(
-            b"%d" % next(self.ids), self.function, num_returns, budgets[0], holds=(b"x",), cls=self.cls,
+            b"%d" % next(self.ids), self.function, num_returns, budgets[0], pinned_ids=(b"x",), cls=self.cls,
             solo=max_retries == 0, node_retries_left=budgets[1],
         )  # fmt: skip
         self.limits[task] = max_retries
@@ -76,7 +76,7 @@ class Owner:
         self.push()
 
     def end(self, task, outcome):
-        assert task not in self.outcomes and task.holds == (b"x",)
+        assert task not in self.outcomes and task.pinned_ids == (b"x",)
         self.outcomes[task] = outcome
         if outcome != "abandoned":
             self.dispatcher.tasks.move(task, ENDED)

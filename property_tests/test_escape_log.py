@@ -98,10 +98,10 @@ class Records(RuleBasedStateMachine):
 
     @rule(arguments=picks, retries=st.sampled_from((0, 3)))
     def submit(self, arguments, retries):
-        task = TaskRecord(self.new_id(), FunctionInfo(b"f", "f"), 1, retries, holds=tuple(self.some(arguments)))
+        task = TaskRecord(self.new_id(), FunctionInfo(b"f", "f"), 1, retries, pinned_ids=tuple(self.some(arguments)))
         task.cls = self.cls
         self.tasks[task.task_id] = task
-        self.table.add_submitted(task.holds)
+        self.table.add_submitted(task.pinned_ids)
         self.table.add_owned(object_id := return_id(task.task_id, 0))
         self.held.append(object_id)
 
@@ -120,7 +120,7 @@ class Records(RuleBasedStateMachine):
             self.escaped_objects_can_be_rebuilt()
             if outcome == "large":
                 self.references.remember(task, [object_id], ALL_RETURNS)
-        self.table.remove_submitted(task.holds)
+        self.table.remove_submitted(task.pinned_ids)
         self.send()
 
     @rule(positions=picks)
@@ -151,7 +151,7 @@ class Records(RuleBasedStateMachine):
         def check_task(task_id):
             task = tasks[task_id]
             assert task.last_attempt >= SKIPPED
-            for object_id in task.holds:
+            for object_id in task.pinned_ids:
                 check(object_id)
             for object_id in task.needs:
                 check_task(object_id[:16])
@@ -168,7 +168,7 @@ class Records(RuleBasedStateMachine):
             ):
                 assert object_id in tasks[task_id].held
                 if (running := self.tasks.get(task_id)) is not None and running.retries_left:
-                    assert tasks[task_id].holds == running.holds
+                    assert tasks[task_id].pinned_ids == running.pinned_ids
                 check_task(task_id)
 
         for object_id in self.escaped:

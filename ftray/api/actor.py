@@ -242,7 +242,7 @@ class ActorClass(Makes[T, P]):
                 FunctionInfo(b"", f"{facts.class_name} {register.name}"),
                 1,
                 0,
-                holds=holds,
+                pinned_ids=holds,
                 deps=deps,
                 parent_id=context.task_id,
                 method="__init__",

@@ -41,7 +41,7 @@ class _Kept:
 
     def __init__(self, call: Call, objects: list[bytes], stored: dict[bytes, int], held_bytes: int) -> None:
         self.call = copy(call)
-        self.call.task = call.task.for_lineage(call.task.holds)
+        self.call.task = call.task.for_lineage(call.task.pinned_ids)
         self.objects = set(objects)
         self.stored = stored
         """The sizes of its large arguments."""
@@ -68,14 +68,14 @@ class Repairs:
         if not self._runtime.endpoint:  # Local mode verifies values when it finds them.
             return
         entries = self._runtime.entries
-        stored = {x: found.size for x in call.task.holds if (found := location_of(entries.get(x))) is not None}
+        stored = {x: found.size for x in call.task.pinned_ids if (found := location_of(entries.get(x))) is not None}
         added_bytes = sum(size for x, size in stored.items() if x not in self._keepers)
         held_bytes = added_bytes if ran else 0
         has_room = self._held_bytes + held_bytes <= self._spares.room_bytes()
         if held_bytes and (objects[0] in self._spares.held or not has_room):
             return
         self.kept[call.task.task_id] = _Kept(call, objects, stored, held_bytes)
-        self._runtime.table.add_submitted(call.task.holds)
+        self._runtime.table.add_submitted(call.task.pinned_ids)
         self._keepers.update(stored.keys())
         self._size_bytes += CALL_BYTES + len(call.payload) + added_bytes
         self._held_bytes += held_bytes
@@ -97,7 +97,7 @@ class Repairs:
                 del self._keepers[object_id]
                 self._size_bytes -= size
         self._held_bytes -= kept.held_bytes
-        self._runtime.table.remove_submitted(kept.call.task.holds)
+        self._runtime.table.remove_submitted(kept.call.task.pinned_ids)
 
     def recompute(self, object_id: bytes, insists: bool, run: Callable[[Call], None], reply: Reply) -> None:
         """Runs the object's call again, as a new task, once for all its results."""

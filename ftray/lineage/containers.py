@@ -57,7 +57,7 @@ class Containers:
         holds: Counter[bytes] = Counter()
         arguments: dict[bytes, set[int]] = {}
         for task in tasks:
-            held = [x for x in task.holds if x in self.known]
+            held = [x for x in task.pinned_ids if x in self.known]
             holds.update(held)
             wanted = set(held)
             for position, object_id in task.deps if held else ():

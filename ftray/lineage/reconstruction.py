@@ -250,7 +250,7 @@ class Reconstruction:
             else:
                 self._on_not_reproduced(object_id, error)
         if run.provisional is not None:
-            holds, task.holds = task.holds, ()
+            holds, task.pinned_ids = task.pinned_ids, ()
             self._table.remove_submitted(holds)
             self._abandon_unneeded(object_id[:16] for object_id in holds)
 
@@ -294,7 +294,7 @@ class Reconstruction:
                 continue
             if not any(map(self._states.is_pending, self.awaited.get(task_id, ()))):
                 self.awaited.pop(task_id, None)
-                left += [object_id[:16] for object_id in run.task.holds]
+                left += [object_id[:16] for object_id in run.task.pinned_ids]
                 self._undo(run)
 
     def _undo(self, run: Rerun) -> None:
@@ -382,7 +382,8 @@ class Reconstruction:
 
     def _refill(self, container_id: bytes, node_id: bytes) -> None:
         """Runs the task of a trimmed container again, unless the reader is only an attempt that no longer counts."""
-        is_needed = any(x[:16] == container_id[:16] for run in self._references.runs.values() for x in run.task.holds)
+        reruns = self._references.runs.values()
+        is_needed = any(x[:16] == container_id[:16] for run in reruns for x in run.task.pinned_ids)
         if is_needed and container_id not in self._stays_trimmed:
             self._mark_lost(container_id, SLICE_TRIMMED)
             if (error := self._reconstruct(container_id, node_id, SLICE_TRIMMED)) is not None:

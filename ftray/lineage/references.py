@@ -106,13 +106,13 @@ class LineageReferences:
         needs: dict[bytes, None] = {}
         kept: list[bytes] = []
         repeatable = may_rerun(record := task.for_lineage(()))
-        for object_id in task.holds if repeatable else ():
+        for object_id in task.pinned_ids if repeatable else ():
             if self._can_reconstruct(object_id):
                 needs[object_id] = None
             else:
                 kept.append(object_id)
         self._table.add_submitted(kept)
-        record.holds = tuple(kept)
+        record.pinned_ids = tuple(kept)
         if not repeatable:
             record.frame = record.args = b""
         former = self._lineage.tasks.get(task.task_id)
@@ -121,7 +121,7 @@ class LineageReferences:
             size += export.take_size()
         gone = self._lineage.keep(task.task_id, record, size, results, needs, yielded)
         if kept and (found := self._lineage.tasks.get(task.task_id)) is not None:
-            found.keeps = record.holds
+            found.keeps = record.pinned_ids
             self.arguments.add(task.task_id, kept)
         if former is not None:
             self.forget((former,))
@@ -146,7 +146,7 @@ class LineageReferences:
             if each.keeps:
                 keeps, each.keeps = each.keeps, ()
                 self.arguments.remove(each.task_id, keeps)
-            holds, each.task.holds = each.task.holds, ()
+            holds, each.task.pinned_ids = each.task.pinned_ids, ()
             if self.on_changed is not None:
                 self.on_changed(each.task_id, holds)
             self._table.remove_submitted(holds)
@@ -155,7 +155,7 @@ class LineageReferences:
         """Takes over the lineage of a former process. The reference table has its holds already."""
         self._lineage.restore(tasks)
         for found in self._lineage.tasks.values():
-            found.keeps = found.task.holds
+            found.keeps = found.task.pinned_ids
             self.arguments.add(found.task_id, found.keeps)
         self._table.effects += map(ReviewLineage, sorted(self._table.watched))
 
@@ -197,14 +197,14 @@ class LineageReferences:
     def pin(self, consumer: LineageEntry, object_ids: Sequence[bytes]) -> None:
         new = [x for x in object_ids if x not in consumer.pins] if consumer.pins else object_ids
         self._table.add_submitted(new)
-        consumer.task.holds = (*consumer.task.holds, *new)
+        consumer.task.pinned_ids = (*consumer.task.pinned_ids, *new)
         consumer.pins = (*consumer.pins, *new)
         if new and self.on_changed is not None:
             self.on_changed(consumer.task_id, ())
 
     def unpin(self, consumer: LineageEntry) -> None:
         pins, consumer.pins = consumer.pins, ()
-        consumer.task.holds = tuple((Counter(consumer.task.holds) - Counter(pins)).elements())
+        consumer.task.pinned_ids = tuple((Counter(consumer.task.pinned_ids) - Counter(pins)).elements())
         self._table.remove_submitted(pins)
 
     def cut(self, found: LineageEntry) -> None:
@@ -228,11 +228,11 @@ class LineageReferences:
 
     def begin(self, found: LineageEntry, provisional: bytes | None) -> TaskRecord:
         """Returns the record to submit. The producers of its freed arguments must be running."""
-        task: TaskRecord = replace(found.task, holds=(*found.task.holds, *found.needs), rerun=True)
+        task: TaskRecord = replace(found.task, pinned_ids=(*found.task.pinned_ids, *found.needs), rerun=True)
         task.spend_node_retry()
         found.runs = True
         self.runs[task.task_id] = Rerun(task, found.yielded, provisional)
-        self._hold(task.holds)
+        self._hold(task.pinned_ids)
         return task
 
     def end(self, run: Rerun) -> None:
@@ -240,7 +240,7 @@ class LineageReferences:
         task = run.task
         del self.runs[task.task_id]
         if (found := self._lineage.tasks.get(task.task_id)) is not None:
-            found.task = task.for_lineage(found.task.holds)
+            found.task = task.for_lineage(found.task.pinned_ids)
             self.forget(self._lineage.ran(task.task_id))
 
     def undo(self, run: Rerun) -> None:
@@ -249,7 +249,7 @@ class LineageReferences:
         if not task.pushed:
             task.refund_node_retry()
         self.end(run)
-        holds, task.holds = task.holds, ()
+        holds, task.pinned_ids = task.pinned_ids, ()
         self._table.remove_submitted(holds)
 
     def waive_reruns(self) -> list[bytes]:
@@ -295,7 +295,7 @@ class LineageReferences:
                 wanted.setdefault(consumer, []).append(object_id)
         for consumer, object_ids in wanted.items():
             self._hold(object_ids)
-            consumer.task.holds = (*consumer.task.holds, *object_ids)
+            consumer.task.pinned_ids = (*consumer.task.pinned_ids, *object_ids)
             loss.retained.setdefault(consumer, []).extend(object_ids)
             if self.on_changed is not None:
                 self.on_changed(consumer.task_id, ())
@@ -314,7 +314,7 @@ class LineageReferences:
 
     def _release(self, consumer: LineageEntry, inputs: Sequence[bytes]) -> None:
         if self._is_current(consumer):
-            consumer.task.holds = tuple((Counter(consumer.task.holds) - Counter(inputs)).elements())
+            consumer.task.pinned_ids = tuple((Counter(consumer.task.pinned_ids) - Counter(inputs)).elements())
             self._table.remove_submitted(inputs)
 
     def _is_current(self, found: LineageEntry) -> bool:

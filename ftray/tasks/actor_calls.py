@@ -160,7 +160,7 @@ class ActorCalls:
             self.queue
             or task.deps_left
             or task.group
-            or task.held
+            or task.awaits_commit
             or not self.live
             or len(self.inflight) - self.grouped >= self.inflight_max
         ):
@@ -221,7 +221,7 @@ class ActorCalls:
     def _front(self, queue: deque[TaskRecord]) -> TaskRecord | None:
         while queue:
             state = queue[0].state
-            if state is WAITING or (state is QUEUED and queue[0].held):
+            if state is WAITING or (state is QUEUED and queue[0].awaits_commit):
                 return None
             if self.cut_off and state is QUEUED and not self._use_turn(queue[0]):
                 return None

@@ -127,7 +127,7 @@ class TaskOrder:
         tasks = self._dispatcher.tasks.by_id
         found = [task]
         for each in found:
-            for object_id in islice(each.holds, AWAITED_MAX - len(found)):
+            for object_id in islice(each.pinned_ids, AWAITED_MAX - len(found)):
                 producer = tasks.get(object_id[:16])
                 if producer is not None and producer.state in _UNSTARTED and producer not in found:
                     found.append(producer)

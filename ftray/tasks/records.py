@@ -78,7 +78,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     num_returns: int
     retries_left: int
     retry_exceptions: Any = False
-    holds: tuple[bytes, ...] = ()
+    pinned_ids: tuple[bytes, ...] = ()
     """Object ids that this task keeps alive until it ends."""
     args: bytes = b""
     deps: tuple[tuple[Position, bytes], ...] = ()
@@ -125,7 +125,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     """Attempts that were sent to a worker which died before it started them."""
     key: bytes = b""
     """For a call between durable actors: see `PushActorTask.key`."""
-    held: bool = False
+    awaits_commit: bool = False
     """It may not be sent before its durable caller's next commit (`outgoing_calls.py`), or its error's receipt."""
     state: TaskState = NEW
     """Only `TaskTable` changes it."""
@@ -153,11 +153,11 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
         """How many objects it may store, with its container. Negative for a generator."""
         return self.num_returns + (self.slices != 0)
 
-    def for_lineage(self, holds: tuple[bytes, ...]) -> TaskRecord:
+    def for_lineage(self, pinned_ids: tuple[bytes, ...]) -> TaskRecord:
         """A copy with the arguments, budgets and attempt numbers, but without the state of this run."""
         copy = msgspec.structs.replace(
             self,
-            holds=holds,
+            pinned_ids=pinned_ids,
             deps_left=0,
             original=None,
             pushed=False,

@@ -103,13 +103,13 @@ class Backups:
 
     def _open(self, lease: Lease, task: TaskRecord, speculative: bool) -> Race:
         race = self.races[task.task_id] = Race(task, speculative)
-        race.running[lease] = lease.inflight[task.task_id] = replace(task, original=task, holds=())
+        race.running[lease] = lease.inflight[task.task_id] = replace(task, original=task, pinned_ids=())
         self._tasks.move(task, RACING)
         return race
 
     def _queue(self, race: Race, cls: ClassQueue) -> None:
         task = race.task
-        race.queued = replace(task, original=task, holds=(), cls=cls, solo=task.solo or cls.speculative, state=NEW)
+        race.queued = replace(task, original=task, pinned_ids=(), cls=cls, solo=task.solo or cls.speculative, state=NEW)
         self._dispatcher.enqueue_first(race.queued)
 
     def _review(self, race: Race) -> None:

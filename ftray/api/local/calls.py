@@ -65,8 +65,8 @@ class LocalSubmitter(TaskSubmitter):
                 core.streams.open(task)
             for index in range(task.num_returns):
                 core.runtime.table.add_owned(return_id(task.task_id, index))
-            if task.holds:
-                core.runtime.table.add_submitted(task.holds)
+            if task.pinned_ids:
+                core.runtime.table.add_submitted(task.pinned_ids)
             core.runtime.tick_soon()
         try:
             yield

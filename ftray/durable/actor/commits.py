@@ -62,7 +62,7 @@ class Committer:
         self._staged: list[Call] = []
         self._dropped: list[Any] = []
         """References that the next record no longer names."""
-        self._when_held: list[Callable[[], None]] = []
+        self._commit_callbacks: list[Callable[[], None]] = []
         self.resends = AwaitedResends(runtime, receiver, gcs, self._answer)
         self._awaited = self.resends.by_key
         self._due = False
@@ -121,9 +121,9 @@ class Committer:
 
     # --- staging -----------------------------------------------------------------------------------------------------
 
-    def when_held(self, callback: Callable[[], None]) -> None:
+    def on_committed(self, callback: Callable[[], None]) -> None:
         """Calls back when the next commit is held, before its replies are sent."""
-        self._when_held.append(callback)
+        self._commit_callbacks.append(callback)
 
     def stage(self, calls: Iterable[Call]) -> None:
         """Stores the replies of calls whose effect is in the log, and commits."""
@@ -174,13 +174,13 @@ class Committer:
         if not self._due:
             self._sent, self._staged, self._sent_s = self._staged, [], system.monotonic()
             dropped, self._dropped = self._dropped, []
-            callbacks, self._when_held = self._when_held, []
+            callbacks, self._commit_callbacks = self._commit_callbacks, []
             record = self._log.take_record(STATE_BYTES_MAX + self._log.tables_bytes - self._held.size_bytes)
             self._send(record, partial(self._on_held, dropped, callbacks))
             self._runtime.reactor.flush_dirty()
 
     def on_review(self, owner: PeerHello, object_ids: list[bytes]) -> None:
-        self.when_held(partial(self._kept.remove_unused, owner, object_ids))
+        self.on_committed(partial(self._kept.remove_unused, owner, object_ids))
         self.commit()
 
     def _send(self, record: tuple[bytes, bool], on_held: Callable[[], None]) -> None:

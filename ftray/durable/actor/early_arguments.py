@@ -31,7 +31,7 @@ class EarlyArguments:
         """Calls `send` when the next commit is held, and the objects would survive this process."""
         self._refs.update(refs_by_call)
         self._kept.add([ref for refs in refs_by_call.values() for ref in refs])
-        self._commits.when_held(lambda: self._kept.when_confirmed(send))
+        self._commits.on_committed(lambda: self._kept.when_confirmed(send))
 
     def on_ended(self, task_id: bytes) -> None:
         if refs := self._refs.pop(task_id, None):

@@ -95,7 +95,7 @@ class CallMatcher:
 
     def match(self, task: TaskRecord, payload: bytes) -> None:
         """Gives a new call the key of the same earlier one, or notes those that it may turn out to repeat."""
-        holds = task.holds[:-1]  # not the handle
+        holds = task.pinned_ids[:-1]  # not the handle
         call = _Call(task, payload, len(holds), self._origins.sources_of(holds))
         candidates = self._claim_or_list(call) if self._logic.earlier else []
         if holds:
@@ -232,7 +232,7 @@ class CallMatcher:
         """Calls `send` when a held commit has the call's values and its final key."""
         self.to_examine.remove(task_id)
         if (call := self.calls.get(task_id)) is None:
-            self._commits.when_held(send)
+            self._commits.on_committed(send)
             self._commits.commit()
         else:
             call.send = send
@@ -267,7 +267,7 @@ class CallMatcher:
     def _record_again(self, call: _Call) -> None:
         changed = self._logic.update_early(call.task.task_id, self.describe(call.task, call.payload))
         if call.send is not None:
-            self._commits.when_held(call.send)
+            self._commits.on_committed(call.send)
         elif not changed:
             return
         call.send = None

@@ -116,7 +116,7 @@ class Origins:
         run = self._run
         puts: list[ObjectRef[Any]] = []
         run.queued_bytes += CALL_BYTES + len(payload)
-        for object_id in task.holds:
+        for object_id in task.pinned_ids:
             if object_id.endswith(PUT_INDEX) and self._is_new_put(object_id):
                 entry = self._runtime.entries[object_id]
                 entry.local += 1
@@ -125,7 +125,7 @@ class Origins:
                     run.queued_bytes += location.size
                 elif isinstance(entry.value, bytes):
                     run.queued_bytes += len(entry.value)
-        run.queue.append(_Submission(task, payload, task.holds, puts, actor_options))
+        run.queue.append(_Submission(task, payload, task.pinned_ids, puts, actor_options))
         self.in_use = True
         if run.queued_bytes > QUEUED_BYTES_MAX:
             run.queued_bytes = 0

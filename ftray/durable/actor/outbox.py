@@ -60,7 +60,7 @@ class Submitted:
         self.owner = owner
         """The process that has submitted it, and its endpoint."""
         self.refs = refs
-        """To `task.holds`. The callee's handle among them keeps the channel open for the acknowledgement."""
+        """To `task.pinned_ids`. The callee's handle among them keeps the channel open for the acknowledgement."""
         self.former: tuple[Ref, ...] = ()
         """Its task ids and owners in earlier incarnations."""
         self.former_results: list[ObjectRef[Any]] = []
@@ -116,7 +116,7 @@ class Outbox:
         self._held_since_s: float | None = None
         """When the running method made its first call."""
         self._is_staging = self._hold_timer = self._review_timer = self._warned = False
-        commits.when_held(self._on_confirmed)
+        commits.on_committed(self._on_confirmed)
 
     def _on_confirmed(self) -> None:
         self.confirmed = True
@@ -132,8 +132,8 @@ class Outbox:
         if task.key:  # it is restored
             return
         task.key = task.task_id
-        task.held = True
-        if len(task.holds) > 1 or self.logic.earlier:
+        task.awaits_commit = True
+        if len(task.pinned_ids) > 1 or self.logic.earlier:
             self._matcher.match(task, payload)
 
     def on_submitted(self, task: TaskRecord, payload: bytes) -> None:
@@ -148,9 +148,9 @@ class Outbox:
             self._request_staging()
 
     def outgoing(self, task: TaskRecord, payload: bytes) -> Outgoing[Submitted]:
-        for object_id in task.holds:
+        for object_id in task.pinned_ids:
             self._runtime.table.add_local(object_id)
-        refs: list[ObjectRef[Any]] = [ObjectRef(x, self._objects) for x in task.holds]
+        refs: list[ObjectRef[Any]] = [ObjectRef(x, self._objects) for x in task.pinned_ids]
         item = Submitted(task, payload, refs, (self._runtime.worker_id, self._runtime.endpoint))
         actor_id = b"" if task.actor is None else task.actor.actor_id
         call = Outgoing(task.task_id, task.key, actor_id, len(payload), task.num_returns >= 0, item)
@@ -184,7 +184,7 @@ class Outbox:
         answer = Answer()
         with self._runtime.lock:
             self._log.children.set(actor_id, name.encode())
-            self._commits.when_held(partial(answer.give, None))
+            self._commits.on_committed(partial(answer.give, None))
             self._commits.commit()
             if not self.running:
                 self._request_staging()
@@ -320,7 +320,7 @@ class Outbox:
         refs = [ref for call in plan.finished if call.task_id in recorded for ref in call.item.refs]
         step = self.logic.stage(plan, _describe, self._functions.code_to_save)
         self._commits.release(self._references.remove(refs))
-        self._commits.when_held(partial(self._on_held, step))
+        self._commits.on_committed(partial(self._on_held, step))
         for call in (*plan.recorded, *plan.unrecorded):
             call.item.payload = b""
         self._warn_of_limit()
@@ -366,7 +366,7 @@ class Outbox:
             if call.task_id in self._matcher.to_examine:
                 self._matcher.examine(call.task_id, partial(self._on_held, Step([call])))
             elif task.actor is not None:
-                task.held = False
+                task.awaits_commit = False
                 callees[call.actor_id] = task.actor
             elif task.state is DEFERRED:
                 self._submitter.start(task, call.item.payload)

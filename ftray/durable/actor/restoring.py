@@ -180,7 +180,7 @@ class Restorer:
     def _adopt(self, task: TaskRecord, record: OutgoingCall) -> Outgoing[Submitted]:
         """Makes it an unfinished call of this incarnation, with the present ids of its arguments."""
         holds, is_renamed = self._load_all(record.refs)
-        task.holds = tuple(ref.binary() for ref in holds)
+        task.pinned_ids = tuple(ref.binary() for ref in holds)
         task.deps = tuple((position, self._renamed.get(x, x)) for position, x in task.deps)
         payload, task.args = task.args, b""
         if is_renamed and b"load_ref" in payload:
@@ -218,7 +218,7 @@ class Restorer:
             parent_id=context.task_id,
             created_s=system.wall_time(),
             key=record.key,
-            held=True,
+            awaits_commit=True,
         )
         call = self._adopt(task, record)
         call.item.former = (*record.former, Ref(former.task_id, record.owner, record.endpoint))

@@ -68,7 +68,7 @@ class Receipts:
         if not object_ids:
             self.add(calls, task.task_id, is_urgent)
             return
-        task.held = failed
+        task.awaits_commit = failed
         table = self._runtime.table
         has_handle = calls.handle_id in table.entries
         if has_handle:  # The channel closes with the last handle.
@@ -79,8 +79,8 @@ class Receipts:
             if table.await_registration(object_ids, acknowledge):
                 self._registering.pop(task.task_id, None)
                 self.add(calls, task.task_id, is_urgent)
-                if task.held:
-                    task.held = False
+                if task.awaits_commit:
+                    task.awaits_commit = False
                     self._pump(calls)
                 if has_handle:
                     table.remove_local(calls.handle_id)

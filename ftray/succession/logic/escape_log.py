@@ -263,11 +263,11 @@ class EscapeLog:
             if function_id and function_id not in self._functions and (code := self._owner.function(function_id)):
                 self._functions.add(function_id)
                 self._put(FUNCTION + function_id, code)
-            data = _encode(pack_tasks([each], {x for x in task.holds if self._is_own_handle(x)}))
+            data = _encode(pack_tasks([each], {x for x in task.pinned_ids if self._is_own_handle(x)}))
             self.size_bytes += len(data) - self._tasks.get(each.task_id, (0,))[0]
             self._tasks[each.task_id] = len(data), function_id
             self._put(each.task_id, data)
-            left += task.holds
+            left += task.pinned_ids
             tasks += [self._lineage.tasks[x[:16]] for x in each.needs]
         return found is not None
 
@@ -277,7 +277,7 @@ class EscapeLog:
         if task is None or not task.rerun:
             return found
         task = task.original or task
-        record = task.for_lineage(found.task.holds)
+        record = task.for_lineage(found.task.pinned_ids)
         if not task.pushed:
             record.refund_node_retry()
         return msgspec.structs.replace(found, task=record)
@@ -289,11 +289,11 @@ class EscapeLog:
         task = self._owner.unfinished(task_id) if task_id in self._results else None
         if task is None or task.cancelled:
             return None
-        record = (task.original or task).for_lineage(task.holds)
+        record = (task.original or task).for_lineage(task.pinned_ids)
         if not may_rerun(record):  # it only explains the loss
             record.frame = b""
             record.args = b""
-            record.holds = ()
+            record.pinned_ids = ()
         yielded = ALL_RETURNS if task.num_returns >= 0 else Yielded(0, complete=False)
         return LineageEntry(task_id, record, TASK_BYTES + len(record.frame) + len(record.args), (), yielded)
 
@@ -323,7 +323,7 @@ class EscapeLog:
                 if key in self._results.get(key[:16], ()):
                     left.append(key[:16])
             elif key in self._tasks and (each := self._lineage.tasks.get(key) or self._unfinished(key)) is not None:
-                left += [*each.task.holds, *(x[:16] for x in each.needs)]
+                left += [*each.task.pinned_ids, *(x[:16] for x in each.needs)]
         return found
 
     def results_of(self, task_id: bytes) -> list[bytes]:
@@ -371,7 +371,7 @@ def read_records(
                 left.append(key[:16])
         elif key in packed and key not in tasks:
             tasks[key] = packed[key]
-            left += [*packed[key].tasks[0].holds, *(x[:16] for x in packed[key].tasks[0].needs)]
+            left += [*packed[key].tasks[0].pinned_ids, *(x[:16] for x in packed[key].tasks[0].needs)]
 
     for task_id, each in tasks.items():
         (task,) = each.tasks
@@ -397,7 +397,8 @@ def _snapshot(
     objects: dict[bytes, ObjectRecord], lineage: PackedLineage, actors: dict[bytes, Arguments]
 ) -> OwnerSnapshot:
     arguments = {x: tuple(filter(objects.__contains__, each.holds)) for x, each in actors.items()}
-    submitted = Counter(x for holds in (*(task.holds for task in lineage.tasks), *arguments.values()) for x in holds)
+    submitted = Counter(x for task in lineage.tasks for x in task.pinned_ids)
+    submitted.update(x for object_ids in arguments.values() for x in object_ids)
     entries = []
     values = dict[bytes, tuple[int, Any]]()
     for object_id, record in objects.items():
@@ -415,11 +416,12 @@ def _drop_incomplete(packed: dict[bytes, PackedLineage], objects: Collection[byt
     """Removes the tasks with an argument that is not recorded and cannot be made again."""
     for task in (each.tasks[0] for each in packed.values()):
         needs = set(task.needs)
-        task.holds = tuple(x for x in task.holds if x in objects or x not in needs)
+        task.pinned_ids = tuple(x for x in task.pinned_ids if x in objects or x not in needs)
     while broken := [
         task_id
         for task_id, each in packed.items()
-        if any(x not in objects for x in each.tasks[0].holds) or any(x[:16] not in packed for x in each.tasks[0].needs)
+        if any(x not in objects for x in each.tasks[0].pinned_ids)
+        or any(x[:16] not in packed for x in each.tasks[0].needs)
     ]:
         for task_id in broken:
             del packed[task_id]

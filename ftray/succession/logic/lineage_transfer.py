@@ -60,7 +60,7 @@ class _Task(msgspec.Struct, array_like=True):
     num_returns: int
     retries_left: int
     node_retries_left: int | None
-    holds: tuple[bytes, ...]
+    pinned_ids: tuple[bytes, ...]
     args: bytes
     deps: tuple[tuple[Position, bytes], ...]
     frame: bytes
@@ -78,7 +78,7 @@ class _Task(msgspec.Struct, array_like=True):
 
 
 _COPIED = (
-    "num_returns", "retries_left", "node_retries_left", "holds", "args", "deps", "frame", "solo", "attempt",
+    "num_returns", "retries_left", "node_retries_left", "pinned_ids", "args", "deps", "frame", "solo", "attempt",
     "last_attempt", "method", "ahead_max", "group", "unstarted", "key", "slices", "priority", "durable_caller",
 )  # fmt: skip
 
@@ -143,7 +143,7 @@ def pack_tasks(entries: Iterable[LineageEntry], not_held: Collection[bytes] = ()
             )
         )
         if not_held:
-            packed.tasks[-1].holds = tuple(x for x in task.holds if x not in not_held)
+            packed.tasks[-1].pinned_ids = tuple(x for x in task.pinned_ids if x not in not_held)
     return packed
 
 

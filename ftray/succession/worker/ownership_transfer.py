@@ -128,8 +128,8 @@ class OwnershipTransfer:
         unfinished = self._unfinished_tasks()
         for task_id in unfinished:  # the successor runs them again
             if (task := self._escapes.unfinished(task_id)) is not None:
-                held.update(task.holds)
-        held.update(x for found in lineage.tasks.values() for x in found.task.holds)
+                held.update(task.pinned_ids)
+        held.update(x for found in lineage.tasks.values() for x in found.task.pinned_ids)
         release_own_references(self._runtime.table, held, keeps_pins)
         self._runtime.run_effects()
         self._send_frees()  # the successor will not know these objects

@@ -188,7 +188,7 @@ class FactReporter:
 
     def _add_actor(self, task: TaskRecord, facts: WorkFacts) -> None:
         calls = task.actor
-        if task.state not in (QUEUED, SENT) or task.held:
+        if task.state not in (QUEUED, SENT) or task.awaits_commit:
             return
         queue = calls.lanes[task.group].queue if task.group in calls.lanes else calls.queue
         if task.state is QUEUED and queue and queue[0].state is WAITING:

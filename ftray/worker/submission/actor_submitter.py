@@ -264,7 +264,7 @@ class ActorSubmitter:
                 self._streams.open(task)
             else:
                 runtime.table.add_returns(return_ids(task_id, task.num_returns))
-            runtime.table.add_submitted(task.holds)
+            runtime.table.add_submitted(task.pinned_ids)
             if outbox is not None:
                 outbox.on_submitted(task, payload)
             if not runtime.ticking:

@@ -143,9 +143,9 @@ class DependencyResolver:
             return
         if b"load_ref" in task.args:  # it may have them as references too
             pieces.clear()
-        released = [x for x in task.holds if x in pieces]
+        released = [x for x in task.pinned_ids if x in pieces]
         task.deps = tuple(deps)
-        task.holds = (*containers, *(x for x in task.holds if x not in pieces))
+        task.pinned_ids = (*containers, *(x for x in task.pinned_ids if x not in pieces))
         runtime.table.add_submitted(containers)
         runtime.table.remove_submitted(released)
         if runtime.escapes is not None:

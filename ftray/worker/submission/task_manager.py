@@ -114,8 +114,8 @@ class TaskManager:
             if task.attempt:
                 self._recovery.on_ended(task)
             self.release(task)
-        elif holds := task.holds:
-            task.holds = ()
+        elif holds := task.pinned_ids:
+            task.pinned_ids = ()
             if self._kept.stored:
                 self._kept.on_read(holds)
             if runtime.escapes is not None and runtime.escapes.recorded:
@@ -441,8 +441,8 @@ class TaskManager:
             self.history.on_ended(task)
             if task.attempt:
                 self._objects.free_leftovers(task.task_id, task.result_count)
-        if task.holds:
-            holds, task.holds = task.holds, ()
+        if task.pinned_ids:
+            holds, task.pinned_ids = task.pinned_ids, ()
             self._kept.on_read(holds)
             if self._runtime.escapes is not None and self._runtime.escapes.recorded:
                 self._runtime.escapes.before_release(task.task_id, holds)

@@ -198,8 +198,8 @@ class TaskSubmitter:
                 self._streams.open(task)
             else:
                 runtime.table.add_returns(return_ids(task_id, task.num_returns))
-            if task.holds:
-                runtime.table.add_submitted(task.holds)
+            if task.pinned_ids:
+                runtime.table.add_submitted(task.pinned_ids)
             if runtime.outbox is not None:
                 runtime.outbox.on_submitted(task, payload)
             if not runtime.ticking:
@@ -247,7 +247,7 @@ class TaskSubmitter:
             runtime.check_open()
         task.args = payload
         runtime.table.add_returns(return_ids(task.task_id, task.num_returns))
-        runtime.table.add_submitted(task.holds)
+        runtime.table.add_submitted(task.pinned_ids)
         if runtime.outbox is not None:
             runtime.outbox.on_submitted(task, payload)
         runtime.tick_soon()

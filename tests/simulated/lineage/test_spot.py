@@ -275,7 +275,7 @@ def recorded_task(records, task_id):
 
 def is_pinning(records, task_id):
     task = recorded_task(records, task_id)
-    return task.needs and task.holds
+    return task.needs and task.pinned_ids
 
 
 def wait_for_successor(cluster):

@@ -224,7 +224,7 @@ def argument_that_changes_between_calls(cluster, effects):
     for number in range(6):
         table[1_000] = number // 3
         refs.append(add_up.remote(table))
-    arguments = {task.holds[0] for task in get_core().submitter.table.by_id.values()}
+    arguments = {task.pinned_ids[0] for task in get_core().submitter.table.by_id.values()}
     return ftray.get(refs), len(arguments) < 6
 
 

@@ -51,7 +51,7 @@ class World:
         task_id = next(self._numbers).to_bytes(16, "big")
         task = TaskRecord(task_id, FunctionInfo(b"", "f"), STREAMING if returns < 0 else returns, retries)
         self.items[task_id] = abs(returns)
-        task.holds = arguments
+        task.pinned_ids = arguments
         task.deps = tuple(enumerate(arguments))
         self.tasks[task_id] = task
         self.table.add_submitted(arguments)
@@ -185,7 +185,7 @@ class World:
 
     def end(self, task, **outcome):
         self.logic.on_ended(task, 0.0, **outcome)
-        holds, task.holds = task.holds, ()
+        holds, task.pinned_ids = task.pinned_ids, ()
         self.table.remove_submitted(holds)
         self.flush()
 

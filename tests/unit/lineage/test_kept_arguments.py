@@ -38,7 +38,7 @@ class Owner:
         result = self.put(size)
         self.table.add_submitted(arguments)
         self.drop(*drop)
-        task = TaskRecord(result[:16], FunctionInfo(b"f", "f"), 1, 3, holds=arguments)
+        task = TaskRecord(result[:16], FunctionInfo(b"f", "f"), 1, 3, pinned_ids=arguments)
         self.references.remember(task, [result], ALL_RETURNS)
         self.table.remove_submitted(arguments)
         self.drop()
