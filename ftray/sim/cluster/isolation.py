@@ -35,6 +35,7 @@ _PACKAGES = (
     "succession", "memory",
 )  # fmt: skip
 _MODULES = ("ftray.util.placement_group", "ftray.util.scheduling_strategies", "concurrent.futures", "xxhash")
+_NEED_OPTIONAL_LIBRARIES = ("ftray.durable.pickling.numpy_views", "ftray.durable.pickling.torch_views")
 
 before_exit: list[Callable[[], object]] = []
 """Called in the child after its run, for tools that have to save their data, such as a coverage tracer."""
@@ -50,7 +51,8 @@ def _import_runtime() -> None:
     for name in _PACKAGES:
         package = importlib.import_module(f"ftray.{name}")
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-            importlib.import_module(module.name)
+            if module.name not in _NEED_OPTIONAL_LIBRARIES:
+                importlib.import_module(module.name)
     for name in _MODULES:
         importlib.import_module(name)
 
