@@ -14,8 +14,6 @@ from collections.abc import Mapping
 import msgspec
 
 PROTOCOL_VERSION = 2
-CLUSTER_NAMESPACE = "ftray.cluster"
-"""The key-value namespace with the cluster's id and settings."""
 
 NODE_SETTINGS = {
     "FTRAY_" + name.upper(): name

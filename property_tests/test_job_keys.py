@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from ftray.gcs.state import commands as c
-from ftray.gcs.state.job_keys import HANDLES
+from ftray.gcs.state.namespaces import HANDLES, JOB_KEYS
 from ftray.gcs.state.state import GcsState
-from ftray.gcs.state.tables import JOB_KEYS, ActorRecord, ActorState, Code, JobState
+from ftray.gcs.state.tables import ActorRecord, ActorState, Code, JobState
 
 CLUSTER = b"C" * 16
 NODE = b"n" * 16

@@ -19,9 +19,9 @@ from ftray.chaos.workloads.base import Workload, WorkloadContext
 from ftray.chaos.workloads.clients import Clients
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KvDelete, KvPut
+from ftray.gcs.state.namespaces import CHAOS_REGISTRY
 from ftray.gcs.state.tables import Code
 
-NAMESPACE = "ftray.chaos.registry"
 CLIENTS = 4
 CALLS = 30
 KEYS = 3
@@ -63,11 +63,11 @@ class Registry:
 def ask(service: ClusterConnection, action: str, key: str, value: str = "") -> Value:
     """Runs one action of the `KeyValue` model. Raises FtrayError."""
     if action == "get":
-        found = service.kv_get(NAMESPACE, key.encode())
+        found = service.kv_get(CHAOS_REGISTRY, key.encode())
         return None if found is None else found.decode()
     if action == "delete":
-        return service.command(KvDelete(NAMESPACE, key.encode())).value == 1
-    result = service.command(KvPut(NAMESPACE, key.encode(), value.encode(), action == "put"))
+        return service.command(KvDelete(CHAOS_REGISTRY, key.encode())).value == 1
+    result = service.command(KvPut(CHAOS_REGISTRY, key.encode(), value.encode(), action == "put"))
     if not result.ok and result.code is not Code.EXISTS:
         raise FtrayError(f"{action} of {key}: {result.message}")
     return result.ok if action == "put_new" else result.value == 0

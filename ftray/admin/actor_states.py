@@ -23,6 +23,7 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.state import replica_records
 from ftray.gcs.state.commands import RestartActor
 from ftray.gcs.state.durable_actors import restart_refusal
+from ftray.gcs.state.namespaces import STATE_REPLICAS
 from ftray.gcs.state.tables import ActorRecord, ActorState, Table
 from ftray.wire.state_replica_messages import PAUSE_MAX_MS
 
@@ -41,7 +42,7 @@ def find_durable(connection: ClusterConnection, actor: str) -> ActorRecord:
     name = f"actor {row['actor_id']} ({row['class_name']})"
     if record is None or record.state is ActorState.DEAD:
         raise FtrayError(f"{name} is dead, and has no state any more: see `ftray list actors --all`")
-    if not record.parked and not connection.kv_scan(replica_records.NAMESPACE, record.actor_id):
+    if not record.parked and not connection.kv_scan(STATE_REPLICAS, record.actor_id):
         raise FtrayError(f"{name} has no saved state: it needs durable=True, and its constructor must have returned")
     return record
 

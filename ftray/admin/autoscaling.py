@@ -11,10 +11,11 @@ import msgspec
 
 from ftray import system
 from ftray.admin.connection import ClusterConnection
-from ftray.autoscaler.records import LAUNCH_PREFIX, NAMESPACE, SPEC_KEY, StoredSpec, check_replacement, decode, encode
+from ftray.autoscaler.records import LAUNCH_PREFIX, SPEC_KEY, StoredSpec, check_replacement, decode, encode
 from ftray.autoscaler.spec import ClusterSpec
 from ftray.autoscaler.status import Status
 from ftray.exceptions import FtrayError
+from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.tables import Table, kv_key
 
 QUERY_TIMEOUT_S = 3.0
@@ -24,17 +25,17 @@ POLL_S = 0.05
 
 def read_spec(connection: ClusterConnection) -> ClusterSpec | None:
     """The autoscaler's configuration, or None if the cluster has none."""
-    data = connection.kv_get(NAMESPACE, SPEC_KEY)
+    data = connection.kv_get(AUTOSCALER, SPEC_KEY)
     return decode(data, StoredSpec).spec if data is not None else None
 
 
 def store_spec(connection: ClusterConnection, spec: ClusterSpec) -> None:
     """Starts the autoscaler, or replaces its configuration. Raises FtrayError."""
-    rows = connection.read_all(Table.KV, prefix=kv_key(NAMESPACE, b""))
+    rows = connection.read_all(Table.KV, prefix=kv_key(AUTOSCALER, b""))
     if not _head_ports(connection):
         raise FtrayError("this cluster's head has no TCP port, so no node can join: start it with `ftray start --head`")
     check_replacement(rows.values(), spec)
-    connection.kv_put(NAMESPACE, SPEC_KEY, encode(StoredSpec(spec)))
+    connection.kv_put(AUTOSCALER, SPEC_KEY, encode(StoredSpec(spec)))
     # Work that is submitted before the autoscaler runs would be reported as infeasible.
     deadline = system.monotonic() + START_WAIT_S
     while (read_status(connection) or {}).get("state") != "running" and system.monotonic() < deadline:
@@ -43,7 +44,7 @@ def store_spec(connection: ClusterConnection, spec: ClusterSpec) -> None:
 
 def read_status(connection: ClusterConnection, timeout_s: float = QUERY_TIMEOUT_S) -> dict[str, Any] | None:
     """`autoscaler.status.Status` as plain data, or None if the cluster has no autoscaler."""
-    rows = connection.read_all(Table.KV, cached=True, prefix=kv_key(NAMESPACE, SPEC_KEY))
+    rows = connection.read_all(Table.KV, cached=True, prefix=kv_key(AUTOSCALER, SPEC_KEY))
     if not rows:
         return None
     spec = decode(next(iter(rows.values())).value, StoredSpec).spec
@@ -65,8 +66,8 @@ def remove_machines(connection: ClusterConnection, timeout_s: float = 120.0) -> 
     spec = read_spec(connection)
     if spec is None:
         return 0
-    count = len(connection.kv_scan(NAMESPACE, LAUNCH_PREFIX))
-    connection.kv_put(NAMESPACE, SPEC_KEY, encode(StoredSpec(spec, stopped=True)))
+    count = len(connection.kv_scan(AUTOSCALER, LAUNCH_PREFIX))
+    connection.kv_put(AUTOSCALER, SPEC_KEY, encode(StoredSpec(spec, stopped=True)))
     deadline = system.monotonic() + timeout_s
     while (status := read_status(connection)) is not None and status["state"] != "stopped":
         if system.monotonic() >= deadline:

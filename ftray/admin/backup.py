@@ -17,6 +17,7 @@ from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.gcs import snapshot_reads
 from ftray.gcs.state.commands import KvPut
 from ftray.gcs.state.errors import BackupError, SnapshotCorruptError, SnapshotVersionError
+from ftray.gcs.state.namespaces import SNAPSHOT
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, GroupRecord, GroupState, Parked, Table
@@ -49,7 +50,7 @@ def _read_snapshot(connection: ClusterConnection) -> bytes | None:
     """None if the leader or the link has changed."""
     chunks: list[bytes] = []
     offset = 0
-    while (value := connection.kv_get(snapshot_reads.NAMESPACE, snapshot_reads.key_at(offset))) is not None:
+    while (value := connection.kv_get(SNAPSHOT, snapshot_reads.key_at(offset))) is not None:
         if value.startswith(snapshot_reads.HEADER):
             return b"".join((value[1:], *chunks))
         chunks.append(value[1:])

@@ -17,7 +17,7 @@ import msgspec
 
 from ftray import system
 from ftray.admin.node_queries import KeptLinks, NodeReply, query_nodes
-from ftray.config import CLUSTER_NAMESPACE, Config, config_from, settings_of_cluster
+from ftray.config import Config, config_from, settings_of_cluster
 from ftray.exceptions import (
     AuthenticationError,
     ClusterNotFoundError,
@@ -27,6 +27,7 @@ from ftray.exceptions import (
 )
 from ftray.gcs.client import GcsClient, leaderless_note
 from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut
+from ftray.gcs.state.namespaces import CLUSTER, Namespace
 from ftray.gcs.state.tables import Code, Result, Table, kv_key
 from ftray.session.addresses import AUTO, describe_local_clusters, sessions_at
 from ftray.session.folders import find_sessions
@@ -157,35 +158,35 @@ class ClusterConnection:
         with self._reactor.lock:
             return self._gcs.served_by, self._gcs.heads
 
-    def kv_get(self, namespace: str, key: bytes) -> bytes | None:
+    def kv_get(self, namespace: Namespace, key: bytes) -> bytes | None:
         record = self.read(Table.KV, kv_key(namespace, key))
         return None if record is None else record.value
 
-    def kv_scan(self, namespace: str, prefix: bytes = b"", cached: bool = False) -> dict[bytes, bytes]:
+    def kv_scan(self, namespace: Namespace, prefix: bytes = b"", cached: bool = False) -> dict[bytes, bytes]:
         """The values of a namespace whose keys start with `prefix`, by key."""
         return {each.key: each.value for each in self.read_all(Table.KV, cached, kv_key(namespace, prefix)).values()}
 
-    def kv_put(self, namespace: str, key: bytes, value: bytes, overwrite: bool = True) -> bool:
+    def kv_put(self, namespace: Namespace, key: bytes, value: bytes, overwrite: bool = True) -> bool:
         """False if the key exists and `overwrite` is false. Raises FtrayError if the GCS refuses the value."""
         result = self.command(KvPut(namespace, key, value, overwrite))
         if not result.ok and result.code is not Code.EXISTS:
             raise FtrayError(f"the GCS refused to store a value: {result.message}")
         return result.ok
 
-    def kv_delete(self, namespace: str, key: bytes, prefix: bool = False) -> None:
+    def kv_delete(self, namespace: Namespace, key: bytes, prefix: bool = False) -> None:
         result = self.command(KvDelete(namespace, key, prefix))
         if not result.ok:
             raise FtrayError(f"the GCS refused to delete a value: {result.message}")
 
     def config(self) -> Config:
         """The cluster's settings."""
-        record = self.read(Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"), cached=True)
+        record = self.read(Table.KV, kv_key(CLUSTER, b"id"), cached=True)
         stored = msgspec.msgpack.decode(record.value)[1] if record is not None else {}
         return config_from({}, settings_of_cluster(stored))
 
     def cluster_id(self) -> bytes:
         """Raises FtrayError while no head has been ready."""
-        record = self.read(Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"))
+        record = self.read(Table.KV, kv_key(CLUSTER, b"id"))
         if record is None:
             raise FtrayError("the cluster is still starting: try again")
         return bytes(msgspec.msgpack.decode(record.value)[0])
@@ -194,7 +195,7 @@ class ClusterConnection:
         """Why no connection to any head could be made in this time; empty if one was, or may still be."""
         outcomes: list[Any] = []
         with self._reactor.lock:
-            handle = self._gcs.read(Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"), outcomes.append, cached=True)
+            handle = self._gcs.read(Table.KV, kv_key(CLUSTER, b"id"), outcomes.append, cached=True)
         self.wait(lambda: bool(outcomes or self._gcs.served_by) or self._refusal() is not None, patience_s)
         with self._reactor.lock:
             self._gcs.cancel_read(handle)

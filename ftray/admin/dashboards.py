@@ -10,8 +10,9 @@ from dataclasses import dataclass
 import msgspec
 
 from ftray.admin.connection import ClusterConnection
+from ftray.gcs.state.namespaces import DASHBOARDS
 from ftray.gcs.state.tables import NodeState, Table
-from ftray.session.dashboard import NAMESPACE, DashboardRecord
+from ftray.session.dashboard import DashboardRecord
 from ftray.session.own_address import is_local, is_loopback
 from ftray.wire.endpoints import split_address
 from ftray.wire.resolver import look_up
@@ -28,7 +29,7 @@ class Dashboard:
 
 def find_dashboards(connection: ClusterConnection, cached: bool = False) -> list[Dashboard]:
     """The dashboards of the live heads, those on this machine first. With `cached`, it needs no leader."""
-    published = connection.kv_scan(NAMESPACE, cached=cached)
+    published = connection.kv_scan(DASHBOARDS, cached=cached)
     nodes = connection.read_all(Table.NODES, cached)
     found = []
     for node_id, value in published.items():
@@ -47,11 +48,11 @@ def find_dashboards(connection: ClusterConnection, cached: bool = False) -> list
 
 def forget_dead_dashboards(connection: ClusterConnection) -> None:
     """Deletes the records of heads that have ended. Each dashboard calls it once, which bounds their number."""
-    published = connection.kv_scan(NAMESPACE)  # First, so that each of these nodes has registered.
+    published = connection.kv_scan(DASHBOARDS)  # First, so that each of these nodes has registered.
     nodes = connection.read_all(Table.NODES)
     for node_id in published:
         if node_id not in nodes or nodes[node_id].state is not NodeState.ALIVE:
-            connection.kv_delete(NAMESPACE, node_id)
+            connection.kv_delete(DASHBOARDS, node_id)
 
 
 def _is_here(endpoint: str) -> bool:

@@ -12,9 +12,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from ftray.admin.connection import ClusterConnection
+from ftray.gcs.state.namespaces import HISTORY
 from ftray.history.costs import accounts_by_job, cost_of, prefix_of
 from ftray.history.incidents import event_row, incidents, outcomes_of_jobs, task_row
-from ftray.history.storage import COSTS, EVENT_STREAMS, JOBS, NAMESPACE, TASKS, Batch, decode_batch
+from ftray.history.storage import COSTS, EVENT_STREAMS, JOBS, TASKS, Batch, decode_batch
 
 __all__ = ["failed_tasks", "incidents", "job_outcomes", "read_history", "with_costs"]
 
@@ -35,7 +36,7 @@ def with_costs(connection: ClusterConnection, jobs: list[dict[str, Any]]) -> lis
     ids = [job.get("job_ids") or [job["job_id"]] if job["job_id"] else [] for job in jobs]
     wanted = {job_id for each in ids for job_id in each}
     prefix = prefix_of(bytes.fromhex(min(wanted))) if len(wanted) == 1 else COSTS
-    accounts = accounts_by_job(connection.kv_scan(NAMESPACE, prefix, cached=True)) if wanted else {}
+    accounts = accounts_by_job(connection.kv_scan(HISTORY, prefix, cached=True)) if wanted else {}
     return [job | {"cost": cost_of(accounts, each)} for job, each in zip(jobs, ids)]
 
 
@@ -53,5 +54,5 @@ def _events(connection: ClusterConnection, streams: Iterable[bytes]) -> list[dic
 
 def _batches(connection: ClusterConnection, streams: Iterable[bytes]) -> Iterator[Batch]:
     for stream in streams:
-        for _, value in sorted(connection.kv_scan(NAMESPACE, stream, cached=True).items()):
+        for _, value in sorted(connection.kv_scan(HISTORY, stream, cached=True).items()):
             yield decode_batch(value)

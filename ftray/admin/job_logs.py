@@ -16,8 +16,9 @@ from typing import NamedTuple
 import msgspec
 
 from ftray.admin.connection import ClusterConnection
-from ftray.admin.job_records import TAILS, Attempt, Job, LogTail
+from ftray.admin.job_records import Attempt, Job, LogTail
 from ftray.admin.jobs import JobTable
+from ftray.gcs.state.namespaces import JOB_LOG_TAILS
 from ftray.wire.text import visible
 
 TAIL = "tail"
@@ -119,7 +120,7 @@ class JobLogs:
         yield [head for head in self._table.heads() if head not in (attempt.node_id, *attempt.log_copies)]
 
     def _tail(self, job: Job, attempt: Attempt, offset: int) -> list[_Piece]:
-        value = self._connection.kv_get(TAILS, job.submission.supervisor)
+        value = self._connection.kv_get(JOB_LOG_TAILS, job.submission.supervisor)
         tail = msgspec.msgpack.decode(value, type=LogTail) if value else None
         if tail is None or tail.incarnation != attempt.incarnation:
             return []

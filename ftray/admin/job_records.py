@@ -22,13 +22,9 @@ from typing import Any
 
 import msgspec
 
-from ftray.gcs.state.submissions import RECORDS as RECORDS
 from ftray.gcs.state.submissions import STOP as STOP
 from ftray.gcs.state.tables import ActorRecord, DeathKind
 from ftray.runtime_env import SETUP, redacted
-
-TAILS = "job-log-tails-v1"
-"""The `LogTail` of each finished job, by supervisor. Lists do not read this namespace."""
 
 SUBMISSION = b"s"
 ATTEMPT = b"a"

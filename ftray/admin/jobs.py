@@ -16,9 +16,10 @@ from ftray.admin import job_records as records
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.history import job_outcomes, with_costs
 from ftray.admin.job_outcomes import driver_row
-from ftray.admin.job_records import RECORDS, TAILS, Job, Outcome, Submission, key_of
+from ftray.admin.job_records import Job, Outcome, Submission, key_of
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KillActor
+from ftray.gcs.state.namespaces import JOB_LOG_TAILS, JOB_SUBMISSIONS
 from ftray.gcs.state.submissions import NAMESPACE
 from ftray.gcs.state.tables import ActorRecord, ActorState, JobRecord, NodeRecord, NodeState, Table
 from ftray.ids import HEAD_RESOURCE
@@ -55,7 +56,7 @@ class JobTable:
         """Ray's `JobDetails` of each submission, oldest first. `without_leader`: as any head last knew them."""
         if without_leader:
             actors = self._connection.read_all(Table.ACTORS, cached=True)
-            jobs = records.jobs_in(self._connection.kv_scan(RECORDS, cached=True))[0]
+            jobs = records.jobs_in(self._connection.kv_scan(JOB_SUBMISSIONS, cached=True))[0]
             return [_as_last_known(job, actors.get(job.submission.supervisor)) for job in jobs]
         return [records.details_of(*self._settled(job)) for job in self._scan()]
 
@@ -89,7 +90,7 @@ class JobTable:
         return next(iter(self._scan(records.prefix_of(submission_id))), None)
 
     def _scan(self, prefix: bytes = b"") -> list[Job]:
-        return records.jobs_in(self._connection.kv_scan(RECORDS, prefix))[0]
+        return records.jobs_in(self._connection.kv_scan(JOB_SUBMISSIONS, prefix))[0]
 
     def _lookup(self, job_id: str) -> Job | None:
         job = self.stored(job_id)
@@ -136,14 +137,14 @@ class JobTable:
         """Stores the submission unless its id is taken. Returns the job that has the id."""
         key = key_of(submission, records.SUBMISSION)
         value = msgspec.msgpack.encode(submission)
-        if self._connection.kv_put(RECORDS, key, value, overwrite=False):
+        if self._connection.kv_put(JOB_SUBMISSIONS, key, value, overwrite=False):
             return Job(submission)
         return self.stored(submission.submission_id)
 
     def finish(self, submission: Submission, outcome: Outcome) -> None:
         """Records the outcome, unless the job has one."""
         value = msgspec.msgpack.encode(outcome)
-        self._connection.kv_put(RECORDS, key_of(submission, records.OUTCOME), value, overwrite=False)
+        self._connection.kv_put(JOB_SUBMISSIONS, key_of(submission, records.OUTCOME), value, overwrite=False)
 
     def stop(self, job_id: str, grace_s: float | None = None) -> bool:
         """Requests a stop without waiting for it. False if the job has already finished."""
@@ -151,7 +152,7 @@ class JobTable:
         if job.outcome is not None:
             return False
         self._connection.kv_put(
-            RECORDS, key_of(job.submission, records.STOP), b"" if grace_s is None else b"%f" % grace_s
+            JOB_SUBMISSIONS, key_of(job.submission, records.STOP), b"" if grace_s is None else b"%f" % grace_s
         )
         job.stop_requested = True
         self._settled(job)
@@ -166,10 +167,10 @@ class JobTable:
 
     def prune(self, count_max: int = FINISHED_MAX) -> None:
         """Deletes the oldest finished jobs beyond the limits, and records written after their job's deletion."""
-        jobs, strays = records.jobs_in(self._connection.kv_scan(RECORDS))
+        jobs, strays = records.jobs_in(self._connection.kv_scan(JOB_SUBMISSIONS))
         self._delete(records.oldest_beyond([self._settled(job)[0] for job in jobs], count_max, FINISHED_BYTES_MAX))
         for key in strays:
-            self._connection.kv_delete(RECORDS, key)
+            self._connection.kv_delete(JOB_SUBMISSIONS, key)
 
     def _delete(self, jobs: Sequence[Job]) -> None:
         connection = self._connection
@@ -181,8 +182,8 @@ class JobTable:
             supervisor: ActorRecord | None = connection.read(Table.ACTORS, job.submission.supervisor)
             if supervisor is not None and supervisor.state is not ActorState.DEAD:  # A restart would run it again.
                 connection.command(KillActor(supervisor.actor_id, True, "its job was deleted"))
-            connection.kv_delete(TAILS, job.submission.supervisor)
-            connection.kv_delete(RECORDS, records.prefix_of(job.submission.submission_id), prefix=True)
+            connection.kv_delete(JOB_LOG_TAILS, job.submission.supervisor)
+            connection.kv_delete(JOB_SUBMISSIONS, records.prefix_of(job.submission.submission_id), prefix=True)
             for attempt in job.attempts:
                 for node_id in dict.fromkeys((attempt.node_id, *attempt.log_copies, *heads)):
                     logs.setdefault(node_id, []).append(job.log_name(attempt.incarnation))

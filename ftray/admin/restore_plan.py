@@ -8,7 +8,7 @@ Rules
 - Detached ones that only the backup has are created in a *restore job*, which takes over the functions and packages of
   their original job and is then finished.
 - A durable one is created parked. The shell then copies its state, and restarts it. A live one keeps its own state.
-- Other keys are only added: the cluster's value is the newer one.
+- Keys follow the rule of their namespace (`gcs/state/namespaces.py`). None is replaced: the cluster's value is newer.
 - Ids follow from the backup, so planning again after any prefix of the commands completes the restore. An actor keeps
   its id. The id of an ended job or group cannot be reused, so those take the first free one of a hash chain.
 
@@ -24,17 +24,24 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from ftray.autoscaler import records as autoscaler
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import replica_records
 from ftray.gcs.state.errors import BackupError
-from ftray.gcs.state.job_keys import HANDLES
-from ftray.gcs.state.packages import PACKAGES, USERS
+from ftray.gcs.state.namespaces import (
+    AUTOSCALER,
+    AUTOSCALER_SPEC_KEY,
+    JOB_KEYS,
+    PACKAGE_USERS,
+    PACKAGES,
+    RESTORED_WITH_ACTOR,
+    STATE_REPLICAS,
+    Restore,
+    restore_rule,
+)
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import (
     JOB_ID_BYTES,
-    JOB_KEYS,
     ActorRecord,
     ActorState,
     GroupRecord,
@@ -49,9 +56,6 @@ from ftray.ids import group_among
 from ftray.wire.values import ActorCreation
 
 REASON = "a backup that does not know it was restored"
-OWN_NAMESPACES = ("ftray.cluster", "ftray.dashboards", "ftray.history", replica_records.NAMESPACE, autoscaler.NAMESPACE)
-"""Keys that describe the cluster itself, and are never restored. With another cluster's autoscaler keys, this one would
-launch machines on that cluster's account, and take its machines for its own."""
 NO_NODE_FITS = {"ftray.restoring": 1.0}
 
 
@@ -79,7 +83,7 @@ def plan_restore(backup: GcsState, cluster: GcsState, states: Container[bytes] =
 
 def actors_with_state(store: Store) -> set[bytes]:
     """The durable actors that have saved a state, or wait for one from a backup."""
-    held = (each for each in store.kv.values() if each.namespace == replica_records.NAMESPACE)
+    held = (each for each in store.kv.values() if each.namespace == STATE_REPLICAS)
     parked = {each.actor_id for each in store.actors.values() if each.parked}
     return parked | {replica_records.actor_of(each.key) for each in held}
 
@@ -175,10 +179,10 @@ class _Planner:
     def _add_shared_keys(self) -> None:
         """Adds the keys that belong to no job."""
         for key, record in self._backup.kv.items():
-            special = record.namespace in (JOB_KEYS, USERS, PACKAGES, *OWN_NAMESPACES)
-            if not special and not self._backup.key_uses_of_key(key):
+            left_out = restore_rule(record.namespace) in (Restore.NEVER, Restore.REBUILT)
+            if not left_out and not self._backup.key_uses_of_key(key):
                 self._add(record)
-        spec = kv_key(autoscaler.NAMESPACE, autoscaler.SPEC_KEY)
+        spec = kv_key(AUTOSCALER, AUTOSCALER_SPEC_KEY)
         if spec in self._backup.kv and spec not in self._now.kv:
             self._plan.warnings.append(
                 "the backup's cluster had an autoscaler, which is not restored: to start one here, run "
@@ -223,12 +227,12 @@ class _Planner:
         kv = self._backup.kv
         for use in self._backup.key_uses_of_job(original_id):
             record = kv.get(kv[use].key[JOB_ID_BYTES:])
-            if record is not None and record.namespace != HANDLES:
+            if record is not None and restore_rule(record.namespace) is not Restore.WITH_ACTOR:
                 key = job_id if record.key == original_id else record.key  # the job's settings
                 self._add_for_job(job_id, KvRecord(record.namespace, key, record.value))
-        mark = kv_key(USERS, original_id)
+        mark = kv_key(PACKAGE_USERS, original_id)
         for digest in sorted(key[len(mark) :] for key in kv if key.startswith(mark)):
-            self._add(KvRecord(USERS, job_id + digest, b""))
+            self._add(KvRecord(PACKAGE_USERS, job_id + digest, b""))
             parts = [key for key in kv if key.startswith(kv_key(PACKAGES, digest))] if digest else []
             for key in sorted(parts, reverse=True):  # The manifest comes last: it says that a package is complete.
                 self._add(kv[key])
@@ -270,7 +274,7 @@ class _Planner:
         present = self._now.actors.get(actor.actor_id)
         group_id = group_among(actor.resources)
         if present is not None and present.state is not ActorState.DEAD and present.detached == actor.detached:
-            self._add_handle(actor, present.job_id)
+            self._add_actor_keys(actor, present.job_id)
             self._keep_actor(present)
         elif not actor.detached:
             self._plan.skipped.append((actor, "it is not detached, and has ended"))
@@ -311,7 +315,7 @@ class _Planner:
                     resources=NO_NODE_FITS,
                 )
             )
-        self._add_handle(actor, job.job_id)
+        self._add_actor_keys(actor, job.job_id)
         register = c.RegisterActor(
             actor.actor_id,
             job.job_id,
@@ -334,9 +338,10 @@ class _Planner:
         if actor.actor_id in self._states:
             self._plan.awaiting_state.append(self._now.actors[actor.actor_id])
 
-    def _add_handle(self, actor: ActorRecord, job_id: bytes) -> None:
-        if (record := self._backup.kv.get(kv_key(HANDLES, actor.actor_id))) is not None:
-            self._add_for_job(job_id, record)
+    def _add_actor_keys(self, actor: ActorRecord, job_id: bytes) -> None:
+        for namespace in RESTORED_WITH_ACTOR:
+            if (record := self._backup.kv.get(kv_key(namespace, actor.actor_id))) is not None:
+                self._add_for_job(job_id, record)
 
 
 def _in_group(actor: ActorRecord, old_id: bytes, new_id: bytes) -> ActorRecord:

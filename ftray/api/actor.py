@@ -33,6 +33,7 @@ from ftray.api.job_config import default_lifetime
 from ftray.api.placement_groups import captured
 from ftray.exceptions import ActorDiedError, ActorExit, GetTimeoutError, UsageTypeError, UsageValueError, also
 from ftray.gcs.state.commands import JobKvPut, RegisterActor, RegisterActorWhere
+from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState
 from ftray.ids import GROUP_ID_BYTES
 from ftray.ownership.objects import FAILED, PENDING
@@ -41,7 +42,6 @@ from ftray.wire.messages import ActorCreation
 from ftray.wire.placement import Where
 from ftray.worker.core import Core, core_or_none
 from ftray.worker.objects.refs import ObjectRef
-from ftray.worker.rpc.gcs_access import HANDLES
 from ftray.worker.runtime.context import current_task
 from ftray.worker.runtime.outbox import ActorOptions
 from ftray.worker.submission.actor_creation import NONE_PICKLED

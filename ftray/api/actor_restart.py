@@ -22,12 +22,11 @@ from ftray.api.startup.packaging import environment_of
 from ftray.exceptions import FtrayError, GcsUnavailableError, UsageTypeError, UsageValueError
 from ftray.gcs.state.commands import NewCode, RestartActor
 from ftray.gcs.state.durable_actors import restart_refusal
-from ftray.gcs.state.tables import CREATIONS
+from ftray.gcs.state.namespaces import CREATIONS, HANDLES
 from ftray.tasks.actor_calls import DEAD
 from ftray.wire.messages import ActorCreation
 from ftray.worker.core import Core
 from ftray.worker.objects.refs import check_current
-from ftray.worker.rpc.gcs_access import HANDLES
 
 POLL_S = 0.005
 CODE_FIELDS = ("working_dir", "py_modules")

@@ -16,6 +16,7 @@ from ftray.api.cluster.gcs_queries import node_rows
 from ftray.api.entry import get_core, running_core
 from ftray.exceptions import FtrayError, also
 from ftray.gcs.state.commands import KvDelete
+from ftray.gcs.state.namespaces import HANDLES
 from ftray.ids import (
     BUNDLE,
     GROUP_ID_BYTES,
@@ -38,7 +39,6 @@ from ftray.wire.reactor import Link
 from ftray.worker.core import Core, core_or_none
 from ftray.worker.execution.gpus import accelerator_ids
 from ftray.worker.execution.gpus import get_gpu_ids as get_gpu_ids
-from ftray.worker.rpc.gcs_access import HANDLES
 from ftray.worker.runtime.waiting import Answer, block
 
 FLUSH_TIMEOUT_S = 1.0

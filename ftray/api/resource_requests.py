@@ -8,9 +8,10 @@ from collections.abc import Mapping, Sequence
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import running_core
 from ftray.api.strategies import rules_of_selector
-from ftray.autoscaler.records import NAMESPACE, REQUEST_KEY, RequestedBundle, ResourceRequest, encode
+from ftray.autoscaler.records import REQUEST_KEY, RequestedBundle, ResourceRequest, encode
 from ftray.exceptions import FtrayError
 from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.scheduling.resources import parse_resources
 from ftray.wire.placement import LabelRule
 
@@ -33,7 +34,7 @@ def request_resources(
     """
     value = encode(_request_of(num_cpus, bundles, bundle_label_selectors))
     core = running_core()
-    result = ask_gcs(core, "request_resources()", core.gcs.command, KvPut(NAMESPACE, REQUEST_KEY, value))
+    result = ask_gcs(core, "request_resources()", core.gcs.command, KvPut(AUTOSCALER, REQUEST_KEY, value))
     if not result.ok:
         raise FtrayError(f"the GCS refused the request for resources: {result.message}")
 

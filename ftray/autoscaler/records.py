@@ -14,13 +14,13 @@ import msgspec
 
 from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.exceptions import FtrayError
+from ftray.gcs.state.namespaces import AUTOSCALER, AUTOSCALER_SPEC_KEY
 from ftray.gcs.state.tables import KvRecord
 from ftray.wire.placement import LAUNCH_LABEL as LAUNCH_LABEL
 from ftray.wire.placement import TYPE_LABEL as TYPE_LABEL
 from ftray.wire.placement import LabelRule
 
-NAMESPACE = "autoscaler"
-SPEC_KEY = b"spec"
+SPEC_KEY = AUTOSCALER_SPEC_KEY
 REQUEST_KEY = b"request"
 ORIGIN_KEY = b"origin"
 LAUNCH_PREFIX = b"launch/"
@@ -89,7 +89,7 @@ def decode(data: bytes, kind: type[T]) -> T:
 
 def check_replacement(rows: Iterable[KvRecord], spec: ClusterSpec) -> None:
     """Raises FtrayError if storing `spec` would hide the machines that these rows record."""
-    values = {each.key: each.value for each in rows if each.namespace == NAMESPACE}
+    values = {each.key: each.value for each in rows if each.namespace == AUTOSCALER}
     if SPEC_KEY in values and any(key.startswith(LAUNCH_PREFIX) for key in values):
         old = decode(values[SPEC_KEY], StoredSpec).spec
         if _location(old) != _location(spec):

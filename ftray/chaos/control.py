@@ -20,12 +20,12 @@ from ftray.chaos.record import Death
 from ftray.chaos.trace import clock_ms
 from ftray.exceptions import DeathCause, GcsUnavailableError
 from ftray.gcs.state.commands import DeathCauseRecord, KvPut
+from ftray.gcs.state.namespaces import CHAOS_PROBE
 from ftray.gcs.state.tables import ActorRecord, Change, NodeRecord, NodeState, Table, WorkerFailureRecord
 from ftray.raylet.leasing.leases import OWNER_GONE
 
 PERIOD_S = 0.02
 WRITE_S = 1.0
-NAMESPACE = "ftray.chaos"
 KEY = b"beat"
 REMEMBERED = 10_000
 UNWANTED = (
@@ -104,7 +104,7 @@ class GcsProbe:
             while not self._stop.is_set():
                 try:
                     # A command that timed out is still in flight, and is answered before any later one.
-                    result = self._connection.command(KvPut(NAMESPACE, KEY, b"%d" % self.tried))
+                    result = self._connection.command(KvPut(CHAOS_PROBE, KEY, b"%d" % self.tried))
                 except GcsUnavailableError:
                     continue
                 if result.ok:
@@ -137,7 +137,7 @@ class GcsProbe:
     def lost(self, timeout_s: float) -> str:
         """Describes the error in the stored number, or returns ''. Raises FtrayError."""
         self._connection.timeout_s = timeout_s
-        value = self._connection.kv_get(NAMESPACE, KEY)
+        value = self._connection.kv_get(CHAOS_PROBE, KEY)
         found = int(value) if value else 0
         if self.acknowledged <= found <= self.tried:
             return ""

@@ -18,10 +18,10 @@ from ftray.chaos.target import FaultContext
 from ftray.chaos.trace import clock_ms
 from ftray.demo.killer import LEADER, NODE, Kill
 from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.namespaces import DEMO_PROBE
 from ftray.gcs.state.tables import Result
 from ftray.worker.core import get_core
 
-NAMESPACE = "ftray.demo"
 ANSWER_S = 30.0
 """How long to wait for a write's acknowledgement at the end of the job."""
 
@@ -62,7 +62,7 @@ class NodeKiller:
             self._answered.set()
 
         with core.runtime.lock:
-            core.gcs.command(KvPut(NAMESPACE, b"beat", str(kill.pid).encode()), answered)
+            core.gcs.command(KvPut(DEMO_PROBE, b"beat", str(kill.pid).encode()), answered)
             core.runtime.flush()
 
     def wait(self) -> None:

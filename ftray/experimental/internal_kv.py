@@ -16,8 +16,9 @@ from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import running_core
 from ftray.exceptions import FtrayError, KeyValueStoreFullError, UsageTypeError
 from ftray.gcs.state.commands import KvDelete, KvPut
+from ftray.gcs.state.namespaces import USER_KEYS
 from ftray.gcs.state.tables import Code
-from ftray.gcs.state.user_keys import KEY_BYTES_MAX, NAMESPACE, VALUE_BYTES_MAX, key_of
+from ftray.gcs.state.user_keys import KEY_BYTES_MAX, VALUE_BYTES_MAX, key_of
 from ftray.worker.core import core_or_none
 from ftray.worker.rpc.gcs_access import GcsAccess
 
@@ -35,7 +36,7 @@ def _internal_kv_get(key: Text, *, namespace: Text | None = None) -> bytes | Non
     Each `namespace` has its own keys.
     """
     stored = _key(namespace, key)
-    value: bytes | None = _ask(lambda gcs, give: gcs.read_kv(NAMESPACE, stored, give))
+    value: bytes | None = _ask(lambda gcs, give: gcs.read_kv(USER_KEYS, stored, give))
     return value
 
 
@@ -50,7 +51,7 @@ def _internal_kv_put(key: Text, value: Text, overwrite: bool = True, *, namespac
 
     Each `namespace` has its own keys.
     """
-    command = KvPut(NAMESPACE, _key(namespace, key), _bytes("value", value, VALUE_BYTES_MAX), bool(overwrite))
+    command = KvPut(USER_KEYS, _key(namespace, key), _bytes("value", value, VALUE_BYTES_MAX), bool(overwrite))
     result = _ask(lambda gcs, give: gcs.command(command, give))
     if not result.ok and result.code is not Code.EXISTS:
         raise (KeyValueStoreFullError if result.code is Code.TOO_LARGE else FtrayError)(result.message)
@@ -59,7 +60,7 @@ def _internal_kv_put(key: Text, value: Text, overwrite: bool = True, *, namespac
 
 def _internal_kv_del(key: Text, *, del_by_prefix: bool = False, namespace: Text | None = None) -> int:
     """Deletes a key, or with `del_by_prefix` all keys of the namespace that start with it. Returns their number."""
-    command = KvDelete(NAMESPACE, _key(namespace, key), bool(del_by_prefix))
+    command = KvDelete(USER_KEYS, _key(namespace, key), bool(del_by_prefix))
     result = _ask(lambda gcs, give: gcs.command(command, give))
     if not result.ok:
         raise FtrayError(f"the GCS did not delete the key: {result.message}")
@@ -70,7 +71,7 @@ def _internal_kv_list(prefix: Text, *, namespace: Text | None = None) -> list[by
     """The keys of the namespace that start with `prefix`, sorted."""
     stored = _key(namespace, prefix)
     start = len(_key(namespace, b""))
-    return sorted(key[start:] for key in _ask(lambda gcs, give: gcs.kv_keys(NAMESPACE, stored, give)))
+    return sorted(key[start:] for key in _ask(lambda gcs, give: gcs.kv_keys(USER_KEYS, stored, give)))
 
 
 def _key(namespace: Text | None, key: Text) -> bytes:

@@ -23,7 +23,8 @@ from ftray.gcs import snapshot_reads
 from ftray.gcs.codec import encode_changes
 from ftray.gcs.deferred_requests import DEFERRED_MAX, DeferredRequests
 from ftray.gcs.replica import Replica
-from ftray.gcs.state.tables import CREATIONS, Change, Code, KvRecord, Table, kv_key
+from ftray.gcs.state.namespaces import CREATIONS
+from ftray.gcs.state.tables import Change, Code, KvRecord, Table, kv_key
 from ftray.gcs.watchers import Item, Watcher, WatchHub
 from ftray.wire.messages import GcsRead, GcsResult, GcsUnwatch, GcsWatch
 from ftray.wire.reactor import Link, Reactor

@@ -1,6 +1,6 @@
 """Lets a client read a consistent snapshot of the whole state, for backups.
 
-Role: logic. The snapshot appears as keys of the namespace `NAMESPACE`, so that these reads are fresh and follow the
+Role: logic. The snapshot appears as keys of the namespace `SNAPSHOT`, so that these reads are fresh and follow the
 leader like any other. A key is an offset. Reading offset 0 captures the state for that link, and each further read
 encodes one chunk, so the head serves others in between.
 
@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import zlib
 
+from ftray.gcs.state.namespaces import SNAPSHOT
 from ftray.gcs.state.snapshot import StateSnapshot
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import KvRecord, kv_key
 
-NAMESPACE = "ftray.snapshot"
-PREFIX = kv_key(NAMESPACE, b"")
+PREFIX = kv_key(SNAPSHOT, b"")
 CHUNK_BYTES = 512 << 10
 BODY, HEADER = b"B", b"H"
 """The first byte of a value. The header comes last, because it has the body's checksum."""
@@ -45,6 +45,6 @@ class SnapshotReader:
             return None
         if chunk := snapshot.read(CHUNK_BYTES):
             self._offset, self._crc = self._offset + len(chunk), zlib.crc32(chunk, self._crc)
-            return KvRecord(NAMESPACE, key, BODY + chunk)
+            return KvRecord(SNAPSHOT, key, BODY + chunk)
         self._snapshot = None
-        return KvRecord(NAMESPACE, key, HEADER + snapshot.head(self._offset, self._crc))
+        return KvRecord(SNAPSHOT, key, HEADER + snapshot.head(self._offset, self._crc))

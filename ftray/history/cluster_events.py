@@ -9,9 +9,10 @@ from collections.abc import Callable, Collection, Sequence
 
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.lifecycle import ON_NODE
+from ftray.gcs.state.namespaces import JOB_SUBMISSIONS, JOB_SUPERVISORS
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
-from ftray.gcs.state.submissions import RECORDS, STOP, SUPERVISED, was_stopped
+from ftray.gcs.state.submissions import STOP, was_stopped
 from ftray.gcs.state.tables import (
     ActorRecord,
     ActorState,
@@ -43,8 +44,8 @@ from ftray.ids import short
 from ftray.wire.placement import is_driver_node
 
 REASON_CHARS_MAX = 1_000
-_SUPERVISED = kv_key(SUPERVISED, b"")
-_RECORDS = kv_key(RECORDS, b"")
+_SUPERVISED = kv_key(JOB_SUPERVISORS, b"")
+_RECORDS = kv_key(JOB_SUBMISSIONS, b"")
 KEY_PREFIXES = _SUPERVISED, _RECORDS
 """Of the key-value table, only these keys matter here."""
 _OWN_FAULTS = (DeathKind.WORKER_DIED, DeathKind.KILLED, DeathKind.CREATION_FAILED, DeathKind.UNSCHEDULABLE)

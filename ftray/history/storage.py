@@ -15,7 +15,6 @@ import msgspec
 
 from ftray.history.events import JOB_KINDS, Event, FailedTask
 
-NAMESPACE = "ftray.history"
 VERSION = 1
 """Raised only if old readers would misread a batch. They then skip it."""
 

@@ -25,7 +25,7 @@ from ftray.admin.jobs import JobTable, now_ms
 from ftray.api.strategies import rules_of_selector
 from ftray.exceptions import FtrayError, GcsUnavailableError
 from ftray.gcs.state.commands import AddJob, AnyCommand, FinishJob, JobKvPut, KillActor, RegisterActorWhere
-from ftray.gcs.state.packages import PACKAGES, USERS
+from ftray.gcs.state.namespaces import FUNCTIONS, PACKAGE_USERS, PACKAGES
 from ftray.gcs.state.submissions import NAMESPACE, SUPERVISOR
 from ftray.gcs.state.tables import JOB_ID_BYTES, Code, JobState, NodeRecord, NodeState, Table
 from ftray.jobs.requests import environment_of, resources_of
@@ -36,7 +36,6 @@ from ftray.serialization.codec import dump_inband, serialize_function
 from ftray.wire.messages import ActorCreation
 from ftray.wire.placement import ABSENT, DRIVER_NODE_LABEL, NODE_ID_LABELS, NOT_IN, LabelRule, Where
 from ftray.wire.text import visible
-from ftray.worker.rpc.function_table import FUNCTIONS
 
 ABANDONED_MS = 120_000
 """The age at which a placeholder that still runs is finished."""
@@ -78,7 +77,7 @@ class JobSubmitter:
             for uri in environment.uris:
                 match = PACKAGE_URI.fullmatch(uri)
                 assert match is not None
-                connection.kv_put(USERS, job_id + bytes.fromhex(match[1]), b"")
+                connection.kv_put(PACKAGE_USERS, job_id + bytes.fromhex(match[1]), b"")
                 if connection.kv_get(PACKAGES, bytes.fromhex(match[1])) is None:
                     raise missing(uri)
             pickled, class_id = serialize_function(JobSupervisor)
@@ -131,7 +130,7 @@ class JobSubmitter:
         self._apply(AddJob(job_id, driver_id, 0, secrets.choice(nodes).node_id, "", NAMESPACE))
         try:
             if packages:
-                self._connection.kv_put(USERS, job_id, b"")
+                self._connection.kv_put(PACKAGE_USERS, job_id, b"")
             yield job_id
         except GcsUnavailableError:
             raise

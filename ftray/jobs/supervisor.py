@@ -27,10 +27,11 @@ import msgspec
 
 from ftray.admin import job_records as records
 from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.job_records import RECORDS, TAILS, Attempt, Job, LogTail, Outcome, Submission, key_of
+from ftray.admin.job_records import Attempt, Job, LogTail, Outcome, Submission, key_of
 from ftray.admin.jobs import JobTable, now_ms
 from ftray.api.startup.submitted import JOB_VARIABLE, JobLink
 from ftray.exceptions import GcsUnavailableError
+from ftray.gcs.state.namespaces import JOB_LOG_TAILS, JOB_SUBMISSIONS
 from ftray.gcs.state.submissions import GRACE_S_MAX, check_grace
 from ftray.gcs.state.tables import ActorRecord, ActorState, Change, KvRecord, NodeRecord, Table, kv_key
 from ftray.ids import host_of
@@ -119,7 +120,7 @@ class _Supervision:
     def _supervise(self) -> None:
         submission = self._submission
         with self._runtime.lock:
-            keys = (submission.supervisor, kv_key(RECORDS, key_of(submission, records.STOP)))
+            keys = (submission.supervisor, kv_key(JOB_SUBMISSIONS, key_of(submission, records.STOP)))
             self._gcs.watch((Table.ACTORS, Table.KV), keys, self._on_change)
             self._runtime.flush()
         while self._actor is None or self._actor.state is not ActorState.ALIVE:
@@ -214,7 +215,7 @@ class _Supervision:
         if writer.tail:
             tail = LogTail(self._incarnation, writer.size_bytes - len(writer.tail), writer.tail)
             self._patiently(
-                partial(self._connection.kv_put, TAILS, job.submission.supervisor, msgspec.msgpack.encode(tail))
+                partial(self._connection.kv_put, JOB_LOG_TAILS, job.submission.supervisor, msgspec.msgpack.encode(tail))
             )
         return outcome_of(exit_code, stopped, writer.tail)
 
@@ -258,7 +259,7 @@ class _Supervision:
         attempt = msgspec.structs.replace(attempt, log_copies=tuple(listed)[-COPIES_LISTED_MAX:])
         if attempt != known:
             key = key_of(self._submission, records.ATTEMPT, self._incarnation.to_bytes(8, "big"))
-            self._connection.kv_put(RECORDS, key, msgspec.msgpack.encode(attempt))
+            self._connection.kv_put(JOB_SUBMISSIONS, key, msgspec.msgpack.encode(attempt))
         copies += added
         return attempt
 

@@ -17,7 +17,8 @@ import msgspec
 from ftray.admin.connection import ClusterConnection
 from ftray.admin.jobs import now_ms
 from ftray.config import Config
-from ftray.gcs.state.packages import DIGEST_BYTES, PACKAGES, USERS
+from ftray.gcs.state.namespaces import PACKAGE_USERS, PACKAGES
+from ftray.gcs.state.packages import DIGEST_BYTES
 from ftray.ids import content_hash
 from ftray.raylet.runtime_envs.packages import CHUNK_BYTES, Manifest, PackageError, check_members, chunk_key
 from ftray.runtime_env import PACKAGE_URI
@@ -113,16 +114,16 @@ class Uploads:
         """Returns whether there were any."""
         keys = expired(self._pins(PINS), now_ms())
         for key in keys:
-            self._connection.kv_delete(USERS, key)
+            self._connection.kv_delete(PACKAGE_USERS, key)
         return bool(keys)
 
     def _pin(self, key: bytes, size_bytes: int) -> bool:
         """Returns whether the package is complete. A package that is found after it was pinned stays."""
-        self._connection.kv_put(USERS, key, msgspec.msgpack.encode(Pin(now_ms(), size_bytes)))
+        self._connection.kv_put(PACKAGE_USERS, key, msgspec.msgpack.encode(Pin(now_ms(), size_bytes)))
         return self._connection.kv_get(PACKAGES, key[-DIGEST_BYTES:]) is not None
 
     def _pins(self, prefix: bytes) -> dict[bytes, Pin]:
-        rows = self._connection.kv_scan(USERS, prefix)
+        rows = self._connection.kv_scan(PACKAGE_USERS, prefix)
         return {key: msgspec.msgpack.decode(value, type=Pin) for key, value in rows.items()}
 
     def _pin_of(self, uri: str) -> bytes | None:

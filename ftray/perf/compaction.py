@@ -19,6 +19,7 @@ from pathlib import Path
 
 from ftray.gcs.replica import SingleReplica
 from ftray.gcs.state.commands import KvPut, encode_command
+from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorRecord, KvRecord, Record
 
@@ -45,7 +46,7 @@ def record(number: int, actors: bool) -> Record:
             {"CPU": 1.0},
             bytes(200),
         )
-    return KvRecord("n", b"%d" % number, os.urandom(VALUE_BYTES))
+    return KvRecord(Namespace("n"), b"%d" % number, os.urandom(VALUE_BYTES))
 
 
 def filled(megabytes: int, actors: bool) -> GcsState:
@@ -58,7 +59,7 @@ def filled(megabytes: int, actors: bool) -> GcsState:
 def writes(replica: SingleReplica) -> Iterator[float]:
     """A client that writes small values and times them."""
     for sequence in itertools.count(1):
-        command = encode_command(KvPut("w", b"%d" % (sequence % 100), os.urandom(200)))
+        command = encode_command(KvPut(Namespace("w"), b"%d" % (sequence % 100), os.urandom(200)))
         began_s = time.perf_counter()
         assert replica.submit(b"writer", sequence, command).ok
         yield 1000.0 * (time.perf_counter() - began_s)

@@ -18,6 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ftray.cluster_utils import Cluster
+from ftray.gcs.state.namespaces import Namespace
 from ftray.perf.measures import SETTLE_S, SLICE_S, WARM_UP_S, Samples
 from ftray.perf.processes import cpu_percent
 from ftray.session import signals
@@ -80,7 +81,7 @@ class Clients:
         from ftray.gcs.state.commands import KvPut
 
         self.written += 1
-        client.command(KvPut("benchmark", b"%d" % (self.written % 1000), b"v" * 100), done)
+        client.command(KvPut(Namespace("benchmark"), b"%d" % (self.written % 1000), b"v" * 100), done)
 
     def write(self, client: GcsClient) -> float:
         """One write; returns its milliseconds."""
@@ -146,7 +147,7 @@ def reads_in_flight(system: Any) -> Samples:
     with started_heads() as clients:
         client = clients.client()
         clients.write(client)
-        key = kv_key("benchmark", b"1")
+        key = kv_key(Namespace("benchmark"), b"1")
         yield from _rates(clients, lambda done: client.read(Table.KV, key, done), READS_IN_FLIGHT)  # type: ignore[arg-type]
 
 

@@ -17,17 +17,10 @@ import trio
 from ftray.backoff import Backoff
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.namespaces import DASHBOARDS
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
-from ftray.session.dashboard import (
-    DEFAULT_PORT,
-    NAMESPACE,
-    DashboardPortError,
-    DashboardProcess,
-    DashboardRecord,
-    listen,
-    url_of,
-)
+from ftray.session.dashboard import DEFAULT_PORT, DashboardPortError, DashboardProcess, DashboardRecord, listen, url_of
 from ftray.session.spec import NodeSpec
 from ftray.wire.endpoints import split_address
 
@@ -80,7 +73,7 @@ class DashboardSupervisor:
             self._published = True
 
         record = msgspec.msgpack.encode(DashboardRecord(1, self.url))
-        self._gcs.command(KvPut(NAMESPACE, self._info.node_id, record), done)
+        self._gcs.command(KvPut(DASHBOARDS, self._info.node_id, record), done)
 
     async def start(self) -> None:
         """Starts the supervision, and waits until clients can find the URL."""

@@ -18,13 +18,14 @@ from msgspec.structs import replace
 from ftray import system
 from ftray.gcs.server import GcsObserver, GcsServer
 from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut, encode_command
+from ftray.gcs.state.namespaces import HISTORY
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Change, Code, KvRecord, NodeRecord, NodeState, Result, Table, kv_key
 from ftray.history import storage
 from ftray.history.buffer import Buffer, WriteRate
 from ftray.history.cluster_events import KEY_PREFIXES, ClusterEvents
 from ftray.history.events import ENDS_OF_NODES, Event
-from ftray.history.storage import NAMESPACE, NODES, Retention
+from ftray.history.storage import NODES, Retention
 from ftray.wire.internal_errors import FailsAlone
 
 log = logging.getLogger("ftray.gcs")
@@ -36,7 +37,7 @@ UNSTORED_MAX = 50_000
 """For each stream."""
 OBSERVED = math.inf
 """Stands for the revision of an event that only this head has seen."""
-_PREFIX = kv_key(NAMESPACE, b"")
+_PREFIX = kv_key(HISTORY, b"")
 
 
 class HeadHistory(FailsAlone, GcsObserver):
@@ -66,7 +67,7 @@ class HeadHistory(FailsAlone, GcsObserver):
         self._suspects: dict[bytes, bool] = {}
         """With whether this head has suspected the node itself."""
         self._retention = Retention()
-        records = [each for each in state.store.kv.values() if each.namespace == NAMESPACE]
+        records = [each for each in state.store.kv.values() if each.namespace == HISTORY]
         for record in sorted(records, key=lambda each: each.key):
             self._on_stored(record)
 
@@ -184,9 +185,9 @@ class HeadHistory(FailsAlone, GcsObserver):
             batch.suspects = tuple(self._suspects) if stream == NODES else ()
             key = storage.key_of(stream, system.wall_time(), b"", self._revision)
             self._written = key if stream == NODES else self._written
-            self._propose(KvPut(NAMESPACE, key, storage.encode_batch(batch)), stream)
+            self._propose(KvPut(HISTORY, key, storage.encode_batch(batch)), stream)
         for key in self._retention.excess():
-            self._propose(KvDelete(NAMESPACE, key), b"")
+            self._propose(KvDelete(HISTORY, key), b"")
         self._server.wake()
 
     def _propose(self, command: AnyCommand, stream: bytes) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from ftray import system
-from ftray.config import CLUSTER_NAMESPACE, config_from, settings_of_cluster
+from ftray.config import config_from, settings_of_cluster
 from ftray.exceptions import (
     AuthenticationError,
     ClusterNotFoundError,
@@ -26,6 +26,7 @@ from ftray.exceptions import (
 )
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.namespaces import CLUSTER
 from ftray.gcs.state.tables import KvRecord, NodeRecord, NodeState, Record, Table, kv_key
 from ftray.raylet.base.node_info import NodeInfo
 from ftray.raylet.base.services import Services
@@ -117,9 +118,9 @@ class Joiner:
         if spec.head:
             value = msgspec.msgpack.encode((info.cluster_id, msgspec.structs.asdict(self._reactor.config)))
             with services.locked():  # With several heads, the first one's settings win.
-                gcs.command(KvPut(CLUSTER_NAMESPACE, b"id", value, alone), lambda result: None)
+                gcs.command(KvPut(CLUSTER, b"id", value, alone), lambda result: None)
         if not alone:
-            record = await self._ask_gcs(partial(gcs.read, Table.KV, kv_key(CLUSTER_NAMESPACE, b"id"), wait=True))
+            record = await self._ask_gcs(partial(gcs.read, Table.KV, kv_key(CLUSTER, b"id"), wait=True))
             self._adopt_cluster(record)
         if info.address and (not alone or spec.gcs_dir):
             await self._admit(await self._ask_gcs(partial(gcs.read_all, Table.NODES)))

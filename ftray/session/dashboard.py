@@ -24,8 +24,6 @@ DEFAULT_PORT = 8265
 FALLBACK_PORTS = 100
 """How many ports from the default on are tried, before any free one is taken."""
 BACKLOG = 128
-NAMESPACE = "ftray.dashboards"
-"""In the GCS: node id -> `DashboardRecord`."""
 
 
 class DashboardRecord(msgspec.Struct, array_like=True, frozen=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.context import nodes
 from ftray.api.entry import running_core
+from ftray.gcs.state.namespaces import AUTOSCALER, AUTOSCALER_SPEC_KEY
 from ftray.wire.placement import LAUNCH_LABEL
 
 
@@ -13,8 +14,7 @@ def reachable_cpus() -> float:
     CPUs."""
     # As in `autoscaler/records.py`, which few need.
     core = running_core()
-    key = ("autoscaler", b"spec")
-    stored = ask_gcs(core, "counting the cluster's CPUs", core.gcs.read_kv, *key)
+    stored = ask_gcs(core, "counting the cluster's CPUs", core.gcs.read_kv, AUTOSCALER, AUTOSCALER_SPEC_KEY)
     cpus = [(node["Resources"].get("CPU", 0.0), LAUNCH_LABEL in node["Labels"]) for node in nodes() if node["Alive"]]
     present: float = sum(count for count, _ in cpus)
     if stored is None:

@@ -34,7 +34,7 @@ from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.startup.ignoring import Rules, left_out, lines_of
 from ftray.exceptions import GcsUnavailableError, RuntimeEnvSetupError
 from ftray.gcs.state.commands import KvPut
-from ftray.gcs.state.packages import PACKAGES, USERS
+from ftray.gcs.state.namespaces import PACKAGE_USERS, PACKAGES, Namespace
 from ftray.ids import content_hash
 from ftray.raylet.runtime_envs.packages import (
     CHUNK_BYTES,
@@ -471,11 +471,11 @@ def _use(core: Core, digest: bytes) -> None:
     """Registers this job as a user of a package before looking it up, so that it is kept until the job ends."""
     if (core.runtime.worker_id, digest) not in _used:
         for key in (core.runtime.job_id, core.runtime.job_id + digest):
-            _put(core, f"package {digest.hex()}", USERS, key, b"")
+            _put(core, f"package {digest.hex()}", PACKAGE_USERS, key, b"")
         _used.add((core.runtime.worker_id, digest))
 
 
-def _put(core: Core, what: str, namespace: str, key: bytes, value: bytes) -> None:
+def _put(core: Core, what: str, namespace: Namespace, key: bytes, value: bytes) -> None:
     core.runtime.check_open()
     result = ask_gcs(core, "uploading a runtime_env", core.gcs.command, KvPut(namespace, key, value))
     if result is None:

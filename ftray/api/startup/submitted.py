@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ftray.admin.job_records import RECORDS, Driver
+from ftray.admin.job_records import Driver
 from ftray.gcs.state.commands import JobKvPut, KvPut
-from ftray.gcs.state.submissions import SUPERVISED
+from ftray.gcs.state.namespaces import JOB_SUBMISSIONS, JOB_SUPERVISORS
 from ftray.runtime_env import decode, merge
 from ftray.store.arena import memory_file
 
@@ -67,8 +67,10 @@ class JobLink(msgspec.Struct, frozen=True):
         )
         with core.runtime.lock:
             core.submitter.entrypoint_resources = self.resources
-            core.gcs.command(KvPut(RECORDS, self.driver_key + job_id, msgspec.msgpack.encode(driver)), stored.give)
-            core.gcs.command(JobKvPut(job_id, SUPERVISED, job_id, self.supervisor), lambda result: None)
+            core.gcs.command(
+                KvPut(JOB_SUBMISSIONS, self.driver_key + job_id, msgspec.msgpack.encode(driver)), stored.give
+            )
+            core.gcs.command(JobKvPut(job_id, JOB_SUPERVISORS, job_id, self.supervisor), lambda result: None)
             core.runtime.flush()
         core.gcs.wait(stored, "registering the job's driver")
         return merge(decode(self.environment), runtime_env or {})

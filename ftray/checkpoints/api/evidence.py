@@ -34,13 +34,12 @@ from ftray.checkpoints.tally import changed
 from ftray.checkpoints.watching import ACTOR
 from ftray.checkpoints.witness import Fact, Source, Witness
 from ftray.gcs.state.commands import JobKvPut
+from ftray.gcs.state.namespaces import CHECKPOINT_ACTORS
 from ftray.runtime_env import HOOK_URI, RuntimeEnv, decode, merge
 from ftray.wire.placement import is_driver_node, labels_of
 from ftray.worker.core import Core, get_core
 from ftray.worker.objects.refs import ObjectRef
 
-ACTORS = "ftray.checkpoints.actors.1"
-"""The key-value namespace with each named actor's source and hash, by its id."""
 NODES_PROBED_MAX = 8
 LOOKING = "looking for an actor that a checkpointed task uses"
 _PATH_FIELDS = ("working_dir", "py_modules")
@@ -198,7 +197,9 @@ def describe_actor(core: Core, actor_id: bytes, source: bytes, kind: type, argum
         except UnstableError:
             parts.append(otherwise)
     with core.runtime.lock:
-        core.gcs.command(JobKvPut(core.runtime.job_id, ACTORS, actor_id, source + combine(*parts[1:])), lambda _: None)
+        core.gcs.command(
+            JobKvPut(core.runtime.job_id, CHECKPOINT_ACTORS, actor_id, source + combine(*parts[1:])), lambda _: None
+        )
 
 
 def on_actor_found(core: Core, name: str, namespace: str, actor_id: bytes) -> None:
@@ -223,7 +224,7 @@ def on_actor_found(core: Core, name: str, namespace: str, actor_id: bytes) -> No
 
 def _description(core: Core, actor_id: bytes) -> tuple[bytes, bytes]:
     """An actor's source and hash. One that a job without checkpoints has created is equal only to itself."""
-    found = ask_gcs(core, LOOKING, core.gcs.read_kv, ACTORS, actor_id)
+    found = ask_gcs(core, LOOKING, core.gcs.read_kv, CHECKPOINT_ACTORS, actor_id)
     return (b"", actor_id) if found is None else (bytes(found[:16]), bytes(found[16:]))
 
 

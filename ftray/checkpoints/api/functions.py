@@ -40,6 +40,7 @@ from ftray.checkpoints.watching import Note
 from ftray.checkpoints.witness import Source, Witness
 from ftray.exceptions import SerializationError
 from ftray.gcs.state.commands import JobKvPut
+from ftray.gcs.state.namespaces import CHECKPOINT_JOBS
 from ftray.serialization.codec import Serialized, serialize
 from ftray.serialization.reductions import Call as LoadsAs
 from ftray.tasks.records import FunctionInfo, TaskRecord
@@ -50,8 +51,6 @@ from ftray.worker.runtime.interrupts import interruptible
 
 log = logging.getLogger("ftray.checkpoints")
 
-NAMESPACE = "ftray.checkpoints.1"
-"""The key-value namespace with each job's `Job`, for its actors. The number is the version of the encoding."""
 RECORD_BYTES = 32 << 10
 """A call's results beyond this size get files of their own."""
 SMALL_BYTES = 512
@@ -71,7 +70,7 @@ def begin(core: Core, location: str) -> None:
     checkpoints = checkpoints_of(core)
     checkpoints.scopes[b""] = Scope(b"")
     checkpoints.join(core, job, hash_value, hash_first, store)
-    stored = JobKvPut(runtime.job_id, NAMESPACE, runtime.job_id, msgspec.msgpack.encode(job))
+    stored = JobKvPut(runtime.job_id, CHECKPOINT_JOBS, runtime.job_id, msgspec.msgpack.encode(job))
     ask_gcs(core, "recording the job's checkpoint directory", core.gcs.command, stored)
 
 
@@ -87,7 +86,9 @@ def _job_of(core: Core, ask: bool) -> Job | None:
     job = checkpoints_of(core).job
     if job is not None or not ask or core.runtime.is_driver:
         return job
-    found = ask_gcs(core, "reading the job's checkpoint directory", core.gcs.read_kv, NAMESPACE, core.runtime.job_id)
+    found = ask_gcs(
+        core, "reading the job's checkpoint directory", core.gcs.read_kv, CHECKPOINT_JOBS, core.runtime.job_id
+    )
     return None if found is None else msgspec.msgpack.decode(found, type=Job)
 
 

@@ -13,9 +13,10 @@ import ftray
 from ftray import system
 from ftray.api.cluster.gcs_queries import ask_gcs
 from ftray.api.entry import running_core
-from ftray.autoscaler.records import NAMESPACE, SPEC_KEY, TYPE_LABEL, StoredSpec, decode
+from ftray.autoscaler.records import SPEC_KEY, TYPE_LABEL, StoredSpec, decode
 from ftray.autoscaler.spec import ClusterSpec
 from ftray.exceptions import GcsUnavailableError
+from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.tables import ActorRecord, ActorState, NodeRecord, NodeState
 from ftray.worker.runtime.waiting import Answer, block
 
@@ -74,7 +75,7 @@ class ClusterConfig(NamedTuple):
 
 
 def _autoscaler_spec() -> ClusterSpec | None:
-    value = _read("read_kv", NAMESPACE, SPEC_KEY)
+    value = _read("read_kv", AUTOSCALER, SPEC_KEY)
     stored = None if value is None else decode(value, StoredSpec)
     return None if stored is None or stored.stopped else stored.spec
 

@@ -12,6 +12,7 @@ from functools import partial
 from ftray.gcs.client import RETRY_MS, GcsClient
 from ftray.gcs.state import replica_records as records
 from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.namespaces import STATE_REPLICAS
 from ftray.gcs.state.replica_records import Member, ReplicaSet
 from ftray.gcs.state.tables import ActorRecord, NodeRecord, NodeState, Record, Result, Table
 
@@ -83,7 +84,7 @@ class Directory:
             elif not self._closed:
                 done()
 
-        self._gcs.command(KvPut(records.NAMESPACE, self.actor_id + replicas.rank, records.encode(replicas)), on_result)
+        self._gcs.command(KvPut(STATE_REPLICAS, self.actor_id + replicas.rank, records.encode(replicas)), on_result)
 
     def _read(self, table: Table, key: bytes, done: Callable[[Record | None], None]) -> None:
         again = partial(self._retry, partial(self._read, table, key, done))

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from ftray.gcs.state.errors import CommandError, CommandVersionError, UnknownCommandError
+from ftray.gcs.state.namespaces import Namespace
 from ftray.wire.placement import LabelRule, Where
 
 COMMAND_VERSION = 1
@@ -100,7 +101,7 @@ class FinishJob(Command, frozen=True, tag=11):
 class KvPut(Command, frozen=True, tag=20):
     """Result: 1 for a new key, 0 for a replaced one; `exists` if the key exists and `overwrite` is false."""
 
-    namespace: str
+    namespace: Namespace
     key: bytes
     value: bytes
     overwrite: bool = True
@@ -109,7 +110,7 @@ class KvPut(Command, frozen=True, tag=20):
 class KvDelete(Command, frozen=True, tag=21):
     """Deletes a key, or all keys with that prefix. Result: the number deleted."""
 
-    namespace: str
+    namespace: Namespace
     key: bytes
     prefix: bool = False
 
@@ -118,7 +119,7 @@ class JobKvPut(Command, frozen=True, tag=22):
     """As `KvPut`, but the key is deleted with the last job that put it. `ended` if the job is over."""
 
     job_id: bytes
-    namespace: str
+    namespace: Namespace
     key: bytes
     value: bytes
     overwrite: bool = True
@@ -128,7 +129,7 @@ class HoldKey(Command, frozen=True, tag=23):
     """As `JobKvPut`, but the job needs the key only until the process `holder` releases it."""
 
     job_id: bytes
-    namespace: str
+    namespace: Namespace
     key: bytes
     value: bytes
     holder: bytes
@@ -138,7 +139,7 @@ class ReleaseKeys(Command, frozen=True, tag=24):
     """Undoes the holder's `HoldKey`s, and deletes the keys that nothing else needs. Result: the number deleted."""
 
     job_id: bytes
-    namespace: str
+    namespace: Namespace
     keys: tuple[bytes, ...]
     holder: bytes
 

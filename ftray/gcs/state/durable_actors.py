@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from ftray.gcs.state import replica_records as records
 from ftray.gcs.state.commands import ActorDied, KvDelete
 from ftray.gcs.state.effects import Effect, Submit
+from ftray.gcs.state.namespaces import STATE_REPLICAS
 from ftray.gcs.state.placement import Placement, to_units
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.store import Store
@@ -97,7 +98,7 @@ class DurableActors:
         for actor_id in dirty:
             keys = sorted(self._keys.get(actor_id, ()))
             unused = keys if records.is_over(state.actor(actor_id)) else keys[:-1]
-            effects += [Submit(KvDelete(records.NAMESPACE, key)) for key in unused]
+            effects += [Submit(KvDelete(STATE_REPLICAS, key)) for key in unused]
         return effects
 
     def fail_over(

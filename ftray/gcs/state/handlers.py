@@ -15,7 +15,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ftray.gcs.state import commands as c
-from ftray.gcs.state import failures, job_keys, lifecycle, packages
+from ftray.gcs.state import failures, job_keys, lifecycle
 from ftray.gcs.state.checks import (
     Refusal,
     Value,
@@ -30,6 +30,7 @@ from ftray.gcs.state.checks import (
 )
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.group_handlers import GROUP_HANDLERS
+from ftray.gcs.state.namespaces import HANDLES, PACKAGE_USERS
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import (
     JOB_ID_BYTES,
@@ -168,7 +169,7 @@ def kv_put(store: Store, command: c.KvPut) -> Value:
     check_name(command.namespace, "namespace")
     if not 1 <= len(command.key) <= KEY_BYTES_MAX:
         raise Refusal(Code.INVALID, f"a key of {len(command.key)} bytes: 1 to {KEY_BYTES_MAX} are allowed")
-    if command.namespace == packages.USERS:
+    if command.namespace == PACKAGE_USERS:
         _check_not_over(store, command.key[:JOB_ID_BYTES])
     old = store.kv.get(kv_key(command.namespace, command.key))
     if old is not None:
@@ -425,8 +426,8 @@ def _with_code(store: Store, actor: ActorRecord, code: c.NewCode) -> ActorRecord
             raise Refusal(Code.ENDED, f"job {code.job_id.hex()}, which has the new code, has finished")
         job_keys.inherit(store, actor.job_id, code.job_id)
     if actor.name:
-        store.put(KvRecord(job_keys.HANDLES, actor.actor_id, code.handle))
-        job_keys.note(store, code.job_id, kv_key(job_keys.HANDLES, actor.actor_id))
+        store.put(KvRecord(HANDLES, actor.actor_id, code.handle))
+        job_keys.note(store, code.job_id, kv_key(HANDLES, actor.actor_id))
     return replace(actor, job_id=code.job_id, class_name=code.class_name, creation=code.creation)
 
 

@@ -9,19 +9,18 @@ Rules
 - A key that a job has only *held* (`HoldKey`) goes earlier, with its last holder. The entry's value lists the holders.
   It is empty if the key stays: after a `JobKvPut`, or with more than `HOLDERS_MAX`. A holder that exits stays listed.
 - Puts from an ended job are rejected, since nothing would delete them.
-- A named actor's metadata is deleted with the actor, not only with its job.
+- A key with `Lifetime.ACTOR` (`namespaces.py`) is deleted with its actor, not only with its job.
 - Entries are indexed by job and by key, so cleanup costs time only for those that end.
 """
 
 from __future__ import annotations
 
 from ftray.gcs.state import packages
+from ftray.gcs.state.namespaces import ENDING_WITH_ACTOR, JOB_KEYS
 from ftray.gcs.state.store import Store
-from ftray.gcs.state.tables import JOB_ID_BYTES, JOB_KEYS, ActorRecord, ActorState, JobState, KvRecord, Table, kv_key
+from ftray.gcs.state.tables import JOB_ID_BYTES, ActorRecord, ActorState, JobState, KvRecord, Table, kv_key
 from ftray.ids import WORKER_ID_BYTES
 
-HANDLES = "actor-handles"
-"""The namespace of the metadata for named actors' handles, by actor."""
 HOLDERS_MAX = 64
 
 
@@ -91,7 +90,8 @@ def clean_up(store: Store) -> None:
         if table is Table.ACTORS:
             actor = store.actors.get(key)
             if actor is not None and actor.state is ActorState.DEAD:
-                _release(store, kv_key(HANDLES, key))
+                for namespace in ENDING_WITH_ACTOR:
+                    _release(store, kv_key(namespace, key))
                 jobs[actor.job_id] = None
             if isinstance(old, ActorRecord):  # it may have been another job's last actor
                 jobs[old.job_id] = None

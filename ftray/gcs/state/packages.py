@@ -1,7 +1,7 @@
 """Runtime environment packages in the key-value table, deleted with the last job that uses them.
 
 Role: pure. In the namespace `PACKAGES`, a manifest is stored under the package's digest, and its chunks under the
-digest and a number. A job first registers in the namespace `USERS`: one entry for the job, so that ending a job without
+digest and a number. A job first registers in `PACKAGE_USERS`: one entry for the job, so that ending a job without
 packages costs nothing, and one for job and digest. Only then does it check whether the package exists, so a package
 that it finds stays.
 
@@ -11,20 +11,19 @@ chunk that an ended job's worker still uploads has no user, and is deleted when 
 
 from __future__ import annotations
 
+from ftray.gcs.state.namespaces import PACKAGE_USERS, PACKAGES
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import Table, kv_key
 
-PACKAGES = "runtime-env-packages"
-USERS = "runtime-env-users"
 DIGEST_BYTES = 16
 
 
 def job_over(store: Store, job_id: bytes) -> None:
     """Deletes the packages that no other job uses."""
-    mark = kv_key(USERS, job_id)
+    mark = kv_key(PACKAGE_USERS, job_id)
     if mark not in store.kv:
         return
-    users = kv_key(USERS, b"")
+    users = kv_key(PACKAGE_USERS, b"")
     packages = kv_key(PACKAGES, b"")
     others: set[bytes] = set()
     parts: list[tuple[bytes, bytes]] = []

@@ -12,10 +12,10 @@ from struct import Struct
 
 import msgspec
 
+from ftray.gcs.state.namespaces import STATE_REPLICAS
 from ftray.gcs.state.tables import ActorRecord, ActorState, KvRecord, kv_key
 
-NAMESPACE = "actor-holders"
-PREFIX = kv_key(NAMESPACE, b"")
+PREFIX = kv_key(STATE_REPLICAS, b"")
 VERSION = 1
 _RANK = Struct(">Q?Q8s")
 """The incarnation; whether the writer is its worker, or a raylet that repairs before it starts; a step; a node."""

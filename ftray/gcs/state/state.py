@@ -26,6 +26,7 @@ from ftray.gcs.state.checks import Refusal, Value
 from ftray.gcs.state.failures import settle, shortened
 from ftray.gcs.state.handlers import HANDLERS
 from ftray.gcs.state.lifecycle import IllegalTransition
+from ftray.gcs.state.namespaces import USER_KEYS, Namespace
 from ftray.gcs.state.sessions import Sessions
 from ftray.gcs.state.snapshot import StateSnapshot, decode_snapshot, encode_snapshot
 from ftray.gcs.state.store import Store
@@ -82,7 +83,7 @@ def admit(command: c.AnyCommand, value_bytes_max: int = VALUE_BYTES_MAX, command
 
 def admit_to(store: Store, command: c.AnyCommand) -> str | None:
     """Why there is no space for a put into the users' key-value store, or None. It is checked like `admit`."""
-    if not isinstance(command, c.KvPut) or command.namespace != user_keys.NAMESPACE:
+    if not isinstance(command, c.KvPut) or command.namespace != USER_KEYS:
         return None
     old = store.kv.get(kv_key(command.namespace, command.key))
     if old is not None and not command.overwrite:
@@ -235,7 +236,7 @@ class GcsState:
     def node(self, node_id: bytes) -> NodeRecord | None:
         return self.store.nodes.get(node_id)
 
-    def kv_get(self, namespace: str, key: bytes) -> bytes | None:
+    def kv_get(self, namespace: Namespace, key: bytes) -> bytes | None:
         record = self.store.kv.get(kv_key(namespace, key))
         return record.value if record is not None else None
 

@@ -20,9 +20,9 @@ from ftray.gcs.state import user_keys
 from ftray.gcs.state.commands import DeathCauseRecord
 from ftray.gcs.state.groups import nodes_of
 from ftray.gcs.state.lifecycle import ON_NODE
+from ftray.gcs.state.namespaces import JOB_KEYS
 from ftray.gcs.state.tables import (
     JOB_ID_BYTES,
-    JOB_KEYS,
     ActorRecord,
     ActorState,
     Change,

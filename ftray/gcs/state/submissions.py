@@ -7,6 +7,7 @@ the job table to which that actor and its packages belong. `admin/job_records.py
 from __future__ import annotations
 
 from ftray.gcs.state.lifecycle import restarts_left
+from ftray.gcs.state.namespaces import JOB_SUPERVISORS
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import ActorState, JobRecord, kv_key
 
@@ -14,10 +15,6 @@ NAMESPACE = "_ftray_jobs"
 """The namespace of supervisors and placeholders. Lists of jobs leave placeholders out."""
 SUPERVISOR = "JobSupervisor"
 """The class name of supervisors."""
-SUPERVISED = "job-supervised-v1"
-"""The key-value namespace that maps a running driver's job id to its supervisor's actor id."""
-RECORDS = "job-submissions-v1"
-"""The key-value namespace of the submissions' records."""
 STOP = b"x"
 """In the key of a stop request, between the submission id with its NUL and the supervisor's actor id."""
 STOPPED_REASON = "it was stopped by request"
@@ -39,6 +36,6 @@ def check_grace(grace_s: object) -> float:
 
 def is_restartable(store: Store, job: JobRecord) -> bool:
     """Whether the driver belongs to a submission that starts again if its node dies."""
-    entry = store.kv.get(kv_key(SUPERVISED, job.job_id))
+    entry = store.kv.get(kv_key(JOB_SUPERVISORS, job.job_id))
     supervisor = store.actors.get(entry.value) if entry is not None else None
     return supervisor is not None and supervisor.state is ActorState.ALIVE and restarts_left(supervisor)

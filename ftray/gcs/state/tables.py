@@ -12,6 +12,7 @@ from typing import TypeAlias
 import msgspec
 
 from ftray.gcs.state.commands import DeathCauseRecord
+from ftray.gcs.state.namespaces import Namespace
 from ftray.wire.placement import LabelRule, Where
 
 
@@ -244,7 +245,7 @@ class ActorRecord(msgspec.Struct, array_like=True, frozen=True, tag=3):
 
 
 class KvRecord(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    namespace: str
+    namespace: Namespace
     key: bytes
     value: bytes
 
@@ -331,13 +332,9 @@ class Result(msgspec.Struct, array_like=True, frozen=True):
         return self.code is Code.OK
 
 
-CREATIONS = "ftray.creations"
-"""Clients get actors' records without `creation`. A fresh read of an actor's id in this key-value namespace has it."""
-JOB_KEYS = "job-keys"
-"""The key-value namespace that says which jobs need which keys (see `job_keys.py`)."""
 JOB_ID_BYTES = 4
 
 
-def kv_key(namespace: str, key: bytes) -> bytes:
+def kv_key(namespace: Namespace, key: bytes) -> bytes:
     """The key of an entry in the key-value table. Namespaces contain no NUL, so no two entries share one."""
     return namespace.encode() + b"\0" + key

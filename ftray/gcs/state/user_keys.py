@@ -9,10 +9,9 @@ releases. Puts that are in flight together can therefore exceed the limit by the
 
 from __future__ import annotations
 
+from ftray.gcs.state.namespaces import USER_KEYS
 from ftray.gcs.state.tables import KvRecord
 
-NAMESPACE = "user-keys-1"
-"""The number is the version of the format."""
 KEY_BYTES_MAX = 16 << 10
 """For a key, and for a namespace."""
 VALUE_BYTES_MAX = 32 << 20
@@ -27,7 +26,7 @@ def key_of(namespace: bytes, key: bytes) -> bytes:
 
 def bytes_of(record: object) -> int:
     """What a record of any table counts towards the total."""
-    if isinstance(record, KvRecord) and record.namespace == NAMESPACE:
+    if isinstance(record, KvRecord) and record.namespace == USER_KEYS:
         return ENTRY_BYTES + len(record.key) + len(record.value)
     return 0
 

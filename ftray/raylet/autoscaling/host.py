@@ -14,6 +14,7 @@ from ftray.gcs.client import GcsClient
 from ftray.gcs.leader import Leader
 from ftray.gcs.server import GcsObserver, GcsServer
 from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.namespaces import AUTOSCALER, AUTOSCALER_SPEC_KEY
 from ftray.gcs.state.tables import Change, Result, kv_key
 from ftray.raylet.base.history import HistoryWriter
 from ftray.raylet.base.node_info import NodeInfo
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ftray.autoscaler")
 
-SPEC = kv_key("autoscaler", b"spec")
+SPEC = kv_key(AUTOSCALER, AUTOSCALER_SPEC_KEY)
 """As in `autoscaler/records.py`."""
 RESTART_MS = 2_000.0
 STORE_WAIT_MS = 10_000.0
@@ -67,7 +68,7 @@ class AutoscalerHost(FailsAlone, GcsObserver):
         results: list[Result] = []
         with self._services.locked():
             records.check_replacement(self._server.replica.state.store.kv.values(), stored.spec)
-            gcs.command(KvPut(records.NAMESPACE, records.SPEC_KEY, records.encode(stored)), results.append)
+            gcs.command(KvPut(AUTOSCALER, records.SPEC_KEY, records.encode(stored)), results.append)
         if await self._services.wait_until(lambda: results, STORE_WAIT_MS) and not results[0].ok:
             raise FtrayError(f"the GCS refused the configuration of the autoscaler: {results[0].message}")
 

@@ -26,7 +26,7 @@ from ftray.autoscaler import launches as effects
 from ftray.autoscaler import records
 from ftray.autoscaler.provider import ClusterAccess, Machine, ProviderError
 from ftray.autoscaler.providers import create_provider
-from ftray.autoscaler.records import NAMESPACE, LaunchRecord, Origin, ResourceRequest, StoredSpec
+from ftray.autoscaler.records import LaunchRecord, Origin, ResourceRequest, StoredSpec
 from ftray.autoscaler.scaler import Scaler, launch_of, launchable
 from ftray.autoscaler.status import Decision
 from ftray.autoscaler.survey import survey
@@ -35,6 +35,7 @@ from ftray.gcs.leader import Leader
 from ftray.gcs.replica import ReplicaClosedError
 from ftray.gcs.server import GcsServer
 from ftray.gcs.state.commands import AnyCommand, KvDelete, KvPut, encode_command
+from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.tables import Change, NodeRecord, Result, Table, kv_key
 from ftray.history.events import Event, clip
@@ -53,8 +54,8 @@ T = TypeVar("T")
 STEP_MS, STEP_MS_EACH, STEP_MAX_MS = 10.0, 0.1, 300.0
 """The delay of a step, which grows with the records that it reads."""
 DECISIONS_MAX = 50
-_SPEC = kv_key(NAMESPACE, records.SPEC_KEY)
-_REQUEST = kv_key(NAMESPACE, records.REQUEST_KEY)
+_SPEC = kv_key(AUTOSCALER, records.SPEC_KEY)
+_REQUEST = kv_key(AUTOSCALER, records.REQUEST_KEY)
 _SURVEYED = (Table.NODES, Table.ACTORS, Table.PLACEMENT_GROUPS)
 
 
@@ -118,7 +119,7 @@ class AutoscalerService:
     # --- the GCS ------------------------------------------------------------------------------------------------------
 
     def _read(self, key: bytes, kind: type[T]) -> T | None:
-        record = self._replica.state.store.kv.get(kv_key(NAMESPACE, key))
+        record = self._replica.state.store.kv.get(kv_key(AUTOSCALER, key))
         return records.decode(record.value, kind) if record is not None else None
 
     def _commit(self, command: AnyCommand, done: Callable[[], None]) -> None:
@@ -136,10 +137,10 @@ class AutoscalerService:
         self._configure()
         self._nodes.follow(self._replica.state.store.nodes.values())
         origin = self._read(records.ORIGIN_KEY, Origin) or Origin(system.urandom(3).hex())
-        self._commit(KvPut(NAMESPACE, records.ORIGIN_KEY, records.encode(origin)), partial(self._load, origin))
+        self._commit(KvPut(AUTOSCALER, records.ORIGIN_KEY, records.encode(origin)), partial(self._load, origin))
 
     def _load(self, origin: Origin) -> None:
-        prefix = kv_key(NAMESPACE, records.LAUNCH_PREFIX)
+        prefix = kv_key(AUTOSCALER, records.LAUNCH_PREFIX)
         rows = self._replica.state.store.kv
         found = [
             records.decode(rows[key].value, LaunchRecord) for key in sorted(x for x in rows if x.startswith(prefix))
@@ -220,7 +221,9 @@ class AutoscalerService:
         match effect:
             case effects.Store(launch_id, record):
                 key = records.LAUNCH_PREFIX + launch_id.encode()
-                command = KvDelete(NAMESPACE, key) if record is None else KvPut(NAMESPACE, key, records.encode(record))
+                command = (
+                    KvDelete(AUTOSCALER, key) if record is None else KvPut(AUTOSCALER, key, records.encode(record))
+                )
                 self._commit(command, then(partial(launches.on_stored, launch_id)))
             case effects.Start(record):
                 heads = self._server.heads.endpoints() if self._server.heads is not None else (self._info.address,)

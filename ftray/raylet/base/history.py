@@ -14,10 +14,11 @@ from collections import Counter
 from ftray import system
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.namespaces import HISTORY
 from ftray.gcs.state.tables import Result
 from ftray.history.buffer import Buffer, WriteRate
 from ftray.history.events import COUNTED, LOST, RELEASED, Event, node_fault
-from ftray.history.storage import NAMESPACE, decode_batch, encode_batch, key_of
+from ftray.history.storage import decode_batch, encode_batch, key_of
 from ftray.ids import short
 from ftray.raylet.base.query_server import Query
 from ftray.wire.reactor import Reactor
@@ -85,7 +86,7 @@ class HistoryWriter:
             self._sequence += 1
             self._in_flight += 1
             key = key_of(stream, system.wall_time(), self._gcs.node_id, self._sequence)
-            self._gcs.command(KvPut(NAMESPACE, key, encode_batch(batch)), self._on_written)
+            self._gcs.command(KvPut(HISTORY, key, encode_batch(batch)), self._on_written)
 
     def _schedule(self) -> None:
         if self._buffer and not self._scheduled and not self._in_flight:

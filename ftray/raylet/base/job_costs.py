@@ -12,9 +12,10 @@ from collections.abc import Mapping
 from ftray import system
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.namespaces import HISTORY
 from ftray.gcs.state.tables import KvRecord, Record, Result, Table, kv_key
 from ftray.history.costs import Account, account_key, accounts_by_job, cost_of, encode_account, prefix_of
-from ftray.history.storage import NAMESPACE, VERSION
+from ftray.history.storage import VERSION
 from ftray.raylet.base.query_server import Query
 from ftray.wire.reactor import Reactor
 from ftray.wire.task_reports import TaskReport
@@ -59,7 +60,7 @@ class JobCosts:
         """Writes a job's changes now, ahead of this node's later commands."""
         if (entry := self._unwritten.pop(job_id, None)) is not None:
             self._in_flight += 1
-            self._gcs.command(KvPut(NAMESPACE, entry[0], encode_account(entry[1])), self._on_written)
+            self._gcs.command(KvPut(HISTORY, entry[0], encode_account(entry[1])), self._on_written)
 
     def on_query(self, query: Query) -> None:
         """Answers a driver that leaves with the stored cost of its job. Raises ValueError."""
@@ -72,7 +73,7 @@ class JobCosts:
                 stored[own[0]] = encode_account(own[1])  # Its last write may still be on its way.
             query.reply(cost_of(accounts_by_job(stored), [job_id.hex()]))
 
-        prefix = kv_key(NAMESPACE, prefix_of(job_id))
+        prefix = kv_key(HISTORY, prefix_of(job_id))
         self._gcs.read_all(Table.KV, reply, lambda code, text: query.fail(text), prefix=prefix)
 
     def _schedule(self) -> None:

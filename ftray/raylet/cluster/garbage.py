@@ -18,13 +18,13 @@ from math import inf
 from ftray.backoff import Backoff
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import KvDelete, KvPut
+from ftray.gcs.state.namespaces import GARBAGE_REQUESTS
 from ftray.gcs.state.tables import Change, Table, kv_key
 from ftray.raylet.base.clients import Client, Clients
 from ftray.raylet.base.events import Debounced
 from ftray.wire.messages import CollectGarbage
 from ftray.wire.reactor import Reactor
 
-NAMESPACE = "ftray.garbage.1"
 PAUSE_MS = 1_000.0
 STUCK_MS = 200.0
 """A creation may be stuck for so long while clients release their unused pins."""
@@ -44,7 +44,7 @@ class _Requests:
         self._told_ms = self._heard_ms = -inf
         self._publishes = self._writing = False
         self._timer = Debounced(reactor, self._tell)
-        gcs.watch((Table.KV,), (kv_key(NAMESPACE, self._key),), self._on_change)
+        gcs.watch((Table.KV,), (kv_key(GARBAGE_REQUESTS, self._key),), self._on_change)
 
     def add(self) -> None:
         now_ms = self._reactor.now_ms()
@@ -62,8 +62,8 @@ class _Requests:
             client.link.send(CollectGarbage(self._space))
         if self._publishes and not self._writing and self._gcs.connected:
             self._writing = True
-            self._gcs.command(KvPut(NAMESPACE, self._key, b""), lambda result: None)
-            self._gcs.command(KvDelete(NAMESPACE, self._key), self._on_written)
+            self._gcs.command(KvPut(GARBAGE_REQUESTS, self._key, b""), lambda result: None)
+            self._gcs.command(KvDelete(GARBAGE_REQUESTS, self._key), self._on_written)
 
     def _on_written(self, result: object) -> None:
         self._writing = False

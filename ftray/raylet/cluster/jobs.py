@@ -19,6 +19,7 @@ from ftray import system
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state import submissions
 from ftray.gcs.state.commands import AddJob, DeathCauseRecord, FinishJob, JobKvPut, WorkerDied
+from ftray.gcs.state.namespaces import JOB_SETTINGS
 from ftray.gcs.state.tables import Code, JobRecord, JobState, KvRecord, Record, Result, Table, kv_key
 from ftray.ids import JOB_ID_BYTES
 from ftray.raylet.base.clients import Client, Clients, Job
@@ -30,9 +31,6 @@ from ftray.raylet.base.traces import Traces
 from ftray.raylet.cluster.peers import PeerNodes, ProxyLink
 from ftray.wire.messages import RegisterClient
 from ftray.wire.reactor import Reactor, Timer
-
-JOBS = "ftray.jobs"
-"""The key-value namespace with each job's settings for workers on other nodes."""
 
 
 class JobSettings(msgspec.Struct, array_like=True):
@@ -117,7 +115,7 @@ class Jobs:
         added: list[Result] = []
         self._gcs.command(command, added.append)
         # Other nodes may ask for this as soon as the driver is answered.
-        described = JobKvPut(job_id, JOBS, job_id, settings, False)
+        described = JobKvPut(job_id, JOB_SETTINGS, job_id, settings, False)
         self._gcs.command(described, lambda result: committed(added[0] if added else result))
 
     def receives_output(self, driver: Client) -> bool:
@@ -210,7 +208,7 @@ class Jobs:
 
         def read(record: Record | None) -> None:
             if isinstance(record, JobRecord):
-                self._gcs.read(Table.KV, kv_key(JOBS, job_id), partial(described, record), immutable=True)
+                self._gcs.read(Table.KV, kv_key(JOB_SETTINGS, job_id), partial(described, record), immutable=True)
             else:
                 known()
 

@@ -17,6 +17,7 @@ import msgspec
 from ftray import system
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.commands import JobKvPut
+from ftray.gcs.state.namespaces import SHARED_IMPORTS
 from ftray.gcs.state.tables import KvRecord, Record, Table, kv_key
 from ftray.ids import content_hash
 from ftray.memory.usage import process_bytes
@@ -38,8 +39,6 @@ from ftray.wire.text import is_text
 
 log = logging.getLogger("ftray.raylet")
 
-IMPORTS = "ftray.imports.1"
-"""The key-value namespace with a `SharedImports` for each job and name of code."""
 SHARED_MAX = 100
 """The most entries that a node writes for one job."""
 SPARES_MAX = 4
@@ -201,12 +200,12 @@ class Preloading:
             modules = tuple(self._planner.jobs[use.job_id].by_code[use.code])
             key = content_hash(use.code.encode())
             value = msgspec.msgpack.encode(SharedImports(use.code, modules))
-            self._gcs.command(JobKvPut(use.job_id, IMPORTS, use.job_id + key, value, True), lambda result: None)
+            self._gcs.command(JobKvPut(use.job_id, SHARED_IMPORTS, use.job_id + key, value, True), lambda result: None)
 
     def on_remote_job(self, job_id: bytes) -> None:
         if self._is_on:
             learn = partial(self._learn_shared, job_id)
-            prefix = kv_key(IMPORTS, job_id)
+            prefix = kv_key(SHARED_IMPORTS, job_id)
             self._gcs.read_all(Table.KV, learn, lambda code, text: None, cached=True, prefix=prefix)
 
     def _learn_shared(self, job_id: bytes, records: dict[bytes, Record]) -> None:

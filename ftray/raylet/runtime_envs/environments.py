@@ -25,7 +25,7 @@ import msgspec
 import trio
 
 from ftray.gcs.client import GcsClient
-from ftray.gcs.state.packages import PACKAGES
+from ftray.gcs.state.namespaces import PACKAGES
 from ftray.gcs.state.tables import KvRecord, Table, kv_key
 from ftray.raylet.base.services import Services
 from ftray.raylet.runtime_envs.installations import InstallRequest, InstallResult, installation_key, run_installer

@@ -22,6 +22,7 @@ from ftray.autoscaler.spec import ClusterSpec, NodeType
 from ftray.chaos.faults import Fault
 from ftray.chaos.faults import FaultKind as Kind
 from ftray.chaos.programs import Shape
+from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.sim.cluster.cloud import CloudFaults, SimCloud
 from ftray.sim.cluster.runner import Report, World, run_isolated
 from ftray.sim.cluster.scenario import Layout
@@ -188,7 +189,7 @@ class _Run:
         return [
             records.decode(row.value, records.LaunchRecord)
             for row in leader.node.hosting.replica.state.store.kv.values()
-            if row.namespace == records.NAMESPACE and row.key.startswith(records.LAUNCH_PREFIX)
+            if row.namespace == AUTOSCALER and row.key.startswith(records.LAUNCH_PREFIX)
         ]
 
     def drive(self) -> None:

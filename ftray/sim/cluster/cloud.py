@@ -18,6 +18,7 @@ from ftray import system
 from ftray.autoscaler import records
 from ftray.autoscaler.provider import Failure, Launch, Machine, MachineState, ProviderError
 from ftray.autoscaler.spec import ClusterSpec
+from ftray.gcs.state.namespaces import AUTOSCALER
 from ftray.gcs.state.tables import Change, KvRecord
 from ftray.raylet.node import Node
 from ftray.sim.cluster.nodes import Host
@@ -92,7 +93,7 @@ class SimCloud:
 
     def _on_changes(self, changes: Sequence[Change]) -> None:
         for row in (change.record for change in changes):
-            if isinstance(row, KvRecord) and row.namespace == records.NAMESPACE:
+            if isinstance(row, KvRecord) and row.namespace == AUTOSCALER:
                 if row.key.startswith(records.LAUNCH_PREFIX):
                     record = records.decode(row.value, records.LaunchRecord)
                     self._recorded.add(record.launch_id)

@@ -12,6 +12,7 @@ from typing import Any
 
 from ftray.admin.job_outcomes import status_of
 from ftray.admin.job_records import FAILED, RUNNING
+from ftray.gcs.state.namespaces import HISTORY
 from ftray.gcs.state.store import Store
 from ftray.gcs.state.tables import NodeState
 from ftray.history import storage
@@ -28,7 +29,7 @@ def untruths(cluster: SimCluster, driver_lost: bool) -> Iterator[str]:
         yield "no head leads"
         return
     store = leader.node.hosting.replica.state.store
-    values = [x.value for x in store.kv.values() if x.namespace == storage.NAMESPACE and _has_events(x.key)]
+    values = [x.value for x in store.kv.values() if x.namespace == HISTORY and _has_events(x.key)]
     events = [event_row(event) for value in values for event in storage.decode_batch(value).events]
     events.sort(key=lambda each: each["time_s"])
     yield from _about_nodes(cluster, store, events)

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from ftray.chaos.checkers.linearizability import Verdict, check
 from ftray.chaos.checkers.models import KeyValue, NamedActors
 from ftray.gcs.state.tables import Change, Record, Table
+from ftray.sim.heads.clients import COUNT
 
 if TYPE_CHECKING:
     from ftray.gcs.raft.log import RaftLog
@@ -184,7 +185,7 @@ class Checks:
         for head in heads:
             replica = head.replica
             assert replica is not None
-            lost = [key for key in acknowledged if replica.state.kv_get("count", key) is None]
+            lost = [key for key in acknowledged if replica.state.kv_get(COUNT, key) is None]
             if lost:
                 self.problem(f"{head.name} lacks acknowledged writes: {lost[:5]}")
             if replica.state.snapshot() != first.state.snapshot():

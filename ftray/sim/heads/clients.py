@@ -20,9 +20,13 @@ from typing import TYPE_CHECKING
 from ftray.chaos.checkers.history import Recorder, Value
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state import commands as c
+from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorRecord, Change, Code, KvRecord, Record, Result, Table, kv_key
 from ftray.sim.heads.process import Process, SimReactor
+
+TABLE = Namespace("table")
+COUNT = Namespace("count")
 
 if TYPE_CHECKING:
     from ftray.sim.heads.world import World
@@ -163,11 +167,11 @@ class TableClient(_Recording):
         command: c.AnyCommand
         if what == "delete":
             self._invoke("delete", name)
-            command = c.KvDelete("table", key)
+            command = c.KvDelete(TABLE, key)
         else:
             value = f"{self.who}-{self._number}"
             self._invoke(what, name, value)
-            command = c.KvPut("table", key, value.encode(), what == "put")
+            command = c.KvPut(TABLE, key, value.encode(), what == "put")
         self.gcs.command(command, lambda result: self._on_result(what, result))
 
     def _read(self, key: bytes, done: Callable[[Value], None]) -> None:
@@ -175,7 +179,7 @@ class TableClient(_Recording):
             done(record.value.decode() if isinstance(record, KvRecord) else None)
 
         self._invoke("get", key.decode())
-        self.gcs.read(Table.KV, kv_key("table", key), on_result, on_error=self._refused)
+        self.gcs.read(Table.KV, kv_key(TABLE, key), on_result, on_error=self._refused)
 
     def _on_result(self, what: str, result: Result) -> None:
         if result.ok:
@@ -229,7 +233,7 @@ class CounterClient(Client):
                 self._failed(f"increment {key.decode()}", result)
             self._pause()
 
-        self.gcs.command(c.KvPut("count", key, b"1", False), on_result)
+        self.gcs.command(c.KvPut(COUNT, key, b"1", False), on_result)
 
 
 class NamesClient(_Recording):

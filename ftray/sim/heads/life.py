@@ -27,13 +27,15 @@ from ftray.config import Config
 from ftray.gcs.client import GcsClient, Watch
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import packages
-from ftray.gcs.state.job_keys import HANDLES
+from ftray.gcs.state.namespaces import FUNCTIONS, HANDLES, PACKAGE_USERS, PACKAGES, Namespace
 from ftray.gcs.state.tables import ActorRecord, ActorState, Change, Code, Result, Table
 from ftray.sim.heads.network import Network
 from ftray.sim.heads.process import Process, SimReactor
 from ftray.sim.kernel.engine import Simulation
 from ftray.wire.group_messages import BundlesHeld, CommitBundles, PrepareBundles, ReturnBundles
 from ftray.wire.messages import GcsHeartbeat, Message, NodeFenced, StartActor, StopActor
+
+USER = Namespace("user")
 
 NODES = 6
 DRIVERS = 4
@@ -232,13 +234,13 @@ class Driver(Machine):
     def _upload(self, digest: bytes) -> None:
         """A package of a runtime environment; others use the same ones."""
         for key in (self.job_id, self.job_id + digest):
-            self.do(c.KvPut(packages.USERS, key, b""))
+            self.do(c.KvPut(PACKAGE_USERS, key, b""))
         for key in (digest + b"\0\0\0\0", digest):
-            self.do(c.KvPut(packages.PACKAGES, key, digest * 40))
+            self.do(c.KvPut(PACKAGES, key, digest * 40))
 
     def export(self) -> None:
         data = self.rng.randbytes(self.rng.randrange(500, 3_000))
-        self.do(c.JobKvPut(self.job_id, "functions", data[:16], data))
+        self.do(c.JobKvPut(self.job_id, FUNCTIONS, data[:16], data))
 
     @property
     def node_alive(self) -> bool:
@@ -263,12 +265,12 @@ class Driver(Machine):
         elif what < 0.85:
             self._group()
         elif self.keys and what < 0.9:
-            self.do(c.KvDelete("user", self.keys.pop(self.rng.randrange(len(self.keys)))))
+            self.do(c.KvDelete(USER, self.keys.pop(self.rng.randrange(len(self.keys)))))
         elif len(self.keys) < 10:
             self.keys.append(self.rng.randbytes(12))
-            self.do(c.KvPut("user", self.keys[-1], self.rng.randbytes(self.rng.randrange(10, 400))))
+            self.do(c.KvPut(USER, self.keys[-1], self.rng.randbytes(self.rng.randrange(10, 400))))
         else:
-            self.do(c.KvPut("user", self.rng.choice(self.keys), self.rng.randbytes(100)))
+            self.do(c.KvPut(USER, self.rng.choice(self.keys), self.rng.randbytes(100)))
 
     def _group(self) -> None:
         """Creates or removes a placement group. The remaining ones end with the driver."""
@@ -343,7 +345,7 @@ class Driver(Machine):
     def _finish(self) -> None:
         """Deletes its keys, then exits gracefully or crashes."""
         for key in self.keys:
-            self.do(c.KvDelete("user", key))
+            self.do(c.KvDelete(USER, key))
         self.keys = []
         self.ready = False
         self._end()
@@ -376,7 +378,7 @@ class Service(Driver):
         if len(self.of.detached) > DETACHED_MAX:
             self.do(c.KillActor(self.of.detached.pop(0), True, "it is old"), may_fail=True)
         elif len(self.of.left_behind) > LEFT_BEHIND_MAX:
-            self.do(c.KvDelete("user", self.of.left_behind.pop(0)))
+            self.do(c.KvDelete(USER, self.of.left_behind.pop(0)))
         else:
             super().step()
 
@@ -390,10 +392,10 @@ class Worker(Machine):
     def began(self) -> None:
         data = (self.job_id + bytes([self.rng.randrange(4)])) * 200  # most workers export the same functions
         key = self.rng.randbytes(8)
-        self.do(c.JobKvPut(self.job_id, "functions", data[:16], data), may_fail=True)  # the job may have ended
+        self.do(c.JobKvPut(self.job_id, FUNCTIONS, data[:16], data), may_fail=True)  # the job may have ended
         if self.rng.random() < 0.3:
-            self.do(c.KvPut("user", key, b"a result"))
-        self.do(c.KvDelete("user", key), lambda result: self._over())
+            self.do(c.KvPut(USER, key, b"a result"))
+        self.do(c.KvDelete(USER, key), lambda result: self._over())
 
     def _over(self) -> None:
         node = self.node
@@ -541,7 +543,7 @@ class Life:
             else:
                 self._start(watcher, "watchers")
         elif self._turn // ROUNDS % 64 == 7:
-            self.quiet.handle(lambda: self.quiet.do(c.KvPut("user", b"quiet", b"%d" % self._turn)))
+            self.quiet.handle(lambda: self.quiet.do(c.KvPut(USER, b"quiet", b"%d" % self._turn)))
 
     def _check_overdue(self) -> None:
         for machine in self.machines:

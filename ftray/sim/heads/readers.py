@@ -14,11 +14,12 @@ from collections.abc import Callable, Sequence
 
 from ftray.gcs.client import Watch
 from ftray.gcs.state import commands as c
+from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Change, KvRecord, Record, Result, Table, kv_key
 from ftray.sim.heads.clients import Client
 
-SPACE = "seen"
+SPACE = Namespace("seen")
 WATCHED_MAX = 4
 
 

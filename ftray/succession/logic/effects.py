@@ -11,6 +11,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from ftray.gcs.state.commands import AnyCommand
+from ftray.gcs.state.namespaces import Namespace
 from ftray.wire.messages import Message
 
 
@@ -109,7 +110,7 @@ class Commit(Struct):
 class Read(Struct):
     """Read a value from the GCS's key-value table."""
 
-    namespace: str
+    namespace: Namespace
     key: bytes
     then: Callable[[bytes | None], None]
     on_error: Callable[[], None]

@@ -33,6 +33,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from ftray.gcs.state.commands import KvPut
+from ftray.gcs.state.namespaces import RECORD_REPLICAS
 from ftray.succession.logic.effects import (
     After,
     Commit,
@@ -48,8 +49,6 @@ from ftray.succession.logic.machine import step
 from ftray.succession.logic.records import Records, life_key
 from ftray.wire.owner_messages import CopyRecords, KeepRecords, RecordObjects, RecordsHeld
 
-REPLICAS = "ftray.holders.1"
-"""The key-value namespace that names each node's replica, by `life_key`."""
 NAMING_MS = 2_000.0
 DIAL_MS = 1_000.0
 PART_BYTES = 1 << 20
@@ -293,7 +292,7 @@ class Replication:
     def _name(self, choice: int) -> None:
         if choice == self._choices:
             name = self.replica if self._has_entry else b""
-            command = KvPut(REPLICAS, life_key(self._view.node_id, self.incarnation), name)
+            command = KvPut(RECORD_REPLICAS, life_key(self._view.node_id, self.incarnation), name)
             self._emit(Commit(command, partial(self._on_written, choice)))
 
     def _on_written(self, choice: int, accepted: bool) -> None:

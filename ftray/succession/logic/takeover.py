@@ -24,13 +24,11 @@ from typing import Final
 import msgspec
 
 from ftray.gcs.state.commands import KvDelete, KvPut
+from ftray.gcs.state.namespaces import CLAIMS, RECORD_REPLICAS, Namespace
 from ftray.succession.logic.effects import After, Commit, Emit, NodeView, Read
 from ftray.succession.logic.machine import step
 from ftray.succession.logic.records import life_key
-from ftray.succession.logic.replication import REPLICAS
 
-CLAIMS = "ftray.claims.1"
-"""The key-value namespace of the claims, by `life_key` of the dead node."""
 POLL_MS = 25.0
 POLL_MAX_MS = 1_000.0
 KEEP_MS = 600_000.0
@@ -106,12 +104,12 @@ class Takeovers:
         self._unasked.pop(node_id, None)
         if (key := life_key(node_id, incarnation)) not in self.undecided:
             self.undecided[key] = FINDING_REPLICA
-            self._read(REPLICAS, key, self._on_replica)
+            self._read(RECORD_REPLICAS, key, self._on_replica)
 
     def _move(self, key: bytes, phase: TakeoverPhase) -> None:
         self.undecided[key] = step(TRANSITIONS, self.undecided[key], phase)
 
-    def _read(self, namespace: str, key: bytes, then: Callable[[bytes, bytes | None], None]) -> None:
+    def _read(self, namespace: Namespace, key: bytes, then: Callable[[bytes, bytes | None], None]) -> None:
         self._emit(Read(namespace, key, partial(then, key), partial(self._pause, key)))
 
     def _pause(self, key: bytes, delay_ms: float = POLL_MS) -> None:
@@ -120,7 +118,7 @@ class Takeovers:
 
     def _resume(self, key: bytes) -> None:
         self._move(key, FINDING_REPLICA)
-        self._read(REPLICAS, key, self._on_replica)
+        self._read(RECORD_REPLICAS, key, self._on_replica)
 
     def _on_replica(self, key: bytes, replica: bytes | None) -> None:
         view = self._view
@@ -160,5 +158,5 @@ class Takeovers:
         own = self._view.node_id
         peers = self._view.peers()
         if own == (writer if writer in peers or writer == own else min((own, *peers))):
-            for namespace in (REPLICAS, CLAIMS):  # in this order: a replica without a claim is waited for
+            for namespace in (RECORD_REPLICAS, CLAIMS):  # in this order: a replica without a claim is waited for
                 self._emit(Commit(KvDelete(namespace, key), lambda accepted: None))

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ftray.gcs.state.commands import KvDelete, KvPut
+from ftray.gcs.state.namespaces import LOCKS
 from ftray.gcs.state.tables import Result
 from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.runtime.state import Runtime
 
-NAMESPACE = "ftray.locks"
 POLL_MS = 250.0
 RENEW_MS = 2_000.0
 STALE_MS = 10_000.0
@@ -38,7 +38,7 @@ class ClusterLock:
 
     def acquire(self) -> None:
         if self._is_wanted and not self._runtime.closed:
-            self._gcs.read_kv(NAMESPACE, self._key, self._on_read)
+            self._gcs.read_kv(LOCKS, self._key, self._on_read)
             self._runtime.flush()
 
     def release(self) -> None:
@@ -51,7 +51,7 @@ class ClusterLock:
     def _on_read(self, value: bytes | None) -> None:
         reactor = self._runtime.reactor
         if value is None:
-            self._gcs.command(KvPut(NAMESPACE, self._key, self._holder, overwrite=False), self._on_put)
+            self._gcs.command(KvPut(LOCKS, self._key, self._holder, overwrite=False), self._on_put)
         else:
             if value != self._seen:
                 self._seen = value
@@ -76,9 +76,9 @@ class ClusterLock:
         if self._is_held and not self._runtime.closed:
             self._renewals += 1
             value = b"%s/%d" % (self._holder, self._renewals)
-            self._gcs.command(KvPut(NAMESPACE, self._key, value), lambda result: None)
+            self._gcs.command(KvPut(LOCKS, self._key, value), lambda result: None)
             self._runtime.reactor.call_later(RENEW_MS, self._renew)
             self._runtime.flush()
 
     def _delete(self) -> None:
-        self._gcs.command(KvDelete(NAMESPACE, self._key), lambda result: None)
+        self._gcs.command(KvDelete(LOCKS, self._key), lambda result: None)

@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ftray.exceptions import FtrayError, ProtocolError
 from ftray.gcs.state.commands import HoldKey, JobKvPut, ReleaseKeys
-from ftray.gcs.state.tables import JOB_KEYS, Code, kv_key
+from ftray.gcs.state.namespaces import FUNCTIONS, JOB_KEYS
+from ftray.gcs.state.tables import Code, kv_key
 from ftray.serialization.codec import deserialize, dump_inband, loading_refs
 from ftray.serialization.pickled_names import stable_name
 from ftray.wire.peer_messages import PeerQuery
@@ -37,8 +38,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("ftray.worker")
 
-FUNCTIONS = "functions"
-"""The key-value namespace of exported functions and classes."""
 COMMAND_BYTES = 4096
 """Message space reserved for the command around the function."""
 ASK_SUBMITTER_MS = 100.0

@@ -12,7 +12,7 @@ from typing import Any
 
 from ftray.gcs.client import GcsClient, Watch
 from ftray.gcs.state.commands import AnyCommand
-from ftray.gcs.state.job_keys import HANDLES as HANDLES
+from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.tables import (
     ActorRecord,
     Change,
@@ -66,7 +66,12 @@ class GcsAccess:
         self.client.command(command, callback)
 
     def read_kv(
-        self, namespace: str, key: bytes, callback: Callable[[Any], None], wait: bool = False, immutable: bool = False
+        self,
+        namespace: Namespace,
+        key: bytes,
+        callback: Callable[[Any], None],
+        wait: bool = False,
+        immutable: bool = False,
     ) -> None:
         """`callback(value bytes or None)`; with `wait`, once the key exists. `immutable`: the value never changes, so
         any head that has it may answer."""
@@ -78,7 +83,7 @@ class GcsAccess:
             immutable=immutable,
         )
 
-    def kv_keys(self, namespace: str, prefix: bytes, callback: Callable[[list[bytes]], None]) -> None:
+    def kv_keys(self, namespace: Namespace, prefix: bytes, callback: Callable[[list[bytes]], None]) -> None:
         start = len(kv_key(namespace, b""))
         self.client.read_all(
             Table.KV, lambda rows: callback([key[start:] for key in rows]), prefix=kv_key(namespace, prefix)

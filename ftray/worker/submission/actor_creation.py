@@ -18,6 +18,7 @@ import msgspec
 
 from ftray.exceptions import ActorDiedError, ActorExistsError, GcsUnavailableError
 from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorOutOfScope, KillActor, KvDelete, RegisterActor
+from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import Code
 from ftray.ids import RETURN_INDEX
 from ftray.ownership.objects import FAILED, INLINE, PENDING
@@ -28,7 +29,7 @@ from ftray.tasks.unread_errors import Failure
 from ftray.wire.messages import ActorCreation, Dependency
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import value_of
-from ftray.worker.rpc.gcs_access import HANDLES, GcsAccess
+from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.runtime.waiting import Answer
 from ftray.worker.submission.actor_errors import death_error

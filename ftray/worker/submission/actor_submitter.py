@@ -18,6 +18,7 @@ from ftray import system
 from ftray.durable.caller.receipts import Receipts
 from ftray.exceptions import ActorDiedError, ActorUnavailableError, GcsUnavailableError, PendingCallsLimitExceeded
 from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
+from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, DeathKind
 from ftray.ids import RETURN_INDEX, return_ids
 from ftray.ownership.objects import FAILED, PENDING
@@ -46,7 +47,7 @@ from ftray.wire.task_messages import AttemptReport
 from ftray.wire.task_reports import site_of
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.call_sites import note_site
-from ftray.worker.rpc.gcs_access import HANDLES, GcsAccess
+from ftray.worker.rpc.gcs_access import GcsAccess
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.node_losses import ActorWaits
 from ftray.worker.rpc.peers import Peers

@@ -19,7 +19,7 @@ from ftray.admin.connection import ClusterConnection
 from ftray.admin.dashboards import find_dashboards
 from ftray.admin.locating import locate
 from ftray.cluster_utils import Cluster
-from ftray.session.dashboard import NAMESPACE
+from ftray.gcs.state.namespaces import DASHBOARDS
 
 HEALTH = ("/healthz", "/readyz", "/api/gcs_healthz", "/api/local_raylet_healthz")
 
@@ -77,7 +77,7 @@ def test_clients_find_each_live_heads_dashboard_and_readiness_needs_a_leader():
             wait_until(lambda: published() == sorted(cluster.dashboard_urls), 30)
             cluster.restart_head(0)
             wait_until(lambda: published() == sorted(cluster.dashboard_urls), 30)
-            wait_until(lambda: len(connection.kv_scan(NAMESPACE)) == 3, 30)
+            wait_until(lambda: len(connection.kv_scan(DASHBOARDS)) == 3, 30)
         cluster.kill_head(1)
         cluster.kill_head(2)
         (url,) = cluster.dashboard_urls

@@ -22,7 +22,7 @@ import ftray
 from ftray.api.startup import joining
 from ftray.exceptions import RuntimeEnvSetupError
 from ftray.gcs.state.commands import KvPut
-from ftray.gcs.state.packages import PACKAGES
+from ftray.gcs.state.namespaces import PACKAGES
 from ftray.ids import content_hash
 from ftray.raylet.runtime_envs.packages import Manifest, chunk_key, package_uri
 from ftray.runtime_env import THREAD_VARIABLES, RuntimeEnv

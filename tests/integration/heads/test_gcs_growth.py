@@ -6,10 +6,9 @@ from support.processes import wait_until
 
 import ftray
 from ftray.cluster_utils import Cluster
-from ftray.gcs.state.job_keys import HANDLES
-from ftray.gcs.state.tables import JOB_KEYS, KvRecord, Table
+from ftray.gcs.state.namespaces import FUNCTIONS, HANDLES, JOB_KEYS
+from ftray.gcs.state.tables import KvRecord, Table
 from ftray.worker.core import get_core
-from ftray.worker.rpc.function_table import FUNCTIONS
 
 
 def keys() -> set[str]:

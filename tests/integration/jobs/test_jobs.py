@@ -23,11 +23,11 @@ from support.package_index import build_wheel
 from support.processes import freeze, wait_until
 
 from ftray.admin.connection import ClusterAddress, ClusterConnection
-from ftray.admin.job_records import RECORDS, TAILS, JobRequest
+from ftray.admin.job_records import JobRequest
 from ftray.admin.jobs import JobTable
 from ftray.cluster_utils import Cluster
 from ftray.exceptions import AuthenticationError
-from ftray.gcs.state.packages import PACKAGES, USERS
+from ftray.gcs.state.namespaces import JOB_LOG_TAILS, JOB_SUBMISSIONS, PACKAGE_USERS, PACKAGES
 from ftray.gcs.state.tables import JobState, Table
 from ftray.job_submission import JobDetails, JobStatus, JobSubmissionClient, JobType
 from ftray.jobs import submitter, uploads
@@ -352,9 +352,9 @@ def test_packages_stay_while_a_job_runs_and_nothing_stays_after_it(
     assert len(connection.kv_scan(PACKAGES)) == 2
     client.stop_job(job_id)
     finished(client, job_id)
-    eventually(lambda: not connection.kv_scan(PACKAGES) and not connection.kv_scan(USERS))
+    eventually(lambda: not connection.kv_scan(PACKAGES) and not connection.kv_scan(PACKAGE_USERS))
     JobTable(connection).prune(count_max=0)
-    assert connection.kv_scan(RECORDS) == connection.kv_scan(TAILS) == {}
+    assert connection.kv_scan(JOB_SUBMISSIONS) == connection.kv_scan(JOB_LOG_TAILS) == {}
     for node in cluster.list_all_nodes():
         eventually(lambda node=node: not list(Path(node.session_dir, "logs", "jobs").iterdir()))  # type: ignore[misc]
 

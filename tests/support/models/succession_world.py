@@ -24,6 +24,7 @@ from typing import NamedTuple
 import msgspec
 
 from ftray.gcs.state.commands import KvDelete, KvPut
+from ftray.gcs.state.namespaces import CLAIMS, RECORD_REPLICAS
 from ftray.ids import PUT_INDEX
 from ftray.ownership.objects import INLINE, ObjectTable
 from ftray.ownership.references import ReferenceTable
@@ -35,9 +36,9 @@ from ftray.succession.logic.owners import STARTS_MAX, Start
 from ftray.succession.logic.phases import DELEGATED, HERE, REMOTE, SERVING, STARTING
 from ftray.succession.logic.rebuilding import AWAITING_VALUES, REBUILT, Rebuilding
 from ftray.succession.logic.records import life_key
-from ftray.succession.logic.replication import LATE, NONE, REPLICAS
+from ftray.succession.logic.replication import LATE, NONE
 from ftray.succession.logic.snapshot import OwnerSnapshot, export_references, release_own_references, restore_objects
-from ftray.succession.logic.takeover import CLAIMS, KEEP_MS, Claim
+from ftray.succession.logic.takeover import KEEP_MS, Claim
 from ftray.wire.messages import BecomeSuccessor, SuccessorReady, TransferOwnership, decode, encode
 from ftray.wire.node_messages import ClientDied, SuccessorStarted
 from ftray.wire.owner_messages import BorrowersKnown, RecordObjects, RecordsHeld, RollCall, RollCallAnswer
@@ -862,7 +863,7 @@ class World:
             if records.phase in (NONE, LATE) or node.is_suspect(records.replica):
                 return
             if self.is_reachable(node, records.replica):
-                named = self.nodes.get(self.kv.get((REPLICAS, key)))
+                named = self.nodes.get(self.kv.get((RECORD_REPLICAS, key)))
                 copy = named and named.logic.replica.by_node.get(key, {}).get(process.worker_id)
                 assert copy, f"{process} is answered before a named replica has its records"
                 record = msgspec.msgpack.decode(copy.items[identity.object_id], type=ObjectRecord)

@@ -17,8 +17,7 @@ from ftray.autoscaler import records
 from ftray.gcs import snapshot_reads
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.errors import BackupError
-from ftray.gcs.state.job_keys import HANDLES
-from ftray.gcs.state.packages import PACKAGES, USERS
+from ftray.gcs.state.namespaces import AUTOSCALER, HANDLES, PACKAGE_USERS, PACKAGES
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, GroupState, JobState
 from ftray.ids import group_among, group_resource
@@ -62,8 +61,8 @@ def backup():
         c.AddJob(JOB, DRIVER, 5, NODE, "main.py", "ns"),
         c.JobKvPut(JOB, "functions", b"f", b"class"),
         c.JobKvPut(JOB, "ftray.jobs", JOB, b"settings"),
-        c.KvPut(USERS, JOB, b""),
-        c.KvPut(USERS, JOB + DIGEST, b""),
+        c.KvPut(PACKAGE_USERS, JOB, b""),
+        c.KvPut(PACKAGE_USERS, JOB + DIGEST, b""),
         c.KvPut(PACKAGES, DIGEST + b"0", b"chunk"),
         c.KvPut(PACKAGES, DIGEST, b"manifest"),
         c.KvPut("submissions", b"a", b"old"),
@@ -77,14 +76,14 @@ def backup():
 
 def test_restore_leaves_out_the_autoscaler_and_says_so(backup):
     keys = (records.SPEC_KEY, records.ORIGIN_KEY, records.REQUEST_KEY, records.LAUNCH_PREFIX + b"1")
-    apply(backup, *(c.KvPut(records.NAMESPACE, key, b"theirs") for key in keys))
+    apply(backup, *(c.KvPut(AUTOSCALER, key, b"theirs") for key in keys))
     without = new_cluster(backup)
     (warning,) = plan_restore(backup, without).warnings
     assert "autoscaler" in warning and "ftray up" in warning
-    assert [without.kv_get(records.NAMESPACE, key) for key in keys] == [None] * 4
-    with_own = apply(new_cluster(backup), c.KvPut(records.NAMESPACE, records.SPEC_KEY, b"ours"))
+    assert [without.kv_get(AUTOSCALER, key) for key in keys] == [None] * 4
+    with_own = apply(new_cluster(backup), c.KvPut(AUTOSCALER, records.SPEC_KEY, b"ours"))
     assert not plan_restore(backup, with_own).warnings
-    assert [with_own.kv_get(records.NAMESPACE, key) for key in keys] == [b"ours", None, None, None]
+    assert [with_own.kv_get(AUTOSCALER, key) for key in keys] == [b"ours", None, None, None]
 
 
 def new_cluster(backup):

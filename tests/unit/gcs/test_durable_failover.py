@@ -10,6 +10,7 @@ from ftray.admin.restore_plan import plan_restore
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import replica_records as records
 from ftray.gcs.state.durable_actors import DurableActors
+from ftray.gcs.state.namespaces import STATE_REPLICAS
 from ftray.gcs.state.state import GcsState
 from ftray.wire.messages import StopActor
 from ftray.wire.values import ActorCreation
@@ -26,9 +27,7 @@ def register(leader, max_restarts=-1, detached=False):
 def record(leader, incarnation, *node_ids):
     rank = records.worker_rank(incarnation, 0)
     members = tuple(records.Member(node_id, "", b"id", 1, False) for node_id in node_ids)
-    leader.do(
-        c.KvPut(records.NAMESPACE, A + rank, records.encode(records.ReplicaSet(records.VERSION, rank, members, 2)))
-    )
+    leader.do(c.KvPut(STATE_REPLICAS, A + rank, records.encode(records.ReplicaSet(records.VERSION, rank, members, 2))))
     return A + rank
 
 

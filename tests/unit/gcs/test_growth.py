@@ -13,8 +13,7 @@ from support.gcs.group_checks import actor_manager
 from ftray.gcs.raft.peers import REFUSALS_MAX, Peers
 from ftray.gcs.state import commands as c
 from ftray.gcs.state import sessions, store
-from ftray.gcs.state.job_keys import HANDLES
-from ftray.gcs.state.packages import PACKAGES, USERS
+from ftray.gcs.state.namespaces import HANDLES, PACKAGE_USERS, PACKAGES
 from ftray.gcs.state.requests import Request
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorState, Change, Code, Result, Table, kv_key
@@ -64,14 +63,14 @@ def test_a_put_for_an_unknown_or_finished_job_is_refused() -> None:
     assert gcs.do(export(OTHER, b"k")).code is Code.NOT_FOUND
     gcs.do(c.FinishJob(JOB))
     assert gcs.do(export(JOB, b"k")).code is Code.ENDED
-    assert gcs.do(c.KvPut(USERS, JOB + b"1" * 16, b"")).code is Code.ENDED
+    assert gcs.do(c.KvPut(PACKAGE_USERS, JOB + b"1" * 16, b"")).code is Code.ENDED
     assert gcs.state.store.kv == {}
 
 
 def test_detached_actors_keep_the_keys_of_their_job_until_the_last_is_dead() -> None:
     gcs = Gcs()
-    gcs.do(c.KvPut(USERS, JOB, b""))
-    gcs.do(c.KvPut(USERS, JOB + b"1" * 16, b""))
+    gcs.do(c.KvPut(PACKAGE_USERS, JOB, b""))
+    gcs.do(c.KvPut(PACKAGE_USERS, JOB + b"1" * 16, b""))
     gcs.do(c.KvPut(PACKAGES, b"1" * 16, b"code"))
     gcs.do(export(JOB, b"class"))
     for actor_id, name in ((A, "one"), (B, "two")):
@@ -116,7 +115,7 @@ def test_no_job_uses_a_deleted_key() -> None:
 def test_parts_of_a_package_that_came_late_go_with_the_next_job() -> None:
     gcs = two_jobs()
     for job in (JOB, OTHER):
-        gcs.do(c.KvPut(USERS, job, b""))
+        gcs.do(c.KvPut(PACKAGE_USERS, job, b""))
     gcs.do(c.FinishJob(JOB))
     gcs.do(c.KvPut(PACKAGES, b"1" * 16 + b"\0\0\0\1", b"part"))
     gcs.do(c.FinishJob(OTHER))

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from ftray.gcs.state import commands as c
 from ftray.gcs.state.effects import Probe, Submit
 from ftray.gcs.state.health import Found, NodeHealth, Suspicion
+from ftray.gcs.state.namespaces import JOB_SUPERVISORS
 from ftray.gcs.state.state import GcsState
-from ftray.gcs.state.submissions import SUPERVISED
 from ftray.gcs.state.tables import Code, Result
 
 HEAD, DRIVER, A, B, C = NODES = [name.ljust(16, b".") for name in (b"head", b"driver", b"a", b"b", b"c")]
@@ -93,7 +93,7 @@ def test_a_driver_and_an_actor_that_cannot_restart_get_the_longer_timeout(watch)
 
 def test_the_driver_of_a_job_that_can_restart_gets_the_usual_timeout(watch):
     watch.actor_on(DRIVER, max_restarts=1)
-    watch.apply(c.JobKvPut(b"job1", SUPERVISED, b"job1", DRIVER))
+    watch.apply(c.JobKvPut(b"job1", JOB_SUPERVISORS, b"job1", DRIVER))
     assert watch.run(10_000, DRIVER) == {DRIVER}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from support.gcs.gcs_states import DRIVER, JOB, N1, A, Gcs, ident
 
 from ftray.gcs.state import commands as c
-from ftray.gcs.state.packages import PACKAGES, USERS
+from ftray.gcs.state.namespaces import PACKAGE_USERS, PACKAGES
 from ftray.gcs.state.tables import kv_key
 
 OTHER = b"job2"
@@ -14,9 +14,9 @@ TWO = b"2" * 16
 
 
 def use(gcs: Gcs, job: bytes, *digests: bytes) -> None:
-    gcs.do(c.KvPut(USERS, job, b""))
+    gcs.do(c.KvPut(PACKAGE_USERS, job, b""))
     for digest in digests:
-        gcs.do(c.KvPut(USERS, job + digest, b""))
+        gcs.do(c.KvPut(PACKAGE_USERS, job + digest, b""))
         for key in (digest, digest + b"\0\0\0\0", digest + b"\0\0\0\1"):
             gcs.do(c.KvPut(PACKAGES, key, key))
 

@@ -14,8 +14,8 @@ from ftray.durable.log.records import DurableLog
 from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import FtrayError
 from ftray.gcs.state import commands as c
-from ftray.gcs.state.job_keys import HANDLES
 from ftray.gcs.state.lifecycle import LOADS_MAX
+from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import Code
 from ftray.util.actor_export import ActorExport, StandIn

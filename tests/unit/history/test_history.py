@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from ftray.admin import job_records
 from ftray.gcs.state import commands as c
+from ftray.gcs.state.namespaces import JOB_SUBMISSIONS, JOB_SUPERVISORS
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.submissions import NAMESPACE as SUBMISSIONS
-from ftray.gcs.state.submissions import SUPERVISED
 from ftray.history import buffer, storage
 from ftray.history.buffer import Buffer, WriteRate
 from ftray.history.cluster_events import ClusterEvents
@@ -152,7 +152,7 @@ def head_with_a_submitted_job():
         c.ActorPlacing(ACTOR, 0, NODE),
         c.ActorAlive(ACTOR, 0, WORKER, "", NODE, 1),
         c.AddJob(b"job1", b"d" * 16, 2, NODE, "train.py", "default"),
-        c.JobKvPut(b"job1", SUPERVISED, b"job1", ACTOR, True),
+        c.JobKvPut(b"job1", JOB_SUPERVISORS, b"job1", ACTOR, True),
     )  # fmt: skip
     return head
 
@@ -161,7 +161,7 @@ def head_with_a_submitted_job():
 def test_a_job_that_is_stopped_by_request_has_not_failed(from_snapshot):
     head = head_with_a_submitted_job()
     submission = job_records.Submission("nightly", ACTOR, 0, None)
-    head.apply(c.KvPut(job_records.RECORDS, job_records.key_of(submission, job_records.STOP), b""))
+    head.apply(c.KvPut(JOB_SUBMISSIONS, job_records.key_of(submission, job_records.STOP), b""))
     if from_snapshot:
         head.restart()
     head.apply(c.FinishJob(b"job1", c.DeathCauseRecord(reason="its connection was closed")))

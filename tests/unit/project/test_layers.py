@@ -198,6 +198,7 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
         "ftray.tasks",
         "ftray.lineage",
         "ftray.gcs.state.commands",
+        "ftray.gcs.state.namespaces",
         "ftray.wire",
     ),
     "ftray.history": (*LEAVES, "ftray.gcs.state", "ftray.wire.domains", "ftray.wire.placement"),

@@ -16,7 +16,7 @@ import pytest
 from support.raylet_node import Driver, GcsPeer, NodeProcess, Tool, wait_gone
 
 from ftray.gcs.state.commands import KvPut, RegisterActor
-from ftray.gcs.state.packages import PACKAGES
+from ftray.gcs.state.namespaces import PACKAGES
 from ftray.gcs.state.tables import ActorState
 from ftray.ids import content_hash
 from ftray.raylet.runtime_envs.packages import Manifest, chunk_key, package_uri

@@ -8,13 +8,13 @@ from __future__ import annotations
 import pytest
 from support.models.succession_world import World
 
+from ftray.gcs.state.namespaces import CLAIMS, RECORD_REPLICAS
 from ftray.succession.logic import effects as e
 from ftray.succession.logic import owners
 from ftray.succession.logic.generations import after_takeover
 from ftray.succession.logic.phases import DELEGATED, GONE, REMOTE, SERVING, STARTING, WAITING
 from ftray.succession.logic.records import Records, life_key
-from ftray.succession.logic.replication import LATE, NAMING, PART_BYTES, REPLICAS, WINDOW_BYTES
-from ftray.succession.logic.takeover import CLAIMS
+from ftray.succession.logic.replication import LATE, NAMING, PART_BYTES, WINDOW_BYTES
 from ftray.wire.node_messages import StartSuccessor, SuccessorStarted
 from ftray.wire.owner_messages import RecordObjects
 
@@ -488,7 +488,7 @@ def test_a_node_that_was_declared_dead_names_no_first_replica(world):
     process.record()
     world.hold("watch", world.d)
     world.run(1_000)
-    assert world.kv[REPLICAS, life_key(world.c.node_id, 1)] == b""
+    assert world.kv[RECORD_REPLICAS, life_key(world.c.node_id, 1)] == b""
     world.settle()
 
 

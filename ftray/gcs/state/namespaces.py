@@ -1,0 +1,284 @@
+"""The registry of all namespaces that ftray uses in the GCS key-value table.
+
+Role: pure data. Each entry gives a namespace's stored name, the form of its keys and values, what deletes them, and
+what a restore does with them. The cleanup in `job_keys.py` and the plan in `admin/restore_plan.py` take their rules
+from here, and the table in docs/internals/gcs.md is generated from it.
+
+Rules
+- A stored name never changes, since journals, backups and nodes of the previous release contain it. A new format gets a
+  new name with a higher number at its end.
+- Commands and reads take a `Namespace`, and only this module makes one for a real cluster.
+- The GCS itself accepts any name, because a client may be of a later release.
+- `GcsState.apply` acts on `Lifetime.ACTOR`, and must give the same state in all releases that share a cluster. So only
+  a new command may give another namespace that lifetime.
+
+The classes of values belong to higher layers, so entries name them as text, and a test resolves those names.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple, NewType
+
+Namespace = NewType("Namespace", str)
+"""The stored name of a namespace."""
+
+
+class Lifetime(enum.Enum):
+    """When a key is deleted."""
+
+    JOB = "with the last job that put it, once that job has no live actors"
+    ACTOR = "with the actor that its key names, or with that actor's job"
+    LAST_USER = "with the last job that is among the package's users"
+    EXPLICIT = "only by a delete command"
+    NOT_STORED = "never stored: the head computes it for each read"
+
+
+class Restore(enum.Enum):
+    """What the restore of a backup does with a key. A backup contains every stored key."""
+
+    IF_MISSING = "added if the cluster lacks it"
+    WITH_JOB = "copied to the job that takes over restored actors"
+    WITH_ACTOR = "added for each restored or kept actor"
+    REBUILT = "written anew for the job that takes over restored actors"
+    NEVER = "left out"
+
+
+class Entry(NamedTuple):
+    name: Namespace
+    key: str
+    value: str
+    lifetime: Lifetime
+    restore: Restore
+
+
+REGISTRY: dict[str, Entry] = {}
+"""All entries, by stored name."""
+
+
+def _declare(name: str, *, key: str, value: str, lifetime: Lifetime, restore: Restore) -> Namespace:
+    assert name not in REGISTRY, f"the namespace {name!r} is declared twice"
+    REGISTRY[name] = Entry(Namespace(name), key, value, lifetime, restore)
+    return Namespace(name)
+
+
+# --- the cluster itself -----------------------------------------------------------------------------------------------
+
+CLUSTER = _declare(
+    "ftray.cluster",
+    key="`id`",
+    value="the cluster's id and settings",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.NEVER,
+)
+DASHBOARDS = _declare(
+    "ftray.dashboards",
+    key="node id of a head",
+    value="`session.dashboard.DashboardRecord`",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.NEVER,
+)
+HISTORY = _declare(
+    "ftray.history",
+    key="stream, time, writer and sequence number",
+    value="`history.storage.Batch` or `history.costs.Account`",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.NEVER,
+)
+# With another cluster's keys, this one would launch machines on that cluster's account, and take over its machines.
+AUTOSCALER = _declare(
+    "autoscaler",
+    key="`spec`, `request`, `origin`, or `launch/` and a launch id",
+    value="a version byte, and a struct such as `autoscaler.records.StoredSpec`",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.NEVER,
+)
+AUTOSCALER_SPEC_KEY = b"spec"
+"""The cluster has an autoscaler if this key exists. Most processes check that without importing the autoscaler."""
+SNAPSHOT = _declare(
+    "ftray.snapshot",
+    key="offset in 8 bytes",
+    value="a chunk of a snapshot of the whole state",
+    lifetime=Lifetime.NOT_STORED,
+    restore=Restore.NEVER,
+)
+
+# --- jobs and their code ----------------------------------------------------------------------------------------------
+
+JOB_KEYS = _declare(
+    "job-keys",
+    key="job id, and the table key of an entry that the job needs",
+    value="the worker ids that hold the entry; empty if it stays until the job ends",
+    lifetime=Lifetime.JOB,
+    restore=Restore.REBUILT,
+)
+JOB_SETTINGS = _declare(
+    "ftray.jobs",
+    key="job id",
+    value="`raylet.cluster.jobs.JobSettings`",
+    lifetime=Lifetime.JOB,
+    restore=Restore.WITH_JOB,
+)
+FUNCTIONS = _declare(
+    "functions",
+    key="id of a function or class",
+    value="its pickle",
+    lifetime=Lifetime.JOB,
+    restore=Restore.WITH_JOB,
+)
+SHARED_IMPORTS = _declare(
+    "ftray.imports.1",
+    key="job id, and the hash of a function's or class's name",
+    value="`raylet.leasing.preloading.SharedImports`",
+    lifetime=Lifetime.JOB,
+    restore=Restore.WITH_JOB,
+)
+PACKAGES = _declare(
+    "runtime-env-packages",
+    key="digest of a package, or that digest and the number of a chunk",
+    value="`raylet.runtime_envs.packages.Manifest`, or the chunk",
+    lifetime=Lifetime.LAST_USER,
+    restore=Restore.REBUILT,
+)
+PACKAGE_USERS = _declare(
+    "runtime-env-users",
+    key="job id, alone or with a package's digest; or an upload's pin",
+    value="empty, or `jobs.uploads.Pin`",
+    lifetime=Lifetime.JOB,
+    restore=Restore.REBUILT,
+)
+CHECKPOINT_JOBS = _declare(
+    "ftray.checkpoints.1",
+    key="job id",
+    value="`checkpoints.requests.Job`",
+    lifetime=Lifetime.JOB,
+    restore=Restore.WITH_JOB,
+)
+CHECKPOINT_ACTORS = _declare(
+    "ftray.checkpoints.actors.1",
+    key="id of a named actor",
+    value="its source in 16 bytes, and the hash of its class and arguments",
+    lifetime=Lifetime.JOB,
+    restore=Restore.WITH_JOB,
+)
+
+# --- submitted jobs ---------------------------------------------------------------------------------------------------
+
+JOB_SUBMISSIONS = _declare(
+    "job-submissions-v1",
+    key="submission id, NUL, and the kind of record",
+    value="a record such as `admin.job_records.Submission`",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.IF_MISSING,
+)
+JOB_LOG_TAILS = _declare(
+    "job-log-tails-v1",
+    key="actor id of a finished job's supervisor",
+    value="`admin.job_records.LogTail`",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.IF_MISSING,
+)
+JOB_SUPERVISORS = _declare(
+    "job-supervised-v1",
+    key="job id of a running driver",
+    value="actor id of its supervisor",
+    lifetime=Lifetime.JOB,
+    restore=Restore.WITH_JOB,
+)
+
+# --- actors -----------------------------------------------------------------------------------------------------------
+
+HANDLES = _declare(
+    "actor-handles",
+    key="id of a named actor",
+    value="`api.calls.actor_facts.NamedFacts`",
+    lifetime=Lifetime.ACTOR,
+    restore=Restore.WITH_ACTOR,
+)
+# Clients get the records of actors without their field `creation`, and read it here if they need it.
+CREATIONS = _declare(
+    "ftray.creations",
+    key="actor id",
+    value="`wire.values.ActorCreation`",
+    lifetime=Lifetime.NOT_STORED,
+    restore=Restore.NEVER,
+)
+# A restore copies the states themselves, to replicas that it chooses anew.
+STATE_REPLICAS = _declare(
+    "actor-holders",
+    key="id of a durable actor, and its writer's rank",
+    value="`gcs.state.replica_records.ReplicaSet`",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.NEVER,
+)
+
+# --- coordination between nodes and processes -------------------------------------------------------------------------
+
+RECORD_REPLICAS = _declare(
+    "ftray.holders.1",
+    key="node id, and its incarnation in 8 bytes",
+    value="node id of its record replica, or empty",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.IF_MISSING,
+)
+CLAIMS = _declare(
+    "ftray.claims.1",
+    key="id of a dead node, and its incarnation in 8 bytes",
+    value="`succession.logic.takeover.Claim`",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.IF_MISSING,
+)
+LOCKS = _declare(
+    "ftray.locks",
+    key="name of the lock",
+    value="its holder, and a count of renewals",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.IF_MISSING,
+)
+GARBAGE_REQUESTS = _declare(
+    "ftray.garbage.1",
+    key="`space` or `resources`",
+    value="empty: the write is the signal",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.IF_MISSING,
+)
+
+# --- users, and the programs that ship with ftray ---------------------------------------------------------------------
+
+USER_KEYS = _declare(
+    "user-keys-1",
+    key="length of the user's namespace in 2 bytes, that namespace, and the user's key",
+    value="the user's value",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.IF_MISSING,
+)
+DEMO_PROBE = _declare(
+    "ftray.demo",
+    key="`beat`",
+    value="the pid of the killed leader",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.IF_MISSING,
+)
+CHAOS_PROBE = _declare(
+    "ftray.chaos",
+    key="`beat`",
+    value="the number of the write",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.IF_MISSING,
+)
+CHAOS_REGISTRY = _declare(
+    "ftray.chaos.registry",
+    key="a key of the workload `registry`",
+    value="text",
+    lifetime=Lifetime.EXPLICIT,
+    restore=Restore.IF_MISSING,
+)
+
+ENDING_WITH_ACTOR = tuple(entry.name for entry in REGISTRY.values() if entry.lifetime is Lifetime.ACTOR)
+RESTORED_WITH_ACTOR = tuple(entry.name for entry in REGISTRY.values() if entry.restore is Restore.WITH_ACTOR)
+
+
+def restore_rule(name: str) -> Restore:
+    """The rule for a stored name. The keys of an unknown namespace are added if missing, so that no data is lost."""
+    entry = REGISTRY.get(name)
+    return Restore.IF_MISSING if entry is None else entry.restore
