@@ -45,7 +45,6 @@ from ftray.serialization.arrays import aligned
 from ftray.serialization.diagnostics import explain, text_of
 from ftray.serialization.package_versions import describe_differences, trailer_for
 from ftray.serialization.pickler import (
-    PROTOCOL,
     ValuePickler,
     context,
     is_ndarray,
@@ -55,6 +54,7 @@ from ftray.serialization.pickler import (
     registered,
     set_default_ref_loader,
 )
+from ftray.serialization.reductions import PROTOCOL
 from ftray.wire.user_signals import raised_by_handler
 
 POP = b"0"

@@ -90,12 +90,12 @@ class SimHost(RaftHost):
             return made
 
         super().__init__(
-            reactor,
+            reactor,  # type: ignore[arg-type]
             DIRECTORY,
             head.name,
             head.heads,
             join=head.joining,
-            on_failed=head.failed,  # type: ignore[arg-type]
+            on_failed=head.failed,
             files=head.files,
             rng=random.Random(head.rng.getrandbits(64)),
             cluster_id=CLUSTER,
