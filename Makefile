@@ -13,8 +13,7 @@ SIM_PROGRAMS_ARGS ?= --seeds 0..499
 BENCH_ARGS ?= --against ray
 BENCHMARKS_ARGS ?=
 COVERAGE_ARGS ?=
-SLOW_TESTS ?=
-SLOW_MARKS ?= slow
+MARKS ?= slow or heavy
 CHAOS_ARGS ?=
 FUZZ_ARGS ?= --seconds 60
 LOCK_ARGS ?= --upgrade
@@ -45,17 +44,9 @@ LIBRARIES := $(LIBRARIES_VENV)/.installed-libraries
 TORCH := torch==2.13.0
 MODEL := sentence-transformers/all-MiniLM-L6-v2
 SEAWEEDFS := seaweedfs=4.18
-# What differs most between builds and versions of Python: starting processes, signals, shared memory, TLS, pickling and
-# bytecode.
-CONDA_TESTS ?= $(addprefix tests/integration/,$(addsuffix .py,jobs/test_jobs tasks/test_tasks actors/test_actors \
-    objects/test_objects tasks/test_generators tasks/test_errors durable/test_durable_actors nodes/test_nodes \
-    checkpoints/test_resumable_jobs cli/test_cli network/test_tls sessions/test_surroundings diagnostics/test_debugging)) \
-    $(addprefix tests/unit/,$(addsuffix .py,project/test_released_api checkpoints/test_fingerprint \
-    serialization/test_deferred_names serialization/test_chunked_load raylet/test_fork_server sim/test_kernel store/test_arena)) \
-    property_tests/test_serialization.py tests/simulated/lineage/test_node_loss.py
 
 .DEFAULT_GOAL := help
-.PHONY: help demo docs reference install-benchmarks benchmarks test test-heavy test-slow test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries bench-preload bench-memory bench-spot bench-pages lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
+.PHONY: help demo docs reference install-benchmarks benchmarks test test-heavy test-slow test-marked test-long install-external test-external install-programs install-conda test-conda install-providers test-providers install-libraries test-libraries bench-libraries bench-preload bench-memory bench-spot bench-pages lint sim sim-coverage chaos fuzz bench test-all test-lower-bounds test-newest lock clean
 # A recipe that fails half-way leaves no stamp that looks finished.
 .DELETE_ON_ERROR:
 # Two targets asked for at once would make the same environment at the same time.
@@ -69,7 +60,7 @@ demo: $(RUNTIME) ## a guided tour of what ftray does
 
 # Tests start thousands of processes. Without cached bytecode, each compiles the tests and whatever was edited since the
 # installation.
-test test-heavy test-slow test-long test-external test-conda test-providers test-libraries bench-libraries bench-preload bench-memory bench-spot benchmarks: export PYTHONDONTWRITEBYTECODE :=
+test test-heavy test-slow test-marked test-long test-external test-conda test-providers test-libraries bench-libraries bench-preload bench-memory bench-spot benchmarks: export PYTHONDONTWRITEBYTECODE :=
 
 test: $(DEV) ## all tests but the slow and heavy ones (PYTEST_ARGS='-k name' selects among all)
 	$(VENV)/bin/python $(PYTEST) $(if $(PYTEST_ARGS),,-m 'not slow and not heavy')
@@ -77,8 +68,11 @@ test: $(DEV) ## all tests but the slow and heavy ones (PYTEST_ARGS='-k name' sel
 test-heavy: $(DEV) ## modules that need large libraries, namespaces, many node starts or long searches
 	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m 'heavy and not slow'
 
-test-slow: $(DEV) ## the slow ones: demos, long searches, clusters that are broken (SLOW_TESTS=path selects)
-	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m '$(SLOW_MARKS) and not long' $(SLOW_TESTS)
+test-slow: $(DEV) ## the slow ones: demos, long searches, clusters that are broken (PYTEST_ARGS selects)
+	$(VENV)/bin/python $(PYTEST) -m 'slow and not long'
+
+test-marked: $(DEV) ## the tests with some markers, but no long ones (MARKS='slow and not waits' selects)
+	$(VENV)/bin/python $(PYTEST) -m '($(MARKS)) and not long'
 
 test-long: $(DEV) ## further variants of slow tests, for which CI has no time
 	$(VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m long
@@ -99,8 +93,8 @@ install-conda: ## only install what test-conda needs
 	.ci/install-conda-packages $(CURDIR)/$(CONDA)/python python=$(lastword $(PYTHONS))
 	$(MAKE) --no-print-directory $(CONDA_VENV)/.installed-dev VENV=$(CONDA_VENV) PYTHON=$(CURDIR)/$(CONDA)/python/bin/python
 
-test-conda: install-conda ## jobs and the core features on conda-forge's build of the newest Python; needs micromamba (CONDA_TESTS selects)
-	$(CONDA_VENV)/bin/python -m pytest $(SIDE_BY_SIDE) -m 'not slow' $(CONDA_TESTS)
+test-conda: install-conda ## jobs and the core features on conda-forge's build of the newest Python; needs micromamba (PYTEST_ARGS selects)
+	$(CONDA_VENV)/bin/python $(PYTEST) -m 'python_build and not slow'
 
 install-providers: $(DEV) $(KUBERNETES) ## only install the servers of test-providers; needs micromamba and root
 	.ci/install-provider-servers $(CURDIR)/$(SERVERS)
@@ -171,7 +165,7 @@ test-all: ## all tests on each supported Python that is installed, then test-con
 	    python=$$(.ci/find-python $$version) || continue; \
 	    found="$$found $$version"; \
 	    echo "== Python $$version: $$python"; \
-	    $(MAKE) --no-print-directory -k test test-heavy test-slow test-long VENV=.venv-$$version PYTHON="$$python" || failed="$$failed $$version"; \
+	    $(MAKE) --no-print-directory -k test test-heavy test-slow test-marked test-long VENV=.venv-$$version PYTHON="$$python" || failed="$$failed $$version"; \
 	done; \
 	[ -n "$$found" ] || { echo "no supported Python found" >&2; exit 1; }; \
 	for target in test-conda test-external test-providers test-libraries; do \

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,6 +18,8 @@ from ftray.serialization.codec import (
     serialize,
     serialize_args,
 )
+
+pytestmark = pytest.mark.python_build
 
 
 class Ref:

@@ -12,7 +12,7 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from support.plugins import hypothesis_profiles, required_tests, side_by_side
+from support.plugins import hypothesis_profiles, module_selection, required_tests, side_by_side
 
 collect_ignore = ["external"]  # Its tests have targets of their own, such as `make test-external`.
 
@@ -26,6 +26,7 @@ GC_THRESHOLDS = gc.get_threshold()
 def pytest_configure(config: pytest.Config) -> None:
     side_by_side.register(config)
     config.pluginmanager.register(required_tests)
+    config.pluginmanager.register(module_selection)
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:

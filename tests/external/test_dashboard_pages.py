@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
+from playwright import sync_api
 from support.dashboard_scene import MARKUP, Cache, featurize, play
 from support.processes import freeze, wait_until
 
@@ -23,12 +24,15 @@ from ftray.cluster_utils import Cluster
 from ftray.dashboard.credentials import Credentials
 from ftray.util.state import get_task
 
-sync_api = pytest.importorskip("playwright.sync_api")
 expect = sync_api.expect
 expect.set_options(timeout=20_000)
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-pytestmark = [pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"), pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed"),
+    pytest.mark.timeout(240),
+    pytest.mark.needs("chromium"),
+]
 
 LOOKS = {
     "light": {"color_scheme": "light", "viewport": {"width": 1280, "height": 800}},

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from importlib.util import find_spec
 
-import pytest
 from support.processes import run_driver
-
-pytestmark = pytest.mark.skipif(find_spec("IPython") is None, reason="IPython is not installed")
 
 
 def test_a_notebook_gets_one_display_that_is_updated(tmp_path):

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 from support.processes import run_driver
-
-pytestmark = pytest.mark.skipif(find_spec("IPython") is None, reason="IPython is not installed")
 
 SHELL = """
 import contextlib, io, os, signal, sys, threading, time

@@ -15,7 +15,10 @@ import ftray
 from ftray.cluster_utils import Cluster, free_ports
 from ftray.util.metrics import Counter, Gauge, Histogram
 
-pytestmark = pytest.mark.skipif(not shutil.which("promtool"), reason="needs prometheus and promtool")
+pytestmark = [
+    pytest.mark.skipif(not shutil.which("promtool"), reason="needs prometheus and promtool"),
+    pytest.mark.needs("prometheus"),
+]
 MANUAL = (ROOT / "docs" / "reference" / "metrics.md").read_text()
 
 

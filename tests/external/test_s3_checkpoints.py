@@ -10,6 +10,7 @@ import sys
 import uuid
 
 import pytest
+import s3fs
 from support.processes import Driver, run_driver, wait_until
 from support.s3_server import BUCKET, WEED, Proxy, environment, seaweedfs, set_identity
 
@@ -18,8 +19,10 @@ from ftray.checkpoints import merging
 from ftray.checkpoints.deadlines import ANSWER_S
 from ftray.exceptions import CheckpointError
 
-s3fs = pytest.importorskip("s3fs")
-pytestmark = pytest.mark.skipif(not WEED, reason="needs SeaweedFS: weed on PATH, or FTRAY_TEST_WEED")
+pytestmark = [
+    pytest.mark.skipif(not WEED, reason="needs SeaweedFS: weed on PATH, or FTRAY_TEST_WEED"),
+    pytest.mark.needs("s3"),
+]
 
 LARGE = 300_000
 EXPIRED = (400, "ExpiredToken")

@@ -17,7 +17,7 @@ from support.processes import is_running, meet, wait_for_file, wait_for_none
 import ftray
 from ftray import exceptions
 
-pytestmark = pytest.mark.usefixtures("session")
+pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.python_build]
 
 
 # --- state and order ------------------------------------------------------------------------------------------------

@@ -17,6 +17,8 @@ from ftray.job_submission import JobStatus, JobSubmissionClient
 from ftray.util import FtrayExecutor
 from ftray.util.multiprocessing import Pool
 
+pytestmark = pytest.mark.python_build
+
 PROGRAM = """
 import dataclasses, os, random, signal
 import ftray

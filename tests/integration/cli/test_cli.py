@@ -22,7 +22,7 @@ from ftray.api.entry import running_core
 from ftray.session.dir_lock import start_ticks
 from ftray.session.folders import find_sessions
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 
 TIMEOUT_S = 40
 

@@ -18,7 +18,7 @@ from support.processes import ROOT, Driver, wait_until
 import ftray
 from ftray.cli import main
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 
 SESSION = {"num_cpus": 1, "log_to_driver": False}
 

@@ -14,6 +14,8 @@ from support.processes import run_driver, wait_for_file
 import ftray
 from ftray.util.queue import Queue
 
+pytestmark = pytest.mark.python_build
+
 
 def get(refs):
     return ftray.get(refs, timeout=40)

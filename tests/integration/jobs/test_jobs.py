@@ -33,7 +33,7 @@ from ftray.job_submission import JobDetails, JobStatus, JobSubmissionClient, Job
 from ftray.jobs import submitter, uploads
 from ftray.jobs.submitter import JobSubmitter
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 
 slow = pytest.mark.slow
 

@@ -107,6 +107,8 @@ class Terminal:
 
 
 @pytest.mark.slow
+@pytest.mark.waits
+@pytest.mark.needs("namespaces")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", PAGES)
 def test_the_commands_work_as_written(page: str) -> None:

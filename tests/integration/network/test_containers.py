@@ -19,7 +19,7 @@ from ftray.session import folders
 from ftray.session.dir_lock import State
 
 WHY_NOT = why_not()
-pytestmark = [pytest.mark.heavy, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)]
+pytestmark = [pytest.mark.heavy, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT), pytest.mark.needs("namespaces")]
 
 START = ("start", "--head", "--port", "0", "--num-cpus", "1", "--object-store-memory", "16MB")
 

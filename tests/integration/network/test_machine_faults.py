@@ -11,7 +11,7 @@ import pytest
 from support.machines import Machine, network, outage
 from support.network_devices import in_network
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.waits, pytest.mark.needs("namespaces")]
 PORT = 7000
 
 

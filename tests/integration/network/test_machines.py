@@ -15,7 +15,7 @@ from support.machines import ROOT, Machine, Program, network, why_not
 from support.raylet_node import wait_gone
 
 WHY_NOT = why_not()
-pytestmark = [pytest.mark.heavy, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)]
+pytestmark = [pytest.mark.heavy, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT), pytest.mark.needs("namespaces")]
 
 BEGIN = """
 import socket, sys, time
@@ -102,6 +102,7 @@ print(ftray.cluster_resources()["CPU"])
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_machine_loses_power(machines: list[Machine], begin: Begin) -> None:
     """Nobody closes its connections. What ran there runs elsewhere, and what only it could make waits."""
     start(machines)
@@ -141,6 +142,7 @@ print("nodes", sum(each["Alive"] for each in ftray.nodes()), flush=True)
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_the_machine_of_the_leading_head_loses_power(machines: list[Machine], begin: Begin) -> None:
     """With it are the leader, a node, and what ran there. The program goes on."""
     heads = ",".join(f"{machine.address}:6380" for machine in machines)
@@ -185,6 +187,7 @@ print("homes", len(set(homes)), ftray.get(Actor.remote().where.remote(), timeout
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_cable_that_is_pulled_for_a_moment_costs_nothing(machines: list[Machine], begin: Begin) -> None:
     start(machines)
     program = begin("""
@@ -212,6 +215,7 @@ print("sum", ftray.get(total.options(**at(2)).remote(numbers.options(**at(1)).re
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_frozen_machine_is_fenced_when_it_wakes_up(machines: list[Machine], begin: Begin) -> None:
     """Its actor lives elsewhere by then: what the old one does counts for nobody."""
     environ = {"FTRAY_HEARTBEAT_TIMEOUT_MS": "1500", "FTRAY_HEARTBEAT_LATE_MS": "500"}
@@ -252,6 +256,7 @@ print("host", ftray.get(where.options(**at(1)).remote(), timeout=20), flush=True
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_placement_group_and_what_was_broadcast_outlive_a_machine(machines: list[Machine], begin: Begin) -> None:
     start(machines)
     program = begin("""
@@ -275,6 +280,7 @@ print("then", *ftray.get([each.options(**inside).remote(made) for each in (where
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_machine_that_was_drained_is_not_missed(machines: list[Machine], begin: Begin) -> None:
     start(machines)
     program = begin("""
@@ -300,6 +306,7 @@ print("small", ftray.get(kept[1], timeout=20), flush=True)
 
 
 @pytest.mark.slow
+@pytest.mark.waits
 def test_a_machine_whose_clock_is_wrong(machines: list[Machine]) -> None:
     """An hour ahead: nothing between machines depends on the time of day."""
     machines[1].run("sh", "-c", "mkdir /tmp/ahead && cat > /tmp/ahead/sitecustomize.py <<'E'\n"
@@ -326,7 +333,8 @@ print(ftray.get(clock.options(**at(1)).remote()) - ftray.get(clock.options(**at(
 
 def test_machines_end_with_their_test_even_if_that_is_killed() -> None:
     code = """
-import machines, sys
+import sys
+from support import machines
 with machines.network(1) as (machine,):
     sleeper = machine.start("sleep", "1000")
     print(machine.pid, sleeper.pid, flush=True)
@@ -338,6 +346,7 @@ with machines.network(1) as (machine,):
         assert test.stdout is not None
         pids = [int(pid) for pid in test.stdout.readline().split()]
         test.kill()
+    assert len(pids) == 2
     for pid in pids:
         wait_gone(pid)
 

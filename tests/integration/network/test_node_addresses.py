@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from support.machines import HAS_IPV6, Machine, network
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.waits, pytest.mark.needs("namespaces")]
 HEAD = ("--head", "--host", "0.0.0.0")
 PORT_MAPPING = "table ip n { chain p { type nat hook prerouting priority 0; tcp dport 9000 redirect to 7000; }; }"
 USE_ALL_NODES = """

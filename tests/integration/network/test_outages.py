@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 from support.machines import OUTAGES, Machine, Program, network, outage
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.waits, pytest.mark.needs("namespaces")]
 
 SHORT_S = 8.0
 LONG_S = 45.0

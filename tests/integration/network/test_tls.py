@@ -25,7 +25,7 @@ from ftray.job_submission import JobSubmissionClient
 from ftray.wire.handshake import MAGIC
 from ftray.wire.tls_folder import DAY_S
 
-pytestmark = [pytest.mark.heavy, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.heavy, pytest.mark.timeout(300), pytest.mark.python_build]
 
 
 @pytest.fixture(scope="module")

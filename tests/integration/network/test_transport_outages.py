@@ -15,7 +15,7 @@ from ftray.wire import tcp
 from ftray.wire.handshake import ROLE_GCS, ROLE_TASK
 from ftray.wire.messages import WorkerBlocked
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.waits, pytest.mark.needs("namespaces")]
 
 
 @pytest.mark.parametrize("how", ["drop", "host-unreachable", "port-unreachable"])

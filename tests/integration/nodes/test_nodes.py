@@ -18,7 +18,7 @@ import ftray
 from ftray.cluster_utils import Cluster, NodeProcess
 from ftray.worker.core import get_core
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 
 LIMIT_S = 20.0
 LARGE = 300_000

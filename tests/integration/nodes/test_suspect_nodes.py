@@ -22,7 +22,7 @@ from ftray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from ftray.wire.tool_client import ToolClient
 from ftray.worker.core import get_core
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.waits]
 LIMIT_S = 30.0
 LARGE = 200_000
 

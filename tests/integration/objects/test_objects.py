@@ -22,7 +22,7 @@ from ftray.worker.core import get_core
 
 MB = 1 << 20
 SESSION = {"num_cpus": 2, "object_store_memory": 96 * MB, "_system_config": {"store_room_wait_ms": 300}}
-pytestmark = pytest.mark.usefixtures("session")
+pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.python_build]
 
 
 def blocked(path: Path) -> Any:

@@ -16,6 +16,8 @@ from support.processes import ROOT
 
 from ftray.wire.releases import PREVIOUS
 
+pytestmark = pytest.mark.needs("history")
+
 RELEASES = ("c9b2a70", "790a4a6", "5f46064", PREVIOUS)
 """The commits of all releases, oldest first. Only nodes of the last can share a cluster with ours."""
 

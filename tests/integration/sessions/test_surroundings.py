@@ -15,7 +15,7 @@ from support.processes import Driver, environ_where_the_folder_is_gone, run_driv
 
 import ftray
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 
 WHOLE = """
 import numpy as np

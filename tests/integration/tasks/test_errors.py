@@ -11,7 +11,7 @@ import pytest
 import ftray
 from ftray import exceptions
 
-pytestmark = pytest.mark.usefixtures("session")
+pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.python_build]
 
 
 def raising(make: Any) -> Any:

@@ -16,7 +16,7 @@ import ftray
 from ftray import exceptions
 
 SESSION = {"num_cpus": 2, "resources": {"widget": 2}, "_system_config": {"infeasible_timeout_ms": 200}}
-pytestmark = pytest.mark.usefixtures("session")
+pytestmark = [pytest.mark.usefixtures("session"), pytest.mark.python_build]
 
 
 # --- arguments and returns ------------------------------------------------------------------------------------------

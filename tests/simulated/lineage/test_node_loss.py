@@ -19,7 +19,7 @@ from ftray.chaos.faults import Fault
 from ftray.worker.core import get_core
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 
 LIMIT_S = 20.0
 LARGE = 20_000

@@ -22,6 +22,8 @@ from ftray.checkpoints.first_keys import FirstFingerprinter
 from ftray.checkpoints.keys import Scope
 from ftray.checkpoints.modules import version_of
 
+pytestmark = pytest.mark.python_build
+
 PROGRAM = """
 import abc, dataclasses, enum, functools, logging, math, threading, typing
 from random import random

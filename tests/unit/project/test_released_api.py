@@ -15,6 +15,8 @@ from ftray.cli import main
 from ftray.config import Config
 from ftray.exceptions import TaskError, UserCodeException
 
+pytestmark = pytest.mark.python_build
+
 ROOT = Path(__file__).parents[3]
 RECORDER = runpy.run_path(str(ROOT / ".ci" / "released_api.py"))
 

@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from support.plugins import required_tests
+from support.processes import ROOT
 
 
 @pytest.mark.parametrize(
-    ("required", "extra", "outcome"),
+    ("provided", "needs", "extra", "outcome"),
     [
-        ("", {}, "skipped"),
-        ("tests/other.py", {}, "skipped"),
-        (" tests/other.py tests/test_s3", {}, "failed"),
-        ("tests/test_s3", {"wasxfail": "known"}, "skipped"),
+        ("", {"s3"}, {}, "skipped"),
+        ("history", {"s3"}, {}, "skipped"),
+        ("history s3", set(), {}, "skipped"),
+        ("s3", {"history", "s3"}, {}, "skipped"),
+        (" history s3", {"s3"}, {}, "failed"),
+        ("s3", {"s3"}, {"wasxfail": "known"}, "skipped"),
     ],
 )
-def test_only_a_required_skip_fails(monkeypatch, required, extra, outcome):
-    monkeypatch.setenv(required_tests.VARIABLE, required)
+def test_a_skip_fails_only_if_all_needs_are_provided(monkeypatch, provided, needs, extra, outcome):
+    monkeypatch.setenv(required_tests.VARIABLE, provided)
     report = pytest.TestReport(
         "tests/test_s3_roles.py::test", ("", 0, ""), {}, "skipped", ("", 0, "Skipped: no server"), "setup", **extra
     )
-    required_tests.fail_if_required(report)
+    required_tests.fail_if_provided(report, needs)
     assert report.outcome == outcome and "no server" in str(report.longrepr)
+
+
+def test_ci_provides_each_need():
+    script = (ROOT / ".ci" / "run").read_text()
+    assert required_tests.VARIABLE in script
+    assert set(" ".join(re.findall(r"(?m)^ *provide (.*)", script)).split()) == set(required_tests.NEEDS)

@@ -32,6 +32,8 @@ from ftray.raylet.workers.fork_messages import (
 from ftray.raylet.workers.fork_server import BEGIN_MS, ForkServer
 from ftray.store.arena import memory_file
 
+pytestmark = pytest.mark.python_build
+
 ROOT = Path(__file__).resolve().parents[3]
 
 

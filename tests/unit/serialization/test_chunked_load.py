@@ -13,6 +13,8 @@ from ftray.serialization import chunked_load
 from ftray.serialization.chunked_load import loads_chunked
 from ftray.serialization.codec import deserialize, serialize
 
+pytestmark = pytest.mark.python_build
+
 MB = 1 << 20
 
 

@@ -18,6 +18,8 @@ from ftray.runtime_env import RuntimeEnv
 from ftray.serialization import deferred_names
 from ftray.serialization.codec import deserialize, serialize
 
+pytestmark = pytest.mark.python_build
+
 PROGRAM = """
 import dataclasses, functools, threading
 

@@ -28,7 +28,7 @@ from ftray.sim.kernel.processes import Machine
 from ftray.sim.kernel.scheduler import Scheduler
 from ftray.sim.kernel.syscalls import install
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.python_build]
 
 TIMEOUT_S = 20.0
 BRIEF_S = 0.005

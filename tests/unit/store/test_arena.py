@@ -21,6 +21,8 @@ import pytest
 
 from ftray.store.arena import MFD_NOEXEC_SEAL, Arena, memory_file
 
+pytestmark = pytest.mark.python_build
+
 P = 4096
 
 
