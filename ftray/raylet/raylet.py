@@ -13,8 +13,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from ftray.durable.node.maintenance import CopyMaintenance, replica_candidates
 from ftray.durable.node.replica import HeadDirectory, StateReplica
-from ftray.durable.node.upkeep import Upkeep, replica_candidates
 from ftray.gcs.client import GcsClient
 from ftray.gcs.state.tables import NodeRecord
 from ftray.ids import lease_base
@@ -229,9 +229,11 @@ class Raylet:
         self.migration = ObjectMigration(reactor, node_id, clients, peers, store, pulls, copies, owners)
         candidates = partial(replica_candidates, node_id, peers, demand.view.stays, gcs)
         self.state_replica = StateReplica(reactor, services, info, status, candidates, directory)
-        self.upkeep = Upkeep(reactor, info, status, gcs, peers, self.state_replica, demand.view.stays)
+        self.copy_maintenance = CopyMaintenance(
+            reactor, info, status, gcs, peers, self.state_replica, demand.view.stays
+        )
         self.job_logs = JobLogQueries(reactor, services, info, status, gcs)
-        drained = (self.eviction, self.migration, self.upkeep, succession, self.job_logs)
+        drained = (self.eviction, self.migration, self.copy_maintenance, succession, self.job_logs)
         self.drain = NodeDrain(reactor, services, status, control, clients, demand, drained)
 
         self.liveness = Liveness(reactor, info, status, clients, processes, exits, owners)
@@ -622,9 +624,9 @@ class Raylet:
         succession.on_ready.subscribe(self.liveness.on_successor_ready, self.eviction.on_successor_ready)
         succession.on_abandoned.subscribe(self.liveness.on_death)
         self.drain.on_started.subscribe(partial(demand.avoid_draining, node_id), leases.serve_own_workers_only)
-        self.drain.on_started.subscribe(self.upkeep.on_drain_started)
-        self.state_replica.on_added.subscribe(self.upkeep.on_added)
-        self.state_replica.on_unused.subscribe(self.upkeep.on_unused)
+        self.drain.on_started.subscribe(self.copy_maintenance.on_drain_started)
+        self.state_replica.on_added.subscribe(self.copy_maintenance.on_added)
+        self.state_replica.on_unused.subscribe(self.copy_maintenance.on_unused)
         self.migration.on_refused.subscribe(self.drain.on_object_refused)
         self.query_server.on_disconnected.subscribe(self.drain.on_watcher_gone, self.usage.on_disconnected)
         self.dispatcher.on_dispatched.subscribe(self.usage.on_changed)
@@ -639,7 +641,7 @@ class Raylet:
         succession = self.succession
         logic = self.succession.logic
         peers.on_record.subscribe(
-            succession.on_node_record, demand.on_record, self.upkeep.on_nodes_changed, self.replicas.on_record
+            succession.on_node_record, demand.on_record, self.copy_maintenance.on_nodes_changed, self.replicas.on_record
         )
         peers.on_record.subscribe(self.outlook.on_record)
         peers.on_checked.subscribe(self.outlook.review)
@@ -649,7 +651,7 @@ class Raylet:
         peers.on_unlinked.subscribe(demand.on_unlinked, server.on_unlinked)
         peers.on_connected.subscribe(self._on_node_connected)
         peers.on_disconnected.subscribe(self._on_node_disconnected)
-        peers.on_suspects_changed.subscribe(self.upkeep.on_nodes_changed, relay.on_suspects_changed)
+        peers.on_suspects_changed.subscribe(self.copy_maintenance.on_nodes_changed, relay.on_suspects_changed)
         peers.on_suspect.subscribe(self._on_node_suspect)
         peers.on_recovered.subscribe(self.replicas.on_reachable, leases.on_recovered)
         peers.on_checked.subscribe(lambda period_ms: succession.handle(logic.records.review), demand.on_checked)

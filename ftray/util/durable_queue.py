@@ -1,6 +1,6 @@
 """The actor of a durable `Queue`. Its replies are those of the ordinary queue's actor (`queue.py`).
 
-Role: pure, run as a durable actor. A blocked call has changed nothing (`durable/actor/blocked.py`),
+Role: pure, run as a durable actor. A blocked call has changed nothing (`durable/log/blocked.py`),
 so the items are the whole state. Calls are logged between snapshots, so their cost does not grow with the queue.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
-from ftray.durable.actor.blocked import Block, Expire
+from ftray.durable.log.blocked import Block, Expire
 from ftray.exceptions import ActorExit
 
 

@@ -22,7 +22,7 @@ from ftray.api.local.core import LocalCore, Place
 from ftray.api.local.items import LoopProducer, Producer
 from ftray.api.local.loops import AsyncioLoop, Loop, TrioLoop, run_to_completion
 from ftray.api.local.variables import Variables
-from ftray.durable.actor.held_state import STATE_BYTES_MAX
+from ftray.durable.actor.replicated_state import STATE_BYTES_MAX
 from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import ActorExit, SerializationError
 from ftray.gcs.state.commands import ActorAlive, ActorDied, ActorPlacing, DeathCauseRecord, RegisterActor

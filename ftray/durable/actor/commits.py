@@ -20,8 +20,8 @@ from functools import partial
 from typing import Any
 
 from ftray import system
-from ftray.durable.actor.held_state import STATE_BYTES_MAX, HeldState
 from ftray.durable.actor.outcomes import Call, messages_of
+from ftray.durable.actor.replicated_state import STATE_BYTES_MAX, ReplicatedState
 from ftray.durable.actor.resends import AwaitedResends
 from ftray.durable.caller.keeping import KeptReferences
 from ftray.durable.log.records import DurableLog, Reply
@@ -44,7 +44,7 @@ class Committer:
         self,
         runtime: Runtime,
         log: DurableLog,
-        held: HeldState,
+        held: ReplicatedState,
         kept: KeptReferences,
         receiver: TaskReceiver,
         replies: ReplySender,

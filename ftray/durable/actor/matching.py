@@ -1,7 +1,7 @@
 """Decides whether a call that a repeated method makes is the one that its earlier run has sent.
 
-Role: shell around `durable/log/likeness.py`, under the runtime's lock unless noted. Arguments are equal if their bytes
-are, or else their values: equal values have different pickles in two processes.
+Role: shell around `durable/log/similarity.py`, under the runtime's lock unless noted. Arguments are equal if their
+bytes are, or else their values: equal values have different pickles in two processes.
 
 Rules
 - A call whose references have the ids or origins of an earlier call's takes its key at once. With weaker evidence it
@@ -28,9 +28,9 @@ from ftray.durable.actor.commits import Committer
 from ftray.durable.actor.origins import Origins
 from ftray.durable.actor.replay import digest_of
 from ftray.durable.actor.result_values import ResultValues
-from ftray.durable.log.likeness import Likeness, as_input, compare
 from ftray.durable.log.outgoing_calls import OutgoingCalls
 from ftray.durable.log.records import EarlyCall, Source, SourceKind
+from ftray.durable.log.similarity import Similarity, as_input, compare
 from ftray.exceptions import FtrayError
 from ftray.serialization.codec import deserialize_args
 from ftray.tasks.records import TaskRecord
@@ -111,10 +111,10 @@ class CallMatcher:
             found = self._candidates(call)
         keys = []
         for key, early in found:
-            likeness = self._compare(call, early)
-            if likeness is Likeness.DIFFERENT or not self._has_equal_arguments(call, early):
+            similarity = self._compare(call, early)
+            if similarity is Similarity.DIFFERENT or not self._has_equal_arguments(call, early):
                 continue
-            if likeness is not Likeness.SAME:
+            if similarity is not Similarity.SAME:
                 keys.append(key)
                 continue
             with self._runtime.lock:
@@ -144,7 +144,7 @@ class CallMatcher:
         found = self._logic.candidates(*call.callee, call.payload, call.sources, self._open[call.callee])
         return [(key, early) for key, early in found if (early.num_returns, early.positions, len(early.inputs)) == form]
 
-    def _compare(self, call: _Call, early: EarlyCall) -> Likeness:
+    def _compare(self, call: _Call, early: EarlyCall) -> Similarity:
         return compare(early, call.sources, self._renamed, self._origins.is_reserved)
 
     def _claim(self, call: _Call, key: bytes, early: EarlyCall) -> bool:
@@ -157,7 +157,7 @@ class CallMatcher:
         call.add_values({new.object_id: old.value for old, new in pairs})  # The callee has the earlier ones.
         return True
 
-    def _decide(self, call: _Call, least: Likeness) -> None:
+    def _decide(self, call: _Call, least: Similarity) -> None:
         """Gives an open call the key of its best candidate, if that is at least so alike."""
         if not call.candidates:
             return
@@ -171,9 +171,9 @@ class CallMatcher:
         call.add_values(self._values.inline(call.unread))
         keys += [key for key, early in self._candidates(call) if early.args == call.payload]
         earlier = self._logic.earlier
-        likeness = {key: self._compare(call, earlier[key]) for key in keys if key in earlier}
-        best = min(likeness, key=likeness.__getitem__, default=None)
-        if best is not None and likeness[best] <= least and self._claim(call, best, earlier[best]):
+        similarity = {key: self._compare(call, earlier[key]) for key in keys if key in earlier}
+        best = min(similarity, key=similarity.__getitem__, default=None)
+        if best is not None and similarity[best] <= least and self._claim(call, best, earlier[best]):
             self._logic.change_key(outgoing, best)
             task.frame = b""  # It has the former key.
             task.args = call.payload
@@ -184,7 +184,7 @@ class CallMatcher:
         """Decides all open calls, because their methods have ended."""
         for call in self.calls.values():
             was_open = bool(call.candidates)
-            self._decide(call, Likeness.UNDECIDED)
+            self._decide(call, Similarity.UNDECIDED)
             self._warn_if_displaced(call)
             if was_open or call.send is not None:
                 self._record_again(call)
@@ -214,7 +214,7 @@ class CallMatcher:
         if self._awaited(call) or self._values.stored(call.unread):
             self.to_examine.add(task_id)
         else:
-            self._decide(call, Likeness.SAME_FAMILY)
+            self._decide(call, Similarity.SAME_FAMILY)
             self._read_later(call)
 
     def describe(self, task: TaskRecord, payload: bytes) -> EarlyCall:
@@ -259,7 +259,7 @@ class CallMatcher:
     def _on_read(self, call: _Call, is_first: bool, values: dict[bytes, bytes]) -> None:
         if call.task.task_id in self.calls:
             call.add_values(values)
-            self._decide(call, Likeness.SAME_FAMILY)
+            self._decide(call, Similarity.SAME_FAMILY)
             self._record_again(call)
             if is_first:
                 self._read_later(call)

@@ -25,7 +25,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from ftray import system
-from ftray.durable.actor.blocked import Block, BlockedCalls, Expire
 from ftray.durable.actor.callers import STALE, Callers
 from ftray.durable.actor.commits import Committer
 from ftray.durable.actor.outbox import Outbox
@@ -33,6 +32,7 @@ from ftray.durable.actor.outcomes import Call, OutcomePacker
 from ftray.durable.actor.reads import read_only_methods
 from ftray.durable.actor.runner import CallRunner
 from ftray.durable.actor.staging import Stager
+from ftray.durable.log.blocked import Block, BlockedCalls, Expire
 from ftray.durable.log.records import DurableLog, Reply, size_of
 from ftray.exceptions import ActorUnavailableError, FtrayError, SerializationError, WorkerCrashedError
 from ftray.serialization.codec import serialize

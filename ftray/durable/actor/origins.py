@@ -1,6 +1,6 @@
 """Names the objects that a durable actor's running methods have made, in a way that is the same in each run.
 
-Role: shell. `durable/log/likeness.py` says what origins and families are for. A submission is only queued, under the
+Role: shell. `durable/log/similarity.py` says what origins and families are for. A submission is only queued, under the
 runtime's lock. Its arguments are unpickled and hashed, not under that lock, when a result is passed to a durable actor
 or the queue has grown large. So most methods hash nothing.
 

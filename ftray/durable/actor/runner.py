@@ -16,11 +16,11 @@ from types import AsyncGeneratorType
 from typing import Any
 
 from ftray import system
-from ftray.durable.actor.blocked import Block, Expire
 from ftray.durable.actor.loops import blocking_iterator, paused_loop
 from ftray.durable.actor.outcomes import Call, OutcomePacker
 from ftray.durable.actor.reads import WriteCheck, digests_of_state
 from ftray.durable.actor.replay import Readers, digest_of, digest_of_attributes
+from ftray.durable.log.blocked import Block, Expire
 from ftray.durable.log.records import DurableLog, LoggedCall, Reply
 from ftray.durable.pickling.actor_state import StateCodec
 from ftray.exceptions import FtrayError, SerializationError

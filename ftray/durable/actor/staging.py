@@ -13,11 +13,11 @@ from ftray import system
 from ftray.durable.actor.callers import Callers
 from ftray.durable.actor.commits import Committer
 from ftray.durable.actor.costs import CommitCosts
-from ftray.durable.actor.held_state import STATE_BYTES_MAX
 from ftray.durable.actor.large_results import LargeResults
 from ftray.durable.actor.outbox import Outbox
 from ftray.durable.actor.outcomes import Call
 from ftray.durable.actor.references import LogReferences
+from ftray.durable.actor.replicated_state import STATE_BYTES_MAX
 from ftray.durable.actor.runner import CallRunner
 from ftray.durable.log.records import DurableLog, Reply, size_of, size_of_call
 from ftray.durable.pickling.actor_state import StateCodec

@@ -13,12 +13,12 @@ from ftray import system
 from ftray.durable.actor.callers import Callers
 from ftray.durable.actor.commits import LEASE_WAIT_S, Committer
 from ftray.durable.actor.early_arguments import EarlyArguments
-from ftray.durable.actor.held_state import HeldState
 from ftray.durable.actor.large_results import LargeResults
 from ftray.durable.actor.mode import DurableMode
 from ftray.durable.actor.outbox import Outbox
 from ftray.durable.actor.outcomes import OutcomePacker
 from ftray.durable.actor.references import LogReferences
+from ftray.durable.actor.replicated_state import ReplicatedState
 from ftray.durable.actor.restoring import Restorer, renaming_loader
 from ftray.durable.actor.runner import CallRunner
 from ftray.durable.actor.staging import CONTENT_BYTES_MAX, Stager
@@ -77,7 +77,7 @@ def start_durable(
         state.exit_reason = reason
         host.force_exit()
 
-    held = HeldState(runtime, gcs, state.actor_id, state.incarnation, host.detached, on_replaced)
+    held = ReplicatedState(runtime, gcs, state.actor_id, state.incarnation, host.detached, on_replaced)
     log = _read(runtime, held, name)
     log.begin_epoch(int(system.wall_time()))
     unleased_s = system.monotonic() + LEASE_WAIT_S
@@ -128,7 +128,7 @@ def start_durable(
     return mode
 
 
-def _read(runtime: Runtime, held: HeldState, name: str) -> DurableLog:
+def _read(runtime: Runtime, held: ReplicatedState, name: str) -> DurableLog:
     answer = Answer()
     with runtime.lock:
         held.open(answer.give)

@@ -27,8 +27,8 @@ from typing import Final, Generic, TypeVar
 
 from msgspec import Struct
 
-from ftray.durable.log.likeness import sources_of
 from ftray.durable.log.records import DurableLog, EarlyCall, OutgoingCall, Source
+from ftray.durable.log.similarity import sources_of
 
 T = TypeVar("T")
 

@@ -105,7 +105,7 @@ class SourceKind(enum.IntEnum):
 
 
 class Source(msgspec.Struct, array_like=True, gc=False, frozen=True):
-    """The evidence by which a reference is recognised in another run (`likeness.py`). An unknown digest is empty."""
+    """The evidence by which a reference is recognised in another run (`similarity.py`). An unknown digest is empty."""
 
     object_id: bytes
     kind: SourceKind = SourceKind.FIXED

@@ -1,7 +1,7 @@
 """A raylet as a state replica: it holds copies of durable actors' state, and serves their readers and writers.
 
 Role: shell, under the reactor's lock. `durable/replication/copies.py` has the rules for one copy. A copy has at most
-one reader or writer. While it has none, `upkeep.py` decides whether it stays.
+one reader or writer. While it has none, `maintenance.py` decides whether it stays.
 
 Rules: nobody is greeted before the files are loaded. A fenced node keeps its copies: the records say if they count.
 The copies of this node's own actors count against its memory budget (`durable/replication/room.py`), but are not

@@ -9,7 +9,7 @@ from ftray.chaos.faults import Fault
 from ftray.chaos.programs import Program, Shape, library, render
 from ftray.chaos.programs.steps import Actor, Arg, Backlog, Call, Drop, Pause, Payroll, Read, Where
 from ftray.config import config_from
-from ftray.durable.log.likeness import Likeness
+from ftray.durable.log.similarity import Similarity
 from ftray.memory.node import monitor as memory_monitor
 from ftray.sim.cluster import scenario_files
 from ftray.sim.cluster.aims import Aims
@@ -207,12 +207,17 @@ def test_a_payroll_is_right_in_a_job_whose_tasks_have_checkpoint_tickets():
 @pytest.mark.parametrize(
     ("step", "target", "mistake", "symptom"),
     [
-        (Payroll(1), "actor_host.durable.matching.compare", lambda *_: Likeness.SAME, "has delivered [0, 0]"),
-        (Backlog(1, sleep_ms=2_000), "execution.crashed_callers.references_in", lambda _: [], "the backlog raised"),
+        (Payroll(1), "durable.actor.matching.compare", lambda *_: Similarity.SAME, "has delivered [0, 0]"),
+        (
+            Backlog(1, sleep_ms=2_000),
+            "succession.worker.crashed_callers.references_in",
+            lambda _: [],
+            "the backlog raised",
+        ),
     ],
     ids=["payroll", "backlog"],
 )
 def test_a_drill_finds_the_mistake_that_it_is_for(monkeypatch, step, target, mistake, symptom):
     passed(scenario([step]))
-    monkeypatch.setattr(f"ftray.worker.{target}", mistake)
+    monkeypatch.setattr(f"ftray.{target}", mistake)
     assert symptom in run_scenario(scenario([step])).message

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from ftray.durable.node.upkeep import replica_candidates
+from ftray.durable.node.maintenance import replica_candidates
 from ftray.raylet.cluster.peers import Peer
 from ftray.scheduling.copy_placement import Domains
 from ftray.wire.domains import Domain

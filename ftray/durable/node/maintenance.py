@@ -72,7 +72,7 @@ class _Kept(msgspec.Struct, eq=False):
     repaired_ms: float = -REPAIR_PAUSE_MS
 
 
-class Upkeep:
+class CopyMaintenance:
     """`stays(node_id)` says whether another live node may keep copies."""
 
     def __init__(

@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from ftray.durable.log.records import ANY_RESULT, EarlyCall, Source, SourceKind
 
 
-class Likeness(enum.IntEnum):
+class Similarity(enum.IntEnum):
     """How alike two references or calls are, from the best evidence to the worst."""
 
     SAME = enum.auto()
@@ -44,18 +44,18 @@ def as_input(source: Source) -> tuple[bytes, bytes]:
 
 def compare(
     early: EarlyCall, present: Sequence[Source], renamed: Mapping[bytes, bytes], is_reserved: Callable[[Source], bool]
-) -> Likeness:
-    """The likeness of two calls that have equally many references in their arguments, and are otherwise equal."""
+) -> Similarity:
+    """The similarity of two calls that have equally many references in their arguments, and are otherwise equal."""
     earlier = sources_of(early)
     pairs = list(zip(earlier, present))
     has_same_id = [new.object_id == renamed.get(old.object_id, old.object_id) for old, new in pairs]
     if all(has_same_id[: len(early.inputs)]):
-        return Likeness.SAME
+        return Similarity.SAME
     if early.sources and len(earlier) != len(present):
-        return Likeness.DIFFERENT
+        return Similarity.DIFFERENT
     pairs = [(old, new) for (old, new), same in zip(pairs, has_same_id) if not (same or _has_same_origin(old, new))]
-    worst = max((_compare(old, new, is_reserved) for old, new in pairs), default=Likeness.SAME)
-    return min(worst, Likeness.SAME_FAMILY) if _are_reordered(pairs) else worst
+    worst = max((_compare(old, new, is_reserved) for old, new in pairs), default=Similarity.SAME)
+    return min(worst, Similarity.SAME_FAMILY) if _are_reordered(pairs) else worst
 
 
 def _has_same_origin(old: Source, new: Source) -> bool:
@@ -68,15 +68,15 @@ def _are_reordered(pairs: list[tuple[Source, Source]]) -> bool:
     return are_results and sorted(old.origin for old, _ in pairs) == sorted(new.origin for _, new in pairs)
 
 
-def _compare(old: Source, new: Source, is_reserved: Callable[[Source], bool]) -> Likeness:
+def _compare(old: Source, new: Source, is_reserved: Callable[[Source], bool]) -> Similarity:
     if old.kind is SourceKind.UNKNOWN:
-        return Likeness.DIFFERENT if new.kind is SourceKind.PUT or is_reserved(old) else Likeness.SAME
+        return Similarity.DIFFERENT if new.kind is SourceKind.PUT or is_reserved(old) else Similarity.SAME
     if not old.family:
-        return Likeness.DIFFERENT
+        return Similarity.DIFFERENT
     if old.value and old.value == new.value:
-        return Likeness.EQUAL_VALUE
+        return Similarity.EQUAL_VALUE
     if (old.family == new.family or new.kind is SourceKind.UNKNOWN) and not is_reserved(old):
-        return Likeness.SAME_FAMILY
+        return Similarity.SAME_FAMILY
     if not new.family or (old.value and new.value):
-        return Likeness.DIFFERENT
-    return Likeness.UNDECIDED
+        return Similarity.DIFFERENT
+    return Similarity.UNDECIDED

@@ -21,7 +21,7 @@ STATE_BYTES_MAX = 256 << 20
 """The limit for a snapshot and its log together."""
 
 
-class HeldState:
+class ReplicatedState:
     """`on_ended(reason)` reports that a later incarnation has taken over. No callback follows it."""
 
     def __init__(

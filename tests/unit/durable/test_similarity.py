@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ftray.durable.log.likeness import Likeness, as_input, compare
 from ftray.durable.log.outgoing_calls import OutgoingCalls
 from ftray.durable.log.records import DurableLog, Source, SourceKind
+from ftray.durable.log.similarity import Similarity, as_input, compare
 
 RECORD_OF_5331CEC = bytes.fromhex(
     "9901c40173909080808096808081c4036b657997c4056163746f72a4706f7374a6422e706f737401c40461726773930001029392c40172c406"
@@ -16,21 +16,21 @@ PUT = Source(b"new put", SourceKind.PUT, b"digest")
 FIXED = Source(b"f")
 
 
-def likeness_of(*sources):
+def similarity_of(*sources):
     logic = OutgoingCalls(DurableLog.restore([RECORD_OF_5331CEC]), 1 << 20)
     ((_, early),) = logic.candidates(b"actor", "post", b"args", sources)
     return compare(early, sources, {}, lambda source: False)
 
 
 def test_a_record_without_sources_accepts_any_result_or_box():
-    assert likeness_of(RESULT, PUT, FIXED) is Likeness.SAME
-    assert likeness_of(Source(b"box", SourceKind.BOX, b"outline"), PUT, FIXED, RESULT) is Likeness.SAME
+    assert similarity_of(RESULT, PUT, FIXED) is Similarity.SAME
+    assert similarity_of(Source(b"box", SourceKind.BOX, b"outline"), PUT, FIXED, RESULT) is Similarity.SAME
 
 
 def test_a_record_without_sources_tells_puts_and_borrowed_objects_apart():
-    assert likeness_of(PUT, PUT, FIXED) is Likeness.DIFFERENT
-    assert likeness_of(RESULT, Source(b"new put", SourceKind.PUT, b"other"), FIXED) is Likeness.DIFFERENT
-    assert likeness_of(RESULT, PUT, Source(b"other")) is Likeness.DIFFERENT
+    assert similarity_of(PUT, PUT, FIXED) is Similarity.DIFFERENT
+    assert similarity_of(RESULT, Source(b"new put", SourceKind.PUT, b"other"), FIXED) is Similarity.DIFFERENT
+    assert similarity_of(RESULT, PUT, Source(b"other")) is Similarity.DIFFERENT
 
 
 def test_the_previous_release_finds_the_digests_that_it_would_have_written():
