@@ -27,7 +27,7 @@ Namespace = NewType("Namespace", str)
 class Lifetime(enum.Enum):
     """When a key is deleted."""
 
-    JOB = "with the last job that put it, once that job has no live actors"
+    JOB = "with its last job, once that has no live actors"
     ACTOR = "with the actor that its key names, or with that actor's job"
     LAST_USER = "with the last job that is among the package's users"
     EXPLICIT = "only by a delete command"
@@ -38,9 +38,9 @@ class Restore(enum.Enum):
     """What the restore of a backup does with a key. A backup contains every stored key."""
 
     IF_MISSING = "added if the cluster lacks it"
-    WITH_JOB = "copied to the job that takes over restored actors"
+    WITH_JOB = "copied to the new job of restored actors"
     WITH_ACTOR = "added for each restored or kept actor"
-    REBUILT = "written anew for the job that takes over restored actors"
+    REBUILT = "rebuilt for the new job of restored actors"
     NEVER = "left out"
 
 
