@@ -11,7 +11,6 @@
 | `finder` | resolves `ray` and `ray.x.y` |
 | `ray_only/` | modules and names that exist only under the alias, laid out like Ray's package |
 | `patches` | attributes and values of ftray's own classes that differ under the alias |
-| `ray_command` | Ray's options for the `ray` command |
 | `resources` | nodes and resources as Ray reports them |
 | `raylibs/` | loads Tune, Train, Data, Serve and RLlib from the installed Ray |
 | `inheritance`, `startup/` | carry the alias to workers and child processes |

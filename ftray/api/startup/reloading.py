@@ -15,9 +15,8 @@ import sysconfig
 from typing import Any
 
 from ftray import system
-from ftray.api.actor import ActorClass
+from ftray.api.calls.typed import Runs
 from ftray.api.local.core import LocalCore
-from ftray.api.remote_function import RemoteFunction
 from ftray.runtime_env import decode, encode, merge
 from ftray.worker.core import Core
 
@@ -70,10 +69,8 @@ def use_edited_code(core: Core, modules: list[str]) -> str:
         variables = {RELOADS_VARIABLE: str(int(count) + 1 if count.isdecimal() else 1)}
         core.runtime.environment = encode(merge(environment, {"env_vars": variables}))
     for each in gc.get_objects():  # Edits are rare, whereas a registry would cost every `options` call.
-        if issubclass(type(each), RemoteFunction) and "__wrapped__" in vars(each):  # A reload may have emptied it.
-            each._ftray_redefine(_present(each.__wrapped__, modules, RemoteFunction))  # noqa: SLF001
-        elif issubclass(type(each), ActorClass):
-            each._ftray_redefine(_present(each.__wrapped__, modules, ActorClass))  # noqa: SLF001
+        if _is_remote(each):
+            each._ftray_redefine(_present(each.__wrapped__, modules))  # noqa: SLF001
     names = ", ".join(modules[:NAMES_MAX]) + ", ..." * (len(modules) > NAMES_MAX)
     if environment.uris:
         return (
@@ -83,9 +80,17 @@ def use_edited_code(core: Core, modules: list[str]) -> str:
     return f"{names} changed: new tasks and actors use the new code. Running ones keep the old."
 
 
-def _present(plain: Any, modules: list[str], remote_type: type) -> Any:
+def _is_remote(value: Any) -> bool:
+    """Whether a value is a remote function or class that a reload has not emptied."""
+    kind = type(value)
+    return issubclass(kind, Runs) and hasattr(kind, "_ftray_redefine") and "__wrapped__" in vars(value)
+
+
+def _present(plain: Any, modules: list[str]) -> Any:
     """The function or class that now has this one's name. A reload leaves `from module import name` with the old."""
     module = getattr(plain, "__module__", None)
     name = getattr(plain, "__qualname__", "")
-    found = getattr(sys.modules.get(module), name, None) if module in modules else None
-    return found.__wrapped__ if isinstance(found, remote_type) else plain  # type: ignore[attr-defined]
+    found: Any = getattr(sys.modules.get(module), name, None) if module in modules else None
+    if _is_remote(found) and isinstance(found.__wrapped__, type) == isinstance(plain, type):
+        return found.__wrapped__
+    return plain

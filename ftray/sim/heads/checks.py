@@ -20,8 +20,11 @@ from typing import TYPE_CHECKING
 
 from ftray.chaos.checkers.linearizability import Verdict, check
 from ftray.chaos.checkers.models import KeyValue, NamedActors
+from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.tables import Change, Record, Table
-from ftray.sim.heads.clients import COUNT
+
+COUNT = Namespace("count")
+"""The keys that clients write once each."""
 
 if TYPE_CHECKING:
     from ftray.gcs.raft.log import RaftLog

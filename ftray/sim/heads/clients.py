@@ -23,10 +23,10 @@ from ftray.gcs.state import commands as c
 from ftray.gcs.state.namespaces import Namespace
 from ftray.gcs.state.state import GcsState
 from ftray.gcs.state.tables import ActorRecord, Change, Code, KvRecord, Record, Result, Table, kv_key
+from ftray.sim.heads.checks import COUNT
 from ftray.sim.heads.process import Process, SimReactor
 
 TABLE = Namespace("table")
-COUNT = Namespace("count")
 
 if TYPE_CHECKING:
     from ftray.sim.heads.world import World

@@ -4,7 +4,7 @@ Role: shell, under the runtime's lock. The node announces the kill (`WorkerKillN
 task backs off exponentially, since memory is probably still short. It is then requeued, to run alone on its worker;
 these retries are counted separately. After a drain the task runs elsewhere at once, without spending a retry.
 
-What the nodes measure of hungry tasks goes to `memory/logic/heap_estimates.py`. So the retry, and the function's other
+What the nodes measure of hungry tasks goes to `memory/heap_estimates.py`. So the retry, and the function's other
 tasks, are admitted by their size. A retry prefers another node.
 """
 
@@ -28,7 +28,7 @@ from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.task_submitter import TaskSubmitter
 
 if TYPE_CHECKING:
-    from ftray.memory.logic.heap_estimates import HeapEstimates
+    from ftray.memory.heap_estimates import HeapEstimates
 
 log = logging.getLogger("ftray.worker")
 
@@ -53,7 +53,7 @@ class OomRetries:
 
     @cached_property
     def _estimates(self) -> HeapEstimates:
-        from ftray.memory.logic.heap_estimates import HeapEstimates  # few programs need it
+        from ftray.memory.heap_estimates import HeapEstimates  # few programs need it
 
         return HeapEstimates(self._submitter.dispatcher)
 

@@ -36,6 +36,7 @@ LOGIC = (
     "ftray.lineage",
     "ftray.succession.logic",
     "ftray.memory.logic",
+    "ftray.memory.heap_estimates",
     "ftray.durable.log",
     "ftray.scheduling",
     "ftray.store",
@@ -92,7 +93,7 @@ CORE = (
     *LEAVES, SYSTEM, "ftray.requirements", "ftray.runtime_env", "ftray.wire", "ftray.ownership", "ftray.scheduling",
     "ftray.store", "ftray.gcs", "ftray.history", "ftray.durable.replication", ATOMIC_FILES, "ftray.user_input",
     "ftray.succession.logic", "ftray.preload", "ftray.waits", "ftray.tasks", "ftray.lineage", "ftray.memory.logic",
-    "ftray.durable.log",
+    "ftray.durable.log", "ftray.memory.heap_estimates",
 )  # fmt: skip
 BELOW_API = (
     *CORE, "ftray.serialization", "ftray.session", "ftray.autoscaler", "ftray.raylet", "ftray.worker", "ftray.admin",
@@ -128,6 +129,8 @@ RAYLET_LAYERS = (
 )
 FEATURES = ("ftray.durable", "ftray.succession", "ftray.memory")
 """Packages whose parts lie in different layers."""
+API_GROUPS = ("ftray.api.calls", "ftray.api.cluster", "ftray.api.display", "ftray.api.startup", "ftray.checkpoints.api")
+"""Packages that group the modules of one layer by subject."""
 OWNER_LOGIC = (*LEAVES, "ftray.wire.messages", "ftray.wire.placement", "ftray.wire.store_messages")
 
 
@@ -164,7 +167,8 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.memory.logic": LEAVES,
     "ftray.memory.usage": (*LEAVES, SYSTEM, "ftray.memory.logic", "ftray.session"),
     "ftray.ownership": OWNER_LOGIC,
-    "ftray.tasks": (*OWNER_LOGIC, "ftray.ownership", "ftray.memory.logic"),
+    "ftray.tasks": (*OWNER_LOGIC, "ftray.ownership"),
+    "ftray.memory.heap_estimates": (*LEAVES, "ftray.tasks"),
     "ftray.lineage": (*OWNER_LOGIC, "ftray.ownership", "ftray.tasks"),
     "ftray.durable.log": (*OWNER_LOGIC, "ftray.ownership", "ftray.tasks"),
     "ftray.durable.pickling": (*LEAVES, SYSTEM, "ftray.wire", "ftray.serialization"),
@@ -220,12 +224,13 @@ MAY_IMPORT: dict[str, tuple[str, ...]] = {
     "ftray.experimental": ("ftray.api", *BELOW_API),
     "ftray.jobs": ("ftray.api", *BELOW_API),
     "ftray.job_submission": ("ftray.jobs",),
-    "ftray.compat": ("ftray", "ftray.api", "ftray.util", "ftray.experimental", *BELOW_API),
+    "ftray.compat": ("ftray", "ftray.api", "ftray.util", "ftray.experimental", "ftray.job_submission", *BELOW_API),
+    "ftray.compat.ray_only.scripts": ("ftray.cli",),
     "ftray.dashboard": ("ftray", *CORE, "ftray.session", "ftray.admin", "ftray.jobs"),
     "ftray.cli": EVERYTHING,
     "ftray.demo": EVERYTHING,
     "ftray.perf": EVERYTHING,
-    "ftray.sim": (*BELOW_API, "ftray", "ftray.api", "ftray.util", *SHARED_WITH_SIM),
+    "ftray.sim": (*BELOW_API, "ftray", "ftray.api", "ftray.util", "ftray.compat", *SHARED_WITH_SIM),
     "ftray.chaos": EVERYTHING,
     "ftray.chaos.checkers": (),
     "chaos": ("ftray.chaos",),
@@ -385,8 +390,9 @@ def test_no_package_is_part_of_an_import_cycle() -> None:
     for name in located:
         if any(name.startswith(f"{feature}.") for feature in FEATURES):
             located[name] = "ftray." + name.removeprefix("ftray.").replace(".", "_", 1)
-        elif is_within(name, "ftray.checkpoints.api"):
+        elif any(is_within(name, group) for group in API_GROUPS):
             located[name] = f"ftray.api.{name.replace('.', '_')}"
+    located["ftray.compat.ray_only.scripts.scripts"] = "ftray.ray_scripts"  # The entry point of the `ray` command.
     located["ftray.autoscaler.sdk"] = "ftray.sdk"  # Public names, which are in that package only to match Ray's.
     edges = {
         (located[module], located[item.target])
@@ -396,7 +402,8 @@ def test_no_package_is_part_of_an_import_cycle() -> None:
         )
         if item.target in MODULES
     }
-    assert packages_in_cycles(edges, {name for name, path in MODULES.items() if path.name == "__init__.py"}) == []
+    packages = {located[name] for name, path in MODULES.items() if path.name == "__init__.py"}
+    assert packages_in_cycles(edges, packages) == []
 
 
 def test_no_module_is_part_of_an_import_cycle() -> None:

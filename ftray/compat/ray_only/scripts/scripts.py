@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftray.compat.ray_command import command_group
+from ftray.cli.ray_command import command_group
 
 __all__ = ["main"]
 

@@ -1,7 +1,7 @@
 """The `ray` command: ftray's, with Ray's options and defaults for `start`, `stop` and `status`.
 
 Role: shell. Each of these is a copy of ftray's command with more options. Its callback translates them, and calls
-ftray's. The `ftray` command itself does not change. The CLI imports this package, so it is imported here by name.
+ftray's. The `ftray` command itself does not change.
 
 Rule: an option that would have had an effect in Ray, and has none here, gets a warning.
 """
@@ -12,11 +12,12 @@ import copy
 import json
 import os
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any
 
 import click
 
+from ftray.cli import main, output, stop
+from ftray.cli.options import Folder
 from ftray.session.addresses import AUTO, address_of, sessions_at, started_by_cli
 from ftray.session.folders import default_root
 
@@ -62,7 +63,7 @@ _FLAGS = {*ALREADY_SO, "enable-resource-isolation", "no-redirect-output", "ray-d
 
 def command_group() -> click.Group:
     """ftray's commands, as `ray` has them."""
-    own: click.Group = import_module("ftray.cli").main
+    own: click.Group = main
     adapters = {"start": _start, "stop": _stop, "status": _status}
 
     class Commands(type(own)):  # type: ignore[misc]
@@ -94,7 +95,7 @@ def _extended(
 
 
 def _warn(option: str, advice: str) -> None:
-    import_module("ftray.cli.output").warn(f"--{option} has no effect: {advice}")
+    output.warn(f"--{option} has no effect: {advice}")
 
 
 # --- start ------------------------------------------------------------------------------------------------------------
@@ -110,7 +111,7 @@ def _start(own: Any) -> click.Command:
         options["labels"] = _read_labels(options.pop("labels_file")) | _parse_labels(options["labels"] or "")
         own.callback(**options)
 
-    folder = import_module("ftray.cli.options").Folder()
+    folder = Folder()
     return _extended(
         own,
         callback,
@@ -160,7 +161,7 @@ def _choose_spill_directory(options: dict[str, Any]) -> None:
     temporary = options.pop("temp_dir")
     folder = options.pop("object_spilling_directory")
     if temporary:
-        import_module("ftray.cli.output").warn(
+        output.warn(
             "--temp-dir is used only for spilled objects: FTRAY_SESSION_ROOT sets the folder of logs and sockets"
         )
     if folder := folder or os.environ.get("FTRAY_SPILL_DIRECTORY") or temporary:
@@ -205,8 +206,6 @@ def _text_by_key(value: object) -> dict[str, str]:
 
 def _stop(own: Any) -> click.Command:
     """It asks no question, succeeds if no node runs, and kills the nodes that outlast the grace period."""
-    stop = import_module("ftray.cli.stop")
-    output = import_module("ftray.cli.output")
 
     def stop_nodes(force: bool, grace_period: float, address: str | None, session_root: str | None) -> Any:
         try:

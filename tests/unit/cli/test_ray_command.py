@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from ftray.cli import main, start, stop
 from ftray.cli.output import Failure
-from ftray.compat.ray_command import command_group
+from ftray.cli.ray_command import command_group
 
 
 @pytest.fixture(autouse=True)
