@@ -164,19 +164,10 @@ class Cluster:
             "head_node_args": head_node_args,
             "shutdown_at_exit": shutdown_at_exit,
         }
-        given = [[name for name, value in each.items() if value is not None] for each in (ours, rays)]
-        if all(given):
-            raise TypeError(
-                f"{given[0][0]} and {given[1][0]} cannot be combined: use either ftray's arguments or Ray's"
-            )
-        self._ray_style = bool(given[1])
+        self._ray_style = _uses_ray_arguments(ours, rays)
         if heads is None:
             heads = 1 if self._ray_style else HEADS
-        if heads < 1:
-            raise ValueError(f"heads={heads}: a cluster needs at least one head")
-        if not initialize_head and (connect or head_node_args):
-            what = "connect" if connect else "head_node_args"
-            raise ValueError(f"{what} needs initialize_head=True: there is no head")
+        _check_heads(heads, initialize_head, connect, head_node_args)
         if isinstance(autoscaling_config, str | os.PathLike):
             from ftray.autoscaler.cluster_file import read_cluster_file
 
@@ -211,11 +202,7 @@ class Cluster:
         self.endpoints = [f"tcp:{self.host_of(f'head {i}')}:{port}" for i, port in enumerate(free_ports(heads))]
         self._closed = False
         try:
-            if not self._ray_style:
-                mark_whole_cluster(self.session_root, self._heads_address)
-                self.restart_heads(range(heads))
-            elif initialize_head:
-                self.add_node(**(head_node_args or {}))
+            self._start_heads(initialize_head, head_node_args)
             for _ in range(nodes or 0):
                 self.add_node()
             if connect:
@@ -223,6 +210,14 @@ class Cluster:
         except BaseException:
             self.shutdown()
             raise
+
+    def _start_heads(self, initialize_head: bool | None, head_node_args: Mapping[str, Any] | None) -> None:
+        """Starts all heads, or with Ray's arguments the one head that `initialize_head` asks for."""
+        if not self._ray_style:
+            mark_whole_cluster(self.session_root, self._heads_address)
+            self.restart_heads(range(len(self.heads)))
+        elif initialize_head:
+            self.add_node(**(head_node_args or {}))
 
     @property
     def address(self) -> str:
@@ -599,6 +594,25 @@ class AutoscalingCluster:
     def _set_environment(self, values: Mapping[str, str]) -> None:
         self._former = {name: os.environ.get(name) for name in values} | self._former
         os.environ.update(values)
+
+
+def _uses_ray_arguments(ours: Mapping[str, object], rays: Mapping[str, object]) -> bool:
+    """Whether `Cluster` was called with the arguments of Ray's class. Raises TypeError for a mix of both kinds."""
+    our_names = [name for name, value in ours.items() if value is not None]
+    ray_names = [name for name, value in rays.items() if value is not None]
+    if our_names and ray_names:
+        raise TypeError(f"{our_names[0]} and {ray_names[0]} cannot be combined: use either ftray's arguments or Ray's")
+    return bool(ray_names)
+
+
+def _check_heads(
+    heads: int, initialize_head: bool | None, connect: bool | None, head_node_args: Mapping[str, Any] | None
+) -> None:
+    if heads < 1:
+        raise ValueError(f"heads={heads}: a cluster needs at least one head")
+    if not initialize_head and (connect or head_node_args):
+        what = "connect" if connect else "head_node_args"
+        raise ValueError(f"{what} needs initialize_head=True: there is no head")
 
 
 def _node_arguments(resources: Mapping[str, float]) -> dict[str, Any]:

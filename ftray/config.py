@@ -46,7 +46,7 @@ _SWITCHES = (
     "warn_of_deadlocks",
     "wait_for_devices",
 )
-_WITHOUT_END = ("task_max_retries", "task_node_retries", "task_oom_retries")
+_MAY_BE_UNLIMITED = ("task_max_retries", "task_node_retries", "task_oom_retries")
 """Settings for which -1 means unlimited."""
 
 
@@ -264,14 +264,7 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
 
     Raises ValueError naming the variable or option whose value is not a number of the right kind.
     """
-    values: dict[str, object] = {}
-    for field in _FIELDS:
-        raw = environ.get("FTRAY_" + field.name.upper())
-        if raw is not None:
-            try:
-                values[field.name] = float(raw) if field.type is float else int(raw)
-            except ValueError:
-                raise ValueError(f"FTRAY_{field.name.upper()}={raw!r} is not a number") from None
+    values = _values_of_variables(environ)
     for name, value in (overrides or {}).items():
         if name not in _NAMES:
             raise ValueError(f"unknown setting {name!r} in _system_config; valid settings: {', '.join(sorted(_NAMES))}")
@@ -282,9 +275,26 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
         config = msgspec.convert(values, Config)
     except msgspec.ValidationError as error:
         raise ValueError(f"a setting has the wrong type: {error}") from None
+    _check_ranges(config)
+    return config
+
+
+def _values_of_variables(environ: Mapping[str, str]) -> dict[str, object]:
+    values: dict[str, object] = {}
+    for field in _FIELDS:
+        raw = environ.get("FTRAY_" + field.name.upper())
+        if raw is not None:
+            try:
+                values[field.name] = float(raw) if field.type is float else int(raw)
+            except ValueError:
+                raise ValueError(f"FTRAY_{field.name.upper()}={raw!r} is not a number") from None
+    return values
+
+
+def _check_ranges(config: Config) -> None:
     for field in _FIELDS:
         value = getattr(config, field.name)
-        lowest = -1 if field.name in _WITHOUT_END else 0
+        lowest = -1 if field.name in _MAY_BE_UNLIMITED else 0
         if not value >= lowest:  # also rejects NaN
             raise ValueError(f"{field.name} must be at least {lowest}, not {value}")
         if not value and field.name in _POSITIVE:
@@ -300,4 +310,3 @@ def config_from(environ: Mapping[str, str], overrides: Mapping[str, object] | No
         raise ValueError(f"spill_free_percent must be from 0 to 100, not {config.spill_free_percent:g}")
     if not 1.0 <= config.memory_threshold_percent <= 100.0:
         raise ValueError(f"memory_threshold_percent must be from 1 to 100, not {config.memory_threshold_percent:g}")
-    return config

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Any
 
+    from ftray.api.display.trace_files import TraceFiles
     from ftray.api.job_config import JobConfig
     from ftray.api.logging_config import LoggingConfig
     from ftray.worker.core import Core
@@ -275,15 +276,7 @@ def init(
         memory = others.get("_memory")
     if _system_config:
         _system_config = init_types.own_settings(_system_config)
-    if job_config is not None:
-        from ftray.api.job_config import apply
-
-        namespace, runtime_env = apply(job_config, namespace, runtime_env)
-        logging_config = logging_config or job_config.py_logging_config
-    if logging_config is not None:
-        from ftray.api.logging_config import apply as apply_logging
-
-        runtime_env = apply_logging(logging_config, runtime_env)
+    namespace, runtime_env = _apply_configs(job_config, logging_config, namespace, runtime_env)
     if log_to_driver is None:  # Ray's default
         log_to_driver = True
     new_node = {
@@ -337,6 +330,25 @@ def init(
         for callback in tuple(after_init):
             callback()
         return session
+
+
+def _apply_configs(
+    job_config: JobConfig | None,
+    logging_config: LoggingConfig | None,
+    namespace: str | None,
+    runtime_env: Mapping[str, Any] | None,
+) -> tuple[str | None, Mapping[str, Any] | None]:
+    """Returns the namespace and the runtime environment with Ray's two configuration objects merged in."""
+    if job_config is not None:
+        from ftray.api.job_config import apply
+
+        namespace, runtime_env = apply(job_config, namespace, runtime_env)
+        logging_config = logging_config or job_config.py_logging_config
+    if logging_config is not None:
+        from ftray.api.logging_config import apply as apply_logging
+
+        runtime_env = apply_logging(logging_config, runtime_env)
+    return namespace, runtime_env
 
 
 def _prepare_for_user() -> None:
@@ -421,25 +433,14 @@ def _begin(
     if not _registered_at_fork:
         _registered_at_fork = True
         os.register_at_fork(after_in_child=_in_child)
-    if os.environ.get("FTRAY_FORCED_ADDRESS"):
-        address = os.environ["FTRAY_FORCED_ADDRESS"]
-        new_node = {}
-    if address is None or (address == "auto" and "FTRAY_JOB" in os.environ):  # A submitted job stays on its node.
-        address = os.environ.get("FTRAY_ADDRESS") or address
-        if "FTRAY_JOB" in os.environ and address not in (None, "local"):
-            load("ftray.api.startup.settings_warnings").warn_of_node_in_job(new_node)
-            new_node = {}
+    address, new_node = _apply_environment(address, new_node)
     if address is not None and "://" in address:
         address = _without_url(address)
     own_cluster = address in (None, "local")
     if own_cluster:
         _node = NodeProcess(own_session=False)
     else:
-        given = [name for name, value in new_node.items() if value is not None]
-        if given:
-            raise ValueError(
-                f"{', '.join(given)} describe a new node, but address={address!r} joins one that runs already"
-            )
+        _reject_node_options(address, new_node)
     try:
         from ftray.api.startup.init_arguments import check_environment, check_new_node, node_spec
 
@@ -457,12 +458,7 @@ def _begin(
             _node.begin(spec)
         joining = load(*PRELOADED, "ftray.api.startup.joining")
         info = _ready(_node, None if own_cluster else address) if _node is not None else dict(found or {})
-        traced = None
-        if trace:
-            from ftray.api.display.trace_files import TraceFiles
-
-            usual = os.path.join(info["session_dir"], "logs", f"trace-{os.getpid()}")
-            traced = TraceFiles(trace if isinstance(trace, str) else usual)
+        traced = _trace_files(trace, info["session_dir"])
         core, printer = joining.join(
             info, namespace, log_to_driver, REGISTER_TIMEOUT_S, runtime_env, own_cluster, traced, checkpoint_dir
         )
@@ -477,6 +473,35 @@ def _begin(
     if "include_dashboard" in fields and "dashboard_url" in info:
         print(f"The dashboard is at {info['dashboard_url']}; `ftray dashboard` prints a login link.", file=sys.stderr)
     return _session
+
+
+def _apply_environment(address: str | None, new_node: Mapping[str, Any]) -> tuple[str | None, Mapping[str, Any]]:
+    """Returns the address and the options for a new node, as the environment variables override them."""
+    if os.environ.get("FTRAY_FORCED_ADDRESS"):
+        address = os.environ["FTRAY_FORCED_ADDRESS"]
+        new_node = {}
+    if address is None or (address == "auto" and "FTRAY_JOB" in os.environ):  # A submitted job stays on its node.
+        address = os.environ.get("FTRAY_ADDRESS") or address
+        if "FTRAY_JOB" in os.environ and address not in (None, "local"):
+            load("ftray.api.startup.settings_warnings").warn_of_node_in_job(new_node)
+            new_node = {}
+    return address, new_node
+
+
+def _reject_node_options(address: str | None, new_node: Mapping[str, Any]) -> None:
+    """Raises ValueError if a program that joins a running node has given options for a new one."""
+    given = [name for name, value in new_node.items() if value is not None]
+    if given:
+        raise ValueError(f"{', '.join(given)} describe a new node, but address={address!r} joins one that runs already")
+
+
+def _trace_files(trace: bool | str, session_dir: str) -> TraceFiles | None:
+    if not trace:
+        return None
+    from ftray.api.display.trace_files import TraceFiles
+
+    default = os.path.join(session_dir, "logs", f"trace-{os.getpid()}")
+    return TraceFiles(trace if isinstance(trace, str) else default)
 
 
 def _start_session(

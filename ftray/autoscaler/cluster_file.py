@@ -280,23 +280,32 @@ class _Reader:
             for each in kind.types:
                 value = self._resolved(path, value, each)
         elif isinstance(kind, inspect.Metadata):
-            if not (kind.extra or {}).get("path") or not isinstance(value, str):
-                return self._resolved(path, value, kind.type)
-            resolved = os.path.normpath(os.path.join(self._folder, os.path.expanduser(value)))
-            if not value.strip() or not is_text(resolved):
-                raise self._error(path, f"{resolved if value.strip() else value!r} is empty or not valid UTF-8")
-            return resolved
+            if (kind.extra or {}).get("path") and isinstance(value, str):
+                return self._absolute_path(path, value)
+            return self._resolved(path, value, kind.type)
         elif isinstance(kind, inspect.StructType) and isinstance(value, dict):
-            known = {field.encode_name: field.type for field in kind.fields}
-            for key in value:
-                if key not in known:
-                    raise self._error((*path, key), _unknown(key, [*also, *known], top=not path))
-            return {key: self._resolved((*path, key), each, known[key]) for key, each in value.items()}
+            return self._resolved_table(path, value, kind, also)
         elif isinstance(kind, inspect.DictType) and isinstance(value, dict):
             return {key: self._resolved((*path, key), each, kind.value_type) for key, each in value.items()}
         elif isinstance(kind, inspect.CollectionType) and isinstance(value, list):
             return [self._resolved((*path, index), each, kind.item_type) for index, each in enumerate(value)]
         return value
+
+    def _resolved_table(
+        self, path: Path, table: dict[str, Any], kind: inspect.StructType, also: tuple[str, ...]
+    ) -> dict[str, Any]:
+        known = {field.encode_name: field.type for field in kind.fields}
+        for key in table:
+            if key not in known:
+                raise self._error((*path, key), _unknown(key, [*also, *known], top=not path))
+        return {key: self._resolved((*path, key), each, known[key]) for key, each in table.items()}
+
+    def _absolute_path(self, path: Path, value: str) -> str:
+        """Resolves a file name against the folder of the cluster file."""
+        resolved = os.path.normpath(os.path.join(self._folder, os.path.expanduser(value)))
+        if not value.strip() or not is_text(resolved):
+            raise self._error(path, f"{resolved if value.strip() else value!r} is empty or not valid UTF-8")
+        return resolved
 
     def _value(self, path: Path, value: Any, kind: Any) -> Any:
         try:

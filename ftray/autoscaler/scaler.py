@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import islice
 from math import inf
 
@@ -214,14 +214,10 @@ class Scaler:
         spare.subtract({each.name: each.min_nodes for each in spec.node_types})
         kept = set(self._plan.needed)
         memory = dict(survey.spare_bytes)
-        free = {
-            each: dict(each.free)
-            for each in survey.bins.values()
-            if not launches.is_ours(each.launch_id)
-            or (each.launch_id in staying and (each.launch_id in kept or each.node_id not in survey.idle))
-        }
+        free = self._room_on_remaining_nodes(survey, staying)
         for node_id in sorted(due, key=lambda each: survey.resting[each][1].total()):
-            source, (report, needs) = survey.bins.get(node_id), survey.resting[node_id]
+            source = survey.bins.get(node_id)
+            report, needs = survey.resting[node_id]
             if source is None or source.launch_id in kept:
                 continue
             if (launch := staying.get(source.launch_id)) is None or launch.storing:
@@ -240,6 +236,17 @@ class Scaler:
             spare[name] -= source.launch_id in counted
             reason = f"its actors have been idle for idle_timeout_s = {spec.idle_timeout_s:g}, and fit on other nodes"
             launches.remove(launch, reason, only_lossless=spec.move_idle_actors == "lossless")
+
+    def _room_on_remaining_nodes(self, survey: Survey, staying: Container[str]) -> dict[Bin, dict[str, int]]:
+        """The free resources of the nodes that are not about to be removed, and so can take over actors."""
+
+        def remains(node: Bin) -> bool:
+            if not self.launches.is_ours(node.launch_id):
+                return True
+            is_used = node.launch_id in self._plan.needed or node.node_id not in survey.idle
+            return node.launch_id in staying and is_used
+
+        return {node: dict(node.free) for node in survey.bins.values() if remains(node)}
 
     def _rested(self, survey: Survey, now_ms: float) -> list[bytes]:
         """The nodes whose actors may all be moved, and have been idle for long enough."""

@@ -52,72 +52,109 @@ def survey(
     request: ResourceRequest,
     types: Sequence[Launchable] = (),
 ) -> Survey:
-    found = Survey(idle={node_id for node_id, report in usage.items() if not report.busy})
-    found.resting = {node_id: (x.resting, Counter()) for node_id, x in usage.items() if x.resting is not None}
-    found.spare_bytes = {node_id: x.spare_bytes for node_id, x in usage.items() if x.spare_bytes is not None}
-    free: dict[bytes, dict[str, int]] = {}
-    draining: set[bytes] = set()
-    heads = bare_heads(nodes := list(nodes))
+    nodes = list(nodes)
+    builder = _SurveyBuilder(usage, nodes, types)
     for node in nodes:
+        builder.add_node(node)
+    builder.add_tasks()
+    builder.add_actors(list(actors))
+    for group in groups:
+        builder.add_group(group)
+    for asked in request.bundles:
+        builder.add_demand(REQUEST, asked.resources, Where(hard=asked.rules), asked.count)
+    return builder.survey
+
+
+class _SurveyBuilder:
+    """Fills in a `Survey`. The nodes must be added before the work that runs on them."""
+
+    def __init__(
+        self, usage: Mapping[bytes, NodeUsage], nodes: Sequence[NodeRecord], types: Sequence[Launchable]
+    ) -> None:
+        self.survey = Survey()
+        self._usage = usage
+        self._types = types
+        self._heads = bare_heads(nodes)
+        self._free: dict[bytes, dict[str, int]] = {}
+        self._draining: set[bytes] = set()
+        for node_id, report in usage.items():
+            if not report.busy:
+                self.survey.idle.add(node_id)
+            if report.resting is not None:
+                self.survey.resting[node_id] = (report.resting, Counter())
+            if report.spare_bytes is not None:
+                self.survey.spare_bytes[node_id] = report.spare_bytes
+
+    def add_node(self, node: NodeRecord) -> None:
         alive = node.state is NodeState.ALIVE
         launch_id = node.labels.get(LAUNCH_LABEL, "")
-        if launch_id and (alive or launch_id not in found.launched):
-            found.launched[launch_id] = node
+        if launch_id and (alive or launch_id not in self.survey.launched):
+            self.survey.launched[launch_id] = node
         if alive and node.draining:
-            draining.add(node.node_id)
+            self._draining.add(node.node_id)
         elif alive and not is_driver_node(node.labels):
             total = to_units(node.resources)
             labels = labels_of(node.node_id, node.labels)
-            free[node.node_id] = dict(total)
-            found.bins[node.node_id] = Bin(total, free[node.node_id], labels, node.node_id, launch_id)
+            free = self._free[node.node_id] = dict(total)
+            self.survey.bins[node.node_id] = Bin(total, free, labels, node.node_id, launch_id)
 
-    def hold(node_id: bytes, resources: Mapping[str, float], count: int = 1) -> None:
-        found.idle.discard(node_id)
-        if (left := free.get(node_id)) is not None:
-            for name, units in to_units(resources).items():
-                if name in left:
-                    left[name] = max(0, left[name] - units * count)
+    def add_tasks(self) -> None:
+        for report in self._usage.values():
+            for each in report.classes:
+                self.add_demand(TASK, each.resources, each.where, each.waiting)
+                for node_id, count in each.held.items():
+                    self._reserve(node_id, each.resources, count)
+                    self.survey.resting.pop(node_id, None)
 
-    def ask(kind: str, resources: Mapping[str, float], where: Where | None, count: int = 1) -> None:
+    def add_actors(self, actors: Sequence[ActorRecord]) -> None:
+        queued = {actor_id for report in self._usage.values() for actor_id in report.queued_actors}
+        parents: set[bytes | None] = set()
+        if self.survey.resting:
+            parents = {each.owner_worker_id for each in actors if each.state is not ActorState.DEAD}
+        for actor in actors:
+            moves = actor.actor_id in queued or (actor.node_id in self._draining and _is_movable(actor))
+            if waits_for_node(actor) or (actor.state in ON_NODE and moves):
+                self.add_demand(ACTOR, actor.resources, self._placement_of(actor))
+            elif actor.state in ON_NODE:
+                self._add_placed_actor(actor, owns_actors=actor.worker_id in parents)
+            if actor.leftover is not None and actor.state not in WAITING:
+                self.survey.idle.discard(actor.leftover.node_id)
+
+    def add_group(self, group: GroupRecord) -> None:
+        if group.state is GroupState.REMOVED:
+            return
+        for bundle in group.bundles:
+            self._reserve(bundle.node_id, bundle.resources if bundle.state > BundleState.PREPARED else {})
+        if (demand := _demand_of(group)) is not None:
+            self.survey.demands[demand] += 1
+
+    def add_demand(self, kind: str, resources: Mapping[str, float], where: Where | None, count: int = 1) -> None:
         if not count or group_among(resources) is not None:
             return
         if where is not None and where.node:
-            named = found.bins.get(where.node)
+            named = self.survey.bins.get(where.node)
             if not where.soft or (named is not None and named.room(Need.of(resources), named.total, 1)):
-                found.idle.discard(where.node)
+                self.survey.idle.discard(where.node)
                 return  # It waits for that node, however many others there are.
-        found.demands[Demand(kind, ((Need.of(resources, where and Where(hard=where.hard)), 1),))] += count
+        self.survey.demands[Demand(kind, ((Need.of(resources, where and Where(hard=where.hard)), 1),))] += count
 
-    for report in usage.values():
-        for each in report.classes:
-            ask(TASK, each.resources, each.where, each.waiting)
-            for node_id, count in each.held.items():
-                hold(node_id, each.resources, count)
-                found.resting.pop(node_id, None)
-    queued = {actor_id for report in usage.values() for actor_id in report.queued_actors}
-    actors = list(actors)
-    parents = {each.owner_worker_id for each in actors if each.state is not ActorState.DEAD} if found.resting else ()
-    for actor in actors:
-        moves = actor.actor_id in queued or (actor.node_id in draining and _is_movable(actor))
-        if waits_for_node(actor) or (actor.state in ON_NODE and moves):
-            ask(ACTOR, actor.resources, off_heads(actor.resources, actor.where, heads, types))
-        elif actor.state in ON_NODE:
-            hold(actor.node_id, actor.resources)
-            if actor.worker_id in parents or not _may_be_packed(actor):
-                found.resting.pop(actor.node_id, None)
-            elif (resting := found.resting.get(actor.node_id)) is not None:
-                resting[1][Need.of(actor.resources, off_heads(actor.resources, actor.where, heads, types))] += 1
-        if actor.leftover is not None and actor.state not in WAITING:
-            found.idle.discard(actor.leftover.node_id)
-    for group in groups:
-        if group.state is not GroupState.REMOVED:
-            for bundle in group.bundles:
-                hold(bundle.node_id, bundle.resources if bundle.state > BundleState.PREPARED else {})
-            if (demand := _demand_of(group)) is not None:
-                found.demands[demand] += 1
-    for asked in request.bundles:
-        ask(REQUEST, asked.resources, Where(hard=asked.rules), asked.count)
-    return found
+    def _add_placed_actor(self, actor: ActorRecord, owns_actors: bool) -> None:
+        self._reserve(actor.node_id, actor.resources)
+        if owns_actors or not _may_be_packed(actor):
+            self.survey.resting.pop(actor.node_id, None)
+        elif actor.node_id in self.survey.resting:
+            _, needs = self.survey.resting[actor.node_id]
+            needs[Need.of(actor.resources, self._placement_of(actor))] += 1
+
+    def _placement_of(self, actor: ActorRecord) -> Where | None:
+        return off_heads(actor.resources, actor.where, self._heads, self._types)
+
+    def _reserve(self, node_id: bytes, resources: Mapping[str, float], count: int = 1) -> None:
+        self.survey.idle.discard(node_id)
+        if (free := self._free.get(node_id)) is not None:
+            for name, units in to_units(resources).items():
+                if name in free:
+                    free[name] = max(0, free[name] - units * count)
 
 
 def _is_movable(actor: ActorRecord) -> bool:

@@ -91,6 +91,11 @@ def recoveries(suite: Suite, run: Run) -> Check:
     factor = suite.checks.budget_factor
     if limit is not None and median > limit:
         return Check("recovery", "failed", f"{text}: the median should be at most {limit:g} ms", details)
+    return _check_budgets(felt, factor, text, details)
+
+
+def _check_budgets(felt: Mapping[str, list[Fault]], factor: float | None, text: str, details: list[str]) -> Check:
+    """Fails if a kind of fault exceeds its budget: by `factor` in the median, or without one by more than chance."""
     shares = {name: [fault.budget_share for fault in each] for name, each in felt.items()}
     over = [name for name in shares if statistics.median(shares[name]) > (factor or 1)]
     if late := [name for name in over if factor is not None or _is_beyond_chance(shares[name])]:

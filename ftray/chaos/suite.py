@@ -244,6 +244,25 @@ def _setting(name: str, value: float) -> None:
 
 
 def _workload(spec: WorkloadSpec) -> WorkloadSpec:
+    _check_program(spec)
+    _number(("workload", "drivers"), spec.drivers, 1, 20)
+    _number(("workload", "rounds"), spec.rounds, 0, FAULTS_MAX)
+    _number(("workload", "round_s"), spec.round_s, 0.1, DURATION_S_MAX)
+    _number(("workload", "size_mb"), spec.size_mb, 0, 1 << 20)
+    if spec.is_users and spec.size_mb:
+        raise ImpossibleError(("workload", "size_mb"), "a script has no size: give it arguments")
+    _check_script_options(spec)
+    if spec.is_users:
+        return msgspec.structs.replace(spec, name=SCRIPT)
+    name = _known(("workload", "name"), "workload", spec.name or "tree", WORKLOADS)
+    if spec.size_mb and not WORKLOADS[name].sized:
+        able = ", ".join(each for each, offered in WORKLOADS.items() if offered.sized)
+        raise ImpossibleError(("workload", "size_mb"), f"{name!r} has a fixed size; these support a size: {able}")
+    return msgspec.structs.replace(spec, name=name)
+
+
+def _check_program(spec: WorkloadSpec) -> None:
+    """Raises ImpossibleError unless the workload names at most one of a built-in workload, a script and a module."""
     if spec.script and spec.module:
         raise ImpossibleError(("workload", "module"), "a workload has a script or a module, not both")
     if spec.module and not all(part.isidentifier() for part in spec.module.split(".")):
@@ -252,12 +271,9 @@ def _workload(spec: WorkloadSpec) -> WorkloadSpec:
         raise ImpossibleError(("workload", "script"), "a workload has a name or a script, not both")
     if spec.check and not spec.is_users:
         raise ImpossibleError(("workload", "check"), "only a script has a check of its own")
-    _number(("workload", "drivers"), spec.drivers, 1, 20)
-    _number(("workload", "rounds"), spec.rounds, 0, FAULTS_MAX)
-    _number(("workload", "round_s"), spec.round_s, 0.1, DURATION_S_MAX)
-    _number(("workload", "size_mb"), spec.size_mb, 0, 1 << 20)
-    if spec.is_users and spec.size_mb:
-        raise ImpossibleError(("workload", "size_mb"), "a script has no size: give it arguments")
+
+
+def _check_script_options(spec: WorkloadSpec) -> None:
     _number(("workload", "hang_s"), spec.hang_s, 0, DURATION_S_MAX)
     for key in ("arguments", "compare", "ignore", "as_ray", "hang_s"):
         if getattr(spec, key) and not spec.is_users:
@@ -275,13 +291,6 @@ def _workload(spec: WorkloadSpec) -> WorkloadSpec:
         except (re.error, OverflowError, RecursionError) as error:
             reason = f"{pattern!r} is not a regular expression: {error}"
             raise ImpossibleError(("workload", "ignore", index), reason) from None
-    if spec.is_users:
-        return msgspec.structs.replace(spec, name=SCRIPT)
-    name = _known(("workload", "name"), "workload", spec.name or "tree", WORKLOADS)
-    if spec.size_mb and not WORKLOADS[name].sized:
-        able = ", ".join(each for each, offered in WORKLOADS.items() if offered.sized)
-        raise ImpossibleError(("workload", "size_mb"), f"{name!r} has a fixed size; these support a size: {able}")
-    return msgspec.structs.replace(spec, name=name)
 
 
 def _fault(suite: Suite, line: int, spec: FaultSpec) -> FaultSpec:
@@ -297,7 +306,14 @@ def _fault(suite: Suite, line: int, spec: FaultSpec) -> FaultSpec:
     if not spec.target and len(targets) > 1:
         raise ImpossibleError(here, f"a fault of the kind {kind!r} needs a target: {', '.join(targets)}")
     target = _known((*here, "target"), f"target for {kind!r}", spec.target or targets[0], targets)
-    at_target = (*here, "target")
+    _check_target(suite, (*here, "target"), kind, target)
+    _check_schedule(suite, here, spec, lasts=REAL[f"{kind} {target}"].lasts)
+    return msgspec.structs.replace(spec, kind=kind, target=target)
+
+
+def _check_target(suite: Suite, at_target: Path, kind: str, target: str) -> None:
+    """Raises ImpossibleError if the suite's cluster or workload has no such target."""
+    offered = WORKLOADS.get(suite.workload.name)
     if target in ("follower", "journal") and suite.cluster.heads == 1:
         raise ImpossibleError(at_target, "a single head has no followers: set heads = 3 in [cluster]")
     if target in ("node", "nodes", "group") and suite.cluster.nodes < 2 and not suite.cluster.spot:
@@ -311,6 +327,10 @@ def _fault(suite: Suite, line: int, spec: FaultSpec) -> FaultSpec:
     if offered is not None and not {"actor": offered.actors, "worker": offered.tasks}.get(target, True):
         missing = "actors" if target == "actor" else "tasks"
         raise ImpossibleError(at_target, f"the workload {suite.workload.name!r} has no {missing}")
+
+
+def _check_schedule(suite: Suite, here: Path, spec: FaultSpec, lasts: bool) -> None:
+    """Raises ImpossibleError if a fault's times do not fit the suite. `lasts`: whether the fault has a duration."""
     if spec.every_s is not None and spec.at_s:
         raise ImpossibleError((*here, "every_s"), "set every_s or at_s, not both")
     _number((*here, "every_s"), spec.every_s, 0.01, DURATION_S_MAX)
@@ -323,13 +343,12 @@ def _fault(suite: Suite, line: int, spec: FaultSpec) -> FaultSpec:
             reason = f"{at_s:g} s is not within the {suite.duration_s:g} s of the fault phase"
             raise ImpossibleError((*here, "at_s", index), reason)
     _number((*here, "for_s"), spec.for_s, 0.001, DURATION_S_MAX)
-    if REAL[f"{kind} {target}"].lasts and spec.every_s is not None and spec.for_s > spec.every_s:
+    if lasts and spec.every_s is not None and spec.for_s > spec.every_s:
         reason = f"one every {spec.every_s:g} s can't last {spec.for_s:g} s (for_s): they must not overlap"
         raise ImpossibleError((*here, "every_s"), reason)
     _number((*here, "hits_min"), spec.hits_min, 0, FAULTS_MAX)
     if spec.hits_min is not None and spec.hits_min > (planned := _count(suite, spec)):
         raise ImpossibleError((*here, "hits_min"), f"{spec.hits_min} hits are required, but {planned} are planned")
-    return msgspec.structs.replace(spec, kind=kind, target=target)
 
 
 def _known(path: Path, what: str, name: str, known: Any) -> str:

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from ftray.chaos.engine import Engine
+    from ftray.chaos.record import Run, Watcher
     from ftray.chaos.suite import Suite
 
 SEED_BITS = 32
@@ -187,20 +188,14 @@ def run(
     from ftray.chaos.record import EXIT_CODES, encode
     from ftray.chaos.report import files
     from ftray.chaos.terminal import Lines
-    from ftray.cli.tables import console
-    from ftray.wire.text import shown as shown_text
-    from ftray.wire.text import visible
+    from ftray.wire.text import shown
 
     if against is not None and not against.strip():  # for example, an unset shell variable
         raise click.BadParameter("it is empty", param_hint="--against")
     arguments: list[str] = context.meta[ARGUMENTS]
     if suite is None and module is None and arguments:  # `-- -odd.py`
-        suite = arguments[0]
-        arguments = arguments[1:]
-    if (suite is None) == (module is None):
-        raise click.UsageError("name one suite, program or module (-m); a program's arguments go after --")
-    name = module if suite is None else suite
-    assert name is not None
+        suite, *arguments = arguments
+    name = _suite_or_module(suite, module)
     chosen, default_plan = _suite(name, suite is None, started=against is None)
     if borrowed is not None:
         chosen = _under_suite(borrowed, chosen, default_plan)
@@ -213,50 +208,95 @@ def run(
             files.check_writable(report)
         except OSError as error:
             raise click.UsageError(f"--report {report}: {error}") from None
-    words = ["ftray", "chaos", "run", *["-m"] * (suite is None), name, "--seed", str(number)]
-    given = [
+    options = [
+        ("--seed", str(number)),
         ("--suite", borrowed),
         ("--duration", None if duration is None else f"{duration:g}"),
         ("--size", None if size is None else f"{chosen.workload.size_mb}MiB"),
         ("--against", against),
         ("--timeout", None if timeout is None else f"{timeout:g}"),
-        *(("--compare", each) for each in compare),
-        *(("--ignore", each) for each in ignore),
     ]
-    words += [word for option, value in given if value is not None for word in (option, value)]
-    words += ["--as-ray"] * as_ray + ["--"] * bool(arguments) + arguments
+    replay = _replay_command(name, suite is None, options, compare, ignore, as_ray, arguments)
     if against is not None:
         _confirm_faults(against, as_json)
     engine = _engine(chosen, default_plan, duration is None)
-    out = console()
-    with contextlib.ExitStack() as shown:
+    with contextlib.ExitStack() as stack:
         # On SIGTERM, from `timeout` or a cancelled job, the run cleans up and writes its report.
-        shown.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
-        watchers = []
-        if not as_json and out.is_terminal and not out.is_dumb_terminal:
-            from ftray.cli.chaos_live import watching
-
-            watchers = [shown.enter_context(watching(out))]
-        elif not as_json:
-            watchers = [Lines(_echo)]
-        done = engine(
-            chosen, shown_text(name), number, shown_text(shlex.join(words)), watchers, against=against or ""
-        ).go()
+        stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))
+        watchers = [] if as_json else [_progress_display(stack)]
+        done = engine(chosen, shown(name), number, shown(replay), watchers, against=against or "").go()
     code = done.exit_code
-    if report is not None or done.outcome == "failed":
-        try:
-            stem = name if suite is None else Path(name.strip()).stem
-            page = files.write(report or files.free_name(f"ftray-chaos-{stem[:100]}-{number}"), done)
-            if not as_json:
-                _echo(f"Report: {visible(str(page))}")
-        except OSError as error:
-            click.secho(f"Error: the report can't be written: {visible(str(error))}", err=True, fg="red")
-            code = code if report is None else EXIT_CODES["broken"]
+    stem = name if suite is None else Path(name.strip()).stem
+    if not _write_report(done, report, f"ftray-chaos-{stem[:100]}-{number}", as_json):
+        code = EXIT_CODES["broken"]
     if as_json:
         _echo(json.dumps({"ok": done.exit_code == 0, **json.loads(encode(done))}))
     else:
         Lines(_echo).end(done)
     sys.exit(code)
+
+
+def _suite_or_module(suite: str | None, module: str | None) -> str:
+    names = [name for name in (suite, module) if name is not None]
+    if len(names) != 1:
+        raise click.UsageError("name one suite, program or module (-m); a program's arguments go after --")
+    return names[0]
+
+
+def _replay_command(
+    name: str,
+    is_module: bool,
+    options: Sequence[tuple[str, str | None]],
+    compare: Sequence[str],
+    ignore: Sequence[str],
+    as_ray: bool,
+    arguments: Sequence[str],
+) -> str:
+    """The command line that repeats a run. Options whose value is None are left out."""
+    words = ["ftray", "chaos", "run"]
+    words += ["-m", name] if is_module else [name]
+    for option, value in options:
+        if value is not None:
+            words += [option, value]
+    for pattern in compare:
+        words += ["--compare", pattern]
+    for pattern in ignore:
+        words += ["--ignore", pattern]
+    if as_ray:
+        words.append("--as-ray")
+    if arguments:
+        words += ["--", *arguments]
+    return shlex.join(words)
+
+
+def _progress_display(stack: contextlib.ExitStack) -> Watcher:
+    """A live display on a terminal, which lasts until `stack` is closed, and plain lines elsewhere."""
+    from ftray.chaos.terminal import Lines
+    from ftray.cli.tables import console
+
+    out = console()
+    if not out.is_terminal or out.is_dumb_terminal:
+        return Lines(_echo)
+    from ftray.cli.chaos_live import watching
+
+    return stack.enter_context(watching(out))
+
+
+def _write_report(done: Run, path: Path | None, default_name: str, as_json: bool) -> bool:
+    """Writes the report if `--report` gave a path or the run failed. Returns False if that path cannot be written."""
+    from ftray.chaos.report import files
+    from ftray.wire.text import visible
+
+    if path is None and done.outcome != "failed":
+        return True
+    try:
+        page = files.write(path or files.free_name(default_name), done)
+        if not as_json:
+            _echo(f"Report: {visible(str(page))}")
+    except OSError as error:
+        click.secho(f"Error: the report can't be written: {visible(str(error))}", err=True, fg="red")
+        return path is None
+    return True
 
 
 def _confirm_faults(address: str, as_json: bool) -> None:

@@ -7,6 +7,7 @@ stopped its own heads. The record stays until all is gone, so a failed run can b
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from typing import Any
 
 import click
@@ -115,13 +116,8 @@ def command(
 def _find(root: str, name: str | None, head: Head, address: str | None) -> Record | None:
     known = up_record.names(root)
     if address is None:
-        if name is None and len(known) > 1:
-            remedy = "give the cluster's file, or its name with -n"
-            raise Failure(f"this machine has several clusters: {', '.join(known)}", remedy, USAGE)
-        wanted = known[0] if name is None and known else name
-        if wanted is not None and (wanted in known or head.gcs_dir):
-            if record := up_record.load(root, wanted, head.gcs_dir):
-                return record
+        if record := _recorded_as(root, name, head, known):
+            return record
     elif (record := _recorded_at(root, address)) and name in (None, record.spec.name):
         return record
     address = address or head.address
@@ -137,6 +133,17 @@ def _find(root: str, name: str | None, head: Head, address: str | None) -> Recor
         raise
     own = up_record.load(root, spec.name) if spec.name in known else None
     return own if own is not None and own.cluster_id == found.cluster_id else found
+
+
+def _recorded_as(root: str, name: str | None, head: Head, known: Sequence[str]) -> Record | None:
+    """This machine's record of the cluster with that name, or of its only cluster if no name is given."""
+    if name is None and len(known) > 1:
+        remedy = "give the cluster's file, or its name with -n"
+        raise Failure(f"this machine has several clusters: {', '.join(known)}", remedy, USAGE)
+    wanted = known[0] if name is None and known else name
+    if wanted is not None and (wanted in known or head.gcs_dir):
+        return up_record.load(root, wanted, head.gcs_dir)
+    return None
 
 
 def _recorded_at(root: str, address: str) -> Record | None:

@@ -80,7 +80,6 @@ def _show(answer: dict[str, Any], everything: bool, idle_too: bool) -> None:
     for row in answer["processes"]:
         answered = row["answer"]
         threads = shown_threads(row, everything)
-        running = visible((answered or {}).get("running") or row["running"])
         where = f" on node {row['node_id'][:12]} ({visible(row['hostname'])})" if several else ""
         if is_supervisor(row) and not everything:
             if threads:
@@ -90,22 +89,29 @@ def _show(answer: dict[str, Any], everything: bool, idle_too: bool) -> None:
         if answered is not None and row["kind"] == "worker" and not answered.get("running") and not idle_too:
             idle += 1
             continue
-        runs = "leased for" if answered is None and row["kind"] == "worker" else "runs"
-        click.secho(f"{row['kind']} {row['pid']}{where}" + (f", {runs} {running}" if running else ""), bold=True)
-        if answered is None:
-            click.echo(f"  {row['error']}")
-            if row.get("dump_error"):
-                click.echo(f"  {visible(row['dump_error'])}")
-            if row.get("dump"):
-                click.echo(f"  stack dumped by {row.get('dumped_by', 'signal')}:")
-        elif not threads:
-            click.echo("  waits for " + ("calls" if row["kind"] == "actor" else "tasks"))
+        _show_process(row, where, bool(threads))
         _show_threads(threads)
     if idle:
         click.echo(f"{idle} idle worker{' is' if idle == 1 else 's are'} left out (--all shows them)")
     for note in answer.get("notes", ()):
         click.secho(visible(note), fg="yellow")
     show_caveats(answer)
+
+
+def _show_process(row: dict[str, Any], where: str, has_threads: bool) -> None:
+    """Prints a process's heading, and the reason if it did not answer or has no threads to show."""
+    answered = row["answer"]
+    running = visible((answered or {}).get("running") or row["running"])
+    runs = "leased for" if answered is None and row["kind"] == "worker" else "runs"
+    click.secho(f"{row['kind']} {row['pid']}{where}" + (f", {runs} {running}" if running else ""), bold=True)
+    if answered is None:
+        click.echo(f"  {row['error']}")
+        if row.get("dump_error"):
+            click.echo(f"  {visible(row['dump_error'])}")
+        if row.get("dump"):
+            click.echo(f"  stack dumped by {row.get('dumped_by', 'signal')}:")
+    elif not has_threads:
+        click.echo("  waits for " + ("calls" if row["kind"] == "actor" else "tasks"))
 
 
 def _show_threads(threads: list[dict[str, Any]]) -> None:

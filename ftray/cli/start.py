@@ -242,34 +242,45 @@ def _head_spec(options: dict[str, Any], heads: list[str], address: list[str]) ->
     public_host, public_port = split_advertised(options["advertise"]) if options["advertise"] else (None, None)
     if not options["head"]:
         return {"host": host, "port": port or public_port or 0}  # Without a host the node chooses one.
+    if heads:
+        return _replicated_head_spec(options, _own_entry(heads, host, port, public_host, public_port), heads, address)
+    host = host or DEFAULT_HOST
+    default_port = public_port or DEFAULT_PORT
     directory = options["gcs_dir"] or None
-    root = options["session_root"] or default_root()
-    if directory is None and not heads and not address:
-        directory = _grown_directory(default_gcs_dir(root, host or DEFAULT_HOST, port or public_port or DEFAULT_PORT))
+    if directory is None and not address:
+        root = options["session_root"] or default_root()
+        directory = _grown_directory(default_gcs_dir(root, host, port or default_port))
+    if port is None:
+        port = default_port
     # A head that resumes from its directory needs no list.
-    again = directory is not None and os.path.exists(os.path.join(directory, HEADS_JOURNAL))
-    if not heads and not address and not again:
-        return {
-            "host": host or DEFAULT_HOST,
-            "port": (public_port or DEFAULT_PORT) if port is None else port,
-            **({"gcs_dir": directory} if directory is not None else {}),
-        }
-    if heads and public_host and (public_port or normal_host(public_host) in dict(map(split_address, heads))):
-        mine = _which_one(heads, public_host, public_port or port, "--advertise matches")
-    elif heads:
-        mine = _which_one(heads, host, port, "--host and --port name")
-    else:
-        mine = f"tcp:{host or DEFAULT_HOST}:{(public_port or DEFAULT_PORT) if port is None else port}"
-    own_host, _, own_port = mine.removeprefix("tcp:").rpartition(":")
-    if directory is None:
-        directory = default_gcs_dir(root, own_host, own_port)
+    resumes = directory is not None and os.path.exists(os.path.join(directory, HEADS_JOURNAL))
+    if address or resumes:
+        return _replicated_head_spec({**options, "gcs_dir": directory}, f"tcp:{host}:{port}", heads, address)
+    return {"host": host, "port": port, **({"gcs_dir": directory} if directory is not None else {})}
+
+
+def _own_entry(
+    heads: list[str], host: str | None, port: int | None, public_host: str | None, public_port: int | None
+) -> str:
+    """This head's entry in `--heads`. `--advertise` selects it if that names a port or one of the listed hosts."""
+    if public_host and (public_port or normal_host(public_host) in dict(map(split_address, heads))):
+        return _which_one(heads, public_host, public_port or port, "--advertise matches")
+    return _which_one(heads, host, port, "--host and --port name")
+
+
+def _replicated_head_spec(
+    options: dict[str, Any], endpoint: str, heads: list[str], address: list[str]
+) -> dict[str, Any]:
+    """The fields for one of several heads, which the others know as `endpoint`."""
+    own_host, _, own_port = endpoint.removeprefix("tcp:").rpartition(":")
+    root = options["session_root"] or default_root()
     return {
-        "host": host or (own_host if heads else None),
-        "port": port or int(own_port),
+        "host": options["host"] or (own_host if heads else None),
+        "port": options["port"] or int(own_port),
         "heads": heads or address,
-        "head_endpoint": mine,
+        "head_endpoint": endpoint,
         "join": bool(address),
-        "gcs_dir": directory,
+        "gcs_dir": options["gcs_dir"] or default_gcs_dir(root, own_host, own_port),
     }
 
 
@@ -378,12 +389,17 @@ def _start(spec: dict[str, Any], wait_s: float) -> tuple[NodeProcess, dict[str, 
     warn(*_ignored_settings(spec, ready))
     if "dashboard_notice" in ready:
         tell(f"Note: {ready['dashboard_notice']}", err=True)
+    return node, _describe_started(spec, ready, is_new_head=new)
+
+
+def _describe_started(spec: dict[str, Any], ready: dict[str, Any], is_new_head: bool) -> dict[str, Any]:
+    """The command's answer, from the node's specification and the line with which it reported that it is ready."""
     known = [endpoint.removeprefix("tcp:") for endpoint in ready["gcs_endpoints"] if endpoint.startswith("tcp:")]
     mine = spec.get("head_endpoint", "").removeprefix("tcp:")
-    answer = {
+    return {
         "head": spec["head"],
         "new_cluster": spec["head"] and not spec.get("gcs_dir"),
-        "waits_as": mine if spec.get("join") and (new or mine not in known) else "",
+        "waits_as": mine if spec.get("join") and (is_new_head or mine not in known) else "",
         "node_id": ready["node_id"],
         "pid": ready["pid"],
         "cluster_id": ready["cluster_id"],
@@ -397,7 +413,6 @@ def _start(spec: dict[str, Any], wait_s: float) -> tuple[NodeProcess, dict[str, 
         **({"tls_dir": spec["tls_dir"]} if spec["tls_dir"] else {}),
         **({"warning": ready["warning"]} if ready["warning"] else {}),
     }
-    return node, answer
 
 
 def _ignored_settings(spec: dict[str, Any], ready: dict[str, Any]) -> list[str]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -90,9 +90,30 @@ def _show(status: dict[str, Any]) -> None:
 
 def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
     """Renders a status as lines and tables."""
-    from rich.text import Text
+    gcs = status.get("gcs") or {}
+    answers = status["nodes"]
+    yield from _heading(status)
+    heads_report = status.get("heads", {"heads": [], "problem": ""})
+    yield from _heads(heads_report)
+    nodes = [each for each in gcs["nodes"] if not each.get("drained")] if gcs else []
+    if len(nodes) > 1:
+        roles = {each["endpoint"]: each["role"] for each in heads_report["heads"]}
+        yield _nodes(nodes, answers, roles)
+    yield from _node_warnings(nodes, answers, status["unanswered"])
+    yield _resources(status["cluster"]["resources"], status["cluster"]["store"])
+    if gcs:
+        yield _counts(gcs)
+    yield from _workers(answers)
+    yield from _waiting_work(answers, gcs.get("waiting_actors", ()))
+    yield from _unplaced_groups(gcs.get("placement_groups", ()))
+    yield from _reasons_for_waiting(answers, status.get("waits", ()))
+    if status.get("autoscaler"):
+        yield from status_autoscaler.parts(status["autoscaler"])
 
-    from ftray.admin.nodes import describe_unanswered
+
+def _heading(status: dict[str, Any]) -> Iterator[RenderableType]:
+    """The node that answered, and the problems of the cluster as a whole."""
+    from rich.text import Text
 
     node = status["node"]
     kind = "head" if node["head"] else "node"
@@ -106,14 +127,16 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
     gcs = status.get("gcs")
     if gcs and gcs.get("note"):
         yield Text(f"cluster {gcs['note']}", "yellow")
-    heads_report = status.get("heads", {"heads": [], "problem": ""})
-    yield from _heads(heads_report)
-    nodes = [each for each in gcs["nodes"] if not each.get("drained")] if gcs else []
-    answers = status["nodes"]
-    if len(nodes) > 1:
-        roles = {each["endpoint"]: each["role"] for each in heads_report["heads"]}
-        yield _nodes(nodes, answers, roles)
-    for row in status["unanswered"]:
+
+
+def _node_warnings(
+    nodes: list[dict[str, Any]], answers: list[dict[str, Any]], unanswered: list[dict[str, str]]
+) -> Iterator[RenderableType]:
+    from rich.text import Text
+
+    from ftray.admin.nodes import describe_unanswered
+
+    for row in unanswered:
         yield Text(visible(describe_unanswered(row)), "yellow")
     for each in nodes:
         if each.get("avoided") and each["state"] == "ALIVE":
@@ -121,36 +144,41 @@ def parts(status: dict[str, Any]) -> Iterator[RenderableType]:
     for each in answers:
         for line in each.get("exposed", ()):
             yield Text(f"node {each['node']['node_id'][:12]}: {visible(line)}", "yellow")
-    yield _resources(status["cluster"]["resources"], status["cluster"]["store"])
-    if gcs:
-        yield _counts(gcs)
-    yield from _workers(answers)
+
+
+def _waiting_work(answers: list[dict[str, Any]], actors: Sequence[dict[str, Any]]) -> Iterator[RenderableType]:
+    from rich.text import Text
+
     for demand in _all(answers, "demands"):
         lack = demand.get("missing")
         waiting = demand["want"] - demand["held"]
         if waiting > 0:
             name = visible(demand["name"]) or "an actor"
             yield f"waiting: {waiting} more of {name}" + (f" ({visible(lack)})" if lack else "")
-    awaiting = [*_all(answers, "waiting_tasks"), *(gcs or {}).get("waiting_actors", ())]
+    awaiting = [*_all(answers, "waiting_tasks"), *actors]
     for line in dict.fromkeys(f"{row['name']} {row['reason']}" for row in awaiting):
         yield Text(visible(line), "yellow")
-    groups = gcs.get("placement_groups", ()) if gcs else ()
-    unfinished = [group for group in groups if group["state"] not in ("CREATED", "REMOVED")]
-    for group in unfinished[:GROUPS_SHOWN]:
+
+
+def _unplaced_groups(groups: Sequence[dict[str, Any]]) -> Iterator[RenderableType]:
+    unplaced = [group for group in groups if group["state"] not in ("CREATED", "REMOVED")]
+    for group in unplaced[:GROUPS_SHOWN]:
         name = visible(group["name"]) or group["group_id"][:12]
         why = f" ({visible(group['reason'])})" if group["reason"] else ""
         yield f"placement group {name} is {group['state'].lower()}{why}"
-    if len(unfinished) > GROUPS_SHOWN:
-        yield f"and {len(unfinished) - GROUPS_SHOWN} more placement groups (ftray list placement-groups)"
+    if len(unplaced) > GROUPS_SHOWN:
+        yield f"and {len(unplaced) - GROUPS_SHOWN} more placement groups (ftray list placement-groups)"
+
+
+def _reasons_for_waiting(answers: list[dict[str, Any]], waits: Sequence[dict[str, Any]]) -> Iterator[RenderableType]:
+    from rich.text import Text
+
     for row in _all(answers, "infeasible"):
         yield Text.assemble(("infeasible:", "red"), f" {visible(row['name']) or 'a task'}: {visible(row['missing'])}")
-    waits = status.get("waits", ())
     for wait in waits[:WAITS_SHOWN]:
         yield Text(f"why: {_indented(wait['reason'])}")
     if len(waits) > WAITS_SHOWN:
         yield f"and {len(waits) - WAITS_SHOWN} more reasons (ftray status --json)"
-    if status.get("autoscaler"):
-        yield from status_autoscaler.parts(status["autoscaler"])
 
 
 def _indented(reason: str) -> str:

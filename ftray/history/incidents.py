@@ -174,33 +174,57 @@ def _incident(episode: _Episode, ends: Mapping[str, float]) -> Row:
     fault = events[0]["fault"]
     start_s = events[0]["time_s"]
     scope, subject_id = (*fault.split(":"), "")[:2]
-    by_kind = {each["kind"]: each for each in reversed(events)}
-    main = next((by_kind[kind] for kind in FAULTS if kind in by_kind), None)
+    first_of_kind = {each["kind"]: each for each in reversed(events)}
+    main = next((first_of_kind[kind] for kind in FAULTS if kind in first_of_kind), None)
+    if main is None:
+        main = _unreported_fault(scope, subject_id)
     losses = [loss for subject in NOUNS if (loss := _loss(subject, episode, ends)) is not None]
-    undecided = not _UNDECIDED.isdisjoint(by_kind) and ENDS_OF_NODES.isdisjoint(by_kind) and not episode.closed
-    end_s = None
-    if not undecided and not any(each["pending"] for each in losses):
-        # The work may be redone long before a silent node is declared dead.
-        steps = [x for x in events if (x["kind"] == "leader_changed" if losses else x["kind"] not in _AFTERMATH)]
-        end_s = max([start_s, *(each["end_s"] for each in losses), *(each["until_s"] for each in steps)])
-    state = "lost" if any(each["failed"] for each in losses) else "recovering" if end_s is None else "recovered"
-    unexplained = f"{scope} {subject_id[:12]} {'was unreachable' if scope == 'node' else 'ended'}"
+    end_s = _end_of_recovery_s(episode, losses)
+    if any(each["failed"] for each in losses):
+        state = "lost"
+        severity = ERROR
+    else:
+        state = "recovering" if end_s is None else "recovered"
+        severity = INFO if main["severity"] == INFO else WARNING
     return {
         "id": f"{fault}@{start_s:.3f}",
         "fault": fault,
-        "kind": main["kind"] if main else "node_suspect" if scope == "node" else "worker_crashed",
-        "title": main["message"] if main else unexplained,
-        "severity": ERROR if state == "lost" else INFO if main and main["severity"] == INFO else WARNING,
+        "kind": main["kind"],
+        "title": main["message"],
+        "severity": severity,
         "state": state,
         "start_s": start_s,
         "end_s": end_s,
         "recovery_s": end_s - start_s if state == "recovered" and end_s is not None else None,
-        "node_id": subject_id if scope == "node" else main["node_id"] if main else "",
+        "node_id": subject_id if scope == "node" else main["node_id"],
         "worker_id": subject_id if scope == "worker" else "",
         "job_ids": sorted({each["job_id"] for each in events} - {""}),
         "losses": losses,
         "events": events,
     }
+
+
+def _unreported_fault(scope: str, subject_id: str) -> Row:
+    """A stand-in for the event of a fault of which the history has only the consequences."""
+    return {
+        "kind": "node_suspect" if scope == "node" else "worker_crashed",
+        "message": f"{scope} {subject_id[:12]} {'was unreachable' if scope == 'node' else 'ended'}",
+        "severity": WARNING,
+        "node_id": "",
+    }
+
+
+def _end_of_recovery_s(episode: _Episode, losses: list[Row]) -> float | None:
+    """When an incident ended, or None while the fate of its node or of some lost work is open."""
+    events = episode.events
+    kinds = {each["kind"] for each in events}
+    undecided = not _UNDECIDED.isdisjoint(kinds) and ENDS_OF_NODES.isdisjoint(kinds) and not episode.closed
+    if undecided or any(each["pending"] for each in losses):
+        return None
+    # The work may be redone long before a silent node is declared dead.
+    steps = [x for x in events if (x["kind"] == "leader_changed" if losses else x["kind"] not in _AFTERMATH)]
+    end_s: float = max([events[0]["time_s"], *(x["end_s"] for x in losses), *(x["until_s"] for x in steps)])
+    return end_s
 
 
 def _loss(subject: str, episode: _Episode, ends: Mapping[str, float]) -> Row | None:
@@ -210,21 +234,12 @@ def _loss(subject: str, episode: _Episode, ends: Mapping[str, float]) -> Row | N
     start_s = events[0]["time_s"]
     kinds = {each.effect: kind for kind, each in COUNTED.items() if each.subject == subject}
     outcomes: Counter[str] = Counter()
-    examples: dict[str, Row] = {}
     for event in events:
-        is_loss = event["kind"] == kinds[LOST]
-        if not is_loss:
+        if event["kind"] != kinds[LOST]:
             outcomes[event["kind"]] += event["count"]
-        for example in event["examples"]:
-            if not is_loss or example["id"] not in examples:
-                examples[example["id"]] = {**example, "outcome": "" if is_loss else event["kind"]}
-    pending = 0
-    for (of, *owner), count in episode.open.items():
-        if of == subject and count > 0:
-            if any(ends.get(each, 0.0) >= start_s for each in owner):
-                outcomes[kinds[RELEASED]] += count
-            else:
-                pending += count
+    released, pending = _open_losses(subject, episode, ends, start_s)
+    if released:
+        outcomes[kinds[RELEASED]] += released
     lost = pending + outcomes.total()
     parts = [f"{count:,} {COUNTED[kind].phrase}" for kind, count in outcomes.items()]
     if pending:
@@ -241,8 +256,32 @@ def _loss(subject: str, episode: _Episode, ends: Mapping[str, float]) -> Row | N
         "end_s": None if pending else _last_needed_s(events),
         "summary": f"{_count(lost, NOUNS[subject])} {COUNTED[kinds[LOST]].phrase}: {', '.join(parts)}",
         "outcomes": dict(outcomes),
-        "examples": sorted(examples.values(), key=lambda each: not each["outcome"])[:EXAMPLES_MAX],
+        "examples": _examples(events, kinds[LOST]),
     }
+
+
+def _open_losses(subject: str, episode: _Episode, ends: Mapping[str, float], start_s: float) -> tuple[int, int]:
+    """Counts the losses without an outcome: those whose owner has ended since, and those that are still pending."""
+    released = 0
+    pending = 0
+    for (of, *owner), count in episode.open.items():
+        if of == subject and count > 0:
+            if any(ends.get(each, 0.0) >= start_s for each in owner):
+                released += count
+            else:
+                pending += count
+    return released, pending
+
+
+def _examples(events: list[Row], loss_kind: str) -> list[Row]:
+    """Some of the lost items, each with its latest outcome. Items that have an outcome come first."""
+    examples: dict[str, Row] = {}
+    for event in events:
+        is_loss = event["kind"] == loss_kind
+        for example in event["examples"]:
+            if not is_loss or example["id"] not in examples:
+                examples[example["id"]] = {**example, "outcome": "" if is_loss else event["kind"]}
+    return sorted(examples.values(), key=lambda each: not each["outcome"])[:EXAMPLES_MAX]
 
 
 def _last_needed_s(events: list[Row]) -> float:

@@ -90,6 +90,10 @@ class ProcessTrees:
         load = system.read_kernel_file("/proc/loadavg")
         if not load or (last_pid := load.split()[-1]) == self._last_pid != "0":  # Some sandboxes always show 0.
             return
+        self._scan(workers, last_pid)
+
+    def _scan(self, workers: Collection[int], last_pid: str) -> None:
+        """Assigns each new process of the machine to its worker, if it has one, and drops the ended processes."""
         pids = [int(name) for name in system.listdir("/proc") if name.isdigit()]
         new = {pid: stat for pid in pids if pid not in self._worker_of and (stat := _stat(pid)) is not None}
         known = self._worker_of = {pid: self._worker_of[pid] for pid in pids if pid in self._worker_of}

@@ -302,26 +302,32 @@ class LibraryFinder:
             return self.changed_variable(needed[:1]) if self._image.packages[needed[0]].reads else ""
         if self.is_stale():
             return STALE
-        packages = self._image.packages
         nearby = self._names_outside_image()
         if patchers := [name for name in ("gevent.monkey", "eventlet.patcher") if name in sys.modules]:
             return f"{patchers[0]} may have patched the standard library before {needed[0]} is imported"
         for name in needed:
-            spec = packages[name].spec if name in self.hidden else None
-            if spec is None:
-                if name in packages and packages[name].spec is not None and name not in self.revealed:
-                    return f"{needed[0]} needs {name}, and the program has imported another {name}"
-                if name in nearby and name not in sys.modules and _origin(name) is not None:
-                    return f"{needed[0]} would import {_origin(name)}"
-            elif name in sys.modules and sys.modules[name] is not packages[name].modules[name]:
-                return f"{needed[0]} needs {name}, and the program has imported another {name}"
-            elif spec.has_location and name in nearby and _origin(name) != spec.origin:
-                return f"{needed[0]} would import {_origin(name)}"
-            elif packages[name].directory and file_stamp(packages[name].directory) != file_stamp("."):
-                return f"the working directory is changed before {name} is imported"
-            elif packages[name].has_other_files():
-                return STALE
+            if reason := self._package_mismatch(needed[0], name, is_nearby=name in nearby):
+                return reason
         return self.changed_variable(needed)
+
+    def _package_mismatch(self, importer: str, name: str, is_nearby: bool) -> str:
+        """Why `importer` would now get another package `name` than the preloaded one; empty if it would not."""
+        packages = self._image.packages
+        spec = packages[name].spec if name in self.hidden else None
+        if spec is None:
+            if name in packages and packages[name].spec is not None and name not in self.revealed:
+                return f"{importer} needs {name}, and the program has imported another {name}"
+            if is_nearby and name not in sys.modules and _origin(name) is not None:
+                return f"{importer} would import {_origin(name)}"
+            return ""
+        package = packages[name]
+        if name in sys.modules and sys.modules[name] is not package.modules[name]:
+            return f"{importer} needs {name}, and the program has imported another {name}"
+        if spec.has_location and is_nearby and _origin(name) != spec.origin:
+            return f"{importer} would import {_origin(name)}"
+        if package.directory and file_stamp(package.directory) != file_stamp("."):
+            return f"the working directory is changed before {name} is imported"
+        return STALE if package.has_other_files() else ""
 
     def _names_outside_image(self) -> set[str]:
         """The modules that may lie in the folders of the import path that the library server did not have."""

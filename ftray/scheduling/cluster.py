@@ -378,59 +378,93 @@ class ClusterView:
         if left <= 0 and not excluded:
             return asked
         left = max(left, 0)
-        able, ring, reserved = self._find_feasible(request, where, excluded, failed_on)
-        if where is not None and where.spills and not any(node.has_room(request) for node in able.values()):
-            able, ring, reserved = self._find_feasible(request, Where(hard=where.hard), excluded, failed_on)
+        feasible = self._find_feasible(request, where, excluded, failed_on)
+        if where is not None and where.spills and not any(node.has_room(request) for node in feasible.nodes.values()):
+            feasible = self._find_feasible(request, Where(hard=where.hard), excluded, failed_on)
         for node_id in excluded:
-            if node_id not in able:
+            if node_id not in feasible.nodes:
                 asked.pop(node_id, None)  # else the node would replace each lease that ends
-        known = [node_id for node_id in self._watched if node_id in able]
-        if len(known) < len(able):
-            known += [prefer] if prefer in able else []
-            count = left
-            order = ring
-            if turns is not None:
-                order = sorted(ring, key=lambda x: able[x].last_turn) if left else ring
-            else:
-                order = sorted(ring, key=reserved.__contains__) if reserved else ring
-                unused = (x for x in known if x not in asked and x not in reserved)
-                with_room = sum(not able[x].silent and able[x].has_room(request) for x in unused)
-                count = min(left, (0 if self._misses else max(GUESSES_MIN, len(asked))) - with_room)
-            known += self._guesses(order, max(count, 0), turns or failed_on)
-        open_ = {x: able[x] for x in known if not able[x].silent and x not in self._leaving}
+        candidates = self._candidates(request, left, feasible, asked, prefer, turns, failed_on)
         if heap_bytes:
-            fit = {x: node for x, node in open_.items() if node.heap is None or node.heap.free_bytes >= heap_bytes}
-            if turns is None or any(node.has_room(request) for node in fit.values()):
-                open_ = fit
+            candidates = _with_free_heap(request, candidates, heap_bytes, round_robin=turns is not None)
         promised: dict[bytes, int] = {}
         hoped: dict[bytes, int] = {}
         if turns is not None:
-            self._round_robin(request, left, open_ or able, asked, turns, promised)
+            self._round_robin(request, left, candidates or feasible.nodes, asked, turns, promised)
             left = 0
         else:
-            open_ = {node_id: node for node_id, node in open_.items() if node.has_room(request)}
-            last = {node_id: open_.pop(node_id) for node_id in failed_on if node_id in open_}
-            with_gpus = {x: open_.pop(x) for x in list(open_) if x in reserved} if reserved else None
-            for nodes in (open_, with_gpus, last):
-                if nodes:
-                    left = self._pack(request, left, nodes, prefer, promised)
-                    left = self._spread(request, left, nodes, prefer, promised)
-                if nodes is open_ and reserved and sparing is not None:
-                    others = [x for x in ring if x not in reserved and x not in failed_on and not able[x].silent]
-                    left, hoped = self._spare(sparing, request, left, others, asked, promised)
+            left, hoped = self._fill(request, left, feasible, candidates, asked, prefer, failed_on, sparing, promised)
         if promised:
-            made = self._promises[who] = []
-            for node_id, count in promised.items():
-                made.append((node_id, request, count))
-                able[node_id].promised = _sum(able[node_id].promised, request, count)
-                asked[node_id] = asked.get(node_id, 0) + count
+            self._record_promises(who, request, promised, asked)
         if left:
-            for node_id in self._queue_nodes(ring, asked):
-                more = left if node_id == self.own else able[node_id].capacity(request, left)
+            for node_id in self._queue_nodes(feasible.ring, asked):
+                more = left if node_id == self.own else feasible.nodes[node_id].capacity(request, left)
                 asked[node_id] = asked.get(node_id, 0) + more
         for node_id, count in hoped.items():
             asked[node_id] = max(asked.get(node_id, 0), count)
         return asked
+
+    def _candidates(
+        self, request: ResourceSet, left: int, feasible: _Feasible, held: Collection[bytes], prefer: bytes,
+        turns: Mapping[bytes, int] | None, failed_on: Collection[bytes],
+    ) -> dict[bytes, _Node]:  # fmt: skip
+        """The responsive nodes to divide leases among: the watched ones, `prefer`, and some unwatched ones."""
+        nodes = feasible.nodes
+        known = [node_id for node_id in self._watched if node_id in nodes]
+        if len(known) < len(nodes):
+            if prefer in nodes:
+                known.append(prefer)
+            if turns is not None:
+                order = sorted(feasible.ring, key=lambda x: nodes[x].last_turn) if left else feasible.ring
+                count = left
+            else:
+                reserved = feasible.reserved
+                order = sorted(feasible.ring, key=reserved.__contains__) if reserved else feasible.ring
+                count = min(left, self._guesses_wanted(request, feasible, known, held))
+            known += self._guesses(order, max(count, 0), turns or failed_on)
+        return {x: nodes[x] for x in known if not nodes[x].silent and x not in self._leaving}
+
+    def _guesses_wanted(
+        self, request: ResourceSet, feasible: _Feasible, known: list[bytes], held: Collection[bytes]
+    ) -> int:
+        """How many unwatched nodes to try. Each known node that has room and no lease yet replaces one."""
+        unused = (feasible.nodes[x] for x in known if x not in held and x not in feasible.reserved)
+        with_room = sum(not node.silent and node.has_room(request) for node in unused)
+        return (0 if self._misses else max(GUESSES_MIN, len(held))) - with_room
+
+    def _fill(
+        self, request: ResourceSet, left: int, feasible: _Feasible, candidates: Mapping[bytes, _Node],
+        held: Mapping[bytes, int], prefer: bytes, failed_on: Collection[bytes], sparing: Sparing | None,
+        promised: dict[bytes, int],
+    ) -> tuple[int, dict[bytes, int]]:  # fmt: skip
+        """Assigns leases to the nodes with room: ordinary nodes first, then those with GPUs, then those in `failed_on`.
+
+        Returns how many leases are left, and the totals that `_spare` wants from nodes that may yet have room.
+        """
+        able, ring, reserved = feasible
+        ordinary = {node_id: node for node_id, node in candidates.items() if node.has_room(request)}
+        failed = {node_id: ordinary.pop(node_id) for node_id in failed_on if node_id in ordinary}
+        with_gpus = {x: ordinary.pop(x) for x in list(ordinary) if x in reserved} if reserved else None
+        hoped: dict[bytes, int] = {}
+        for nodes in (ordinary, with_gpus, failed):
+            if nodes:
+                left = self._pack(request, left, nodes, prefer, promised)
+                left = self._spread(request, left, nodes, prefer, promised)
+            if nodes is ordinary and reserved and sparing is not None:
+                others = [x for x in ring if x not in reserved and x not in failed_on and not able[x].silent]
+                left, hoped = self._spare(sparing, request, left, others, held, promised)
+        return left, hoped
+
+    def _record_promises(
+        self, who: Hashable, request: ResourceSet, promised: Mapping[bytes, int], asked: dict[bytes, int]
+    ) -> None:
+        """Counts newly assigned leases against their nodes' free resources, and adds them to `asked`."""
+        made = self._promises[who] = []
+        for node_id, count in promised.items():
+            made.append((node_id, request, count))
+            node = self._nodes[node_id]
+            node.promised = _sum(node.promised, request, count)
+            asked[node_id] = asked.get(node_id, 0) + count
 
     def _spare(
         self,
@@ -501,23 +535,28 @@ class ClusterView:
     ) -> dict[bytes, _Node]:
         """The feasible nodes, narrowed to the preferred ones if there are any."""
         able = {node_id: node for node_id, node in self._nodes.items() if node.is_feasible(request)}
-        labels = {x: labels_of(x, node.labels) for x, node in able.items()} if where is not None else {}
-        leaving = self._leaving
         for node_id in self._driver_nodes:
             if where is None or not where.names(node_id):
                 able.pop(node_id, None)
-        if where is not None:
-            able = {node_id: node for node_id, node in able.items() if where.allows(node_id, labels[node_id])}
-        if leaving:
+        if where is None:
+            return self._without_avoided(able, excluded, wants_cpus=CPU not in request.units)
+        labels = {x: labels_of(x, node.labels) for x, node in able.items()}
+        able = {node_id: node for node_id, node in able.items() if where.allows(node_id, labels[node_id])}
+        able = self._without_avoided(able, excluded, wants_cpus=False)
+        return {x: node for x, node in able.items() if x not in failed_on and where.prefers(x, labels[x])} or able
+
+    def _without_avoided(
+        self, able: dict[bytes, _Node], excluded: Collection[bytes], wants_cpus: bool
+    ) -> dict[bytes, _Node]:
+        """Drops leaving, silent, CPU-less and excluded nodes, in this order, but never the last nodes."""
+        if leaving := self._leaving:
             able = {node_id: node for node_id, node in able.items() if node_id not in leaving} or able
         able = {node_id: node for node_id, node in able.items() if not node.silent} or able
-        if CPU not in request.units and where is None:  # a head without CPUs is not meant to run tasks
+        if wants_cpus:  # a head without CPUs is not meant to run tasks
             able = {node_id: node for node_id, node in able.items() if node.total.get(CPU)} or able
         if excluded:
             able = {node_id: node for node_id, node in able.items() if node_id not in excluded} or able
-        if where is None:
-            return able
-        return {x: node for x, node in able.items() if x not in failed_on and where.prefers(x, labels[x])} or able
+        return able
 
     def _pack(
         self, request: ResourceSet, left: int, nodes: Mapping[bytes, _Node], prefer: bytes, promised: dict[bytes, int]
@@ -594,6 +633,16 @@ class ClusterView:
             promised[node_id] = promised.get(node_id, 0) + 1
             left -= 1
             heapreplace(heap, (full, count + 1, last_turn, other, node_id))
+
+
+def _with_free_heap(
+    request: ResourceSet, nodes: dict[bytes, _Node], heap_bytes: int, round_robin: bool
+) -> dict[bytes, _Node]:
+    """The nodes that have this much free memory. A round robin keeps all nodes if none of those has room."""
+    fit = {x: node for x, node in nodes.items() if node.heap is None or node.heap.free_bytes >= heap_bytes}
+    if round_robin and not any(node.has_room(request) for node in fit.values()):
+        return nodes
+    return fit
 
 
 def _reserved(request: ResourceSet, nodes: Mapping[bytes, _Node]) -> frozenset[bytes]:

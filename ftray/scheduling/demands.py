@@ -346,23 +346,8 @@ class Demands:
                 continue
             demand.held_here = self._own_held(*key)
             held = {**demand.held, own: demand.held_here}
-            where = demand.where
-            if demand.heap_bytes:
-                demand.too_small = self.view.too_small_for(demand.request, where, demand.heap_bytes)
-            excluded = (*self.avoided, *demand.excluded, *demand.unfit, *demand.too_small)
-            failed_on = demand.failed_on
-            if not excluded:
-                demand.starved_ms = 0.0
-            elif demand.starved_ms >= STARVED_MS:
-                excluded, failed_on = (), (*failed_on, *excluded)
-            if demand.run_ms:
-                ending = self.view.ending_before(wall_s + demand.run_ms / 1000.0)
-                if demand.want <= sum(held.values()):
-                    demand.waited_ms = 0.0
-                if demand.waited_ms < ENDING_WAIT_MS:
-                    excluded = (*excluded, *ending)
-                else:
-                    failed_on = (*failed_on, *ending)
+            is_met = demand.want <= sum(held.values())
+            excluded, failed_on = self._nodes_to_avoid(demand, is_met, wall_s)
             asked = self.view.divide(
                 key,
                 demand.request,
@@ -370,27 +355,19 @@ class Demands:
                 held,
                 demand.prefer,
                 demand.turns,
-                where,
+                demand.where,
                 excluded,
                 failed_on,
                 demand.heap_bytes,
                 demand.sparing,
             )
-            if demand.want <= sum(held.values()):
+            if is_met:
                 if demand.sparing.expected:
                     demand.sparing = Sparing()
                 if own not in excluded or not held[own]:  # else the end of a lease here would go unnoticed
                     del self._unmet[key]
             elif not asked:
-                if key in self.awaiting:
-                    pass
-                elif awaited := self._lost(demand.request.amounts(), where):
-                    self.impossible[key] = self.awaiting[key] = awaited
-                elif where is None:
-                    asked = {own: demand.want}  # the local scheduler reports the missing resources
-                elif not demand.unsatisfiable:
-                    self.impossible[key] = self.view.missing(demand.request, where)
-                demand.unsatisfiable = True
+                asked = self._on_infeasible(key, demand)
             elif demand.unsatisfiable:
                 demand.unsatisfiable = False
                 self.awaiting.pop(key, None)
@@ -404,3 +381,40 @@ class Demands:
             demand.is_resent = False
             demand.informed_nodes.update(asked)
         return levels
+
+    def _nodes_to_avoid(
+        self, demand: _Demand, is_met: bool, wall_s: float
+    ) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+        """The nodes to exclude, and the nodes to use last. After a long wait, the former join the latter."""
+        if demand.heap_bytes:
+            demand.too_small = self.view.too_small_for(demand.request, demand.where, demand.heap_bytes)
+        excluded = (*self.avoided, *demand.excluded, *demand.unfit, *demand.too_small)
+        used_last = demand.failed_on
+        if not excluded:
+            demand.starved_ms = 0.0
+        elif demand.starved_ms >= STARVED_MS:
+            used_last = (*used_last, *excluded)
+            excluded = ()
+        if demand.run_ms:
+            ending = self.view.ending_before(wall_s + demand.run_ms / 1000.0)
+            if is_met:
+                demand.waited_ms = 0.0
+            if demand.waited_ms < ENDING_WAIT_MS:
+                excluded = (*excluded, *ending)
+            else:
+                used_last = (*used_last, *ending)
+        return excluded, used_last
+
+    def _on_infeasible(self, key: Key, demand: _Demand) -> dict[bytes, int]:
+        """Reports a demand that no node can meet. Returns the leases to request anyway."""
+        asked = {}
+        if key in self.awaiting:
+            pass
+        elif awaited := self._lost(demand.request.amounts(), demand.where):
+            self.impossible[key] = self.awaiting[key] = awaited
+        elif demand.where is None:
+            asked = {self.view.own: demand.want}  # the local scheduler reports the missing resources
+        elif not demand.unsatisfiable:
+            self.impossible[key] = self.view.missing(demand.request, demand.where)
+        demand.unsatisfiable = True
+        return asked

@@ -189,28 +189,14 @@ def _parts(value: Any) -> Iterator[Part]:
     kind = type(value)
     if kind in registered:
         yield from _reduced_parts(value)
-    elif kind is dict:
-        yield from ((f"[{_short(key)}]", item) for key, item in value.items())
-        yield from ((f": key {_short(key)}", key) for key in value)
-    elif kind is list or kind is tuple:
-        yield from ((f"[{i}]", item) for i, item in enumerate(value))
-    elif kind is set or kind is frozenset:
-        yield from ((f": element {_short(item)}", item) for item in value)
+    elif kind in (dict, list, tuple, set, frozenset):
+        yield from _container_parts(value)
     elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
         yield from ((f".{name}", item) for name, item in zip(kind._fields, value))
     elif kind is FunctionType:
         yield from _function_parts(value)
-    elif kind is MethodType:
-        yield ".__self__", value.__self__
-        yield ".__func__", value.__func__
-    elif kind is CellType:
-        yield "", value.cell_contents
-    elif kind is staticmethod or kind is classmethod:
-        yield "", value.__func__
-    elif kind is property:
-        yield from (("", function) for function in (value.fget, value.fset, value.fdel))
-    elif kind is _CachedFunction:
-        yield "", value.__wrapped__
+    elif kind in _WRAPPER_ATTRIBUTES:
+        yield from ((label, getattr(value, name)) for label, name in _WRAPPER_ATTRIBUTES[kind])
     elif kind is functools.partial:
         yield ".func", value.func
         yield from ((f".args[{i}]", item) for i, item in enumerate(value.args))
@@ -222,7 +208,26 @@ def _parts(value: Any) -> Iterator[Part]:
         yield from _reduced_parts(value)
 
 
+def _container_parts(value: Any) -> Iterator[Part]:
+    if isinstance(value, dict):
+        yield from ((f"[{_short(key)}]", item) for key, item in value.items())
+        yield from ((f": key {_short(key)}", key) for key in value)
+    elif isinstance(value, list | tuple):
+        yield from ((f"[{i}]", item) for i, item in enumerate(value))
+    else:
+        yield from ((f": element {_short(item)}", item) for item in value)
+
+
 _CachedFunction = type(functools.lru_cache(parts_of))
+_WRAPPER_ATTRIBUTES: dict[type, list[tuple[str, str]]] = {
+    MethodType: [(".__self__", "__self__"), (".__func__", "__func__")],
+    CellType: [("", "cell_contents")],
+    staticmethod: [("", "__func__")],
+    classmethod: [("", "__func__")],
+    property: [("", "fget"), ("", "fset"), ("", "fdel")],
+    _CachedFunction: [("", "__wrapped__")],
+}
+"""The parts of each type that wraps other objects: how a path shows the part, and the attribute that holds it."""
 _OF_CLASSES = frozenset(("__dict__", "__weakref__", "__doc__", "__module__", "__qualname__", "_abc_impl"))
 
 
@@ -257,12 +262,7 @@ def _reduced_parts(value: Any) -> Iterator[Part]:
     if not isinstance(reduced, tuple):
         return
     function, args, state, items, pairs = (*reduced[:5], None, None, None)[:5]
-    if isinstance(state, dict):
-        yield from ((f".{name}", item) for name, item in state.items())
-    elif isinstance(state, tuple) and len(state) == 2 and all(isinstance(half, dict | None) for half in state):
-        yield from ((f".{name}", item) for half in state if half for name, item in half.items())
-    elif state is not None:
-        yield ": state", state
+    yield from _state_parts(state)
     yield from ((f"[{i}]", item) for i, item in enumerate(items or ()))
     for key, item in pairs or ():
         yield f"[{_short(key)}]", item
@@ -271,6 +271,16 @@ def _reduced_parts(value: Any) -> Iterator[Part]:
     yield from ((f": constructor argument {i + 1}", item) for i, item in enumerate(own))
     yield f": class {type(value).__name__}", type(value)
     yield ": the function that rebuilds it", function
+
+
+def _state_parts(state: Any) -> Iterator[Part]:
+    """The parts of an object's pickled state: a dict of attributes, a pair of them (with slots), or any other value."""
+    if isinstance(state, dict):
+        yield from ((f".{name}", item) for name, item in state.items())
+    elif isinstance(state, tuple) and len(state) == 2 and all(isinstance(half, dict | None) for half in state):
+        yield from ((f".{name}", item) for half in state if half for name, item in half.items())
+    elif state is not None:
+        yield ": state", state
 
 
 def _short(value: Any) -> str:

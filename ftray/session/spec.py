@@ -142,6 +142,12 @@ def parse_spec(line: bytes) -> NodeSpec:
     spec.session_root = received(spec.session_root) if spec.session_root else None
     spec.spill_directory = received(spec.spill_directory) if spec.spill_directory else None
     spec.gcs_dir = received(spec.gcs_dir) if spec.gcs_dir else None
+    _check_addresses(spec)
+    _check_heads(spec)
+    return spec
+
+
+def _check_addresses(spec: NodeSpec) -> None:
     if not spec.head and not spec.address:
         raise SpecError("a non-head node needs a head's address: host:port")
     if spec.address:
@@ -153,6 +159,9 @@ def parse_spec(line: bytes) -> NodeSpec:
             raise SpecError(f"advertise: {error}") from None
     if spec.dashboard_port is not None and not 0 <= spec.dashboard_port < 65536:
         raise SpecError(f"dashboard_port must be from 0 to 65535, not {spec.dashboard_port}")
+
+
+def _check_heads(spec: NodeSpec) -> None:
     if (spec.heads or spec.join) and spec.head_endpoint is None:
         raise SpecError("a replicated head needs head_endpoint, its own entry in heads")
     if not spec.head and spec.head_endpoint is not None:
@@ -162,7 +171,6 @@ def parse_spec(line: bytes) -> NodeSpec:
             raise SpecError(f"{endpoint!r} is not the endpoint of a head: it must be tcp:host:port")
     if spec.head_endpoint is not None and spec.heads and not spec.join and spec.head_endpoint not in spec.heads:
         raise SpecError(f"this head, {spec.head_endpoint}, is not among the heads: {', '.join(spec.heads)}")
-    return spec
 
 
 def token_of(spec: NodeSpec, environ: Mapping[str, str]) -> bytes:

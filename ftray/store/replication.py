@@ -288,15 +288,7 @@ class Replication:
             copies.searched = copies.searching = True
             self._effects.append(Search(object_id, copies.value))
         if any(map(self._is_reachable, copies.nodes)):
-            while len(copies.refused) < REFUSALS_MAX:
-                node_id, may_refuse = self._choose(copies, nearby)
-                if not node_id:
-                    break
-                self._given[node_id] += copies.size
-                if copies.attempt and node_id not in copies.cleared:
-                    copies.cleared[node_id] = None
-                    self._clear(node_id, object_id, copies)
-                self._ask(node_id, object_id, copies, may_refuse)
+            self._request_copies(object_id, copies, nearby)
         is_exposed = bool(copies.nodes) and self._is_exposed(copies)
         short = self._lacking(copies) > 0
         hopeful = short and bool(copies.nodes) and any(x not in copies.nodes for x in self.targets)
@@ -306,6 +298,23 @@ class Replication:
             copies.refused.clear()
         elif copies.retry_ms is None and not copies.asked:
             copies.retry_ms = now_ms + PAUSE_MS.pause(copies.rounds)
+        self._settle_and_report(object_id, copies, short, hopeful, now_ms)
+        _set(self._short, object_id, short or is_exposed or bool(copies.asked))
+        _set(self._timed, object_id, copies.retry_ms is not None or copies.deadline_ms is not None)
+
+    def _request_copies(self, object_id: bytes, copies: CopySet, nearby: Mapping[bytes, float]) -> None:
+        while len(copies.refused) < REFUSALS_MAX:
+            node_id, may_refuse = self._choose(copies, nearby)
+            if not node_id:
+                break
+            self._given[node_id] += copies.size
+            if copies.attempt and node_id not in copies.cleared:
+                copies.cleared[node_id] = None
+                self._clear(node_id, object_id, copies)
+            self._ask(node_id, object_id, copies, may_refuse)
+
+    def _settle_and_report(self, object_id: bytes, copies: CopySet, short: bool, hopeful: bool, now_ms: float) -> None:
+        """Settles the declaration if waiting is of no more use, and tells the owner of that or of changed copies."""
         waited = copies.deadline_ms is not None
         if copies.deadline_ms is not None and not (copies.asked or copies.searching):
             if not hopeful or now_ms >= copies.deadline_ms:
@@ -317,8 +326,6 @@ class Replication:
             missing = self._explain(copies, hopeful) if short else ""
             is_safe = any(x in self._domains.stable for x in nodes)
             self._effects.append(Report(copies.owner, object_id, copies.request, nodes, settled, missing, is_safe))
-        _set(self._short, object_id, short or is_exposed or bool(copies.asked))
-        _set(self._timed, object_id, copies.retry_ms is not None or not settled)
 
     def _lacking(self, copies: CopySet, expected: Iterable[bytes] = ()) -> int:
         return copies.count - sum(x in self._counted for x in {*copies.nodes, *expected})

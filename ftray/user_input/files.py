@@ -133,14 +133,7 @@ class Document:
     def _find_invalid(self, value: Any, kind: msgspec.inspect.Type | None, path: Path) -> None:
         """Raises UserFileError for mistakes that a parser would accept."""
         if isinstance(value, dict):
-            known: dict[str, msgspec.inspect.Type | None] | None = None
-            if isinstance(kind, msgspec.inspect.UnionType):
-                tagged = [each for each in kind.types if isinstance(each, msgspec.inspect.StructType) and each.tag]
-                kind = next((each for each in tagged if value.get(each.tag_field) == each.tag), None)
-            if isinstance(kind, msgspec.inspect.StructType | msgspec.inspect.DataclassType):
-                known = {field.encode_name: field.type for field in kind.fields}
-                if isinstance(kind, msgspec.inspect.StructType) and kind.tag_field:
-                    known[kind.tag_field] = None
+            known = _fields_of(value, kind)
             inner = kind.value_type if isinstance(kind, msgspec.inspect.DictType) else None
             for name, each in value.items():
                 if known is not None and name not in known:
@@ -193,6 +186,21 @@ class Document:
 
     def _error_at(self, position: int, reason: str) -> UserFileError:
         return _error_after(self._text[:position], reason)
+
+
+def _fields_of(
+    table: dict[str, Any], kind: msgspec.inspect.Type | None
+) -> dict[str, msgspec.inspect.Type | None] | None:
+    """The keys that a table of this type may have, with their types; None if the type does not fix its keys."""
+    if isinstance(kind, msgspec.inspect.UnionType):
+        tagged = [each for each in kind.types if isinstance(each, msgspec.inspect.StructType) and each.tag]
+        kind = next((each for each in tagged if table.get(each.tag_field or "") == each.tag), None)
+    if not isinstance(kind, msgspec.inspect.StructType | msgspec.inspect.DataclassType):
+        return None
+    fields: dict[str, msgspec.inspect.Type | None] = {field.encode_name: field.type for field in kind.fields}
+    if isinstance(kind, msgspec.inspect.StructType) and kind.tag_field:
+        fields[kind.tag_field] = None
+    return fields
 
 
 _TOO_DEEP = "lists and objects are nested too deeply here"

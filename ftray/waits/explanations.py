@@ -16,7 +16,7 @@ from ftray.gcs.state.tables import ActorState
 from ftray.ids import short
 from ftray.waits import requests
 from ftray.waits.cycles import knots, reachable
-from ftray.waits.facts import Process, Request, WaitFacts, Work, WorkFacts
+from ftray.waits.facts import Process, ProcessFacts, Request, SlotFacts, WaitFacts, Work, WorkFacts
 from ftray.waits.graph import ActorStarts, Event, GroupIsPlaced, ThreadIsFree, WaitEnds, WaitGraph, group_of_call
 from ftray.waits.holders import actor_name, describe_holders, group_name
 from ftray.waits.wording import amounts, with_reason
@@ -174,10 +174,7 @@ class Explainer:
         elif slots is not None and facts.task_id not in worker.ended and (worker.running or blocking):
             names = sorted({wait.name for wait in blocking}.union(worker.running_names))
             reason = f"{QUEUED_IN_ACTOR} (pid {worker.pid}) behind {_listed(names) or 'other calls'}"
-            if len(blocking) >= slots.threads:
-                waits = blocking
-            elif is_async and {wait.task_id for wait in worker.waits}.issuperset(worker.running):
-                waits = [wait for wait in worker.waits if wait.task_id in worker.running]
+            waits = _waits_ahead(worker, slots, blocking)
         return Step([with_reason(facts.name, reason)], self._choose([WaitEnds(process, x.number) for x in waits]))
 
     def _actor(self, event: ActorStarts) -> Step:
@@ -214,6 +211,15 @@ class Explainer:
 
     def _stuck_cause(self, event: Event) -> Event | None:
         return next(iter(self._graph.stuck.get(event, ())), None)
+
+
+def _waits_ahead(worker: ProcessFacts, slots: SlotFacts, blocking: list[WaitFacts]) -> list[WaitFacts]:
+    """The waits that keep a queued call from starting. Empty if some call ahead of it is not blocked."""
+    if len(blocking) >= slots.threads:
+        return blocking
+    if slots.is_event_loop and {wait.task_id for wait in worker.waits}.issuperset(worker.running):
+        return [wait for wait in worker.waits if wait.task_id in worker.running]
+    return []
 
 
 def _listed(names: list[str]) -> str:

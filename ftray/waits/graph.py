@@ -126,18 +126,11 @@ class WaitGraph:
             case Request():
                 return self._request(event)
             case Process():
-                facts = self.snapshot.process(event)
-                waits = facts.waits if facts is not None else []
-                return all_of(WaitEnds(event, wait.number) for wait in waits if wait.group is not None)
+                return self._process(event)
             case WaitEnds():
-                wait = self.wait(event)
-                if wait.has_timeout or wait.age_s < self._age_min_s:
-                    return POSSIBLE
-                return Rule(Counter(wait.awaited), min(wait.needed, len(wait.awaited)))
-            case ThreadIsFree(process, group):
-                actor = self.snapshot.processes[process]
-                blocked = [WaitEnds(process, wait.number) for wait in actor.waits if wait.group == group]
-                return any_of(blocked) if len(blocked) >= actor.slots[group].threads else POSSIBLE
+                return self._wait_ends(event)
+            case ThreadIsFree():
+                return self._thread(event)
             case ActorStarts():
                 return self._actor(event)
             case GroupIsPlaced(group_id):
@@ -151,6 +144,22 @@ class WaitGraph:
             case LeaseEnds(node_id):
                 inside = _blocked_workers(self._node(node_id), self._holders[event])
                 return all_of(Process(node_id, worker_id) for worker_id in inside)
+
+    def _process(self, process: Process) -> Rule[Event]:
+        facts = self.snapshot.process(process)
+        waits = facts.waits if facts is not None else []
+        return all_of(WaitEnds(process, wait.number) for wait in waits if wait.group is not None)
+
+    def _wait_ends(self, event: WaitEnds) -> Rule[Event]:
+        wait = self.wait(event)
+        if wait.has_timeout or wait.age_s < self._age_min_s:
+            return POSSIBLE
+        return Rule(Counter(wait.awaited), min(wait.needed, len(wait.awaited)))
+
+    def _thread(self, event: ThreadIsFree) -> Rule[Event]:
+        actor = self.snapshot.processes[event.process]
+        blocked = [WaitEnds(event.process, wait.number) for wait in actor.waits if wait.group == event.group]
+        return any_of(blocked) if len(blocked) >= actor.slots[event.group].threads else POSSIBLE
 
     def _work(self, work: Work) -> Rule[Event]:
         facts = self.snapshot.work(work)

@@ -27,7 +27,7 @@ from ftray.wire.background import PlainLoop
 from ftray.wire.descriptors import fetch_store_fd
 from ftray.wire.handover import Arrivals
 from ftray.wire.handshake import ROLE_PEER, python_mismatch
-from ftray.wire.messages import RegisterClient, Unregister
+from ftray.wire.messages import RegisterClient, Registered, Unregister
 from ftray.wire.paths import encode_path
 from ftray.wire.process_endpoints import driver_socket, parse_process_endpoint
 from ftray.wire.reactor import Handler, Link
@@ -78,13 +78,8 @@ def join(
         from ftray.api.startup.submitted import JobLink
 
         submitted = JobLink.load(cluster_id)
-    try:
-        cwd = encode_path(system.getcwd())
-    except FileNotFoundError:
-        cwd = ""  # It was deleted. The workers then have none either.
+    cwd = _workers_directory(submitted is not None and submitted.has_working_dir)
     paths = import_paths.first()
-    if submitted is not None and submitted.has_working_dir:
-        cwd = ""  # Each node has its own copy of that folder.
     runtime = Runtime(Config(), token, cluster_id, is_driver=True, tls_dir=_tls_dir(info, own_node))
     printer = OutputPrinter() if log_to_driver else None
     core = assembly.assemble(runtime, session_dir, printer, None if trace is None else trace.write)
@@ -113,19 +108,7 @@ def join(
                 trace is not None,
             ),
         )
-        with core.runtime.lock:
-            core.runtime.flush()
-        answer = core.raylet.registered
-        if not block(core.runtime.reactor, answer.waiter, timeout_s):
-            raise FtrayError(f"the node at {info['raylet_endpoint']} did not answer within {timeout_s:.0f} s")
-        if answer.error is not None:
-            raise answer.error
-        registered = answer.message
-        if registered.error:
-            kind = GcsUnavailableError if registered.gcs_unavailable else FtrayError
-            raise kind(f"the node refused this driver: {registered.error}")
-        if not registered.takes_reports:
-            raise FtrayError(too_old("this program's node"))
+        registered = _await_registration(core, timeout_s)
     except BaseException as error:
         core.runtime.closed = True
         set_default_ref_loader(None)
@@ -136,12 +119,8 @@ def join(
         if not own_node and (gone or isinstance(error, LocalRayletDiedError)):
             raise ClusterNotFoundError(f"the session in {session_dir} is ending, or has just ended") from error
         raise
-    if answer.payload is not None:
-        core.runtime.reactor.config = answer.payload
-        core.adopt_config(answer.payload)
-        core.submitter.adopt_config()
-        if core.reconstruction.enabled:  # News of other nodes has come first, and found the default limit.
-            core.recovery.enable()
+    if (config := core.raylet.registered.payload) is not None:
+        _adopt_config(core, config)
     core.runtime.node_id = registered.node_id
     core.runtime.job_id = registered.job_id
     core.runtime.namespace = registered.namespace or namespace
@@ -167,17 +146,59 @@ def join(
             runtime_env = submitted.attach(core, runtime_env)
         if not own_node:
             runtime_env = _with_library_settings(runtime_env)
-        runtime_env = _with_variables(runtime_env, (HOOKS_VARIABLE, FULL_VARIABLE))
-        if runtime_env:
-            from ftray.api.startup.packaging import environment_of
-
-            runtime.environment = environment_of(core, runtime_env)
-            if runtime.environment and decode(runtime.environment).get("config", {}).get("eager_install", True):
-                core.submitter.prepare_environment(runtime.environment)
+        _set_job_environment(core, _with_variables(runtime_env, (HOOKS_VARIABLE, FULL_VARIABLE)))
     except BaseException:
         leave(core)
         raise
     return core, printer
+
+
+def _workers_directory(has_working_dir: bool) -> str:
+    """The working directory for the job's workers, or an empty string if they cannot share this process's."""
+    if has_working_dir:
+        return ""  # Each node has its own copy of that folder.
+    try:
+        return encode_path(system.getcwd())
+    except FileNotFoundError:
+        return ""  # It was deleted.
+
+
+def _await_registration(core: Core, timeout_s: float) -> Registered:
+    """Sends the queued registration and returns the node's answer. Raises FtrayError unless the node accepts it."""
+    with core.runtime.lock:
+        core.runtime.flush()
+    answer = core.raylet.registered
+    if not block(core.runtime.reactor, answer.waiter, timeout_s):
+        raise FtrayError(f"the node at {core.runtime.raylet_endpoint} did not answer within {timeout_s:.0f} s")
+    if answer.error is not None:
+        raise answer.error
+    registered: Registered = answer.message
+    if registered.error:
+        kind = GcsUnavailableError if registered.gcs_unavailable else FtrayError
+        raise kind(f"the node refused this driver: {registered.error}")
+    if not registered.takes_reports:
+        raise FtrayError(too_old("this program's node"))
+    return registered
+
+
+def _adopt_config(core: Core, config: Config) -> None:
+    """Replaces the default settings with those of the cluster."""
+    core.runtime.reactor.config = config
+    core.adopt_config(config)
+    core.submitter.adopt_config()
+    if core.reconstruction.enabled:  # News of other nodes has come first, and found the default limit.
+        core.recovery.enable()
+
+
+def _set_job_environment(core: Core, runtime_env: Mapping[str, Any] | None) -> None:
+    """Packages the job's runtime environment, and starts to install it unless `eager_install` is off."""
+    if not runtime_env:
+        return
+    from ftray.api.startup.packaging import environment_of
+
+    environment = core.runtime.environment = environment_of(core, runtime_env)
+    if environment and decode(environment).get("config", {}).get("eager_install", True):
+        core.submitter.prepare_environment(environment)
 
 
 def _arena(core: Core, size_bytes: int, timeout_s: float) -> Arena:

@@ -136,16 +136,8 @@ def check_counter(history: Iterable[Operation], *, final: int | float | None = N
         low, high = bounds(increment.invoked_ms, increment.acknowledged_ms)
         # Its own amount is in the total.
         problems += _outside(first, low + max(0, increment.amount), high + min(0, increment.amount))
-        for again in increment.answers[1:]:
-            if again.result != first.result:
-                problems.append(
-                    f"request {sequence} of {client!r} was answered {first.result!r}, and when it was repeated "
-                    f"{again.result!r}: it took effect twice, or its answer was not kept"
-                )
-    if all(each.amount > 0 for each in increments.values()):
-        problems += _same_totals(increments)
-    if all(each.amount >= 0 for each in increments.values()):
-        problems += _steps_back(seen)
+        problems += _changed_answers(client, sequence, increment.answers)
+    problems += _order_problems(increments, seen)
     low, high = bounds(math.inf, math.inf)
     if final is not None and not low <= final <= high:
         problems.append(_final(final, low, high))
@@ -173,6 +165,27 @@ def _increments(operations: Iterable[Operation]) -> dict[tuple[Value, int], _Inc
     for increment in increments.values():
         increment.answers.sort(key=lambda each: each.completed_ms or 0.0)
     return increments
+
+
+def _changed_answers(client: Value, sequence: int, answers: Sequence[Operation]) -> list[str]:
+    """Reports each repetition of an increment that got another answer than the first attempt."""
+    first = answers[0]
+    return [
+        f"request {sequence} of {client!r} was answered {first.result!r}, and when it was repeated "
+        f"{again.result!r}: it took effect twice, or its answer was not kept"
+        for again in answers[1:]
+        if again.result != first.result
+    ]
+
+
+def _order_problems(increments: dict[tuple[Value, int], _Increment], seen: list[Operation]) -> list[str]:
+    """Checks what holds only for a counter that never decreases."""
+    problems: list[str] = []
+    if all(each.amount > 0 for each in increments.values()):
+        problems += _same_totals(increments)
+    if all(each.amount >= 0 for each in increments.values()):
+        problems += _steps_back(seen)
+    return problems
 
 
 def _is_number(value: Value) -> bool:

@@ -356,7 +356,29 @@ class Expectations:
         faults = self._faults
         name = call.actor
         actor = self.actor(name)
-        budget = self.retries_of(call)
+        deaths, spared = self._deaths_of(name)
+        constructor = self._of(name)
+        kills = [each for each in self._ends(s.Kill, name) if isinstance(each, s.Kill) and not each.restart]
+        in_order = ordered and actor.style == "plain" and not faults.total and not deaths and not call.fails
+        drained = faults.drains > 0 and actor.where.place != "driver"
+        may_be_dead = bool(kills) or self._may_be_dead(call, deaths + drained, in_order)
+        errors = list(constructor.errors)
+        if self._is_removed(actor.where.group):
+            errors.append("ActorPlacementGroupRemoved")
+        if may_be_dead:
+            errors.append(ACTOR_DIED)
+        if actor.durable and deaths + faults.drains - faults.simultaneous >= CRASHES_FATAL:
+            errors.append(CRASHED)
+        interruptions = deaths + (faults.drains if drained and self._cut_by_drain(call) else 0)
+        errors += self._errors_of_retries(call, interruptions, spared, may_be_dead, lost)
+        endings = [*kills, *self._ends(s.Exit, name)] if in_order else kills
+        too_late = any(each.id < call.id for each in endings)
+        return Expected(constructor.value and not too_late, frozenset(errors))
+
+    def _deaths_of(self, name: str) -> tuple[int, bool]:
+        """How often an actor's process may have died, and whether the deaths of nodes have spared it."""
+        faults = self._faults
+        actor = self.actor(name)
         deaths = faults.worker_kills + self._restarts(name)
         spared = actor.where.place == "driver" or (not deaths and not actor.restarts and self._is_spared(actor))
         if not spared:
@@ -365,36 +387,41 @@ class Expectations:
             deaths += 1  # its bundle may be given up to repair another group
         if actor.durable:  # it is moved as soon as its node is suspect
             deaths += faults.silences
-        constructor = self._of(name)
-        kills = [each for each in self._ends(s.Kill, name) if isinstance(each, s.Kill) and not each.restart]
-        exits = self._ends(s.Exit, name)
-        in_order = ordered and actor.style == "plain" and not faults.total and not deaths and not call.fails
-        removed = self._is_removed(actor.where.group)
-        drained = faults.drains > 0 and actor.where.place != "driver"
-        may_be_dead = (
-            bool(constructor.errors or kills or removed)
-            or any(not in_order or each.id < call.id for each in exits)
-            or _exceeds(deaths + drained, actor.restarts)
+        return deaths, spared
+
+    def _may_be_dead(self, call: s.Call, restarts_needed: int, in_order: bool) -> bool:
+        """Whether the actor may have ended for good before it answers the call, other than by `ftray.kill`."""
+        name = call.actor
+        actor = self.actor(name)
+        return (
+            bool(self._of(name).errors)
+            or self._is_removed(actor.where.group)
+            or any(not in_order or each.id < call.id for each in self._ends(s.Exit, name))
+            or _exceeds(restarts_needed, actor.restarts)
             or (actor.durable and self.may_lose_state(self._restarts(name)))
         )
-        errors = [*constructor.errors, *["ActorPlacementGroupRemoved"] * removed]
-        interruptions = deaths + (faults.drains if drained and self._cut_by_drain(call) else 0)
+
+    def _errors_of_retries(
+        self, call: s.Call, interruptions: int, spared: bool, may_be_dead: bool, lost: bool
+    ) -> list[str]:
+        """The errors that a method call may raise if it cannot be retried, or its lost result cannot be rebuilt."""
+        faults = self._faults
+        budget = self.retries_of(call)
         spent = interruptions + self.planned_retries(call) + faults.corruptions
         spent += faults.node_deaths if spared else 0  # it may run again for a lost result that was made from its own
         spent += ALWAYS if faults.disk_full else 0
-        if may_be_dead:
-            errors.append(ACTOR_DIED)
-        if actor.durable and deaths + faults.drains - faults.simultaneous >= CRASHES_FATAL:
-            errors.append(CRASHED)
+        errors: list[str] = []
         if (interruptions or may_be_dead) and _exceeds(spent + may_be_dead, budget):
-            errors += [ACTOR_DIED, UNAVAILABLE] if interruptions or actor.restarts else [ACTOR_DIED]
-        if lost:
-            if may_be_dead or self._ends(s.Drop, name):
-                errors += [NOT_REBUILT, ACTOR_DIED]
-            if _exceeds(spent, budget):
-                errors += [EXHAUSTED if budget else NOT_REBUILT] + [LOST] * bool(faults.corruptions)
-        too_late = any(each.id < call.id for each in (*kills, *(exits if in_order else ())))
-        return Expected(constructor.value and not too_late, frozenset(errors))
+            errors.append(ACTOR_DIED)
+            if interruptions or self.actor(call.actor).restarts:
+                errors.append(UNAVAILABLE)
+        if lost and (may_be_dead or self._ends(s.Drop, call.actor)):
+            errors += [NOT_REBUILT, ACTOR_DIED]
+        if lost and _exceeds(spent, budget):
+            errors.append(EXHAUSTED if budget else NOT_REBUILT)
+            if faults.corruptions:
+                errors.append(LOST)
+        return errors
 
     def may_lose_state(self, restarts: int) -> bool:
         """A durable actor's state is in its process and on one other node."""

@@ -50,26 +50,30 @@ def expected_values(program: Program) -> dict[int, str]:
             return mix(stream.id, stream.sizes[0] * stream.count, inputs) if parts else b""
         return b"".join(mix(stream.id, stream.sizes[0], inputs, part) for part in parts)
 
+    def evaluate(call: Call, inputs: list[bytes]) -> None:
+        if (actor := call.actor or call.handle) and call.kind != "pass_box":
+            inputs.insert(0, values[actor])
+        if call.kind == "stream":
+            streams[call.defines[0]] = call, inputs
+        elif call.kind == "dynamic":
+            name = call.defines[0]
+            streams[name] = call, inputs
+            values[name] = items(name, range(call.count))
+        elif call.kind == "recall":
+            values[call.defines[0]] = values[call.source]
+        elif call.kind != "history":
+            values.update(zip(call.defines, _results(call, inputs)))
+
+    def inputs_of(step: Call | Actor) -> list[bytes]:
+        return [values[arg.ref] if arg.ref else bytes(arg.size) for arg in step.args]
+
     for step in program.steps:
         if isinstance(step, Put):
             values[step.defines[0]] = mix(step.id, step.size)
-        elif isinstance(step, Call | Actor):
-            inputs = [values[arg.ref] if arg.ref else bytes(arg.size) for arg in step.args]
-            if isinstance(step, Actor):
-                values[step.defines[0]] = mix(step.id, SIZE_MIN, inputs)
-                continue
-            if (actor := step.actor or step.handle) and step.kind != "pass_box":
-                inputs.insert(0, values[actor])
-            if step.kind == "stream":
-                streams[step.defines[0]] = step, inputs
-            elif step.kind == "dynamic":
-                name = step.defines[0]
-                streams[name] = step, inputs
-                values[name] = items(name, range(step.count))
-            elif step.kind == "recall":
-                values[step.defines[0]] = values[step.source]
-            elif step.kind != "history":
-                values.update(zip(step.defines, _results(step, inputs)))
+        elif isinstance(step, Actor):
+            values[step.defines[0]] = mix(step.id, SIZE_MIN, inputs_of(step))
+        elif isinstance(step, Call):
+            evaluate(step, inputs_of(step))
         elif isinstance(step, Take):
             values[step.defines[0]] = items(step.target, ranges[step.id])
         elif isinstance(step, Open):

@@ -48,14 +48,24 @@ def _check_task(events: Sequence[ProgressEvent], faults: FaultSummary) -> Iterat
             safe = None if event.standing != "given up" else safe
         elif event.what == "loaded":
             text = f"attempt {event.attempt} loaded {event.value or 'nothing'}"
-            saved_at, save = saves.get(event.value, (-1, None))
-            if event.value and save is None:
+            if event.value and event.value not in saves:
                 yield Violation("progress", event.step, f"{text}, which its task has never saved", "wrong")
             elif event.value in void:
                 yield Violation("progress", event.step, f"{text}, of an attempt that was given up", "given up")
             elif (last := due[event.attempt]) and event.standing == "counts" and not faults.driver_lost:
-                returned_at, returned = last
-                is_next = save is not None and (save.attempt == returned.attempt or save.standing == "counts")
-                is_next &= saved_at >= saves[returned.value][0]
-                if not is_next and (save is None or began[save.attempt] < returned_at):
-                    yield Violation("progress", event.step, f"{text} after {returned.value} was saved", "stale")
+                if _is_stale(event.value, last, saves, began):
+                    yield Violation("progress", event.step, f"{text} after {last[1].value} was saved", "stale")
+
+
+def _is_stale(
+    value: str, last: tuple[int, ProgressEvent], saves: dict[str, tuple[int, ProgressEvent]], began: dict[str, int]
+) -> bool:
+    """Whether a loaded value is older than the save that had last returned when the load began."""
+    if value not in saves:
+        return True
+    saved_at, save = saves[value]
+    returned_at, returned = last
+    counted = save.attempt == returned.attempt or save.standing == "counts"
+    if counted and saved_at >= saves[returned.value][0]:
+        return False
+    return began[save.attempt] < returned_at

@@ -235,12 +235,22 @@ class _Renderer:
             yield f"[{arg.ref}]" if arg.nested else arg.ref or f"bytes({arg.size})"
 
     def _call(self, call: s.Call) -> str:
-        several = len(call.sizes) > 1
-        endless = call.count == ENDLESS
-        puts = call.kind == "put_box"
+        function = "stream" if call.kind == "dynamic" else call.kind
+        self._need_features_of(call, function)
+        options = {**_options_of(call), **self._placement(call)}
+        args = [str(call.id)]
+        if call.kind not in ("history", "pass_box", "recall"):
+            args.append(str(list(call.sizes) if len(call.sizes) > 1 else call.sizes[0]))
+        keywords = self._keywords_of(call)
+        args += self._args(call)
+        args += [f"{key}={value}" for key, value in keywords.items() if value]
+        return _remote(f"{call.actor}.{function}" if call.actor else function, options, args)
+
+    def _need_features_of(self, call: s.Call, function: str) -> None:
+        """Records the parts of the library that a call uses."""
         flags = {
-            "returns": several,
-            "endless": endless,
+            "returns": len(call.sizes) > 1,
+            "endless": call.count == ENDLESS,
             "sleep": call.sleep_ms or call.hangs or call.saves,
             "fails": call.fails,
             "recut": call.recut,
@@ -248,48 +258,29 @@ class _Renderer:
             "progress": call.saves,
         }
         self._features.update((name for name, used in flags.items() if used), _HELPERS.get(call.kind, ()))
-        function = "stream" if call.kind == "dynamic" else call.kind
         if call.actor:
             self._need_method(call.actor, function)
         else:
             self._features.add(function)
         if call.handle:
             self._need_method(call.handle, "task")
-        options = {
-            "num_returns": '"dynamic"' if call.kind == "dynamic" else len(call.sizes) if several else None,
-            "max_calls": call.max_calls or None,
-            "max_task_retries" if call.actor else "max_retries": call.retries,
-            "retry_exceptions": {"no": None, "all": True, "listed": "[ValueError]"}[call.retry_exceptions],
-            "generator_backpressure_num_objects": call.backpressure or None,
-            "copies": call.copies if call.copies > 1 and not puts else None,
-            "timeout_s": call.timeout_ms / 1000 or None,
-            "checkpoint": call.checkpoint or None,
-            "memory": call.memory or None,
-            "priority": call.priority or None,
-            "concurrency_group": f'"{call.concurrency_group}"' if call.concurrency_group else None,
-            **self._placement(call),
-        }
+
+    def _keywords_of(self, call: s.Call) -> dict[str, object]:
+        """The keyword arguments of the library's function. A false value stands for the default."""
         loops = (call.saved_keys, call.saving_calls)
-        how = {
+        progress = (call.saves, call.saved_bytes, call.save_ms / 1000, *(loops if any(loops) else ()))
+        return {
             "actor": call.handle,
-            "count": 0 if endless else call.count,
+            "count": 0 if call.count == ENDLESS else call.count,
             "padding": call.padding,
             "sleep": call.sleep_ms / 1000,
             "fails": call.fails,
             "recut": call.recut,
             "hangs": call.hangs,
-            "copies": puts and call.copies > 1 and call.copies,
+            "copies": call.kind == "put_box" and call.copies > 1 and call.copies,
             "source": call.source and self._makers[call.source].id,
-            "progress": call.saves
-            and (call.saves, call.saved_bytes, call.save_ms / 1000, *(loops if any(loops) else ())),
+            "progress": call.saves and progress,
         }
-        size = (
-            []
-            if call.kind in ("history", "pass_box", "recall")
-            else [str(list(call.sizes) if several else call.sizes[0])]
-        )
-        args = [str(call.id), *size, *self._args(call), *(f"{key}={value}" for key, value in how.items() if value)]
-        return _remote(f"{call.actor}.{function}" if call.actor else function, options, args)
 
     def _actor(self, actor: s.Actor) -> str:
         name = _class_name(actor)
@@ -346,6 +337,23 @@ class _Renderer:
                 return {"scheduling_strategy": "NodeAffinitySchedulingStrategy(here, soft=False)", "num_cpus": 0}
             case "group":
                 return {"placement_group": where.group, "placement_group_bundle_index": where.index}
+
+
+def _options_of(call: s.Call) -> dict[str, object]:
+    """The arguments of `.options()`, other than the placement. None stands for the default."""
+    return {
+        "num_returns": '"dynamic"' if call.kind == "dynamic" else len(call.sizes) if len(call.sizes) > 1 else None,
+        "max_calls": call.max_calls or None,
+        "max_task_retries" if call.actor else "max_retries": call.retries,
+        "retry_exceptions": {"no": None, "all": True, "listed": "[ValueError]"}[call.retry_exceptions],
+        "generator_backpressure_num_objects": call.backpressure or None,
+        "copies": call.copies if call.copies > 1 and call.kind != "put_box" else None,
+        "timeout_s": call.timeout_ms / 1000 or None,
+        "checkpoint": call.checkpoint or None,
+        "memory": call.memory or None,
+        "priority": call.priority or None,
+        "concurrency_group": f'"{call.concurrency_group}"' if call.concurrency_group else None,
+    }
 
 
 def _actors_in_cycles(program: Program) -> list[str]:

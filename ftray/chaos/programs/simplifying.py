@@ -67,20 +67,31 @@ def _others(program: Program, step: Step) -> Iterator[dict[str, Any]]:
         if step.count > 1:
             taken = sum(isinstance(each, s.Take) and each.target == step.defines[0] for each in program.steps)
             yield {"count": min(step.count, max(taken, 2 if step.recut else 1))}
-    if isinstance(step, s.Call | s.Actor):
+    if isinstance(step, s.Call | s.Actor | s.Account):
         yield {"where": s.Where()}
-        if not (isinstance(step, s.Call) and step.kind == "pass_box"):
-            yield {"args": tuple(s.Arg(arg.ref) for arg in step.args if arg.ref)}
-            yield from ({"args": step.args[:at] + step.args[at + 1 :]} for at in range(len(step.args)))
-    if isinstance(step, s.Account):
-        yield {"where": s.Where()}
+    if isinstance(step, s.Actor) or (isinstance(step, s.Call) and step.kind != "pass_box"):
+        yield from ({"args": args} for args in _simpler_arguments(step.args))
     if isinstance(step, s.Account | s.Transfer):
-        payments = step.payments
-        if len(payments) > 1:
-            yield from ({"payments": payments[:at] + payments[at + 1 :]} for at in range(len(payments)))
-        yield {"payments": tuple(s.Payment(each.route[:1]) for each in payments)}
-        yield {"payments": tuple(replace(each, route=each.route[:1]) for each in payments)}
-        for change in ({"via": "value"}, {"padding": 0}, {"receipt_bytes": 0}, {"sleep_ms": 0}):
-            yield {"payments": tuple(replace(each, **change) for each in payments)}
+        yield from ({"payments": payments} for payments in _simpler_payments(step.payments))
     if isinstance(step, s.Read | s.Wait | s.Prefetch) and len(step.refs) > 1:
-        yield from ({"refs": step.refs[:at] + step.refs[at + 1 :]} for at in range(len(step.refs)))
+        yield from ({"refs": refs} for refs in _without_each(step.refs))
+
+
+def _simpler_arguments(args: tuple[s.Arg, ...]) -> Iterator[tuple[s.Arg, ...]]:
+    yield tuple(s.Arg(arg.ref) for arg in args if arg.ref)
+    yield from _without_each(args)
+
+
+def _simpler_payments(payments: tuple[s.Payment, ...]) -> Iterator[tuple[s.Payment, ...]]:
+    if len(payments) > 1:
+        yield from _without_each(payments)
+    yield tuple(s.Payment(each.route[:1]) for each in payments)
+    yield tuple(replace(each, route=each.route[:1]) for each in payments)
+    for change in ({"via": "value"}, {"padding": 0}, {"receipt_bytes": 0}, {"sleep_ms": 0}):
+        yield tuple(replace(each, **change) for each in payments)
+
+
+def _without_each(items: tuple[Any, ...]) -> Iterator[tuple[Any, ...]]:
+    """Yields the tuple once for each item, with that item left out."""
+    for at in range(len(items)):
+        yield items[:at] + items[at + 1 :]

@@ -10,7 +10,7 @@ number is the id of the step. Ids grow along the program and do not change when 
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import takewhile
 from typing import ClassVar, Literal
 
@@ -513,9 +513,7 @@ class Program(msgspec.Struct, frozen=True):
                 inputs = [names[arg.ref] for arg in step.args if arg.ref in names]
                 plain = [name for name in inputs if not is_box(makers[name])]
                 names.update((name, plain[0]) for name in step.defines if plain)
-        last_use = {name: step.id for step in kept for name in step.uses if not isinstance(step, Drop)}
-        steps = (s for s in kept if not isinstance(s, Drop) or last_use.get(s.target, -1) < s.id)
-        return Program(self.shape, tuple(steps))
+        return Program(self.shape, _without_early_drops(kept))
 
     def replacing(self, step: Step) -> Program:
         """A valid program with this in place of the step with the same id."""
@@ -539,12 +537,7 @@ def _repaired(step: Step, names: dict[str, str]) -> Step | None:
         return not name or names.get(name) == name
 
     if isinstance(step, Call | Actor):
-        args = tuple(replace(arg, ref=names.get(arg.ref, "")) for arg in step.args if not arg.ref or arg.ref in names)
-        where = step.where if exists(step.where.group) else Where()
-        if isinstance(step, Call):
-            if not all(map(exists, (step.actor, step.handle, step.source))) or (step.kind == "pass_box" and not args):
-                return None
-        return replace(step, args=args, where=where)
+        return _repaired_call(step, names, exists)
     if isinstance(step, Account | Transfer):
         routes = ((payment, tuple(takewhile(exists, payment.route))) for payment in step.payments)
         payments = tuple(replace(payment, route=route) for payment, route in routes if route)
@@ -559,3 +552,18 @@ def _repaired(step: Step, names: dict[str, str]) -> Step | None:
             return replace(step, refs=refs, count=min(step.count, len(refs)))
         return replace(step, refs=refs)
     return step if all(map(exists, step.uses)) else None
+
+
+def _repaired_call(step: Call | Actor, names: dict[str, str], exists: Callable[[str], bool]) -> Step | None:
+    args = tuple(replace(arg, ref=names.get(arg.ref, "")) for arg in step.args if not arg.ref or arg.ref in names)
+    where = step.where if exists(step.where.group) else Where()
+    if isinstance(step, Call):
+        if not all(map(exists, (step.actor, step.handle, step.source))) or (step.kind == "pass_box" and not args):
+            return None
+    return replace(step, args=args, where=where)
+
+
+def _without_early_drops(steps: list[Step]) -> tuple[Step, ...]:
+    """Leaves out each `Drop` of a variable that a later step uses, as a substitute for a removed variable."""
+    last_use = {name: step.id for step in steps for name in step.uses if not isinstance(step, Drop)}
+    return tuple(step for step in steps if not isinstance(step, Drop) or last_use.get(step.target, -1) < step.id)

@@ -6,7 +6,7 @@ Role: logic.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from ftray.chaos.programs import drills
 from ftray.chaos.programs.durable_histories import DurableHistories
@@ -103,25 +103,38 @@ class _Case:
                 continue
             assert isinstance(read, Read)
             expected = Expected() if seen.issuperset(read.refs) else expectations[step]
-            allowed = " or ".join(["the value"] * expected.value + sorted(expected.errors))
-            what = f"reading {', '.join(read.refs)}"
-            if outcome.error:
-                if outcome.error not in expected.errors:
-                    message = f"{what} raised {outcome.error}; allowed: {allowed}. {outcome.text}"
-                    yield Violation("error", step, message, outcome.error)
-            elif not expected.value and not self._resumed:
-                yield Violation("value", step, f"{what} returned a value; allowed: {allowed}")
-            elif step not in values:
-                yield from self._check_history(read, outcome)
-            elif outcome.value != values[step] and not self._is_spliced(read, outcome.value, values[step]):
-                yield Violation("value", step, f"{what} gave {outcome.value}, not {values[step]} (length:checksum)")
-            else:
-                seen.update(name for name in read.refs if self._expectations.is_permanent(name))
-                yield from self._check_ran(read)
-        if self._faults.driver_lost:
-            return
+            yield from self._check_read(read, outcome, expected, values.get(step), seen)
+        if not self._faults.driver_lost:
+            yield from self._check_complete(expectations, end)
+
+    def _check_read(
+        self, read: Read, outcome: Outcome, expected: Expected, value: str | None, seen: set[str]
+    ) -> Iterator[Violation]:
+        """Checks one read. `value` is the digest that it must give, or None for an actor's history.
+
+        Adds the variables that can no longer be lost to `seen`.
+        """
+        step = outcome.step
+        allowed = " or ".join(["the value"] * expected.value + sorted(expected.errors))
+        what = f"reading {', '.join(read.refs)}"
+        if outcome.error:
+            if outcome.error not in expected.errors:
+                message = f"{what} raised {outcome.error}; allowed: {allowed}. {outcome.text}"
+                yield Violation("error", step, message, outcome.error)
+        elif not expected.value and not self._resumed:
+            yield Violation("value", step, f"{what} returned a value; allowed: {allowed}")
+        elif value is None:
+            yield from self._check_history(read, outcome)
+        elif outcome.value != value and not self._is_spliced(read, outcome.value, value):
+            yield Violation("value", step, f"{what} gave {outcome.value}, not {value} (length:checksum)")
+        else:
+            seen.update(name for name in read.refs if self._expectations.is_permanent(name))
+            yield from self._check_ran(read)
+
+    def _check_complete(self, reads: Iterable[int], end: int | None) -> Iterator[Violation]:
+        """Checks that each read has an outcome, up to the step `end` at which the program was aborted."""
         recorded = {outcome.step for outcome in self._outcomes}
-        for step in [*expectations, *(each.id for each in self._program.steps if is_reading(each))]:
+        for step in [*reads, *(each.id for each in self._program.steps if is_reading(each))]:
             if step not in recorded and (end is None or step < end):
                 yield Violation("missing", step, "the read has no outcome")
 

@@ -85,20 +85,17 @@ def aims(sites: Sequence[Site], rng: Random, machines: bool = True) -> Iterator[
         after_ms = site.took_ms * (rng.uniform(0.4, 0.6) if low else rng.random())
         return Aim(target or ("actor" if site.callee.actor else "worker"), site, call, moment, after_ms)
 
-    # An actor has most to forget late. Side effects are usually in the last stage of a pipeline.
-    busiest = {site.callee: site for site in sorted(able, key=lambda site: site.calls)}
-    first = sorted(
-        (site for site in reversed(able) if busiest[site.callee] is site),
-        key=lambda site: 2 if site.callee.durable else 0 if site.callee.actor else 1,
-    )
-    ends = [aim(site, "end") for site in (*first, *(site for site in able if site not in first))]
+    ends = [aim(site, "end") for site in _most_fragile_first(able)]
     long = sorted((site for site in able if site.took_ms >= HALVED_MS_MIN), key=lambda site: site.callee.actor)
     middles = [aim(site, "middle", low=0.2, high=0.7) for site in long]
     betweens = [aim(site, "between", low=0.2, high=0.7) for site in able if site.last_call]
     # Objects are made early and read later. A reader that dies with their node needs them again.
-    nodes = [aim(site, "end", "node") for site in able[1:] if machines]
-    nodes[1:1] = [aim(site, "after", "node", 0.6, 1.0) for site in able[:1] if machines]
-    leader = [aim(site, "middle", "leader") for site in able[:1] if machines]
+    nodes: list[Aim] = []
+    leader: list[Aim] = []
+    if machines and able:
+        nodes = [aim(site, "end", "node") for site in able[1:]]
+        nodes.insert(1, aim(able[0], "after", "node", 0.6, 1.0))
+        leader = [aim(able[0], "middle", "leader")]
     yield from (*ends[:2], *betweens[:1], *ends[2:3], *nodes[:1], *middles[:1], *ends[3:5], *betweens[1:2])
     yield from (*middles[1:2], *nodes[1:2], *leader, *ends[5:], *betweens[2:], *middles[2:], *nodes[2:])
     while able:
@@ -108,6 +105,17 @@ def aims(sites: Sequence[Site], rng: Random, machines: bool = True) -> Iterator[
             yield aim(site, rng.choice(moments), "node", 0, 1)
         else:
             yield aim(site, rng.choice(moments if site.callee.actor else moments[:2]), None, 0, 1)
+
+
+def _most_fragile_first(sites: Sequence[Site]) -> list[Site]:
+    """Orders the sites: the busiest one of each actor, of each task and of each durable actor, and then the others."""
+    # An actor has most to forget late. Side effects are usually in the last stage of a pipeline.
+    busiest = {site.callee: site for site in sorted(sites, key=lambda site: site.calls)}
+    first = sorted(
+        (site for site in reversed(sites) if busiest[site.callee] is site),
+        key=lambda site: 2 if site.callee.durable else 0 if site.callee.actor else 1,
+    )
+    return [*first, *(site for site in sites if site not in first)]
 
 
 def gaps(sites: Sequence[Site], injected: Sequence[Aim]) -> list[str]:

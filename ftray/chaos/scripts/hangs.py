@@ -29,18 +29,24 @@ def describe(pid: int, waited_s: float, pending: Sequence[Row], stacks: Sequence
     rows = sorted(stacks, key=lambda row: (row["pid"] != pid, row["kind"] != "worker"))
     shown = [(row, list(_threads(row))) for row in rows]
     for row, threads in [each for each in shown if each[1] or each[0]["pid"] == pid or each[0]["dump"]][:PROCESSES_MAX]:
-        lines.append(" ".join(filter(None, (row["kind"], row["running"], f"(process {row['pid']})"))))
-        own = work.get(row["pid"], {})
-        lines += [f"  waits in {each['call']} for {wait}" for each in own.get("blocked", ()) for wait in each["waits"]]
-        lines += [f"  unfinished: {call['name']}, {call['waits']}" for call in own.get("rows", ())[:CALLS_MAX]]
-        for name, frames in threads[:THREADS_MAX]:
-            lines += [f"  {name}, innermost first:", *(f"    {frame}" for frame in frames[:FRAMES_MAX])]
-            if row["pid"] == pid and not where:
-                where = f" at {next(each for each in frames if not each.startswith(_LIBRARIES)).rpartition('/')[2]}"
-        lines += [f"  {line}" for line in row["dump"].splitlines()[: FRAMES_MAX * 2]]
+        lines += _process_lines(row, threads, work.get(row["pid"], {}))
+        if row["pid"] == pid and threads and not where:
+            _, frames = threads[0]
+            where = f" at {next(each for each in frames if not each.startswith(_LIBRARIES)).rpartition('/')[2]}"
     names = list(dict.fromkeys(call["name"] for call in work.get(pid, {}).get("rows", ())))
     waits = f"waits for {', '.join(names[:3])}" if names else "is still running"
     return [f"after {waited_s:.0f} s it {waits}{where}", *lines]
+
+
+def _process_lines(row: Row, threads: Sequence[tuple[str, list[str]]], work: Row) -> list[str]:
+    """Describes one process: what it waits for, its unfinished calls, and its stacks."""
+    lines = [" ".join(filter(None, (row["kind"], row["running"], f"(process {row['pid']})")))]
+    lines += [f"  waits in {each['call']} for {wait}" for each in work.get("blocked", ()) for wait in each["waits"]]
+    lines += [f"  unfinished: {call['name']}, {call['waits']}" for call in work.get("rows", ())[:CALLS_MAX]]
+    for name, frames in threads[:THREADS_MAX]:
+        lines += [f"  {name}, innermost first:", *(f"    {frame}" for frame in frames[:FRAMES_MAX])]
+    lines += [f"  {line}" for line in row["dump"].splitlines()[: FRAMES_MAX * 2]]
+    return lines
 
 
 def _threads(row: Row) -> Iterator[tuple[str, list[str]]]:

@@ -99,11 +99,7 @@ class Expectation:
     def _compare(self, content: Content) -> tuple[Difference | None, bool]:
         first = self._first
         if self._binary or content.binary:
-            if self._binary and not self._same("digest"):
-                return None, False
-            sizes = [f"- {first.size_bytes:,} bytes, SHA-256 {first.digest[:16]}"]
-            sizes.append(f"+ {content.size_bytes:,} bytes, SHA-256 {content.digest[:16]}")
-            return Difference("has other bytes", sizes), False
+            return self._compare_bytes(content), False
         if self._same("checksum") and content.checksum == first.checksum:
             return None, self._same("digest")
         count, usual = (len(each.lines) + each.omitted for each in (content, first))
@@ -120,6 +116,14 @@ class Expectation:
         if self._same("omitted_checksum") and content.omitted_checksum != first.omitted_checksum:
             return Difference(f"differs somewhere in the middle of its {count:,} lines"), False
         return None, found.reordered
+
+    def _compare_bytes(self, content: Content) -> Difference | None:
+        """Describes binary content that is new, unless the bytes also vary between undisturbed runs."""
+        if self._binary and not self._same("digest"):
+            return None
+        expected = f"- {self._first.size_bytes:,} bytes, SHA-256 {self._first.digest[:16]}"
+        actual = f"+ {content.size_bytes:,} bytes, SHA-256 {content.digest[:16]}"
+        return Difference("has other bytes", [expected, actual])
 
     def _is_reordered(self, content: Content) -> bool:
         """Whether lines of a long text have only moved between its middle and its ends. Its rare lines, such as a

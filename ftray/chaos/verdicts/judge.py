@@ -194,7 +194,7 @@ class Judge:
         found = read_only_writes(self.facts)
         return [Check(READ_ONLY, "failed", first.what, [each.what for each in found[1:]]) for first in found[:1]]
 
-    def _unchecked_logs(self, disturbed: Sequence[Trial]) -> Iterator[str]:
+    def _unchecked_prints(self, disturbed: Sequence[Trial]) -> Iterator[str]:
         everything = [*self.references, *(trial.observation for trial in disturbed)]
         if self.facts.of("unforwarded"):
             yield "what tasks and actors print or log, because log_to_driver is off"
@@ -203,9 +203,13 @@ class Judge:
             compared = {line for name in (OUTPUT, LOG) if self._by_prints for line in self._expected[name].printed}
             some = "repeated, added or lost lines that" if self._by_prints and printed <= compared else "what"
             yield f"{some} tasks and actors print or log (stdout, stderr), because retries repeat it"
+
+    def _unchecked_log(self, disturbed: Sequence[Trial]) -> Iterator[str]:
+        everything = [*self.references, *(trial.observation for trial in disturbed)]
         log = self._expected.get(LOG, Expectation([EMPTY], 0.0))
         if LOG not in self._expected or not log.is_whole:
-            yield from [LOG] * any(each.log.size_bytes for each in everything)
+            if any(each.log.size_bytes for each in everything):
+                yield LOG
             return
         changes = ((trial, log.compare_log(trial.observation.log)[1]) for trial in disturbed)
         if (found := next((each for each in changes if each[1]), None)) is not None:
@@ -217,47 +221,67 @@ class Judge:
         """The check `results`. `gaps` are what the faults have left out. `asserts`: the program checks itself."""
         disturbed = [trial for trial in self.trials if trial.hits]
         if failed := list(self.failures()):
-            trial, finding = failed[0]
-            where = f"{trial.label or 'a run'}, after: {'; '.join(hit.text for hit in trial.hits[-5:])}"
-            count = [f"{len(failed):,} of {_runs(len(disturbed))} under faults failed"] * (len(failed) > 1)
-            return Check(RESULTS, "failed", finding.text, [where, *finding.details, *count])
-        parts = list(gaps)
-        if used := self.facts.of("checkpoints"):
-            parts.append(
-                f"calls that did not run because the checkpoint directory {listed(used)} had their results: test with "
-                "an empty one too"
-            )
-        if self.facts.callees("unwatched"):
-            parts.append("tasks that child processes of the program submit, which no fault is aimed at")
+            return _failed_check(failed, len(disturbed))
+        parts = [*gaps, *self._unchecked_calls()]
         if not disturbed:
             text = f"{NOT_CHECKED}no fault struck a run, so this proves nothing"
             return Check(RESULTS, "undecided", text, [NOT_CHECKED + part for part in parts])
         files = written.review(self.references, [(trial.label or "a run", trial.observation) for trial in disturbed])
-        parts += [*files.unchecked, *self._unchecked_logs(disturbed)]
-        parts += ["files whose names vary without faults"] * self._files_vary
-        parts += [f"in {name}, {x}" for name, each in self._expected.items() if name != LOG for x in each.unchecked]
+        parts += files.unchecked
+        parts += self._unchecked_output(disturbed)
         details = [NOT_CHECKED + part for part in parts]
         if doubt := files.doubt or self._doubt(disturbed):
             return Check(RESULTS, "undecided", NOT_CHECKED + doubt, details)
-        compared = [
-            f"{name} ({each.compared})"
-            for name, each in self._expected.items()
-            if each.compared and (name != LOG or (each.has_values and each.is_whole))
-        ]
-        compared += ["what tasks and actors print"] * self._by_prints + files.compared
+        compared = [*self._compared_output(), *files.compared]
         if not compared and not self._users_check and not asserts:
-            silent = not any(each.output.size_bytes or each.log.size_bytes or each.files for each in self.references)
-            why = (
-                "the program prints nothing" if silent else "nothing in the output is the same in all undisturbed runs"
+            return self._nothing_compared(len(disturbed), details)
+        evidence = self._evidence(compared, asserts)
+        return Check(RESULTS, "held", f"{_runs(len(disturbed))} under faults {evidence}", details)
+
+    def _unchecked_calls(self) -> Iterator[str]:
+        if used := self.facts.of("checkpoints"):
+            yield (
+                f"calls that did not run because the checkpoint directory {listed(used)} had their results: test with "
+                "an empty one too"
             )
-            ended = f"{_runs(len(disturbed))} under faults ended with exit code 0"
-            advice = "Print or assert the results, or name the files that hold them with --compare."
-            return Check(RESULTS, "undecided", f"{NOT_CHECKED}{why}; {ended}", [*details, advice])
+        if self.facts.callees("unwatched"):
+            yield "tasks that child processes of the program submit, which no fault is aimed at"
+
+    def _unchecked_output(self, disturbed: Sequence[Trial]) -> Iterator[str]:
+        yield from self._unchecked_prints(disturbed)
+        yield from self._unchecked_log(disturbed)
+        if self._files_vary:
+            yield "files whose names vary without faults"
+        for name, expected in self._expected.items():
+            if name != LOG:
+                yield from (f"in {name}, {part}" for part in expected.unchecked)
+
+    def _compared_output(self) -> Iterator[str]:
+        for name, expected in self._expected.items():
+            if expected.compared and (name != LOG or (expected.has_values and expected.is_whole)):
+                yield f"{name} ({expected.compared})"
+        if self._by_prints:
+            yield "what tasks and actors print"
+
+    def _nothing_compared(self, disturbed_count: int, details: list[str]) -> Check:
+        silent = not any(each.output.size_bytes or each.log.size_bytes or each.files for each in self.references)
+        why = "the program prints nothing" if silent else "nothing in the output is the same in all undisturbed runs"
+        ended = f"{_runs(disturbed_count)} under faults ended with exit code 0"
+        advice = "Print or assert the results, or name the files that hold them with --compare."
+        return Check(RESULTS, "undecided", f"{NOT_CHECKED}{why}; {ended}", [*details, advice])
+
+    def _evidence(self, compared: list[str], asserts: bool) -> str:
+        """Says what the runs under faults have passed or matched."""
         if len(compared) > 4:
-            compared[3:] = [f"{len(compared) - 3:,} more files"]
-        good = ["passed the check"] * self._users_check + ["passed the function's assertions"] * asserts
-        good += [f"matched {_runs(len(self.references))} without faults in {', '.join(compared)}"] * bool(compared)
-        return Check(RESULTS, "held", f"{_runs(len(disturbed))} under faults {' and '.join(good)}", details)
+            compared = [*compared[:3], f"{len(compared) - 3:,} more files"]
+        parts = []
+        if self._users_check:
+            parts.append("passed the check")
+        if asserts:
+            parts.append("passed the function's assertions")
+        if compared:
+            parts.append(f"matched {_runs(len(self.references))} without faults in {', '.join(compared)}")
+        return " and ".join(parts)
 
     def _doubt(self, disturbed: Sequence[Trial]) -> str:
         """A difference that fails nothing, and that only the user can judge."""
@@ -274,6 +298,15 @@ class Judge:
                     text = f"whether order matters. {name.capitalize()[0]}{name[1:]} had the same values"
                     return f"{text} in another order in {trial.label or 'a run'}"
         return ""
+
+
+def _failed_check(failed: Sequence[tuple[Trial, Finding]], disturbed_count: int) -> Check:
+    trial, finding = failed[0]
+    where = f"{trial.label or 'a run'}, after: {'; '.join(hit.text for hit in trial.hits[-5:])}"
+    details = [where, *finding.details]
+    if len(failed) > 1:
+        details.append(f"{len(failed):,} of {_runs(disturbed_count)} under faults failed")
+    return Check(RESULTS, "failed", finding.text, details)
 
 
 def _runs(count: int) -> str:

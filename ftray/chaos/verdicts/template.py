@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -76,6 +76,19 @@ class _Rules:
         self.counted: list[int] = []
         """Numbers of processes."""
         self.varying: list[int] = []
+        self._classify_columns(tables, duration_s)
+        self.joined = self._joined(tables)
+        """Sets of columns whose values stay together in their rows."""
+        self.pooled = [column for column in self.varying if not any("." in row.values[column] for row in self.rows)]
+        """Columns between which the same values move."""
+        if any(self._pool(table) != self._pool(self.rows) for table in tables[1:]):
+            self.pooled = []
+        self.varying = sorted(set(self.varying) - set(self.pooled))
+        self.cells = list(self._constant_cells(tables))
+        """Integers that are always there, in a column of varying floats."""
+
+    def _classify_columns(self, tables: Sequence[Table], duration_s: float) -> None:
+        """Puts each column into one of `exact`, `near`, `timings`, `counted` and `varying`."""
         around = self.rows[0].shape.split(HOLE)
         about_processes = is_about_processes(self.rows[0].shape)
         for column in range(len(around) - 1):
@@ -96,23 +109,17 @@ class _Rules:
                 self.near[column] = tolerance
             else:
                 (self.exact if same else self.varying).append(column)
-        self.joined = self._joined(tables)
-        """Sets of columns whose values stay together in their rows."""
-        self.pooled = [column for column in self.varying if not any("." in row.values[column] for row in self.rows)]
-        """Columns between which the same values move."""
-        if any(self._pool(table) != self._pool(self.rows) for table in tables[1:]):
-            self.pooled = []
-        self.varying = sorted(set(self.varying) - set(self.pooled))
-        self.cells = [
-            (column, row)
-            for column in self.varying
-            if 1 < len(self.rows) <= MIXED_ROWS_MAX
-            for index, row in enumerate(self.rows)
-            if "." not in row.values[column]
-            and any("." in other.values[column] for other in self.rows)
-            and all(table[index].values[column] == row.values[column] for table in tables)
-        ]
-        """Integers that are always there, in a column of varying floats."""
+
+    def _constant_cells(self, tables: Sequence[Table]) -> Iterator[tuple[int, Row]]:
+        if not 1 < len(self.rows) <= MIXED_ROWS_MAX:
+            return
+        for column in self.varying:
+            if not any("." in row.values[column] for row in self.rows):
+                continue
+            for index, row in enumerate(self.rows):
+                value = row.values[column]
+                if "." not in value and all(table[index].values[column] == value for table in tables):
+                    yield column, row
 
     @property
     def compares_values(self) -> bool:
@@ -239,42 +246,66 @@ class Template:
     def __init__(self, texts: Sequence[Sequence[str]], duration_s: float) -> None:
         self._levels: list[dict[str, _Rules]] = []
         """The rules by shape: first with words as part of the shape, then with words as values."""
-        rest = [[line for line in text if line.strip()] for text in texts]
         self._repeated: set[str] = set()
         """Shapes that are in all runs, but not equally often."""
+        rest = [[line for line in text if line.strip()] for text in texts]
         for words in (False, True):
-            runs = [tables_of(row_of(line, words) for line in text) for text in rest]
-            rules = {
-                shape: _Rules([run[shape] for run in runs], duration_s)
-                for shape, table in runs[0].items()
-                if all(len(run.get(shape, ())) == len(table) for run in runs)
-            }
-            self._levels.append(rules)
-            self._repeated |= {shape for shape in runs[0] if shape not in rules and all(shape in run for run in runs)}
-            rest = [[row.line for shape in run if shape not in rules for row in run[shape]] for run in runs]
+            rest = self._add_level(rest, words, duration_s)
         self._open = any(self._is_strange(line) for text in rest for line in text)
         """Whether lines come and go, so that a new one means nothing."""
-        every = [rules for level in self._levels for rules in level.values()]
-        self.varying = [line for text in rest for line in text[:1]][:1]
+        self.varying = next((text[:1] for text in rest if text), [])
         """An example of each kind of line with something that varies anyway, other than timings."""
-        self.varying += [_masked(rules.rows[0], rules.varying) for rules in every if rules.varying]
-        self.timings = [_masked(rules.rows[0], rules.timings) for rules in every if rules.timings]
-        self.processes = [_masked(rules.rows[0], rules.counted) for rules in every if rules.counted]
-        self._per_process = {words_of(rules.rows[0].line) for rules in every if rules.lists_processes}
+        self.timings: list[str] = []
+        self.processes: list[str] = []
+        self._per_process: set[frozenset[str]] = set()
+        every = [rules for level in self._levels for rules in level.values()]
+        for rules in every:
+            self._add_examples(rules)
         constant = sum(len(rules.rows) for rules in every if not rules.rows[0].values)
         valued = sum(len(rules.rows) for rules in every if rules.compares_values)
         self.has_values = bool(valued)
         self.compared = valued + constant if valued or not self.varying else 0
         """How many lines are compared. Headings alone do not count while values beside them vary."""
-        self._named = [
-            (pattern_of(shape, names), rules)
-            for shape, rules in islice((each for each in self._levels[0].items() if each[1].varying), NAMED_SHAPES_MAX)
-            if len(rules.rows[0].values) <= JOINED_MAX
-            and (names := [column for column in rules.varying if number_of(rules.rows[0].values[column]) is None])
-        ]
+        self._named = list(self._shapes_with_names())
         """The shapes with random names."""
+        self._usual_order = self._common_order(texts)
+
+    def _add_level(self, texts: Sequence[Sequence[str]], words: bool, duration_s: float) -> list[list[str]]:
+        """Learns the rules of the shapes that are equally frequent in all runs. Returns each run's other lines."""
+        runs = [tables_of(row_of(line, words) for line in text) for text in texts]
+        rules = {
+            shape: _Rules([run[shape] for run in runs], duration_s)
+            for shape, table in runs[0].items()
+            if all(len(run.get(shape, ())) == len(table) for run in runs)
+        }
+        self._levels.append(rules)
+        self._repeated |= {shape for shape in runs[0] if shape not in rules and all(shape in run for run in runs)}
+        return [[row.line for shape in run if shape not in rules for row in run[shape]] for run in runs]
+
+    def _add_examples(self, rules: _Rules) -> None:
+        """Records a shape's first line as an example of each kind of value in it that is not compared."""
+        row = rules.rows[0]
+        if rules.varying:
+            self.varying.append(_masked(row, rules.varying))
+        if rules.timings:
+            self.timings.append(_masked(row, rules.timings))
+        if rules.counted:
+            self.processes.append(_masked(row, rules.counted))
+        if rules.lists_processes:
+            self._per_process.add(words_of(row.line))
+
+    def _shapes_with_names(self) -> Iterator[tuple[re.Pattern[str], _Rules]]:
+        varying = ((shape, rules) for shape, rules in self._levels[0].items() if rules.varying)
+        for shape, rules in islice(varying, NAMED_SHAPES_MAX):
+            values = rules.rows[0].values
+            if len(values) <= JOINED_MAX:
+                if names := [column for column in rules.varying if number_of(values[column]) is None]:
+                    yield pattern_of(shape, names), rules
+
+    def _common_order(self, texts: Sequence[Sequence[str]]) -> list[object] | None:
+        """The order of the lines, if it is the same in all undisturbed runs."""
         orders = [self._order(self._assigned(text)[0]) for text in texts]
-        self._usual_order = orders[0] if all(order == orders[0] for order in orders) else None
+        return orders[0] if all(order == orders[0] for order in orders) else None
 
     @property
     def order_varies(self) -> bool:

@@ -57,35 +57,51 @@ def fuse(graph: dict[Key, Node], wanted: Collection[Key], kinds: Mapping[Key, in
     except CycleError:
         return  # `order_of` reports it
     inner = {key for key in kinds if all(kinds.get(each) == kinds[key] for each in readers[key])}.difference(wanted)
-    cut = {key: readers[key] for key in inner if _is_only_cut(graph, readers[key])}
+    cut = _cut_results(graph, readers, inner)
     pieces = {piece for each in cut.values() for piece in each}
-    cut = {key: each for key, each in cut.items() if key not in pieces}
-    pieces = {piece for each in cut.values() for piece in each}
-    widths = Counter(map(_layer, kinds))
-    inputs = {key: Counter(_layer(need) for need in graph[key].needs if _is_computed(graph[need])) for key in kinds}
-
-    def loses_nothing(key: Any, reader: Any) -> bool:
-        if len(readers[key]) == 1 == inputs[reader].total():
-            return True
-        return key[1:] == reader[1:] and inputs[reader][key[0]] == 1 and widths[key[0]] >= cpus
-
-    last_of: dict[Key, Key] = {}
-    for key in reversed(order):
-        if key in inner and key not in cut and key not in pieces:
-            lasts = {last_of.get(reader, reader) for reader in readers[key]}
-            if len(lasts) == 1 and all(loses_nothing(key, reader) for reader in readers[key]):
-                (last_of[key],) = lasts
+    joinable = inner.difference(cut, pieces)
+    last_of = _join_readers(graph, readers, [key for key in order if key in joinable], kinds, cpus)
     members: dict[Key, list[Key]] = {key: [] for key in cut}
     for key in order:
         if key in last_of:
             members.setdefault(last_of[key], []).append(key)
     for last, earlier in members.items():
-        own_pieces = tuple(cut.get(last, ()))
-        steps = [Step(key, (node := graph.pop(key)).run, node.needs) for key in (*earlier, last, *own_pieces)]
-        made = {step.key for step in steps}
-        needs = tuple(dict.fromkeys(need for step in steps for need in step.needs if need not in made))
-        graph[last] = Node(needs, Fused(steps, own_pieces))
-        graph.update((key, Node((last,), is_piece=True)) for key in own_pieces)
+        _replace_with_fused(graph, earlier, last, tuple(cut.get(last, ())))
+
+
+def _cut_results(graph: dict[Key, Node], readers: Mapping[Key, list[Key]], inner: set[Key]) -> dict[Key, list[Key]]:
+    """The tasks whose result is only cut into pieces, with the tasks that cut it. A piece is not cut again."""
+    cut = {key: readers[key] for key in inner if _is_only_cut(graph, readers[key])}
+    pieces = {piece for each in cut.values() for piece in each}
+    return {key: each for key, each in cut.items() if key not in pieces}
+
+
+def _join_readers(
+    graph: dict[Key, Node], readers: Mapping[Key, list[Key]], joinable: list[Key], kinds: Mapping[Key, int], cpus: float
+) -> dict[Key, Key]:
+    """Maps each task that joins its readers to the last task of its fused group. `joinable` is in topological order."""
+    widths = Counter(map(_layer, kinds))
+    inputs = {key: Counter(_layer(need) for need in graph[key].needs if _is_computed(graph[need])) for key in kinds}
+
+    def keeps_parallelism(key: Any, reader: Any) -> bool:
+        if len(readers[key]) == 1 == inputs[reader].total():
+            return True
+        return key[1:] == reader[1:] and inputs[reader][key[0]] == 1 and widths[key[0]] >= cpus
+
+    last_of: dict[Key, Key] = {}
+    for key in reversed(joinable):
+        lasts = {last_of.get(reader, reader) for reader in readers[key]}
+        if len(lasts) == 1 and all(keeps_parallelism(key, reader) for reader in readers[key]):
+            (last_of[key],) = lasts
+    return last_of
+
+
+def _replace_with_fused(graph: dict[Key, Node], earlier: list[Key], last: Key, pieces: tuple[Key, ...]) -> None:
+    steps = [Step(key, (node := graph.pop(key)).run, node.needs) for key in (*earlier, last, *pieces)]
+    made = {step.key for step in steps}
+    needs = tuple(dict.fromkeys(need for step in steps for need in step.needs if need not in made))
+    graph[last] = Node(needs, Fused(steps, pieces))
+    graph.update((key, Node((last,), is_piece=True)) for key in pieces)
 
 
 def may_fuse(key: Key, node: Node) -> bool:

@@ -68,6 +68,12 @@ def _reroute(graph: dict[Key, Node], store: Key, users: list[Key]) -> bool:
     del graph[store]
     for key in users:
         graph[key].needs = tuple(need for need in graph[key].needs if need != store)
+    _connect(graph, store, writers, readers)
+    return True
+
+
+def _connect(graph: dict[Key, Node], store: Key, writers: list[Key], readers: dict[Key, list[int]]) -> None:
+    """Passes the writers' shards to the readers of their partitions, directly or through an intermediate stage."""
     partitions = sorted({partition for each in readers.values() for partition in each})
     small = len(writers) * len(partitions) <= DIRECT_SHARDS_MAX or len(partitions) <= DIRECT_PARTITIONS_MAX
     # A task that both writes and reads would depend on itself through an intermediate stage.
@@ -77,7 +83,6 @@ def _reroute(graph: dict[Key, Node], store: Key, users: list[Key]) -> bool:
         _access(graph[key], store).inputs = [
             shard for partition in dict.fromkeys(read) for shard in shards[partition] if shard.task != key
         ]
-    return True
 
 
 def _input_order(key: Key) -> int:

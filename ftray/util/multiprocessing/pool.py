@@ -80,15 +80,7 @@ class Pool:
         ftray_address: str | None = None,
     ) -> None:
         self._state = CLOSE  # until there is something to shut down
-        if processes is not None:
-            if isinstance(processes, bool) or not isinstance(processes, int):
-                raise TypeError(f"processes must be a whole number, not {processes!r}")
-            if processes < 1:
-                raise ValueError(f"Number of processes must be at least 1, not {processes}")
-        if maxtasksperchild is not None and (
-            isinstance(maxtasksperchild, bool) or not isinstance(maxtasksperchild, int) or maxtasksperchild < 1
-        ):
-            raise ValueError(f"maxtasksperchild must be a positive int or None, not {maxtasksperchild!r}")
+        _check_counts(processes, maxtasksperchild)
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         if ray_remote_args is not None and not isinstance(ray_remote_args, dict):
@@ -98,9 +90,8 @@ class Pool:
         if context is not None:
             log.info("a pool's `context` argument has no effect: the cluster starts its workers")
         _begin_session(ftray_address or ray_address, processes)
-        if processes is None:  # The autoscaler launches nothing for actors that reserve no CPUs.
-            reserves = (ray_remote_args or {}).get("num_cpus")
-            processes = max(1, int(reachable_cpus() if reserves else cluster_resources().get("CPU", 1)))
+        if processes is None:
+            processes = _default_processes(ray_remote_args or {})
         setup = None if initializer is None else dump_inband((initializer, tuple(initargs or ())))
         self._processes = processes
         options: dict[str, Any] = {"num_cpus": 0, **(ray_remote_args or {})}
@@ -292,6 +283,24 @@ class Pool:
     def _pool(self) -> list[int]:
         """One number per worker, for programs that read its length."""
         return list(self._engine.scheduler.workers)
+
+
+def _check_counts(processes: object, maxtasksperchild: object) -> None:
+    if processes is not None:
+        if isinstance(processes, bool) or not isinstance(processes, int):
+            raise TypeError(f"processes must be a whole number, not {processes!r}")
+        if processes < 1:
+            raise ValueError(f"Number of processes must be at least 1, not {processes}")
+    if maxtasksperchild is not None and (
+        isinstance(maxtasksperchild, bool) or not isinstance(maxtasksperchild, int) or maxtasksperchild < 1
+    ):
+        raise ValueError(f"maxtasksperchild must be a positive int or None, not {maxtasksperchild!r}")
+
+
+def _default_processes(actor_options: dict[str, Any]) -> int:
+    # The autoscaler launches nothing for actors that reserve no CPUs.
+    cpus = reachable_cpus() if actor_options.get("num_cpus") else cluster_resources().get("CPU", 1)
+    return max(1, int(cpus))
 
 
 def _begin_session(address: str | None, processes: int | None) -> None:

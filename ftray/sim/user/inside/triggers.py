@@ -125,21 +125,20 @@ class FaultTriggers:
                 return
             fault = replace(fault, kind=Kind.KILL_WORKER)
         victims = [process] if fault.kind.target == "worker" else [x for each in hosts for x in each.workers()]
-        if fault.kind == Kind.KILL_WORKER and (objection := next(self._objections(victims, None), "")):
-            self.spared[objection] = None
+        if fault.kind == Kind.KILL_WORKER and not self._may_kill(process):
             return
-        if fault.kind == Kind.KILL_WORKER and self._is_last_keeper(process):
-            return
-        node = "the driver's node" if host is None else host.name.replace("node", "node ")
-        if fault.kind.takes_group and len(hosts) > 1:
-            node = f"{len(hosts)} of {len(self._cluster.nodes)} spot nodes at once"
-        happening = WHAT_HAPPENS[fault.kind].format(node=node, seconds=fault.duration_ms / 1000.0)
-        text = f"{happening} {self._when(fault, call, what)}"
+        text = f"{self._describe(fault, host, hosts)} {self._when(fault, call, what)}"
         halfway = fault.moment in ("write", "yield", "during") and not call.ran
         hit = Hit(text, self._callees(call, victims), fault.kind.target != "worker", halfway)
         self.fired.append(_Fired(fault, hit, call, victims))
         self.last_ms = self._sim.now_ms
         self._sim.note(f"FAULT {fault.number}: {text}")
+        self._inject(fault, other, process, host, hosts, victims)
+
+    def _inject(
+        self, fault: Trigger, other: int, process: Process, host: Host | None, hosts: list[Host], victims: list[Process]
+    ) -> None:
+        """Carries out a fault that has been recorded, and notes until when the cluster may take to recover."""
         if fault.kind == Kind.FREEZE_WORKER:  # Not through the injector, so that the clock may jump during a long one.
             process.freeze()
             self._sim.later(fault.duration_ms, process.thaw)
@@ -152,10 +151,23 @@ class FaultTriggers:
         self._deaths.update(state.actor_id for x in victims if (state := self.calls.workers.get(x)))
         injected = Fault(fault.kind, other=other, duration_ms=fault.duration_ms)
         self._injector.apply_to(injected, host or self._cluster.home, process)
-        if fault.kind.action == "kill" and hit.node:
+        if fault.kind.action == "kill" and fault.kind.target != "worker":
             # At once: a worker would outlive its raylet for long enough to reply.
             for each in [x for lost in hosts for x in lost.machine.alive()]:
                 each.send_signal(SIGKILL)
+
+    def _describe(self, fault: Trigger, host: Host | None, hosts: list[Host]) -> str:
+        node = "the driver's node" if host is None else host.name.replace("node", "node ")
+        if fault.kind.takes_group and len(hosts) > 1:
+            node = f"{len(hosts)} of {len(self._cluster.nodes)} spot nodes at once"
+        return WHAT_HAPPENS[fault.kind].format(node=node, seconds=fault.duration_ms / 1000.0)
+
+    def _may_kill(self, worker: Process) -> bool:
+        """Whether the program must survive this worker's death. Records the retry limit that spares the worker."""
+        if objection := next(self._objections([worker], None), ""):
+            self.spared[objection] = None
+            return False
+        return not self._is_last_keeper(worker)
 
     def _may_lose(self, hosts: Sequence[Host], kind: Kind) -> bool:
         if not hosts or self._sim.now_ms < (self._audible_ms if kind.takes_group else self.recovered_ms):
@@ -183,6 +195,16 @@ class FaultTriggers:
 
     def _objections(self, victims: Sequence[Process], host: Host | None) -> Iterator[str]:
         """Why these workers must not die now. With them, `host` would lose its stored results."""
+        yield from self._exhausted_actors(victims)
+        yield from self._exhausted_tasks(victims)
+        if host is not None:
+            for call in self.calls.by_id.values():
+                ran_there = call.process is not None and call.process.machine is host.machine
+                if ran_there and not call.actor and 0 <= call.retries < call.runs:
+                    yield _limit(call)
+
+    def _exhausted_actors(self, victims: Sequence[Process]) -> Iterator[str]:
+        """The limits that the actors in these workers have used up."""
         for process in victims:
             state = self.calls.workers.get(process)
             if state is not None and (actor := state.creation) is not None:
@@ -190,6 +212,9 @@ class FaultTriggers:
                     yield f"`{actor.class_name}` once its max_restarts={actor.max_restarts} was used up"
                 if 0 < actor.max_task_retries <= self._deaths[state.actor_id]:
                     yield f"`{actor.class_name}` once its max_task_retries={actor.max_task_retries} was used up"
+
+    def _exhausted_tasks(self, victims: Sequence[Process]) -> Iterator[str]:
+        """The limits of the running tasks without retries that these workers execute or own."""
         cores = dict(self._cluster.cores())
         workers = {cores[each].runtime.worker_id for each in victims if each in cores}
         for process, core in cores.items():
@@ -198,10 +223,6 @@ class FaultTriggers:
             ]
             for task in (task for lease in leases for task in lease.inflight.values()):
                 if not task.retries_left and (call := self.calls.by_id.get(task.task_id)) is not None:
-                    yield _limit(call)
-        for call in self.calls.by_id.values() if host is not None else ():
-            if not call.actor and 0 <= call.retries < call.runs and call.process is not None:
-                if host is not None and call.process.machine is host.machine:
                     yield _limit(call)
 
     def _callees(self, aimed: Call, victims: Sequence[Process]) -> tuple[Callee, ...]:

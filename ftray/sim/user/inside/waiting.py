@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import FrameType
 from typing import Any
 
@@ -34,20 +34,27 @@ def frames_from(frame: FrameType | None) -> list[FrameType]:
 def deadlines_ms(cluster: SimCluster, calls: Calls, driver: Process) -> list[float]:
     """When the sleeps and timeouts of the program end."""
     sim = cluster.sim
-    timers = {event: when_ms for when_ms, _, event in sim._heap if event.fn is not None}
+    timers: dict[object, float] = {event: when_ms for when_ms, _, event in sim._heap if event.fn is not None}
     deadlines = []
     for process in (each for each in (driver, *calls.workers) if each.alive and not each.stops):
         deadlines += [call.started_ms + call.timeout_s * 1000.0 for call in calls.running_in(process) if call.timeout_s]
         for thread in (each for each in process.threads if not each.handle.name.startswith("ftray-loop")):
-            stack = frames_from(thread.greenlet.gr_frame)
-            frames = [x for x in stack if not x.f_globals.get("__name__", "").startswith("ftray.sim.kernel")]
-            if waits := [each.f_locals.get("deadline") for each in frames if each.f_code is block.__code__]:
-                if waits[0] is not None:
-                    deadlines.append(waits[0] * 1000.0 - process.machine.clock_offset_ms)
-            elif thread._timeout in timers and frames:
-                if not frames[0].f_globals.get("__name__", "").startswith(_RUNTIME):
-                    deadlines.append(timers[thread._timeout])
+            deadline_ms = _deadline_ms(process, frames_from(thread.greenlet.gr_frame), timers.get(thread._timeout))
+            if deadline_ms is not None:
+                deadlines.append(deadline_ms)
     return deadlines
+
+
+def _deadline_ms(process: Process, stack: Iterable[FrameType], timer_ms: float | None) -> float | None:
+    """When a thread's wait ends: the timeout of its call to ftray, or else its timer if user code has set that."""
+    frames = [x for x in stack if not x.f_globals.get("__name__", "").startswith("ftray.sim.kernel")]
+    for frame in frames:
+        if frame.f_code is block.__code__:
+            deadline_s = frame.f_locals.get("deadline")
+            return None if deadline_s is None else deadline_s * 1000.0 - process.machine.clock_offset_ms
+    if frames and not frames[0].f_globals.get("__name__", "").startswith(_RUNTIME):
+        return timer_ms
+    return None
 
 
 def stack_lines(frames: list[FrameType]) -> list[str]:
@@ -58,15 +65,8 @@ def stack_lines(frames: list[FrameType]) -> list[str]:
 
 def describe_hang(cluster: SimCluster, calls: Calls, driver: Process) -> list[str]:
     """What the driver waits for, and then the stacks of user code."""
-    cores = dict(cluster.cores())
-    waits: dict[Process, list[str]] = {}
-    for process, core in cores.items():
-        pending = [key for key, x in core.runtime.entries.items() if x.state is PENDING]
-        awaited = [key for key in pending if core.runtime.entries[key].waiters] or pending
-        waits[process] = list(dict.fromkeys(core.objects.describe(key) for key in awaited[:100]))[:WAITS_MAX]
-    own = [each for each in frames_from(driver.main_thread.greenlet.gr_frame) if is_users(each.f_code.co_filename)]
-    place = f" at {own[0].f_code.co_filename.rpartition('/')[2]}:{own[0].f_lineno}" if own else ""
-    lines = [f"the driver waits{place}" + (f" for {'; '.join(waits[driver])}" if waits.get(driver) else "")]
+    waits = _awaited_objects(cluster)
+    lines = [f"the driver waits{_place_of(driver)}" + (f" for {'; '.join(waits[driver])}" if waits.get(driver) else "")]
     stacks: dict[tuple[str, ...], list[str]] = {}
     for process in (each for each in (driver, *calls.workers) if each.alive):
         names = ", ".join(dict.fromkeys(f"`{each.name}`" for each in calls.running_in(process)))
@@ -79,6 +79,22 @@ def describe_hang(cluster: SimCluster, calls: Calls, driver: Process) -> list[st
     for stack_text, titles in list(stacks.items())[:STACKS_MAX]:
         lines += [titles[0] + (f", and {len(titles) - 1} more alike:" if len(titles) > 1 else ":"), *stack_text]
     return lines
+
+
+def _awaited_objects(cluster: SimCluster) -> dict[Process, list[str]]:
+    """Describes the objects for which each process is blocked, or else its pending objects."""
+    waits: dict[Process, list[str]] = {}
+    for process, core in cluster.cores():
+        pending = [key for key, x in core.runtime.entries.items() if x.state is PENDING]
+        awaited = [key for key in pending if core.runtime.entries[key].waiters] or pending
+        waits[process] = list(dict.fromkeys(core.objects.describe(key) for key in awaited[:100]))[:WAITS_MAX]
+    return waits
+
+
+def _place_of(driver: Process) -> str:
+    """The innermost line of user code in the driver's main thread, as " at FILE:LINE", or an empty string."""
+    own = [each for each in frames_from(driver.main_thread.greenlet.gr_frame) if is_users(each.f_code.co_filename)]
+    return f" at {own[0].f_code.co_filename.rpartition('/')[2]}:{own[0].f_lineno}" if own else ""
 
 
 def _threads_and_coroutines(process: Process) -> Iterator[list[FrameType]]:
