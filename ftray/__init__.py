@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 VERSION = "0.3.0"
 __version__ = VERSION
-"""Under the alias of `ftray.compat` this is Ray's version, so ftray itself reads `VERSION`."""
+"""The version for users. Under the alias of `ftray.compat` this is Ray's version, so ftray itself reads `VERSION`."""
 
 SCRIPT_MODE, WORKER_MODE, LOCAL_MODE = 0, 1, 2
 """Ray's numbers for a driver, a worker and a driver in local mode."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ftray.api.actor import ActorClass, ActorHandle, ActorMethod, exit_actor, method
 
 ActorProxy = ActorHandle
-"""In annotations: `ActorProxy[Class]`."""
+"""Ray's name for a handle in annotations: `ActorProxy[Class]`."""
 
 ActorClassInheritanceException = TypeError
 """Ray's name for the error of inheriting from a remote class."""

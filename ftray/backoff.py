@@ -7,7 +7,7 @@ from __future__ import annotations
 
 
 class Backoff:
-    """From `first` to at most `longest`, in the unit that ends the constant's name."""
+    """Pauses that grow from `first` to at most `longest`, in the unit that ends the constant's name."""
 
     __slots__ = ("factor", "first", "longest")
 

@@ -198,7 +198,7 @@ class Cluster:
         self.nodes: list[NodeProcess] = []
         """The non-head nodes."""
         self.heads: list[NodeProcess | None] = [None] * heads
-        """By index; None while that head is down."""
+        """The heads by index. An entry is None while that head is down."""
         self.endpoints = [f"tcp:{self.host_of(f'head {i}')}:{port}" for i, port in enumerate(free_ports(heads))]
         self._closed = False
         try:

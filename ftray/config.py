@@ -19,7 +19,7 @@ NODE_SETTINGS = {
     "FTRAY_" + name.upper(): name
     for name in ("held_state_memory_bytes", "spill_bytes_max", "spill_free_percent", "stop_drain_ms")
 }
-"""By variable, the settings that describe a machine. A joining node's own value replaces the cluster's."""
+"""The settings that describe a machine, by their variable. A joining node's own value replaces the cluster's."""
 MEMORY_LIMIT_BYTES_MIN = 256 << 20
 _POSITIVE = frozenset(
     ("lease_want_max", "pipeline_depth_max", "pipeline_work_ms", "recall_after_ms", "protected_bytes_per_s")
@@ -112,8 +112,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_timeout_ms: int = 10_000
     """A node without a heartbeat for this long is declared dead."""
     heartbeat_timeout_protected_ms: int = 60_000
-    """The same for a node that hosts a driver or an actor that cannot restart. If only `heartbeat_timeout_ms` is set,
-    it is used for both."""
+    """A node that hosts a driver, or an actor that cannot restart, is declared dead after this long without a
+    heartbeat. If only `heartbeat_timeout_ms` is set, it is used for both."""
     node_neighbours: int = 2
     """An idle node stays linked with this many others on each side, in the order of their ids."""
     node_link_linger_ms: int = 2_000
@@ -254,7 +254,7 @@ def settings_of_cluster(stored: Mapping[str, object]) -> dict[str, object]:
 
 
 def own_settings(environ: Mapping[str, str]) -> dict[str, object]:
-    """Those of `NODE_SETTINGS` that the variables set. Raises ValueError."""
+    """The settings of `NODE_SETTINGS` that the variables set. Raises ValueError."""
     config = config_from(environ)
     return {name: getattr(config, name) for variable, name in NODE_SETTINGS.items() if variable in environ}
 

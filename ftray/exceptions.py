@@ -182,7 +182,7 @@ class UserCodeException(FtrayError):
     `retry_exceptions` then also applies to that cause."""
 
     def __init__(self, message: str = "", *details: Any, error_message: str | None = None, **fields: Any) -> None:
-        """Also takes the arguments of `TaskError`, whose alias this name was in an earlier release."""
+        """Takes a message, or the arguments of `TaskError`, whose alias this name was in an earlier release."""
         super().__init__(message, error_message=error_message)
         if details or fields:
             error = TaskError(fields.pop("function_name", message), *details, **fields)
@@ -237,7 +237,8 @@ class TaskError(UserCodeException):
         return fields
 
     def as_instance_of_cause(self) -> TaskError:
-        """The same error as an instance of the cause's type too, so that `except ValueError` catches it; or `self`.
+        """Returns this error as an instance of the cause's type too, so that `except ValueError` catches it. Returns
+        `self` if that is not possible.
 
         It is `self` when there is no cause, or its type can't be mixed in: types that can't be subclassed, and
         control-flow exceptions (`SystemExit`, `KeyboardInterrupt`, `StopIteration`, cancellation), which
@@ -783,7 +784,8 @@ def did_you_mean(name: str, known: Iterable[str], otherwise: str) -> str:
 
 UsageTypeError = also(TypeError, ValueError)
 UsageValueError = also(ValueError, TypeError)
-"""For invalid arguments and options: Ray and ftray often differ in which of the two a mistake is."""
+"""The error for invalid arguments and options. It has both types, because Ray and ftray often differ in which of the
+two a mistake is."""
 
 
 # --- Ray aliases ----------------------------------------------------------------------------------------------------

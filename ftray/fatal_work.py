@@ -34,9 +34,9 @@ NEWS_EARLY_MS = 2_000.0
 NEWS_LATE_MS = 70_000.0
 """How long before and after the loss of an attempt its node may be declared dead."""
 OTHER_DEATHS_SHARE = 0.25
-"""So many other deaths for each loss are no doubt yet."""
+"""How many unrelated node deaths for each loss are tolerated before they cast doubt on the evidence."""
 SERIES_MIN = 3
-"""So many losses in a row at similar times explain the deaths of their nodes."""
+"""The number of consecutive losses at similar times that explain the deaths of their nodes."""
 PAUSE_MAX_MS = 60_000.0
 PAUSE_SPREAD_MS = 2_000.0
 DEATHS_KEPT = 1_000
@@ -55,7 +55,7 @@ class Losses(Struct):
 
     attempts: list[Loss] = []
     saved_digest: int | None = None
-    """Of its latest progress. 0 is unknown, and differs from all."""
+    """The digest of the latest saved progress. 0 is unknown, and differs from all."""
     lost_digest: int | None = None
     """`saved_digest` at the last loss."""
 
@@ -94,7 +94,7 @@ class NodeDeaths:
                 del self._explained[next(iter(self._explained))]
 
     def time_of_death(self, loss: Loss) -> float | None:
-        """None if its node is not known to be dead."""
+        """When the node of a lost attempt died; None if it is not known to be dead."""
         death = self._death_of(loss)
         return None if death is None else death.at_ms
 

@@ -50,7 +50,7 @@ class Stall:
         self._expected_ms = 0.0
 
     def on_progress(self) -> None:
-        """Also call it while nothing is held."""
+        """Restarts the stall's timer. Also call it while nothing is held."""
         self._since_ms = None
 
     def expect(self, duration_ms: float) -> None:

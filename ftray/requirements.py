@@ -60,7 +60,7 @@ class Option(NamedTuple):
     value: str | None = None
 
     def line(self) -> str:
-        """As a line of a requirements file."""
+        """The option as a line of a requirements file."""
         if self.value is None:
             return self.name
         quote = "'" if '"' in self.value else '"' if re.search(r"[\s']|^$", self.value) else ""

@@ -47,7 +47,7 @@ SETUP = "the set-up of its runtime environment"
 """The `DeathCauseRecord.what` of an actor whose environment setup failed. Other releases compare its spelling."""
 
 PRELOAD_VARIABLE = "FTRAY_PRELOAD_LIBRARIES"
-"""With "0" in `env_vars`, the workers of that environment are not preloaded."""
+"""The variable that turns preloading off. With "0" in `env_vars`, the workers of that environment are not preloaded."""
 
 PRELOAD_MAX, MODULE_NAME_BYTES_MAX = 200, 200
 """The most modules that `preload` names, and that a library server is asked for; and the longest name."""
@@ -156,7 +156,7 @@ class RuntimeEnv(dict[str, Any]):
 
     @property
     def has_settings(self) -> bool:
-        """Whether it needs any setup in a worker."""
+        """Whether the environment needs any setup in a worker."""
         return any(self.get(name) for name in FIELDS if name not in ("config", "excludes"))
 
     @property
@@ -212,7 +212,7 @@ class RuntimeEnv(dict[str, Any]):
         return self.get("working_dir")
 
     def py_modules_uris(self) -> list[Any]:
-        """The same as `py_modules`."""
+        """Returns `py_modules`, under another of Ray's names."""
         return self.py_modules()
 
     def set(self, name: str, value: Any) -> None:

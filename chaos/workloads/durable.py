@@ -86,7 +86,7 @@ def call_queue(queue: Queue, trace: str, name: str, action: str, arguments: tupl
 
 @ftray.remote(max_retries=0, num_cpus=0, scheduling_strategy="SPREAD")
 def relay(caller: Caller, name: str, action: str, arguments: tuple[Any, ...]) -> Value:
-    """It is not retried, because its retry would be a new call."""
+    """Calls the shared actor from a task. The task is not retried, because its retry would be a new call."""
     return caller(name, action, arguments)
 
 

@@ -30,13 +30,13 @@ SIZES = (100, 500_000)
 
 
 def value(name: str, size_bytes: int = SIZES[-1]) -> bytes:
-    """The same bytes for the same name."""
+    """Returns bytes that depend only on the name and the size."""
     return random.Random(name).randbytes(size_bytes)
 
 
 @ftray.remote(num_cpus=0)
 class Keeper:
-    """Counts its calls, and owns objects."""
+    """An actor that counts its calls and owns objects."""
 
     def __init__(self, trace: str, name: str) -> None:
         with traced(trace, f"{name}/constructor"):

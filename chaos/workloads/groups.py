@@ -16,7 +16,7 @@ from ftray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 BUNDLES = 3
 CPUS = 0.05
-"""Per task or actor; a bundle fits two."""
+"""The CPUs of each task or actor. A bundle fits two of them."""
 TASKS = 18
 WORK_S = 0.1
 

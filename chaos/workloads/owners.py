@@ -25,7 +25,7 @@ LARGE_BYTES = 200_000
 
 
 def value(name: str, step: int, index: int) -> bytes:
-    """The same bytes whenever it is asked for."""
+    """Returns bytes that depend only on the arguments."""
     return random.Random(f"{name}/{step}/{index}").randbytes(LARGE_BYTES if index % 2 else SMALL_BYTES)
 
 
@@ -38,7 +38,7 @@ class Keeper:
             self.name = name
 
     def keep(self, step: int) -> tuple[int, list[Any]]:
-        """Returns its pid and new references."""
+        """Returns this actor's pid and references to new objects."""
         return os.getpid(), [ftray.put(value(self.name, step, index)) for index in range(KEPT)]
 
     def process(self) -> int:

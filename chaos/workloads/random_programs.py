@@ -27,7 +27,7 @@ from ftray.config import Config
 from ftray.worker.core import get_core
 
 AFTERMATH_MS = 500.0
-"""For so long after a fault is over, a driver may still hold a lease on what it killed."""
+"""How long after the end of a fault a driver may still hold a lease on a worker that the fault killed."""
 PAUSE_S = 0.05
 """A program stays at each of its pauses for so long, which makes faults likelier there."""
 CALLS = 30

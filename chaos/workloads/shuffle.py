@@ -20,7 +20,7 @@ WORK_S = 0.1
 
 
 def piece(seed: str, part: int, index: int) -> bytes:
-    """The same bytes whenever it is asked for."""
+    """Returns bytes that depend only on the arguments."""
     return random.Random(f"{seed}/{part}/{index}").randbytes(PIECE_BYTES)
 
 

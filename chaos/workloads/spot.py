@@ -33,7 +33,7 @@ def iterate(trace: str, name: str, *inputs: bytes) -> bytes:
 
 @ftray.remote(max_retries=-1, num_cpus=0.5)
 def put_values(name: str) -> list[Any]:
-    """Its worker owns the objects, which have no lineage."""
+    """Puts objects from a task, so that its worker owns them and they have no lineage."""
     return [ftray.put(value(f"{name}/escaped")), ftray.put(value(f"{name}/copied"), copies=2)]
 
 
@@ -52,7 +52,7 @@ def count_up(trace: str, name: str, path: str) -> tuple[int, int]:
 
 @ftray.remote(durable=True, max_restarts=-1, num_cpus=0.01)
 class Counter:
-    """It asks for a part of a CPU, because only spot nodes have one."""
+    """A counter that asks for a part of a CPU, because only spot nodes have one."""
 
     def __init__(self) -> None:
         self.count = 0

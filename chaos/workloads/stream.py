@@ -22,7 +22,7 @@ LARGE_BYTES = 200_000
 
 
 def item(name: str, index: int) -> bytes:
-    """The same bytes whenever it is asked for."""
+    """Returns bytes that depend only on the arguments."""
     return random.Random(f"{name}/{index}").randbytes(SMALL_BYTES if index % 3 else LARGE_BYTES)
 
 

@@ -53,7 +53,7 @@ ABSENT_NAMES = {
     "ftray.experimental.set_resource": "a node's resources are fixed at its start; reserve some in a placement group",
     "ftray.util.get_node_instance_id": "give nodes `labels`, and read them with `get_node_labels()` of the context",
 }
-"""The same for functions and classes."""
+"""Ray's functions and classes that ftray lacks, each with advice on what to use instead."""
 
 
 def find(name: str) -> None:

@@ -30,7 +30,8 @@ from ftray.worker.objects.refs import check_current
 
 POLL_S = 0.005
 CODE_FIELDS = ("working_dir", "py_modules")
-"""Of a runtime environment. New code never inherits them: it would import the old modules."""
+"""The fields of a runtime environment that carry code. New code never inherits them: it would import the old
+modules."""
 
 
 def restart_actor(actor: ActorHandle, cls: ActorClass[Any, Any] | type | None = None) -> ActorHandle:
@@ -114,7 +115,8 @@ def _new_code(
 
 
 def _environment(core: Core, old: str, own: Mapping[str, Any] | None) -> str:
-    """That of a new actor. Unless the class has its own, the old packages and variables stay beneath it."""
+    """The runtime environment of an actor that restarts with new code. Unless the class has its own, the old packages
+    and variables stay beneath it."""
     new = environment_of(core, own)
     if own is not None:
         return new

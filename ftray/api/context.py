@@ -49,7 +49,7 @@ class DrainNotice(NamedTuple):
 
     reason: str
     seconds_left: float
-    """Until running tasks, and actors that cannot move, are ended; infinite if there is no deadline."""
+    """The seconds until running tasks, and actors that cannot move, are ended; infinite if there is no deadline."""
 
 
 class RuntimeContext:

@@ -111,7 +111,8 @@ class ObjectRefGenerator(Generic[R]):
         return self
 
     async def __anext__(self) -> ObjectRef[R]:
-        """Like `__next__`, without blocking the event loop. Raises StopAsyncIteration at the end, ForeignRefError."""
+        """Returns the next reference like `__next__`, without blocking the event loop. Raises StopAsyncIteration at the
+        end, ForeignRefError."""
         core = self._core
         while True:
             ref, head_id, waiter = core.streams.step(self._record, AsyncWaiter)

@@ -54,7 +54,7 @@ class JobConfig:
 
     @classmethod
     def from_json(cls, job_config_json: Mapping[str, Any]) -> JobConfig:
-        """From a dict of the constructor's arguments. Other keys are ignored."""
+        """Builds a `JobConfig` from a dict of the constructor's arguments. Other keys are ignored."""
         names = (
             "jvm_options",
             "code_search_path",
@@ -70,17 +70,18 @@ class JobConfig:
         self.metadata[key] = value
 
     def set_py_logging_config(self, logging_config: Any = None) -> None:
-        """As `init(logging_config=...)`."""
+        """Sets the logging configuration, as `init(logging_config=...)` does."""
         self.py_logging_config = logging_config
 
     def set_ray_namespace(self, ray_namespace: str | None) -> None:
-        """As `init(namespace=...)`."""
+        """Sets the namespace, as `init(namespace=...)` does."""
         if ray_namespace is not None and not isinstance(ray_namespace, str):
             raise UsageTypeError(f"ray_namespace must be a string, not {ray_namespace!r:.80}")
         self.ray_namespace = ray_namespace
 
     def set_runtime_env(self, runtime_env: Mapping[str, Any] | None, validate: bool = False) -> None:
-        """As `init(runtime_env=...)`. The environment is always validated, whatever `validate` is."""
+        """Sets the runtime environment, as `init(runtime_env=...)` does. The environment is always validated, whatever
+        `validate` is."""
         RuntimeEnv.of({} if runtime_env is None else runtime_env)
         self.runtime_env = dict(runtime_env or {})
 

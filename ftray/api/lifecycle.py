@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
 START_TIMEOUT_S = 30.0
 REGISTER_TIMEOUT_S = 60.0
-"""Without a leader, the node itself refuses after `job_wait_ms`. Each driver also waits for several disk commits."""
+"""How long a driver waits for its node to accept it. Without a leader, the node itself refuses after `job_wait_ms`.
+Each driver also waits for several disk commits."""
 PRELOADED = (
     "ctypes", "ftray.api.objects", "ftray.api.remote_function", "ftray.api.startup.settings_warnings",
     "ftray.session.addresses",
@@ -49,12 +50,13 @@ _starting = False
 after_init: list[Callable[[], object]] = []
 """Called in order whenever `init` has begun a session."""
 before_init: list[Callable[[Mapping[str, Any], Mapping[str, Any]], bool]] = []
-"""For the chaos harness. Each gets the arguments of `init` for a new node, and some others, and returns whether a
-running session may stand in for the new one."""
+"""Hooks that the chaos harness runs before `init` starts a session. Each gets the arguments of `init` for a new node,
+and some others, and returns whether a running session may stand in for the new one."""
 
 
 class _AddressInfo(dict[str, object]):
-    """For a node that does not know the cluster's dashboard. Finding that takes requests, so it waits until asked."""
+    """The `address_info` of a session whose node does not know the cluster's dashboard. Finding that takes requests, so
+    it waits until asked."""
 
     def __init__(self, known: Mapping[str, Any], session: Session) -> None:
         super().__init__(known)
@@ -149,7 +151,7 @@ class Session:
         shutdown()
 
     def disconnect(self) -> None:
-        """The same as `ftray.shutdown()`."""
+        """Ends the session, like `ftray.shutdown()`."""
         shutdown()
 
     def __repr__(self) -> str:
@@ -157,7 +159,7 @@ class Session:
         return f"<ftray session{' that has ended' if self._ftray_core.runtime.closed else ''}, {where}>"
 
     def _repr_html_(self) -> str:
-        """For notebooks. The link has no login ticket, which would be saved with the notebook."""
+        """Renders the session in a notebook. The link has no login ticket, which would be saved with the notebook."""
         from html import escape
 
         from ftray.exceptions import FtrayError

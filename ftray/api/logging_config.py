@@ -26,8 +26,9 @@ STANDARD = frozenset((*vars(logging.makeLogRecord({})), "message", "asctime", "t
 
 @dataclass
 class LoggingConfig:
-    """For `init(logging_config=...)`. `encoding` is "TEXT" or "JSON". Each record shows its time, level, place and
-    message, the ids of its job, node, worker, task and actor, its `extra`, and `additional_log_standard_attrs`.
+    """The level and format of Python's logging, for `init(logging_config=...)`. `encoding` is "TEXT" or "JSON". Each
+    record shows its time, level, place and message, the ids of its job, node, worker, task and actor, its `extra`, and
+    `additional_log_standard_attrs`.
 
     `log_level` is the lowest level that is logged.
 

@@ -36,9 +36,9 @@ FILE_BYTES_MAX = 1 << 20
 NODE_TYPES_MAX = 256
 NODES_MAX = 100_000
 ENTRIES_MAX = 256
-"""Of the resources, and of the labels, of one node type."""
+"""The most resources, and the most labels, that one node type may have."""
 TEXT_LENGTH_MAX = 1024
-"""Of a resource's name, and of a label's key and value."""
+"""The longest name of a resource, and the longest key or value of a label."""
 DEPTH_MAX = 32
 HEAD_COUNTS = (1, 3, 5)
 
@@ -68,7 +68,7 @@ class Head(msgspec.Struct, kw_only=True, frozen=True):
     host: _Text = "127.0.0.1"
     advertise: _Text | None = None
     port: _Port | None = None
-    """Of the first head; the others take the following ones. 0 for any."""
+    """The port of the first head; the others take the following ones. 0 takes any free ports."""
     num_cpus: float = 0
     object_store_memory: int | None = None
     gcs_dir: FilePath | None = None

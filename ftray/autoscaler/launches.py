@@ -102,7 +102,7 @@ class Tracked:
 
     record: LaunchRecord
     since_ms: float
-    """When this leader learned of it."""
+    """When this leader learned of the launch."""
     changed_ms: float
     """The end of its last commit or call."""
     storing: bool = False
@@ -112,12 +112,12 @@ class Tracked:
     attempts: int = 0
     retry_ms: float = -inf
     visible_ms: float = -inf
-    """From when a list is sure to show its machine, if there is one."""
+    """The time from which a listing is sure to show the launch's machine, if there is one."""
     machines: Sequence[Machine] = ()
     listed_ms: float | None = None
-    """When a list last had its machine."""
+    """When a listing last showed the launch's machine."""
     running_ms: float | None = None
-    """When its machine left the queue, and again when it began to run."""
+    """When the launch's machine left the queue, and again when it began to run."""
     joined_ms: float | None = None
     node: NodeRecord | None = None
     error: str = ""

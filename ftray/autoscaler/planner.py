@@ -96,7 +96,7 @@ class Unmet(NamedTuple):
 @dataclass(slots=True)
 class Plan:
     launches: list[tuple[NodeType, str]] = field(default_factory=list)
-    """Each with its reason."""
+    """The node types to launch, each with its reason."""
     needed: set[str] = field(default_factory=set)
     """The launch ids of the bins that waiting work or the floor uses."""
     waiting: list[Unmet] = field(default_factory=list)
@@ -124,7 +124,7 @@ def cpus_max(spec: ClusterSpec) -> float:
 
 
 def _without_gpus(types: list[NodeType]) -> list[NodeType]:
-    """All of them, if all have GPUs."""
+    """The node types without GPUs, or all types if all have GPUs."""
     return [each for each in types if not each.resources.get("GPU")] or types
 
 

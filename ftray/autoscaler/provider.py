@@ -56,7 +56,7 @@ class Machine(msgspec.Struct, kw_only=True, frozen=True):
     """The provider's name for it: a process id, a pod or a Slurm job."""
     state: MachineState
     reason: str = ""
-    """Why it is pending or has ended, for the user."""
+    """Why the machine is pending or has ended, for the user."""
     queued: bool = True
     """Whether a pending machine waits for capacity, which may take any time. One that has its place, or is held, must
     start within `join_timeout_s`."""
@@ -68,7 +68,7 @@ class Failure(enum.Enum):
     REJECTED = "rejected"
     """The request or the credentials are invalid."""
     UNAVAILABLE = "unavailable"
-    """No answer. Unlike after the other failures, the call may have taken effect."""
+    """The provider did not answer. Unlike after the other failures, the call may have taken effect."""
 
 
 class ProviderError(FtrayError):

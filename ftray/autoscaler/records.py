@@ -52,13 +52,13 @@ class Phase(enum.StrEnum):
 class LaunchRecord(msgspec.Struct, frozen=True):
     launch_id: str
     node_type: NodeType
-    """As it was at the launch."""
+    """The node type as it was at the launch."""
     phase: Phase
     reason: str
     created_s: float
     """Seconds since the epoch, only for display."""
     only_lossless: bool = False
-    """Its drain leaves an actor in place that would lose state."""
+    """Whether the node's drain leaves an actor in place if moving it would lose state."""
 
 
 class RequestedBundle(msgspec.Struct, frozen=True):

@@ -68,7 +68,7 @@ class Scaler:
         self._plan = Plan()
         self._short_since_ms = inf
         self._unused_since_ms: dict[str, float] = {}
-        """By launch id: nodes without work, and pending launches that no work waits for."""
+        """Since when each node has had no work, or no work has waited for each pending launch, by launch id."""
         self._resting_since_ms: dict[bytes, float] = {}
 
     def configure(self, stored: StoredSpec) -> None:
@@ -139,7 +139,7 @@ class Scaler:
                 self.launches.request(self._draw(), node_type, reason, now_ms, wall_s)
 
     def _remove_excess(self, survey: Survey) -> None:
-        """After a maximum was lowered. The nodes with work are the last to go."""
+        """Removes the nodes that exceed a maximum which was lowered. The nodes with work are the last to go."""
         spec = self.stored.spec
         left = {each.name: each.max_nodes for each in spec.node_types}
         in_cluster = inf if spec.max_nodes is None else spec.max_nodes

@@ -37,7 +37,7 @@ class Survey:
     """The nodes that take new work."""
     demands: Counter[Demand] = field(default_factory=Counter)
     launched: dict[str, NodeRecord] = field(default_factory=dict)
-    """By launch id, dead nodes too."""
+    """The nodes that the autoscaler has launched, including dead ones, by launch id."""
     idle: set[bytes] = field(default_factory=set)
     spare_bytes: dict[bytes, int] = field(default_factory=dict)
     resting: dict[bytes, tuple[Resting, Counter[Need]]] = field(default_factory=dict)
@@ -163,7 +163,7 @@ def _is_movable(actor: ActorRecord) -> bool:
 
 
 def _may_be_packed(actor: ActorRecord) -> bool:
-    """Whether it may be restarted only to free a node. A limit on restarts says that they are not free for it."""
+    """Whether an actor may be restarted only to free a node. A limit on restarts says that they are not free for it."""
     where = actor.where or Where()
     placed_freely = not (where.node or where.spreads or group_among(actor.resources))
     return actor.max_restarts < 0 and actor.namespace != SUBMISSIONS and placed_freely

@@ -27,7 +27,7 @@ from ftray.chaos.trace import clock_ms
 RECOVERY_MS_MAX = 10_000.0
 """The longest that the next fault waits for interrupted work, which may never resume."""
 RECOVERY_MS_MAX_UNTRACED = 2_000.0
-"""The same for tasks of user scripts, which may no longer need them."""
+"""The longest that the next fault waits for interrupted tasks of a user's script, which may no longer need them."""
 RETRY_MS = 20.0
 _HEADS = ("leader", "follower", "heads", "journal")
 
@@ -148,7 +148,7 @@ class Campaign:
         self._notify("fault", number)
 
     def _skip(self, made: Injection) -> bool:
-        """Whether it hit between two tasks."""
+        """Whether the fault hit its workers between two tasks."""
         return bool(made.workers) and not self._context.tasks_of(made.workers)
 
     def _poll(self) -> None:

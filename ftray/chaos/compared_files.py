@@ -125,8 +125,8 @@ class Written:
     def read(
         self, facts: Iterable[Fact], named: Sequence[str], ignore: Sequence[str] = (), aliases: Sequence[str] = ()
     ) -> dict[str, Content | None]:
-        """Those that still exist and that the patterns `named` do not match. Of a file that was appended to, only the
-        new part is read."""
+        """Reads the written files that still exist and that the patterns `named` do not match. Of a file that was
+        appended to, only the new part is read."""
         offsets: dict[str, int] = {}
         for fact in (each for each in facts if each.kind == "file"):
             offsets[fact.what] = min(fact.offset, offsets.get(fact.what, fact.offset))

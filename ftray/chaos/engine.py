@@ -61,7 +61,7 @@ USAGES = 200
 """How many times memory and open files are sampled during the fault phase."""
 USAGE_MS_MIN = 250.0
 FORGET_MS = 30_000.0
-"""No fault needs trace entries older than this."""
+"""How long trace entries are kept. No fault needs older ones."""
 HARNESS_MODULES = (
     "ftray.chaos.checkers.models", "ftray.chaos.fault_log", "ftray.chaos.programs", "ftray.chaos.workloads.base",
 )  # fmt: skip
@@ -219,7 +219,7 @@ class Engine:
         return cluster
 
     def _hooks_of(self, name: str, trace: str) -> list[tuple[str, str]]:
-        """Of the node or head with that name."""
+        """The hooks of the node or head with that name."""
         workload = self.suite.workload
         hooks = list(self._hooks)
         if not workload.traced:

@@ -114,7 +114,7 @@ class FaultKind(StrEnum):
 
     @property
     def takes_group(self) -> bool:
-        """Whether it takes several spot nodes away at once."""
+        """Whether the fault takes several spot nodes away at once."""
         return self.action in ("kill", "preempt") and self.target in ("group", "nodes")
 
     @property
@@ -139,7 +139,8 @@ def targets_of(action: str) -> tuple[str, ...]:
 
 
 INVOLVED = -1
-"""As a target: the node or worker that the event happened in, else the node that stores most. Of heads, the leader."""
+"""A target that stands for the node or worker that the event happened in, else the node that stores most. Among heads
+it stands for the leader."""
 
 Event = Literal["start", "pause", "run", "rerun", "fault", "transfer", "send", "receive", "save"]
 """The program starts; it reaches the pause `step`; the call `step` starts to run; any call starts to run again, after

@@ -37,7 +37,7 @@ class Injection:
     restored: threading.Thread | None = None
     """Exits when the victim has been replaced."""
     recovered: Recovered | None = None
-    """None if it interrupted nothing."""
+    """Detects the recovery from the fault; None if the fault interrupted nothing."""
     workers: list[int] = field(default_factory=list)
     """The workers that it killed. If none was running a task, it interrupted nothing."""
     is_moot: Callable[[], bool] = lambda: False
@@ -61,7 +61,7 @@ class Victim:
     """The index of a head."""
     leads: bool = False
     workers: list[int] = field(default_factory=list)
-    """Those whose recovery is timed."""
+    """The pids of the workers whose recovery is timed."""
 
     def hit(
         self,

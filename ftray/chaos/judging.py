@@ -158,7 +158,7 @@ def memory(suite: Suite, used: Mapping[str, Sequence[Usage]]) -> Check:
 
 
 def descriptors(used: Mapping[str, Sequence[Usage]]) -> Check:
-    """The same for open files."""
+    """Checks that no process's number of open files keeps growing."""
     grown = {name: _growth([each.descriptors for each in series]) for name, series in used.items()}
     return _check_growth("descriptors", "open files", grown, DESCRIPTORS_MORE)
 

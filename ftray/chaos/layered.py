@@ -89,7 +89,8 @@ class LayeredCluster(Cluster):
         return [("ftray.chaos.layer:install", layer.argument(self.board.folder, name)), *self._extra_hooks(name)]
 
     def connect(self, namespace: str | None = None, **arguments: Any) -> Any:
-        """Like `Cluster.connect`, but not with machines. This process shares the faults of the first node."""
+        """Connects like `Cluster.connect`, on a cluster without network namespaces. This process shares the faults of
+        the first node."""
         if self._machines is not None or not self.nodes:
             raise ValueError("connect() needs a cluster with at least one node and without network namespaces")
         layer.uninstall()

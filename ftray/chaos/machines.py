@@ -34,7 +34,8 @@ OWN = 254
 UNUSED_MAC = "02:00:00:00:00:01"
 """A hardware address that no machine has."""
 SWITCH = "02:00:00:00:00:02"
-"""Without a fixed MAC address the switch takes a port's, which changes when a machine is added."""
+"""The MAC address of the switch. Without a fixed MAC address the switch takes a port's, which changes when a machine is
+added."""
 VACANT = 3
 """This many machines stay vacant before one is reused, so that a probe of a dead node still reaches its machine."""
 
@@ -137,7 +138,7 @@ class Machines:
 
     @contextmanager
     def inside(self, name: str) -> Iterator[None]:
-        """For a `with` block, this thread is on that machine."""
+        """Moves this thread to that machine for the length of a `with` block."""
         self.address(name)
         with self._in(self._spaces[name]):
             yield
@@ -170,7 +171,8 @@ class Machines:
                     _ip(*lines)
 
     def filter(self, action: Callable[[str, str], str]) -> None:
-        """From now on, packets meet `action(sender, receiver)` of `firewall.py`; an empty action lets them pass."""
+        """Applies to all further packets the `action(sender, receiver)` of `firewall.py`; an empty action lets them
+        pass."""
         with self._lock:
             if self._closed:
                 return

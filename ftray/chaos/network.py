@@ -40,7 +40,7 @@ CONDITIONS: dict[str, Callable[[str, str, str], Condition]] = {
     "delay": lambda name, peer, icmp: Condition("late", name, amount=DELAY_MS),
     "lose": lambda name, peer, icmp: Condition("lossy", name, amount=LOSS_RATE),
 }
-"""By action: the condition for a victim, its nearest peer, and an ICMP error."""
+"""For each action, the function that builds its condition from a victim, its nearest peer, and an ICMP error."""
 BETWEEN_MACHINES = ("cut", "mute", "deafen", "part", "flap", "vanish", "reject", "lose")
 """The kinds that can be applied between namespaces."""
 GROUPS: dict[str, Callable[[FaultContext], list[NodeProcess]]] = {
@@ -148,6 +148,7 @@ def _wait_while(context: FaultContext, holds: Callable[[], bool], deadline_ms: f
 
 
 def _counts_as_alive(context: FaultContext, node: NodeProcess) -> bool:
-    """Also true if that is unknown, because the asked node or the heads do not answer."""
+    """Whether the cluster counts a node as alive. This is also true if that is unknown, because the asked node or the
+    heads do not answer."""
     tables = (context.ask(context.home, "status") or {}).get("gcs")
     return tables is None or any(row["pid"] == node.pid and row["state"] != "DEAD" for row in tables["nodes"])

@@ -51,11 +51,11 @@ class DriverEvent(msgspec.Struct, frozen=True):
     """A message to the engine, sent as a line of JSON."""
 
     kind: Literal["ready", "round", "wrong", "error", "left", "end"]
-    """In order: connected; a round was correct; a round was wrong; another failure; the leaks after the last round;
-    disconnected."""
+    """What happened. The values mean, in order: connected; a round was correct; a round was wrong; another failure; the
+    leaks after the last round; disconnected."""
     at_ms: float
     number: int = 0
-    """Of the round."""
+    """The number of the round."""
     text: str = ""
     details: list[str] = []
     check: str = RESULTS
@@ -68,22 +68,22 @@ class Driver:
     """The engine's view of something that runs rounds of the workload."""
 
     process: subprocess.Popen[bytes]
-    """Exists unless it `is_gone`."""
+    """The driver's process, which exists unless `is_gone` is true."""
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.ends_ms: list[float] = []
-        """When it connected, and when each successful round ended."""
+        """When the driver connected, and when each successful round ended."""
         self.judged: dict[str, int] = {}
         """See `WorkloadContext`."""
         self.killed = False
         """Killed by a fault, so its exit is not a failure."""
         self.over = False
-        """It has disconnected or died."""
+        """Whether the driver has disconnected or died."""
         self.problem: DriverEvent | None = None
         """The failure that stopped its rounds."""
         self.left: list[str] | None = None
-        """Its leaks after the last round; None until reported."""
+        """The driver's leaks after the last round; None until reported."""
 
     @property
     def rounds(self) -> int:
@@ -92,12 +92,12 @@ class Driver:
 
     @property
     def is_idle(self) -> bool:
-        """Whether it has done its last round."""
+        """Whether the driver has done its last round."""
         return self.over or self.left is not None
 
     @property
     def is_gone(self) -> bool:
-        """Whether it has no process now."""
+        """Whether the driver has no process now."""
         return self.over
 
     def fail(self, text: str) -> None:
@@ -105,7 +105,7 @@ class Driver:
         self.problem = DriverEvent("wrong", clock_ms(), self.rounds, text)
 
     def read_events(self) -> None:
-        """Takes note of its progress, without waiting."""
+        """Reads the driver's progress, without waiting."""
         raise NotImplementedError
 
     def log_tail(self) -> list[str]:
@@ -113,13 +113,13 @@ class Driver:
         raise NotImplementedError
 
     def finish(self, after_ms: float) -> None:
-        """Tells it to stop after a round that started after that time."""
+        """Tells the driver to stop after a round that started after that time."""
 
     def leave(self, timeout_s: float) -> None:
         """Tells an idle driver to exit gracefully."""
 
     def close(self) -> None:
-        """Kills it if it is still running."""
+        """Kills the driver if it is still running."""
         raise NotImplementedError
 
 

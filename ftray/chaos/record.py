@@ -24,7 +24,8 @@ WORK_MS_MAX = 200.0
 
 Verdict = Literal["held", "failed", "undecided"]
 Outcome = Literal["held", "failed", "broken", "interrupted"]
-"""No check failed; a check failed; the harness failed, or the workload did before any fault; Ctrl-C."""
+"""How a run ended. The values mean, in order: no check failed; a check failed; the harness failed, or the workload did
+before any fault; Ctrl-C."""
 EXIT_CODES: dict[Outcome, int] = {"held": 0, "failed": 1, "broken": 2, "interrupted": 3}
 ENDS = {"held": "All checks held", "failed": "Checks failed", "broken": "Broken", "interrupted": "Interrupted"}
 
@@ -53,7 +54,7 @@ PHASES = {
     "converge": "faults have ended; the workload finishes",
     "check": "final checks",
 }
-"""In order, with their descriptions."""
+"""The phases of a run in order, with their descriptions."""
 
 
 class Phase(msgspec.Struct):
@@ -69,7 +70,7 @@ class Fault(msgspec.Struct):
     """One scheduled fault, injected or not."""
 
     number: int
-    """Its index in `Run.faults`."""
+    """The fault's index in `Run.faults`."""
     line: int
     """The index of its `[[fault]]` in the suite."""
     kind: str
@@ -79,12 +80,12 @@ class Fault(msgspec.Struct):
     planned_ms: float
     """Relative to the start of the fault phase."""
     at_ms: float | None = None
-    """When it was injected; None if it was not."""
+    """When the fault was injected; None if it was not."""
     victim: str = ""
-    """For display: "worker 1234 of node 5f2c, in count/3/1"."""
+    """The victim, for display: "worker 1234 of node 5f2c, in count/3/1"."""
     pids: list[int] = []
     until_ms: float | None = None
-    """When it ended: the victim resumed or was replaced, or the cut healed."""
+    """When the fault ended: the victim resumed or was replaced, or the cut healed."""
     recovery_ms: float | None = None
     """Measured from just before the fault; None if it interrupted nothing or the work never resumed."""
     recovery: str = ""
@@ -92,7 +93,7 @@ class Fault(msgspec.Struct):
     budget_ms: float | None = None
     """The target recovery time on an idle machine."""
     why_not: str = ""
-    """Why it was not injected."""
+    """Why the fault was not injected."""
     load: float = 1.0
     """The mean number of runnable threads for each CPU during the recovery; at least 1."""
 
@@ -130,7 +131,7 @@ class Death(msgspec.Struct):
     pid: int
     cause: str
     node_pid: int = 0
-    """For a worker, the pid of its node."""
+    """The pid of the process's node, if the process is a worker."""
 
 
 class Diagnosis(msgspec.Struct):
@@ -171,10 +172,10 @@ class Run(msgspec.Struct, kw_only=True):
     began: str
     """ISO 8601, with the time zone."""
     machine: dict[str, str] = {}
-    """For display: processors, kernel, versions."""
+    """The machine, for display: processors, kernel, versions."""
     workload: str = ""
     cluster: str = ""
-    """For display: "3 heads, 2 nodes with 1 CPU each"."""
+    """The cluster, for display: "3 heads, 2 nodes with 1 CPU each"."""
     counted: Literal["tasks", "rounds"] = "tasks"
     """The unit of `Sample.tasks`: rounds for a user's script."""
     duration_s: float = 0.0
@@ -193,9 +194,9 @@ class Run(msgspec.Struct, kw_only=True):
     notes: list[str] = []
     """Parts of the suite that were skipped or emulated on this machine."""
     tool: str = "Chaos"
-    """Or "Simulation"."""
+    """The tool that made the run: "Chaos" or "Simulation"."""
     diagnosis: Diagnosis | None = None
-    """Of a failed run."""
+    """The likely cause, if the run has failed."""
 
     @property
     def headline(self) -> str:

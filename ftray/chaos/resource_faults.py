@@ -28,7 +28,7 @@ STORE_SHARE = 0.6
 
 
 def _any_node(context: FaultContext) -> NodeProcess:
-    """It may be the driver's, which survives a full disk or store."""
+    """Chooses a node. It may be the driver's, which survives a full disk or store."""
     return context.rng.choice([node for node in list(context.cluster.nodes) if node.ready])
 
 

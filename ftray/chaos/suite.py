@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 DURATION_S_MAX = 7 * 86_400.0
 FAULTS_MAX = 100_000
-"""Of one `[[fault]]`."""
+"""The most faults that one `[[fault]]` table may plan."""
 ALL_FAULTS_MAX = 1_000_000
 LINES_MAX = 10_000
 """The number of `[[fault]]` tables."""
@@ -43,20 +43,20 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
     heads: int = 3
     nodes: int = 3
     cpus: float = 1
-    """Per node."""
+    """The CPUs of each node."""
     gpus: int = 0
-    """Per node; 0 uses the machine's."""
+    """The GPUs of each node; 0 uses the machine's."""
     resources: dict[str, float] = {}
     """Custom resources per node."""
     object_store_mb: int = 256
-    """Per node."""
+    """The size of each node's object store."""
     spot: bool = False
     """The nodes are labelled as spot machines, and the drivers get one more node, without CPUs."""
     config: dict[str, int | float] = {}
     """Settings, as in `_system_config`."""
 
     def described(self) -> str:
-        """For display."""
+        """A description of the cluster, for display."""
         heads = f"{self.heads} head{'s' * (self.heads > 1)}"
         nodes = f"{self.nodes} node{'s' * (self.nodes > 1)}"
         nodes = nodes.replace("node", "spot node") if self.spot else nodes
@@ -70,7 +70,7 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
     script: str = ""
     """A Python script. Each execution is a round. Its output must match that of rounds without faults."""
     module: str = ""
-    """Or a module, as for `python -m`."""
+    """A module to run instead of a script, as with `python -m`."""
     check: str = ""
     """A second script, which reads the first one's output on stdin and judges it by its exit code instead."""
     arguments: list[str] = []
@@ -93,16 +93,16 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_users(self) -> bool:
-        """Whether it is a user's program."""
+        """Whether the workload is a user's program."""
         return bool(self.script or self.module)
 
     @property
     def traced(self) -> bool:
-        """Whether its tasks write to the trace."""
+        """Whether the workload's tasks write to the trace."""
         return self.name in WORKLOADS and WORKLOADS[self.name].traced
 
     def described(self) -> str:
-        """For display."""
+        """A description of the workload, for display."""
         size = f", {self.size_mb:,} MB" if self.size_mb else ""
         return f"{self.script or self.module or self.name}{size}{f', {self.drivers} drivers' * (self.drivers > 1)}"
 
@@ -116,7 +116,7 @@ class FaultSpec(msgspec.Struct, frozen=True, kw_only=True):
     every_s: float | None = None
     """The approximate interval."""
     at_s: list[float] = []
-    """Or exact times, relative to the start of the fault phase."""
+    """Exact times to use instead of `every_s`, relative to the start of the fault phase."""
     for_s: float = 0.5
     """How long each lasts, if its kind has a duration."""
     hits_min: int | None = None
@@ -124,7 +124,7 @@ class FaultSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def fault_kind(self) -> FaultKind:
-        """Of a suite that has been checked."""
+        """The kind and target as one `FaultKind`. The suite must have been checked."""
         return REAL[f"{self.kind} {self.target}"]
 
 
@@ -143,7 +143,7 @@ class ChecksSpec(msgspec.Struct, frozen=True, kw_only=True):
     given_up_min: int = 0
     """At least this many nodes must be declared dead, or a fault meant to cause that has proved nothing."""
     given_up_max: int | None = None
-    """At most this many may be, including victims. Use 0 if nodes are only frozen briefly."""
+    """At most this many nodes may be declared dead, including victims. Use 0 if nodes are only frozen briefly."""
 
 
 class Suite(msgspec.Struct, frozen=True, kw_only=True):
@@ -153,7 +153,7 @@ class Suite(msgspec.Struct, frozen=True, kw_only=True):
     duration_s: float = 10.0
     """The length of the fault phase."""
     long: bool = False
-    """It takes minutes, and a run of all suites skips it."""
+    """Whether the suite takes minutes, so that a run of all suites skips it."""
     cluster: ClusterSpec = ClusterSpec()
     workload: WorkloadSpec = WorkloadSpec()
     fault: list[FaultSpec] = []

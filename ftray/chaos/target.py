@@ -59,7 +59,7 @@ class FaultContext:
         self.failed: list[str] = []
         """The errors of failed replacements."""
         self.over = False
-        """No more faults are injected."""
+        """Whether the injection of faults has ended."""
 
     @property
     def folder(self) -> str:
@@ -118,7 +118,7 @@ class FaultContext:
         return signals.kill(pid, self.roots())
 
     def stop(self, pid: int) -> bool:
-        """Like `kill`, but freezes the process until `resume`."""
+        """Freezes a process until `resume`. In other respects it is like `kill`."""
         self.stopped.add(pid)
         if signals.stop(pid, self.folder, self.roots()):
             return True

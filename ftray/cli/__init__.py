@@ -100,7 +100,7 @@ class _Commands(click.Group):
             raise click.UsageError(f"{error.format_message()}\n{hint}", error.ctx) from None
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **extra: Any) -> Any:
-        """Like click's `main`, but with `--json` a usage error is a JSON object too."""
+        """Runs the command like click's `main`, except that with `--json` a usage error is a JSON object too."""
         words = sys.argv[1:] if args is None else list(args)
         options = words[: words.index("--")] if "--" in words else words  # The rest is a job's entrypoint.
         if "--json" not in options or words[0] == "run" or not extra.get("standalone_mode", True):

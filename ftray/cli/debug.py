@@ -23,7 +23,8 @@ from ftray.wire.text import visible
 ASK = b"\x05"
 ATTACH = b"attach\n"
 SOCKETS = "b-*.sock"
-"""As in `worker/diagnostics/debugging.py`, which would be slow to import."""
+"""The pattern of the debuggers' sockets. It is copied from `worker/diagnostics/debugging.py`, which would be slow to
+import."""
 POLL_S = 0.2
 ANSWER_S = 5.0
 

@@ -78,7 +78,7 @@ def connect(root: str | None, address: str | None, destroys: str = "") -> Iterat
 
 @contextmanager
 def connect_to(cluster: ClusterAddress) -> Iterator[ClusterConnection]:
-    """Like `connect`, for a cluster that was found already."""
+    """Connects like `connect`, to a cluster that was found already."""
     try:
         with ClusterConnection(cluster) as connection:
             if cluster.session is None and (why := connection.why_unreachable(IDENTIFY_TIMEOUT_S)):

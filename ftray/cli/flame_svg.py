@@ -20,7 +20,8 @@ def _text(text: str, chars_max: int = 0) -> str:
 
 
 def flame_svg(profile: dict[str, Any], title: str) -> str:
-    """Callers are above their callees, and the functions of one file have one colour."""
+    """Draws a profile as a flame graph. Callers are above their callees, and the functions of one file have one
+    colour."""
     boxes = profile["boxes"]
     scale = (WIDTH - 2 * MARGIN) / max(1, profile["samples"])
     height = HEADING + ROW * (1 + max((box["depth"] for box in boxes), default=0)) + MARGIN

@@ -154,7 +154,7 @@ def _follow(client: JobSubmissionClient, job_id: str) -> str:
 
 
 def exit_code_of(job: JobDetails) -> int:
-    """As a shell reports it. A job that did not succeed never gives 0."""
+    """The job's exit code, as a shell would report it. A job that did not succeed never gives 0."""
     code = job.driver_exit_code or FAILED
     return 0 if job.status == "SUCCEEDED" else code if code > 0 else 128 - code
 

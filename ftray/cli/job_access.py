@@ -71,7 +71,7 @@ class _AtHeads:
 
 
 def details_of(row: dict[str, Any]) -> JobDetails:
-    """Of a row of `rows()`."""
+    """Converts a row of `rows()` to the job's details."""
     import msgspec
 
     from ftray.jobs.details import JobDetails
@@ -80,7 +80,8 @@ def details_of(row: dict[str, Any]) -> JobDetails:
 
 
 def last_known(jobs: _AtDashboard | _AtHeads, job_id: str) -> JobDetails:
-    """Without a leader, any head's record with a warning. Only a leader can say that there is no such job."""
+    """Returns a job's details. Without a leader, it returns any head's record and warns. Only a leader can say that
+    there is no such job."""
     if not jobs.has_leader():
         answer = jobs.rows()
         found = [x for x in answer["rows"] if job_id in (x["submission_id"], *x.get("job_ids", [x["job_id"]]))]

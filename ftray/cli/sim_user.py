@@ -152,7 +152,7 @@ def _progress(search: Search, total: int) -> Iterator[Callable[[], None]]:
 
 
 def _write_report(result: Result, path: Path | None, out: Path) -> str:
-    """Without a path, only a failure gets a report. Returns the page's path, or ''."""
+    """Writes the HTML report. Without a path, only a failure gets a report. Returns the page's path, or ''."""
     try:
         if path is None:
             if result.report.outcome != "failed":

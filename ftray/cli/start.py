@@ -37,7 +37,7 @@ MAJORITY_WAIT_MAX_S = 7 * 86_400
 LOG_TAIL_BYTES = 16_384
 DEFAULT_HOST = "127.0.0.1"
 HEADS_JOURNAL = "heads.journal"
-"""As in `gcs/journal.py`, which would be slow to import."""
+"""The name of a replicated head's journal. It is copied from `gcs/journal.py`, which would be slow to import."""
 
 
 @click.command("start")
@@ -285,7 +285,7 @@ def _replicated_head_spec(
 
 
 def _grown_directory(directory: str) -> str | None:
-    """That directory, if a head that was started like this one has since been given others, with the same token.
+    """Returns `directory` if it has the journal of a single head with this token that has since been given other heads.
 
     A second, empty cluster at the address of that head would attract the nodes that join.
     """

@@ -29,7 +29,7 @@ from ftray.session.dir_lock import State
 from ftray.session.folders import clean_session, default_root, find_sessions, send_signal
 
 STOP_TIMEOUT_S = 15.0
-"""For a node to exit, after its time to drain."""
+"""How long a node may take to exit, after its time to drain."""
 KILL_TIMEOUT_S = 5.0
 POLL_S = 0.01
 

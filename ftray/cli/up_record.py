@@ -31,7 +31,7 @@ class Record(msgspec.Struct, kw_only=True):
     spec: ClusterSpec
     head: Head
     endpoints: list[str]
-    """Of all heads."""
+    """The endpoints of all heads."""
     token: str
     cluster_id: str = ""
     """Empty until the heads have been ready; no machine is launched before."""
@@ -117,5 +117,5 @@ def save(root: str, record: Record) -> None:
 
 
 def remove(root: str, record: Record) -> None:
-    """Also removes the heads' state, unless it is in a `gcs_dir` of the user's."""
+    """Removes a cluster's record, and the heads' state unless that is in a `gcs_dir` of the user's."""
     remove_tree(folder_of(root, record.spec.name))

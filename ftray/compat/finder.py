@@ -66,7 +66,7 @@ class _SameModule:
         module.__spec__ = self.own_spec  # the import system has replaced it
 
     def get_code(self, name: str) -> Any:
-        """For `python -m ray.x`."""
+        """Returns the module's code, which `python -m ray.x` needs."""
         from importlib.util import find_spec
 
         spec: Any = find_spec(self.target)

@@ -67,11 +67,12 @@ class Driver:
 
     @property
     def skipped(self) -> int:
-        """How many of those did not run again."""
+        """How many of the tasks that had finished before the kill did not run again."""
         return sum(len(self._history.begins[task]) == attempts for task, attempts in self._finished.items())
 
     def step(self) -> None:
-        """Call it during the job, after reading the trace."""
+        """Kills the driver when that is due, and follows its restart. Call it during the job, after reading the
+        trace."""
         history = self._history
         process = self._process
         kill = self.kill

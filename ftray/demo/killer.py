@@ -40,11 +40,11 @@ class Kill:
     """WORKER, GATHERER, LEADER (of the heads), NODE or DRIVER."""
     pid: int
     at_ms: float
-    """On the trace's clock."""
+    """When the process was killed, on the trace's clock."""
     task: str = ""
     """The interrupted task; empty if none."""
     worker: int = 0
-    """For a node kill: the process that was running that task."""
+    """The process that was running the task, if a node was killed."""
     recovery_ms: float | None = None
 
 

@@ -114,7 +114,7 @@ class Outcome:
     finished_before: int = 0
     """The tasks that had finished when the driver was killed."""
     skipped: int = 0
-    """Those of them that did not run again."""
+    """How many of the tasks in `finished_before` did not run again."""
     results: list[Counts] = field(default_factory=list)
     """One per pass: the files are counted again while kills remain."""
     differences: list[str] = field(default_factory=list)

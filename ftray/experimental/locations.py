@@ -81,7 +81,7 @@ def _checked(given: object, call: str) -> list[ObjectRef[Any]]:
 
 
 def _stored_id(core: Core, object_id: bytes) -> bytes:
-    """For a slice, that of its container."""
+    """The id under which the store has an object. For a slice, that is the id of its container."""
     entry = core.runtime.entries.get(object_id)
     is_slice = entry is not None and entry.state is INLINE and is_pointer(entry.value)
     return slice_in(core.runtime.entries[object_id].value).container_id if is_slice else object_id

@@ -13,7 +13,8 @@ from ftray.history.events import COUNTED, EXAMPLES_MAX, LOST, Event, FailedTask
 from ftray.history.storage import PROCESSES, TASKS, VERSION, Batch, stream_of
 
 EVENTS_MAX = 200
-"""For each stream. Nodes and jobs get four times as many. So do outcomes, without which an incident would stay open."""
+"""The most events that are buffered for each stream. Nodes and jobs get four times as many. So do outcomes, without
+which an incident would stay open."""
 TASKS_MAX = 200
 TASK_CHARS_MAX = 128 << 10
 

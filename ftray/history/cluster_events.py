@@ -47,7 +47,7 @@ REASON_CHARS_MAX = 1_000
 _SUPERVISED = kv_key(JOB_SUPERVISORS, b"")
 _RECORDS = kv_key(JOB_SUBMISSIONS, b"")
 KEY_PREFIXES = _SUPERVISED, _RECORDS
-"""Of the key-value table, only these keys matter here."""
+"""The prefixes of the only keys of the key-value table that matter here."""
 _OWN_FAULTS = (DeathKind.WORKER_DIED, DeathKind.KILLED, DeathKind.CREATION_FAILED, DeathKind.UNSCHEDULABLE)
 
 
@@ -62,7 +62,7 @@ class ClusterEvents:
         self._actors = {key: each for key, each in store.actors.items() if each.state is not ActorState.DEAD}
         self._jobs = {key for key, each in store.jobs.items() if each.state is JobState.RUNNING}
         self._supervisors: dict[bytes, bytes] = {}
-        """Of the running drivers of submitted jobs, by job id."""
+        """The supervisors of the running drivers of submitted jobs, by job id."""
         self._stopped: set[bytes] = set()
         """The supervisors of the submitted jobs that have a stop request."""
         for key, record in store.kv.items():

@@ -32,7 +32,7 @@ class Account(msgspec.Struct, omit_defaults=True):
 
     version: int
     useful_us: int = 0
-    """Negative if it corrects time that another account has."""
+    """The useful time. It is negative if it corrects time that another account has."""
     repeated_us: int = 0
     waits: list[Span] = []
 

@@ -127,7 +127,8 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     fault: str = ""
     node_id: bytes = b""
     worker_id: bytes = b""
-    """In the counted events of tasks and objects, this and `node_id` are those of their owner."""
+    """The worker that the event is about. In the counted events of tasks and objects, this and `node_id` are those of
+    their owner."""
     job_id: bytes = b""
     actor_id: bytes = b""
     count: int = 1

@@ -83,7 +83,7 @@ def _count(count: int, noun: str) -> str:
 
 
 def outcomes_of_jobs(events: Iterable[Row]) -> dict[str, Row]:
-    """By job id: its times, and whether and why it failed."""
+    """The times of each job, and whether and why it failed, by job id."""
     jobs: dict[str, Row] = {}
     blank = {"start_s": None, "end_s": None, "failed": False, "reason": "", "error": None, "entrypoint": ""}
     for event in events:
@@ -161,8 +161,8 @@ def _assign(episodes: list[_Episode], event: Row) -> None:
 
 
 def _is_incident(episode: _Episode) -> bool:
-    """Not the routine exit of a driver's node, not scaling down that only moved actors, and not the rest of an incident
-    whose start was trimmed."""
+    """Whether an episode is an incident. These are not: the routine exit of a driver's node, scaling down that only
+    moved actors, and the rest of an incident whose start was trimmed."""
     kinds = {each["kind"] for each in episode.events}
     if kinds <= _MOVES and any(x["kind"] in _DRAINS and f": {SCALE_DOWN}" in x["message"] for x in episode.events):
         return False

@@ -21,7 +21,7 @@ class Losses:
         self._kind = kind
         self._report = report
         self.open: dict[bytes, tuple[str, dict[str, float]]] = {}
-        """By id: the name, and the time at which each fault hit it."""
+        """The losses without an outcome, by id: the item's name, and the time at which each fault hit it."""
 
     def lose(self, thing_id: bytes, name: str, fault: str, now_s: float, node_id: bytes = b"") -> None:
         name, faults = self.open.setdefault(thing_id, (clip(name, NAME_CHARS_MAX), {}))

@@ -23,7 +23,7 @@ PROCESSES = b"p"
 JOBS = b"j"
 TASKS = b"t"
 COSTS = b"c"
-"""Its values are the accounts of `costs.py`."""
+"""The stream whose values are the accounts of `costs.py`."""
 EVENT_STREAMS = (NODES, PROCESSES, JOBS)
 
 
@@ -46,9 +46,9 @@ class Header(msgspec.Struct, omit_defaults=True):
 
     version: int
     revision: int = 0
-    """From a leader: the events of this stream that follow from the tables are stored up to this revision."""
+    """The revision up to which this stream's events that follow from the tables are stored. Only a leader sets it."""
     suspects: tuple[bytes, ...] = ()
-    """From a leader: the nodes that it has reported as silent, and has not heard from since."""
+    """The nodes that the leader has reported as silent, and has not heard from since. Only a leader sets it."""
 
 
 class Batch(Header, omit_defaults=True):

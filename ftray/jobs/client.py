@@ -25,7 +25,7 @@ from ftray.runtime_env import RuntimeEnv
 FOLLOW_WAIT_S = 2
 """The length of a long poll. It also bounds how long a cancelled `tail_job_logs` keeps its thread."""
 FOLLOW_TIMEOUT_S = 8.0
-"""After this silence a follower turns to another head."""
+"""How long a head may be silent before a client that follows a job turns to another head."""
 UPLOAD_BYTES_PER_S = 1 << 20
 """The least rate at which a head is expected to replicate a package."""
 

@@ -15,7 +15,7 @@ class JobStatus(enum.StrEnum):
     """The state of a job."""
 
     PENDING = "PENDING"
-    """It waits for resources or for its runtime environment."""
+    """The job waits for resources or for its runtime environment."""
     RUNNING = "RUNNING"
     STOPPED = "STOPPED"
     SUCCEEDED = "SUCCEEDED"
@@ -50,7 +50,7 @@ class DriverInfo:
     """The job id, the node's address and the process id of a job's driver."""
 
     id: str
-    """Its job id, in hexadecimal."""
+    """The driver's job id, in hexadecimal."""
     node_ip_address: str
     pid: str
 
@@ -83,13 +83,13 @@ class JobDetails(JobInfo):
 
     type: JobType
     job_id: str | None = None
-    """That of its latest driver; None until the entrypoint calls `ftray.init()`."""
+    """The job id of the latest driver; None until the entrypoint calls `ftray.init()`."""
     submission_id: str | None = None
     driver_info: DriverInfo | None = None
     restarts: int = 0
     max_restarts: int = 0
     job_ids: list[str] = field(default_factory=list)
-    """Those of all its drivers."""
+    """The job ids of all the job's drivers."""
     cost: Mapping[str, float] | None = None
     """`useful_s`, `repeated_s` and `waiting_s` (for machines) of all its drivers; None if the history has none."""
 

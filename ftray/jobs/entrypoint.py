@@ -76,7 +76,7 @@ class Entrypoint:
         self._poll.register(self._reports, select.POLLIN)
         self._reported = b""
         self.exit_code: int | None = None
-        """Set when all its processes have ended. Negative for a signal."""
+        """The exit code, once all the entrypoint's processes have ended. It is negative for a signal."""
 
     def read(self) -> bytes:
         """Waits for output. Empty at the end."""

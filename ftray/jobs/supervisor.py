@@ -146,7 +146,7 @@ class _Supervision:
                 continue
 
     def _on_change(self, change: Change) -> None:
-        """From the worker's loop."""
+        """Handles a change of a watched key. The worker's loop calls it."""
         if isinstance(change.record, ActorRecord):
             self._actor = change.record
         elif isinstance(change.record, KvRecord):

@@ -57,7 +57,7 @@ class _Stat(NamedTuple):
     parent: int
     group: int
     started: str
-    """Tells it from a later process with the same pid."""
+    """The start time, which tells the process from a later one with the same pid."""
 
 
 def _stat(pid: int) -> _Stat | None:
@@ -77,9 +77,9 @@ class ProcessTrees:
     def __init__(self) -> None:
         self._last_pid = ""
         self._worker_of: dict[int, int] = {}
-        """For each process of the machine: its worker, or 0."""
+        """The worker to which each process of the machine belongs, or 0."""
         self._members: dict[int, dict[int, _Stat]] = {}
-        """By worker: its subprocesses."""
+        """The subprocesses of each worker."""
         self._shared: dict[int, _Shared] = {}
 
     def refresh(self, workers: Collection[int]) -> None:
@@ -112,7 +112,8 @@ class ProcessTrees:
 
     @staticmethod
     def _is_in_vfork(pid: int, stat: _Stat) -> bool:
-        """Until it executes its program, such a child shows all its parent's memory as its own."""
+        """Whether a process is between `vfork` and `exec`. Until it executes its program, such a child shows all its
+        parent's memory as its own."""
         return system.read_kernel_file(f"/proc/{pid}/statm") == system.read_kernel_file(f"/proc/{stat.parent}/statm")
 
     def subprocesses(self, worker: int) -> tuple[int, ...]:
@@ -131,7 +132,8 @@ class ProcessTrees:
         return max(own + total - self._shared_among((worker, *sizes)), own, *sizes.values())
 
     def share_of(self, worker: int) -> int:
-        """Like `size_of`, but pages that it shares with a library server or other workers are divided among them."""
+        """A worker's memory as in `size_of`, except that pages that it shares with a library server or other workers
+        are divided among them."""
         sizes = {pid: size for pid in (worker, *self._members.get(worker, ())) if (size := process_bytes(pid))}
         return max(0, sum(sizes.values()) - self._shared_among(tuple(sizes))) if worker in sizes else 0
 
@@ -149,7 +151,7 @@ class ProcessTrees:
         return shared.size_bytes
 
     def kill_subprocesses(self, worker: int) -> None:
-        """Kills those that have left the worker's process group. The fork server kills the group."""
+        """Kills the subprocesses that have left the worker's process group. The fork server kills the group."""
         for pid, stat in self._members.get(worker, {}).items():
             now = _stat(pid)
             if now is not None and now.started == stat.started and now.group != worker:

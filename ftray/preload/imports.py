@@ -35,7 +35,7 @@ class Package(msgspec.Struct):
     """A top-level package in a library server, and what its import did."""
 
     spec: ModuleSpec | None = None
-    """None if it was looked for in vain, or is not hidden."""
+    """The package's spec; None if the package was not found, or is not hidden."""
     files: dict[str, tuple[int, ...]] = {}
     """The stamps of its top file, and of the files that it read or looked for. A relative path stays relative."""
     folders: dict[str, frozenset[str]] = {}
@@ -49,7 +49,8 @@ class Package(msgspec.Struct):
     late_reads: set[str] = set()
     """The variables that its further submodules have read. A fresh worker may import those long after the package."""
     reads_all: bool = False
-    """It is not vetted, and has native code or has looped over the variables."""
+    """Whether the package may have read any variable: it is not vetted, and has native code or has looped over the
+    variables."""
     writes: dict[str, str] = {}
     filters: list[tuple[Any, bool]] = []
     """Each warning filter, and whether it was appended."""
@@ -133,7 +134,7 @@ _state = _State()
 
 
 def adopt(image: Image) -> None:
-    """In a worker that a library server has just forked."""
+    """Takes over the preloaded libraries, in a worker that a library server has just forked."""
     _state.image = image
     image.reseed()
 
@@ -372,7 +373,7 @@ class _Revealer:
 
 
 def is_installed_module(name: str) -> bool:
-    """Whether it has been imported, from a folder of installed packages."""
+    """Whether a module has been imported, from a folder of installed packages."""
     path = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
     return isinstance(path, str) and is_installed(path.rpartition(f"/{package_of(name)}/")[0])
 

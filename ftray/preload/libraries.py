@@ -21,7 +21,7 @@ class Library(NamedTuple):
     builds_on: tuple[str, ...] = ()
     """The other large libraries that it uses."""
     is_companion: bool = False
-    """It is quick to import, so it is preloaded only for workers that import a larger library too."""
+    """Whether the library is quick to import, and so is preloaded only for workers that import a larger library too."""
 
 
 PRELOADED = {
@@ -55,7 +55,8 @@ UNSAFE = {
     "mpi4py": "it joins MPI when it is imported",
     "ray": "it may be an alias of ftray in the worker",
 }
-"""Never imported before a fork, also if a program names them, and neither is what imports them."""
+"""The libraries that are never imported before a fork, even if a program names them. Nor is anything that imports
+them."""
 
 IGNORED_VARIABLES = frozenset(("PYTHONPATH", "KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK"))
 """A running worker may change these, since no import depends on them. The alias sets the first, and scikit-learn the
@@ -67,7 +68,7 @@ def package_of(module: str) -> str:
 
 
 def library_of(module: str) -> Library | None:
-    """None if it is preloaded only when a program names it."""
+    """The vetted library of a module; None if the module is preloaded only when a program names it."""
     package = package_of(module)
     if package == "google" and not module.startswith("google.protobuf"):  # Many distributions share that name.
         return None

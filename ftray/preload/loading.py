@@ -76,7 +76,7 @@ class Loader:
         """For each warning filter and changed variable, the package during whose import it appeared."""
 
     def load(self, modules: Sequence[str]) -> dict[str, str]:
-        """Returns those that could not be imported, with the reason. Raises UnsafeError."""
+        """Imports modules, and returns those that could not be imported, with the reason. Raises UnsafeError."""
         skipped = {}
         with self._as_in_a_worker():
             for module in modules:

@@ -95,15 +95,15 @@ class Server(msgspec.Struct, eq=False):
     used_ms: float
     phase: Phase = Phase.STOPPED
     server_id: int = 0
-    """Of its current process."""
+    """The id of the server's current process."""
     modules: dict[str, None] = {}
-    """Those that the process has been asked for."""
+    """The modules that the process has been asked for."""
     loading: tuple[str, ...] = ()
     """The modules of its latest `Load`."""
     wanted: dict[str, None] = {}
-    """Those that it has yet to be asked for."""
+    """The modules that the process has yet to be asked for."""
     due_ms: float = 0.0
-    """From then on `wanted` does not wait for a free CPU."""
+    """The time from which `wanted` does not wait for a free CPU."""
     refused: set[str] = set()
     size_bytes: int = 0
     started_ms: float = 0.0

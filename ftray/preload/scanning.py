@@ -254,7 +254,8 @@ def _is_read(first: dis.Instruction, second: dis.Instruction) -> bool:
 
 
 def _is_copied(code: CodeType, steps: list[dis.Instruction], at: int) -> bool:
-    """Whether it is the first argument of `dict`, or is passed to a call that has the keyword `env`."""
+    """Whether the value that a step loads is the first argument of `dict`, or is passed to a call that has the keyword
+    `env`."""
     before = steps[at - 2 if steps[at].opname == "LOAD_ATTR" else at - 1]
     if before.opname in ("LOAD_GLOBAL", "LOAD_NAME") and before.argval == "dict":
         return True

@@ -16,10 +16,10 @@ POOLS = {
     "openblas": (_OPENBLAS, ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS"), True),
     "omp": (["omp_set_num_threads"], ("OMP_NUM_THREADS",), False),
 }
-"""By a part of the file's name: the function's possible names, the variables by precedence, and whether the number of
-CPUs limits their value."""
+"""How to resize each native thread pool, by a part of its file's name: the function's possible names, the variables by
+precedence, and whether the number of CPUs limits their value."""
 PARTLY_RESIZED = frozenset(("numexpr", "sklearn", "torch", "xgboost"))
-"""These have a pool of their own, or use OpenMP, whose new size holds only in the calling thread."""
+"""The libraries that have a pool of their own, or use OpenMP, whose new size holds only in the calling thread."""
 
 
 def resize_pools() -> None:

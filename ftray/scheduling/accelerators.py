@@ -44,11 +44,11 @@ class Accelerators:
     def __init__(self, total: Mapping[str, int]) -> None:
         self.kinds = tuple(kind for kind in VARIABLES if 0 < total.get(kind, 0) <= DEVICES_MAX * ONE)
         self._pools = {kind: Devices.counted(total[kind]) for kind in self.kinds}
-        """By the name of the resource: the node's, or that for any bundle of a group."""
+        """The pools of devices, by the name of the resource: the node's, or that for any bundle of a group."""
         self._bundles: dict[str, tuple[int, ...]] = {}
         """The devices of each bundle, by the name of its resource."""
         self._shares: dict[int, dict[str, Share]] = {}
-        """By lease, then by pool."""
+        """The devices that are in use, by lease and then by pool."""
 
     def take(self, lease_id: int, request: Mapping[str, int]) -> None:
         preferred = [(plain_resource(name), self._bundles[name]) for name in request if name in self._bundles]

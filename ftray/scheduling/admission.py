@@ -30,7 +30,7 @@ from ftray.scheduling.records import DemandClass, Lease, Shape
 from ftray.wire.placement import AWAITS_ANYTHING, AWAITS_RUNNING, BLOCKED_MIN, Awaited
 
 BLOCKED_CLASSES_MAX: Final = 4
-"""If so many classes of a client have blocked leases, its other classes count as blocking too."""
+"""If this many classes of a client have blocked leases, its other classes count as blocking too."""
 WORKER_BYTES_MIN: Final = 8 * MIB
 """A worker counts for at least this, which includes what the kernel needs for its process."""
 HUNGRY_BYTES_MIN: Final = 32 * MIB
@@ -119,7 +119,8 @@ class Heap:
         self.forget()
 
     def forget(self) -> None:
-        """No hungry task runs or waits, so what the stalls and kills have shown no longer applies."""
+        """Forgets what the stalls and kills have shown. It no longer applies once no memory-hungry task runs or
+        waits."""
         self._stall = Stall()
         self._excess_max = 0
         self._failed_trials = 0
@@ -183,7 +184,7 @@ class Heap:
         return any(x.blocked and x.demand and x.demand.client is demand.client for x in self.leases.values())
 
     def may_be_overtaken(self, shape: Shape) -> bool:
-        """For a shape that is not admitted: whether smaller ones behind it may start."""
+        """Whether smaller shapes may start ahead of a shape that is not admitted."""
         shape.refused_before = shape.refused_before or max(self.leases) + 1
         return any(not x.blocked and x.lease_id < shape.refused_before for x in self.leases.values())
 
@@ -192,7 +193,7 @@ class Heap:
         return size_bytes >= HUNGRY_BYTES_MIN and 2 * size_bytes * at_once > self.budget_bytes
 
     def report(self) -> HeapRoom | None:
-        """For other nodes. The figures are coarse, so that they change rarely."""
+        """The free memory, as it is reported to other nodes. The figures are coarse, so that they change rarely."""
         if not self.is_known or self.budget_bytes == math.inf:
             return None
         return HeapRoom(_round_down(self.room_bytes), _round_down(self.budget_bytes))

@@ -46,7 +46,7 @@ class BundleToken(NamedTuple):
 
 
 class EndLeases(Struct, frozen=True):
-    """To the node: stop the work under these leases, then end the leases."""
+    """Effect for the node: stop the work under these leases, then end the leases."""
 
     lease_ids: tuple[int, ...]
     reason: str
@@ -55,7 +55,7 @@ class EndLeases(Struct, frozen=True):
 
 
 Report: TypeAlias = BundlesPrepared | BundlesRefused | BundlesCommitted | BundlesReturned
-"""To the GCS."""
+"""A report that the node sends to the GCS."""
 BundleEffect: TypeAlias = Report | EndLeases
 
 
@@ -78,14 +78,14 @@ class Reservation(Struct, eq=False):
     offered: dict[str, int] = {}
     """Units on offer, by name."""
     ends: tuple[int, ...] = ()
-    """While returning: the leases in these bundles that must end first."""
+    """The leases in these bundles that must end before the bundles are returned."""
     reason: str = ""
-    """Why it is being returned."""
+    """Why the reservation is being returned."""
     preempted: bool = False
 
 
 class BundleRow(NamedTuple):
-    """For status: one reservation."""
+    """One reservation, as the status shows it."""
 
     group_id: bytes
     attempt: int
@@ -183,7 +183,8 @@ class NodeBundles:
         return self._give_back(reservation, reason, preempted)
 
     def not_wanted(self, group_id: bytes, attempt: int, reason: str) -> list[BundleEffect]:
-        """Like `give_back`, after the GCS rejected the node's report. Ignores an unknown reservation."""
+        """Returns a reservation like `give_back`, after the GCS has rejected the node's report. Ignores an unknown
+        reservation."""
         reservation = self._reservations.get(BundleToken(group_id, attempt))
         return [] if reservation is None else self._give_back(reservation, reason)
 

@@ -79,9 +79,9 @@ class _Node:
         self.heap: HeapRoom | None = None
         self.silent = False
         self.guessed = False
-        """It was chosen before it had reported."""
+        """Whether the node was chosen before it had reported."""
         self.last_turn = 0
-        """When its last `SPREAD` lease ended, as a count of such leases."""
+        """When the node's last `SPREAD` lease ended, as a count of such leases."""
 
     def has_room(self, request: ResourceSet) -> bool:
         free = self.free
@@ -92,7 +92,7 @@ class _Node:
         return True
 
     def capacity(self, request: ResourceSet, limit: int) -> int:
-        """How many it could run if it were idle, up to the limit."""
+        """How many such requests the node could run if it were idle, up to the limit."""
         return min([limit, *(self.total.get(name, 0) // units for name, units in request.units.items())])
 
     def is_feasible(self, request: ResourceSet) -> bool:
@@ -113,9 +113,10 @@ class _Node:
 class _Feasible(NamedTuple):
     nodes: dict[bytes, _Node]
     ring: list[bytes]
-    """Their ids in a circle that starts at the local node, so that different nodes try different ones first."""
+    """The ids of the nodes, in a ring that starts at the local node, so that different nodes try different ones
+    first."""
     reserved: frozenset[bytes]
-    """Those with GPUs, if the request needs none and other nodes could run it."""
+    """The nodes with GPUs, if the request needs none and other nodes could run it."""
 
 
 class Sparing:
@@ -145,7 +146,7 @@ class ClusterView:
         self._nodes: dict[bytes, _Node] = {}
         self._watched: dict[bytes, _Node] = {}
         self._promises: dict[Hashable, list[tuple[bytes, ResourceSet, int]]] = {}
-        """By requester: the nodes, and the number of leases pending on each."""
+        """The pending leases of each requester: the node, the request and their number."""
         self._leaving: set[bytes] = set()
         self._driver_nodes: set[bytes] = set()
         self._feasible: dict[Hashable, _Feasible] = {}

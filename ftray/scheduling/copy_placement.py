@@ -13,8 +13,8 @@ from itertools import islice
 from ftray.wire.domains import Domain
 
 UNLABELLED_PER_STABLE_MAX = 64
-"""With more nodes than this for each stable one, those without a market label keep their copies among themselves. They
-would swamp the heads."""
+"""The most unlabelled nodes that send their copies to one stable node. With more nodes than this for each stable one,
+those without a market label keep their copies among themselves. They would swamp the heads."""
 _UNKNOWN = Domain()
 
 

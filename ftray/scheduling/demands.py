@@ -45,16 +45,17 @@ class _Demand(Struct, eq=False):
     prefer: bytes
     where: Where | None
     turns: dict[bytes, int] | None
-    """If its leases are to go round the nodes: how many each has had and given back since nothing was wanted."""
+    """How many leases each node has had and given back since nothing was wanted; None unless the leases are spread
+    round-robin."""
     heap_bytes: int = 0
     run_ms: int = 0
     waited_ms: float = 0.0
-    """With a run time: since it was last met."""
+    """The time since the demand was last met. It is counted only if `run_ms` is set."""
     sparing: Sparing = field(default_factory=Sparing)
     want: int = 0
     priority: float = 0.0
     is_resent: bool = False
-    """Its priority has changed, so unchanged levels are sent too."""
+    """Whether the priority has changed, so that unchanged levels are sent too."""
     too_small: tuple[bytes, ...] = ()
     """Nodes that lack the memory for its tasks."""
     failed_on: tuple[bytes, ...] = ()
@@ -63,7 +64,7 @@ class _Demand(Struct, eq=False):
     """Nodes that could not set up its runtime environment."""
     starved_ms: float = 0.0
     unsatisfiable: bool = False
-    """No known node was feasible."""
+    """Whether no known node was feasible at the last division."""
     held: dict[bytes, int] = {}
     """Leases on other nodes."""
     held_here: int = 0
@@ -72,7 +73,7 @@ class _Demand(Struct, eq=False):
     informed_nodes: set[bytes] = set()
     """The nodes that know this class."""
     last: bool = False
-    """Delete it when it has no leases left on other nodes."""
+    """Whether to delete the demand once it has no leases left on other nodes."""
 
 
 class Demands:
@@ -156,7 +157,7 @@ class Demands:
         self._unmet[key] = None
 
     def usage(self) -> Iterable[tuple[dict[str, float], Where | None, int, dict[bytes, int]]]:
-        """For each class in use: its resources, its constraints, its missing leases, and its leases by node."""
+        """Describes each class in use: its resources, its constraints, its missing leases, and its leases by node."""
         for key, demand in self._demands.items():
             own = self._own_held(*key)
             if demand.want or demand.held or own:

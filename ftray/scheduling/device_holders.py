@@ -48,7 +48,7 @@ class Holder(msgspec.Struct, eq=False):
     stage: Stage = Stage.SERVING
     since_ms: float = 0.0
     is_searching: bool = False
-    """It has yet to say what its unfinished tasks need."""
+    """Whether the process has yet to say what its unfinished tasks need."""
 
 
 class DeviceHolders:

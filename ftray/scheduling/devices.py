@@ -69,7 +69,8 @@ class Devices:
         return share
 
     def take_avoiding(self, units: int, avoided: Collection[int]) -> Share:
-        """Like `take`. A request for whole devices gets the avoided ones only if the others are too few."""
+        """Takes devices like `take`, avoiding some. A request for whole devices gets the avoided ones only if the
+        others are too few."""
         is_whole = units % ONE == 0
         return self.take(units, [number for number in self._free if number not in avoided] if is_whole else ())
 

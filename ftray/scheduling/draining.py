@@ -57,9 +57,9 @@ class NodeContents(NamedTuple):
     tasks: Collection[int] = ()
     """Leases under which tasks run."""
     actors: Mapping[Hashable, bool] = {}
-    """By token, whether the actor may restart elsewhere."""
+    """Whether each actor may restart elsewhere, by its token."""
     bundles: Mapping[Bundles, bool] = {}
-    """For each reservation, whether anything runs in it."""
+    """Whether anything runs in each reservation."""
     objects: Mapping[bytes, Primary] = {}
     owners: Collection[bytes] = ()
     """Idle workers that own objects that others hold, exiting workers, and successors that are starting."""

@@ -46,7 +46,7 @@ class Grant(NamedTuple):
     heap_bytes: int = 0
     """The size that it was admitted by. Such a lease is for one task."""
     backfill_ms: float = 0.0
-    """If not 0, the lease is for one task that is expected to take no longer."""
+    """The longest that a backfill lease's one task is expected to take; 0 for an ordinary lease."""
 
 
 class DedicatedGrant(NamedTuple):
@@ -75,7 +75,7 @@ class DedicatedInfeasible(NamedTuple):
 
 
 class DemandRow(NamedTuple):
-    """For status: one class of a client, or one waiting actor (`token` is not None, `want` is 1)."""
+    """A row of the status: one class of a client, or one waiting actor (`token` is not None, `want` is 1)."""
 
     client: bytes
     class_id: int
@@ -88,7 +88,7 @@ class DemandRow(NamedTuple):
 
 
 class LeaseRow(NamedTuple):
-    """For status: one lease."""
+    """One lease, as the status shows it."""
 
     lease_id: int
     client: bytes
@@ -114,7 +114,7 @@ class LeaseScheduler:
         the node joins a cluster. Raises like `ResourceSet.of`."""
         self._node = NodeResources(ResourceSet.of(total))
         self.accelerators = Accelerators(ResourceSet.of(total).units)
-        """Its devices other than GPUs."""
+        """The node's devices other than GPUs."""
         self.occupied_gpus: Callable[[], Collection[int]] = tuple
         """The GPUs on which a process stays although its lease has ended."""
         self._group_gpus: dict[bytes, Devices] = {}
@@ -451,7 +451,7 @@ class LeaseScheduler:
         return self._policy.reclaims(now_ms)
 
     def demands(self) -> list[DemandRow]:
-        """For status: all classes with demand or leases, then all actors that wait for an allocation."""
+        """Rows for the status: all classes with demand or leases, then all actors that wait for an allocation."""
         rows = [
             DemandRow(
                 client.client_id,
@@ -473,7 +473,7 @@ class LeaseScheduler:
         return rows
 
     def leases(self) -> list[LeaseRow]:
-        """For status: all leases, oldest first."""
+        """Rows for the status: all leases, oldest first."""
         rows = []
         for lease in self._leases.values():
             client = b""

@@ -24,7 +24,7 @@ class Supply(NamedTuple):
     kinds: Set[str]
     """The kinds of devices that they wait for."""
     reserved: Set[str]
-    """All resources that they were granted. They lend their CPUs."""
+    """All resources that the waiting workers were granted. They lend their CPUs."""
     available: Mapping[str, float]
     runs_tasks: bool
 

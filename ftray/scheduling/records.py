@@ -70,16 +70,16 @@ class Client(msgspec.Struct, eq=False):
     """Classes with unmet feasible demand."""
     leases: dict[int, Lease] = {}
     asked_ms: float = _LONG_AGO_MS
-    """When it was last asked for idle leases."""
+    """When the client was last asked for idle leases."""
     parent: Lease | None = None
-    """Its own lease, if it is a worker of this node."""
+    """The client's own lease, if it is a worker of this node."""
     takes_backfill: bool = False
     dropped: bool = False
     blocked: dict[int, int] = {}
-    """By class: how many of its leases have lent their CPU."""
+    """How many of the client's leases have lent their CPU, by class."""
 
     def holds_elsewhere(self) -> bool:
-        """Whether it holds leases of classes in which it does not wait for more."""
+        """Whether the client holds leases of classes in which it does not wait for more."""
         return len(self.leases) > sum(len(demand.held) for demand in self.waiting.values())
 
 
@@ -94,17 +94,17 @@ class DemandClass(msgspec.Struct, eq=False):
     held: dict[int, Lease] = {}
     turn: int = 0
     since_ms: float = 0.0
-    """When it began to wait, or was last served."""
+    """When the class began to wait, or was last served."""
     is_retriable: bool = True
     backfill_after_ms: float = _LONG_AGO_MS
-    """It has declined a lease for backfill, and is offered none until then."""
+    """The time until which the class is offered no backfill lease, because it has declined one."""
     waiting: bool = False
     entry: int = 0
     """The number of its entry in its shape's heap while it waits, or else 0."""
     reported: bool = False
-    """Its client has been told that it is infeasible."""
+    """Whether the client has been told that the class is infeasible."""
     parked: bool = False
-    """It is held back (`admission.py`), and does not count as waiting."""
+    """Whether the class is held back (`admission.py`), and so does not count as waiting."""
 
     @property
     def client_turn(self) -> int:
@@ -131,16 +131,16 @@ class Lease(msgspec.Struct, eq=False):
     demand: DemandClass | None = None
     dedicated: Dedicated | None = None
     blocked: bool = False
-    """Its CPU is lent to others."""
+    """Whether the lease's CPU is lent to others."""
     recalled: bool = False
     """This lease has been recalled; it is not recalled twice."""
     share: Share = ()
-    """Its GPUs."""
+    """The lease's GPUs."""
     since_ms: float = 0.0
     heap_bytes: int = 0
     """The memory that it is expected to need, if that matters."""
     backfill_ms: float = 0.0
-    """If not 0, it is for one task that is expected to take no longer."""
+    """The longest that a backfill lease's one task is expected to take; 0 for an ordinary lease."""
 
     @property
     def held(self) -> ResourceSet:
@@ -169,19 +169,20 @@ class Shape:
         self.priority = priority
         self.heap_bytes = heap_bytes
         self.refused_before = 0
-        """If it waits for memory: the hungry leases that it found there have lower ids."""
+        """A bound on lease ids while the shape waits for memory: the memory-hungry leases that it found there have
+        lower ids."""
         self.since_ms = 0.0
-        """When it began to wait."""
+        """When the shape began to wait."""
         self.ask_after_ms = _LONG_AGO_MS
-        """When owners are next asked for idle leases on its behalf."""
+        """When owners are next asked for idle leases on the shape's behalf."""
         self.rests_until_ms = _LONG_AGO_MS
-        """Until then it is the turn of a shape that it has made wait."""
+        """The time until which this shape yields to a shape that it has made wait."""
         self.blocked_needed = 0
         """A stall has shown that its tasks need this many blocked workers."""
         self.amounts = request.amounts()
         """Amounts by name, shared by all grants of this shape: do not modify."""
         self.cpu = ResourceSet({name: units for name, units in request.items() if _is_cpu(name)})
-        """Its CPU, including a bundle's CPU: the part that a blocked worker lends."""
+        """The request's CPU, including a bundle's CPU: the part that a blocked worker lends."""
         self.rest = ResourceSet({name: units for name, units in request.items() if not _is_cpu(name)})
         """The part that a blocked worker keeps: its data still occupies memory and GPUs."""
         self.names = tuple(request.units)
@@ -244,7 +245,7 @@ class Shape:
                 return demand
 
     def classes(self) -> Iterator[DemandClass]:
-        """Those that wait here."""
+        """The classes that wait with this shape."""
         return (demand for _, _, entry, demand in self._heap if entry == demand.entry)
 
     def waits_only_for(self, client: Client) -> bool:

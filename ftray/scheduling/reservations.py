@@ -50,7 +50,7 @@ class Reservation(Struct, eq=False):
     leases_before: int
     """How many leases the shape had when the reservation began."""
     awaited_before: int
-    """It waits for the leases that `Holders` listed before this number."""
+    """The reservation waits for the leases that `Holders` listed before this number."""
     yielding: dict[Shape, None]
     """The shapes whose leases must yield to it."""
     is_urgent: bool
@@ -123,7 +123,7 @@ class Reservations:
             other.rests_until_ms = now_ms + TURN_MS + (now_ms - reservation.since_ms)
 
     def on_lease_ended(self, lease: Lease, now_ms: float) -> None:
-        """Call it while `Holders` still lists the lease."""
+        """Records the end of a lease. Call it while `Holders` still lists the lease."""
         if lease in self._stuck:
             self._stuck.clear()
         for reservation in self.by_shape.values():

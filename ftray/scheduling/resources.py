@@ -145,7 +145,7 @@ class ResourceSet:
 
     @classmethod
     def of(cls, amounts: Mapping[str, float]) -> ResourceSet:
-        """From amounts by name, as `parse_resources` returns them or a peer sends them.
+        """Builds a set from amounts by name, as `parse_resources` returns them or a peer sends them.
 
         Raises TypeError or ValueError, naming the entry, for amounts that are not finite numbers of zero or more,
         between 0 and 1/10,000 or too large, and for names that are not strings.

@@ -52,7 +52,7 @@ def load_array(data: bytes) -> Any:
 
 
 def load_stored_array(data: memoryview) -> Any:
-    """The same for a read-only view of the store, which the array keeps as its base."""
+    """Loads a plain array from a read-only view of the store, which the array keeps as its base."""
     start = (_HEAD_BYTES + _pickle_bytes(data)[0] + _ALIGNED - 1) & -_ALIGNED
     known = _known.get(data[:start].tobytes()) if start <= _PICKLE_BYTES_MAX else None
     if known is None:

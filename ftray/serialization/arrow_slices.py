@@ -14,14 +14,14 @@ from typing import Any
 import pyarrow
 
 SLACK_BYTES = 256
-"""Not worth removing. Nor is an eighth of an array, if that takes a copy."""
+"""The unused bytes of an array that are not worth removing. Nor is an eighth of an array, if that takes a copy."""
 _VIEW_BYTES = 16
 _LARGE_TYPES = {
     getattr(pyarrow, f"{name}_view")().id: getattr(pyarrow, f"large_{name}")()
     for name in ("string", "binary")
     if hasattr(pyarrow, f"{name}_view")
 }
-"""By the id of a view type: the type that has the same values in one buffer."""
+"""The type that has the same values in one buffer, by the id of each view type."""
 
 
 def reduce_array(array: Any, out_of_band: bool) -> Any:
@@ -65,7 +65,8 @@ def _is_wasteful(held_bytes: int, used_bytes: int) -> bool:
 
 
 def _trim_fixed(array: Any, held_bytes: int) -> Any:
-    """Without a copy. The buffers start at a whole byte of the bitmaps, so an offset below 8 remains."""
+    """Trims the buffers of a fixed-width array, without a copy. The buffers start at a whole byte of the bitmaps, so an
+    offset below 8 remains."""
     offset = array.offset % 8
     width_bits = array.type.bit_width
     start = array.offset - offset

@@ -207,7 +207,7 @@ _ndarray: type | None = None
 _numpy_scalars: set[type] = set()
 _numpy_trailer = b""
 _array_pickles: dict[tuple[Any, ...], tuple[bytes, int]] = {}
-"""By layout: the pickle, and the packed size."""
+"""The pickle and the packed size of each array layout."""
 
 
 def _cache_numpy_types(kind: type) -> None:

@@ -42,7 +42,8 @@ def view_at(address: int, size_bytes: int, owner: object) -> memoryview:
 
 
 def pickle_buffer(buffer: bytes | memoryview) -> PickleBuffer:
-    """Not of a memoryview: before Python 3.12.7, collecting a cycle that holds one and its PickleBuffer can crash."""
+    """Makes a PickleBuffer that does not wrap a memoryview. Before Python 3.12.7, collecting a cycle that holds a
+    memoryview and its PickleBuffer can crash."""
     if isinstance(buffer, bytes) or not buffer.nbytes:
         return PickleBuffer(bytes(buffer))
     memory = _memory_type(buffer.nbytes).from_address(address_of(buffer))

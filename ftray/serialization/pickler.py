@@ -163,7 +163,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 class ValuePickler(Pickler):
-    """For what only ftray reads: tensors, Arrow arrays and Polars frames take the forms of `libraries.py`."""
+    """The pickler for values that only ftray reads. Tensors, Arrow arrays and Polars frames take the forms of
+    `libraries.py`."""
 
     def __init__(self, file: Any, buffer_callback: Callable[[PickleBuffer], Any] | None = None) -> None:
         self._data_classes = data_classes()

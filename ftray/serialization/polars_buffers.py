@@ -186,7 +186,7 @@ def _cut(schema: _Schema, data: _Array, start: int, rows: int, owner: _Owned) ->
 
 
 def _without_unused(chunk: Chunk) -> Chunk:
-    """Copies strings if their buffers hold many others."""
+    """Copies a chunk's strings if their buffers also hold many other strings."""
     format, name, rows, nulls, buffers, _ = chunk
     held_bytes = sum(buffer.nbytes for buffer in buffers[2:])
     if held_bytes <= SLACK_BYTES:

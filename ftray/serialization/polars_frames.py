@@ -23,9 +23,9 @@ from ftray.serialization.polars_buffers import Chunk, UnsupportedLayoutError, ch
 from ftray.serialization.reductions import Call
 
 LARGE_BYTES = 128 << 10
-"""For less in a column or chunk, copying is faster."""
+"""The size below which a column or chunk is copied, because that is faster."""
 _SUPPORTED = hasattr(polars.Series, "__arrow_c_stream__")
-"""Since Polars 1.3."""
+"""Whether Polars exports Arrow streams, as it does since version 1.3."""
 _STRINGS = (polars.String, polars.Binary)
 
 

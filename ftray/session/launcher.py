@@ -27,7 +27,7 @@ STDERR_TAIL_BYTES = 8192
 FOLDERS = ("session_root", "spill_directory", "gcs_dir")
 """Spec fields that are paths, and need not be valid UTF-8."""
 JOB_VARIABLES = ("FTRAY_SETUP_HOOKS",)
-"""These belong to the launcher's job. A node may serve other jobs too, so it does not inherit them."""
+"""The variables that belong to the launcher's job. A node may serve other jobs too, so it does not inherit them."""
 _ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 _started: list[NodeProcess] = []
@@ -65,7 +65,7 @@ class NodeProcess:
             _forks_watched = True
             os.register_at_fork(after_in_child=_forget)
         self.stderr_tail = ""
-        """Its output up to its reply or exit."""
+        """The node's output up to its reply or exit."""
         self._spec_sent = False
         self._errors = _memory_file()
         try:
@@ -186,7 +186,7 @@ class NodeProcess:
             pass
 
     def _close_output(self) -> None:
-        """Collects and closes its output, once it has replied (and writes to its log) or exited."""
+        """Collects and closes the node's output, once the node has replied (and writes to its log) or exited."""
         assert self.process.stdout is not None
         self.process.stdout.close()
         if self._errors >= 0:
@@ -215,6 +215,6 @@ def _no_process(error: OSError) -> Exception:
 
 
 def _forget() -> None:
-    """In a forked child: detaches the parent's nodes."""
+    """Detaches the parent's nodes, in a forked child."""
     for node in list(_started):
         node.detach()

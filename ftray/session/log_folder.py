@@ -42,7 +42,7 @@ class LogChunk(NamedTuple):
     skipped: bool = False
     """Output before `data` was deleted before it was read."""
     copied_s: float = 0.0
-    """For the heads' copy of a dead node's log: when they last heard from the node. Nothing will be appended."""
+    """When the heads last heard from the node, if this is their copy of a dead node's log. Nothing will be appended."""
 
 
 def list_files(directory: str) -> list[dict[str, Any]]:
@@ -99,7 +99,8 @@ def read_chunk(
 def chunk_of_copy(
     data: bytes, end: int, copied_s: float, lines: int | None, offset: int, cursor: str | None
 ) -> LogChunk:
-    """As `read_chunk`, for a copy of the bytes before the offset `end`. The cursor may be from the file itself."""
+    """Reads a chunk as `read_chunk` does, from a copy of the bytes before the offset `end`. The cursor may be from the
+    file itself."""
     first = end - len(data)
     skipped = False
     if cursor is not None:

@@ -17,7 +17,7 @@ class NodeStorage(Protocol):
     """What a node needs from the file system, apart from logs and spilled objects."""
 
     files: Files
-    """For the GCS journal."""
+    """The files of the GCS journal."""
 
     def open_session(self, root: str | None, token: bytes) -> str:
         """Creates the session folder and returns its path. Raises SessionError."""

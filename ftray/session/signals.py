@@ -81,7 +81,7 @@ def resume(pid: int, below: Iterable[int] = ()) -> bool:
 
 
 def tied(signum: int) -> Callable[[], None]:
-    """For `preexec_fn`: the child receives this signal when the thread that started it exits."""
+    """Returns a `preexec_fn` with which the child receives this signal when the thread that started it exits."""
     libc = ctypes.CDLL(None)
     parent = os.getpid()
 

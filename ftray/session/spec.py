@@ -67,7 +67,7 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     join: bool = False
     """This is a new head for a running cluster: it waits to be added (`ftray heads add`)."""
     cluster_id: str = ""
-    """With `join`: the id of that cluster, in hex, if it is known."""
+    """The id of the cluster that `join` joins, in hex, if it is known."""
     gcs_dir: str | None = None
     """The GCS journal's directory. By default it is in the session, and ends with the node."""
     include_dashboard: bool = False
@@ -76,7 +76,8 @@ class NodeSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     dashboard_port: int | None = None
     """0 for any. None: the default port, or the next free one."""
     autoscaling: dict[str, Any] | None = None
-    """For a head: the autoscaler's `ClusterSpec` as plain data. It replaces the stored one when this head starts."""
+    """The autoscaler's `ClusterSpec` as plain data, if this node is a head. It replaces the stored one when this head
+    starts."""
     join_timeout_ms: float | None = None
     """How long the node may take to join its cluster."""
     lifeline: bool = False

@@ -36,7 +36,8 @@ class Simulator:
         self._test = str(request.config.cwd_relative_nodeid(request.node.nodeid))
 
     def run(self, function: Any, seed: int | None = None, faults: Any = None, **options: Any) -> Result:
-        """As `ftray.sim.run`. The command line overrides the seeds, and a failure names the command that replays it."""
+        """Simulates a function, as `ftray.sim.run` does. The command line overrides the seeds, and a failure names the
+        command that replays it."""
         __tracebackhide__ = True
         from ftray.sim.user.api import run
 

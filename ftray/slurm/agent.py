@@ -53,7 +53,7 @@ class Report(msgspec.Struct, frozen=True):
     node: str
     event: Literal["listening", "ready", "signalled", "ended"]
     text: str = ""
-    """By event: the head's address, the session root, the signal's number, or the cause of a failure."""
+    """The detail of the event: the head's address, the session root, the signal's number, or the cause of a failure."""
 
 
 def _report(report: Report) -> None:
@@ -74,8 +74,8 @@ def _interface_address(name: str) -> str:
 
 
 def _reserve_port(host: str) -> socket.socket:
-    """While this socket is open, the kernel gives its port to no one who asks for a free one. The head can still
-    listen there."""
+    """Reserves a free port. While this socket is open, the kernel gives its port to no one who asks for a free one. The
+    head can still listen there."""
     try:
         address = listen_address(host)
         held = socket.socket(family_of(address), socket.SOCK_STREAM)

@@ -75,7 +75,7 @@ def shares_of(job: str, details: str) -> list[Share]:
 
 
 def details_command(job: str) -> list[str]:
-    """Run it with `EPOCH_TIMES` in its environment."""
+    """The command that shows a job's details. Run it with `EPOCH_TIMES` in its environment."""
     return ["scontrol", "show", "job", "--details", job]
 
 
@@ -90,7 +90,8 @@ def end_labels(end_s: int) -> dict[str, str]:
 
 
 def market_labels(partition: str) -> dict[str, str]:
-    """From `scontrol show partition`. A job that is only suspended keeps its node."""
+    """The market label for a partition, from the output of `scontrol show partition`. A job that is only suspended
+    keeps its node."""
     return {MARKET_LABEL: SPOT} if re.search(r"\sPreemptMode=\S*(CANCEL|REQUEUE)", partition) else {}
 
 

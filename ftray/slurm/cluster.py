@@ -45,7 +45,8 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _write_orders(step: subprocess.Popen[bytes], orders: queue.SimpleQueue[bytes | None]) -> None:
-    """In a thread: the plan of a large job exceeds the pipe, which srun does not read while it waits for its step."""
+    """Writes the orders to srun's input. It runs in a thread, because the plan of a large job exceeds the pipe, which
+    srun does not read while it waits for its step."""
     assert step.stdin is not None
     with contextlib.suppress(OSError), step.stdin as pipe:  # The exit of srun is an event of its own.
         while (line := orders.get()) is not None:
@@ -54,7 +55,8 @@ def _write_orders(step: subprocess.Popen[bytes], orders: queue.SimpleQueue[bytes
 
 
 class AllocationCluster:
-    """Use it once, in the main thread: it takes over the process's signals."""
+    """A cluster on the nodes of a Slurm allocation. Use it once, in the main thread: it takes over the process's
+    signals."""
 
     def __init__(self, plan: Plan, environ: Mapping[str, str], say: Callable[[str], None]) -> None:
         self._plan = plan
@@ -111,7 +113,7 @@ class AllocationCluster:
         self._events.put(step)
 
     def _tell_agents(self, line: bytes | None) -> None:
-        """None ends their input."""
+        """Sends a line to all agents. None ends their input."""
         for orders in self._steps.values():
             orders.put(line)
 

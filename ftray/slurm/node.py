@@ -47,7 +47,7 @@ def session_root(parent: str | None) -> Iterator[str]:
 
 
 class Node:
-    """Create it in the main thread. The node stops if this process is killed."""
+    """A node process in a Slurm job. Create it in the main thread. The node stops if this process is killed."""
 
     def __init__(self, arguments: Sequence[str], root: str, outlasts_sigterm: bool = False) -> None:
         """`arguments` are those of `ftray`, with `start` and `--block`."""
@@ -82,7 +82,7 @@ class Node:
         return answer
 
     def stop(self) -> None:
-        """Stops it without a drain."""
+        """Stops the node without a drain."""
         self.process.send_signal(signal.SIGINT)
         try:
             self.process.wait(STOP_TIMEOUT_S)

@@ -27,7 +27,8 @@ def _witness() -> subprocess.Popen[bytes]:
 
 
 class Program:
-    """Create it in the main thread. The program gets SIGTERM if this process is killed."""
+    """The process of the user's program. Create it in the main thread. The program gets SIGTERM if this process is
+    killed."""
 
     def __init__(self, command: Sequence[str], environ: Mapping[str, str], stdout: int | None) -> None:
         self._witness = _witness()

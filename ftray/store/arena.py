@@ -158,7 +158,7 @@ def _window_type(size_bytes: int) -> Any:
         _type_ = ctypes.c_ubyte
         _length_ = size_bytes
         offset = 0
-        """With `arena`, as in `_ReadMap`."""
+        """The window's offset in `arena`, as in `_ReadMap`."""
         on_release: Callable[[], None]
 
         def __del__(self) -> None:

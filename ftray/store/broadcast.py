@@ -41,7 +41,7 @@ class Requesters:
         """Node -> its position in the order, from 1."""
         self._order: list[bytes] = []
         self.copied: set[bytes] = set()
-        """Nodes that copied it from here outside the broadcast."""
+        """Nodes that copied the object from here outside the broadcast."""
         self.sends = 0
         """The number of transfers running from here."""
 

@@ -40,9 +40,9 @@ class Found(msgspec.Struct):
     """All that were wanted, unless a container is lost."""
     lost: dict[bytes, str] = {}
     damaged: dict[bytes, str] = {}
-    """Those of them whose files are unusable for every reader."""
+    """The lost containers whose files are unusable for every reader."""
     lacks_slice: bool = False
-    """One of them is intact, so no recovery would help."""
+    """Whether one of the lost containers is intact but lacks the slice, so that no recovery would help."""
 
 
 class _SliceMissingError(Exception):

@@ -22,7 +22,7 @@ class FairQueue(Generic[T]):
 
     def __init__(self) -> None:
         self._by_client: dict[bytes, deque[tuple[T, int]]] = {}
-        """In service order."""
+        """The queue of each client, in the order in which the clients are served."""
         self._length = 0
         self.waiting_bytes = 0
 

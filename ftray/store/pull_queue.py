@@ -40,7 +40,7 @@ class PullQueue:
         self.bytes_max = bytes_max
         self.pulls: dict[bytes, Pull] = {}
         self._heap: list[tuple[int, int, Pull]] = []
-        """By urgency and number; stale entries are skipped."""
+        """The pulls by urgency and number. Stale entries are skipped."""
         self._number = 0
         self._bytes = 0
         self._count = 0

@@ -128,16 +128,16 @@ class StoreStats(NamedTuple):
     """Count and size of all files, including those of objects also in memory."""
     spill_file_bytes: int = 0
     spilled_bytes_total: int = 0
-    """Since startup: bytes written to disk, and restored to memory."""
+    """The bytes written to disk, and those restored to memory, since startup."""
     restored_bytes_total: int = 0
 
 
 class ObjectRow(NamedTuple):
-    """For `ftray memory`: one generation of an object, and everything that keeps it."""
+    """A row of `ftray memory`: one generation of an object, and everything that keeps it."""
 
     object_id: bytes
     offset: int
-    """NOWHERE if it is not in memory."""
+    """The object's offset in the arena; NOWHERE if it is not in memory."""
     size: int
     state: str
     """'creating', 'sealed', 'spilling', 'spilled', 'restoring', 'lost', or 'freed' (or superseded) but still pinned."""
@@ -147,7 +147,7 @@ class ObjectRow(NamedTuple):
     pins: dict[bytes, int]
     """Pins by client."""
     on_disk: bool = False
-    """It has a file."""
+    """Whether the object has a file."""
 
 
 class Loan(msgspec.Struct, eq=False):
@@ -155,7 +155,7 @@ class Loan(msgspec.Struct, eq=False):
 
     client: bytes
     offset: int
-    """Where its ledger is."""
+    """The offset of the loan's ledger."""
     next: int
     """Where the next object begins. The space from here to `end` is one allocated block."""
     end: int
@@ -166,7 +166,7 @@ class StoredObject(msgspec.Struct, eq=False):
 
     object_id: bytes
     offset: int
-    """NOWHERE if it is not in memory."""
+    """The object's offset in the arena; NOWHERE if it is not in memory."""
     size: int
     allocated_bytes: int
     """Bytes allocated in memory, in whole pages; 0 for an empty object."""
@@ -186,11 +186,11 @@ class StoredObject(msgspec.Struct, eq=False):
     lost: str = ""
     """Why the copy was lost."""
     in_doubt: bool = False
-    """Its creator may not have reported it. So the object's value may be that of a retry on another node."""
+    """Whether the creator may not have reported the object. Its value may then be that of a retry on another node."""
 
     @property
     def is_spilled(self) -> bool:
-        """Whether it is only on disk."""
+        """Whether the object is only on disk."""
         return self.file != 0 and self.offset == NOWHERE
 
     def row(self) -> ObjectRow:

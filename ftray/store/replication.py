@@ -34,7 +34,7 @@ from ftray.scheduling.copy_placement import Domains
 STORE_FULL = 0.8
 """A node whose object store is fuller than this receives copies last."""
 REFUSALS_MAX = 8
-"""After so many in one round the source is probably at fault, and the other nodes are spared."""
+"""The most refusals in one round. After that the source is probably at fault, and the other nodes are spared."""
 PAUSE_MS = Backoff(100.0, 60_000.0)
 ATTEMPTS_CLEARED = 8
 
@@ -78,7 +78,7 @@ class Report(Struct, frozen=True):
     settled: bool
     missing: str
     is_safe: bool = False
-    """One of them is on a stable node."""
+    """Whether one of the copies is on a stable node."""
 
 
 Effect: TypeAlias = Take | Clear | Search | Report
@@ -98,7 +98,7 @@ class CopySet(Struct, eq=False):
     request: int = 0
     rounds: int = 0
     nodes: dict[bytes, None] = {}
-    """Those that have a copy."""
+    """The nodes that have a copy."""
     asked: dict[bytes, None] = {}
     refused: dict[bytes, None] = {}
     touched: dict[bytes, None] = {}
@@ -194,7 +194,8 @@ class Replication:
         return copies.touched if copies is not None else ()
 
     def forget_owner(self, owner: bytes) -> None:
-        """Its copies end with it, or its successor declares them again."""
+        """Forgets the declarations of an owner that has ended. Its copies end with it, or its successor declares them
+        again."""
         for object_id in [x for x, copies in self.sets.items() if copies.owner == owner]:
             self.free(object_id)
 

@@ -40,12 +40,13 @@ REPLIES_BYTES: Final = (32 << 10) - WORDS_BYTES
 SIZE_BITS: Final = 15
 """The low bits of `CLAIM`, which hold the size of the replies."""
 SCOREBOARDS_MAX: Final = 4096
-"""So many follow the objects in the arena's file. Only those in use take memory. Further workers have no scoreboard."""
+"""The number of scoreboards, which follow the objects in the arena's file. Only those in use take memory. Further
+workers have no scoreboard."""
 
 
 class Reading(NamedTuple):
     started: int
-    """No push with a higher number has started."""
+    """The number of the latest push that has started. No push with a higher number has started."""
     is_idle: bool
     """All that have started have ended."""
     replies_bytes: int
@@ -97,7 +98,7 @@ class Scoreboard:
         self.words[PERMIT] = lease_id
 
     def read(self, lease_id: int) -> Reading:
-        """Unless the lease is fenced, the reading may be out of date at once."""
+        """Reads a lease's scoreboard. Unless the lease is fenced, the reading may be out of date at once."""
         if self.words[LEASE] != lease_id:
             return Reading(0, True, 0)
         self._barrier()
@@ -141,7 +142,8 @@ class Scoreboards:
         return self._released.pop() if self._released else next(self._unused, 0)
 
     def release(self, offset: int) -> None:
-        """Its process has ended. What it has written does no harm, since a node never reuses a lease id."""
+        """Frees the scoreboard of a process that has ended. What the process has written does no harm, since a node
+        never reuses a lease id."""
         if offset:
             self._released.append(offset)
 

@@ -49,7 +49,7 @@ def write_file(path: str, parts: Sequence[bytes | memoryview], is_stopped: Calla
 
 
 def write_parts(path: str, size: int, parts: Iterable[bytes | memoryview], is_stopped: Callable[[], bool]) -> int:
-    """As `write_file`, for pieces that are made one by one and have `size` bytes in all."""
+    """Writes a file as `write_file` does, from pieces that are made one by one and have `size` bytes in all."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     try:
         fd = system.open_fd(path, flags, 0o600)

@@ -146,9 +146,9 @@ class _Creation(msgspec.Struct, eq=False):
     attempt: int
     asked_ms: float
     has_tried: bool
-    """Writing its file has failed."""
+    """Whether writing the object's file has failed."""
     stuck_ms: float | None = None
-    """Since when it has been stuck."""
+    """Since when the creation has been stuck."""
 
 
 class _PinRequest:
@@ -193,7 +193,8 @@ class SpillingStore:
         self._stalled_ms: float | None = None
         """When the last refused creation got stuck, if none was served since."""
         self._waiters: dict[bytes, list[tuple[_PinRequest, int]]] = {}
-        """For each object being written or restored: the waiting requests, and its position in each."""
+        """The requests that wait for each object being written or restored, with the object's position in each
+        request."""
         self._pending: dict[bytes, dict[_PinRequest, None]] = {}
         """Unanswered pin requests by client."""
         self._writes = 0

@@ -112,7 +112,7 @@ class ObjectTable:
         self._unlinks: list[int] = []
         self._loans: dict[Loan, None] = {}
         self._targets: dict[int, tuple[int, int]] = {}
-        """By job: the offset and allocated size of the block that a container is being trimmed into."""
+        """The offset and allocated size of the block that a container is being trimmed into, by job."""
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
@@ -181,7 +181,8 @@ class ObjectTable:
     def create_file(
         self, object_id: bytes, size: int, client: bytes, owner: bytes, attempt: int = 0, primary: bool = True
     ) -> CreatedFile:
-        """After `create` found no space: the client will write the object to a file, then seal or abort."""
+        """Creates an object on disk, after `create` has found no space. The client will write the object to a file,
+        then seal or abort."""
         self._jobs_total += 1
         entry = StoredObject(object_id, NOWHERE, size, self._allocator.rounded(size), owner, client, primary, attempt)
         self._add_only_file(entry, self._jobs_total)

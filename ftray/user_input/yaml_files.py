@@ -13,7 +13,7 @@ VALUES_MAX = 1_000_000
 
 
 def load_yaml(text: str, as_written: bool = False) -> Any:
-    """With `as_written`, every scalar is text. Raises ValueError, also for a repeated key."""
+    """Parses YAML. With `as_written`, every scalar is text. Raises ValueError, also for a repeated key."""
     try:
         if (root := yaml.compose(text, yaml.SafeLoader)) is not None:
             _count(root, {})

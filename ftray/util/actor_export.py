@@ -87,7 +87,8 @@ class ActorExport:
 
     @cached_property
     def calls(self) -> list[tuple[str, list[Any], dict[str, Any]]]:
-        """With `checkpoint_every`: the method, arguments and keyword arguments of each call since `state`."""
+        """The method, arguments and keyword arguments of each call since `state`, for an actor with
+        `checkpoint_every`."""
         logged = DurableLog.restore(self.entries).calls
         return [(each.method, *deserialize_args(each.args, _reference)) for each in logged if not each.reads]
 

@@ -159,7 +159,7 @@ class FtrayExecutor(BaseExecutor):
         self._abandon(force=False)
 
     def kill_workers(self) -> None:
-        """As `terminate_workers`, but workers that run a call of this executor are killed."""
+        """Shuts down like `terminate_workers`, but kills the workers that run a call of this executor."""
         self._abandon(force=True)
 
     def _abandon(self, force: bool) -> None:

@@ -150,7 +150,7 @@ class Call:
     ticket: int = 0
     """Positive if the worker may refuse it."""
     number: int = 0
-    """Its first ticket, which gives the order of submission."""
+    """The call's first ticket, which gives the order of submission."""
     outcome: tuple[Any, BaseException | None] | None = None
 
 
@@ -192,7 +192,7 @@ class Engine:
             weakref.WeakKeyDictionary(),
             weakref.WeakKeyDictionary(),
         ]
-        """By function, for single calls and for chunks."""
+        """The target of each function: one table for single calls, and one for chunks."""
         self.prefix: tuple[Any, ...] = ()
         self.initializer = (initializer, tuple(initargs)) if initializer is not None else None
         in_worker = (call, call_chunk) if initializer is None else (call_initialized, call_chunk_initialized)
@@ -534,8 +534,8 @@ class Engine:
 
 
 def _may_take_turns(core: Core, options: dict[str, Any]) -> bool:
-    """Not if a retry after an exception would come too late, if calls go to a worker one by one anyway, or if the
-    arguments name checkpoints."""
+    """Whether an executor's calls may take turns. They may not if a retry after an exception would come too late, if
+    calls go to a worker one by one anyway, or if the arguments name checkpoints."""
     if core.checkpoints is not None or options.get("max_retries") == 0:
         return False
     return not any(

@@ -52,7 +52,7 @@ class Turns:
         """Random, because executors share workers."""
 
     def ticket(self, first: bool) -> int:
-        """For the next call. `first`: no call is in flight, and the ticket is negative."""
+        """Returns the ticket for the next call. With `first`, no call is in flight, and the ticket is negative."""
         self._ticket += 1
         if first:
             self._draining = False

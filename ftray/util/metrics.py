@@ -160,7 +160,7 @@ class Histogram(Metric):
 
     @property
     def info(self) -> dict[str, Any]:
-        """As for other metrics, and the boundaries."""
+        """Describes the metric as other metrics do, and adds the boundaries."""
         return {**super().info, "boundaries": self.boundaries}
 
 

@@ -141,7 +141,7 @@ class Queue:
         _stored(await self._wait_async(ref, "withdraw"))
 
     def put_nowait(self, item: Any) -> None:
-        """Same as `put(item, block=False)`."""
+        """Adds an item without waiting, like `put(item, block=False)`."""
         self.put(item, block=False)
 
     def put_nowait_batch(self, items: Iterable[Any]) -> None:
@@ -178,7 +178,7 @@ class Queue:
         return _item(await self._wait_async(ref, "give_back"))
 
     def get_nowait(self) -> Any:
-        """Same as `get(block=False)`."""
+        """Takes an item without waiting, like `get(block=False)`."""
         return self.get(block=False)
 
     def get_nowait_batch(self, num_items: int) -> list[Any]:
@@ -261,7 +261,8 @@ class Queue:
 
 
 def _in_local_mode() -> bool:
-    """There, no process can die, and only a coroutine can wait without blocking the program."""
+    """Whether the session is in local mode. There, no process can die, and only a coroutine can wait without blocking
+    the program."""
     from ftray.api.local.core import LocalCore  # few programs need it
 
     return isinstance(get_core(), LocalCore)

@@ -43,7 +43,7 @@ RESOURCE_REMEDY = (
 class Deadlock(Struct):
     waits: list[WaitEnds]
     names: list[str]
-    """Those of the blocked tasks and methods."""
+    """The names of the blocked tasks and methods."""
     job_ids: list[bytes]
     lines: list[str]
 
@@ -56,7 +56,7 @@ class Step(NamedTuple):
 
 
 class Explainer:
-    """It calls a cycle a deadlock only if all its waits are in `confirmed`."""
+    """Explains what work waits for. It calls a cycle a deadlock only if all its waits are in `confirmed`."""
 
     def __init__(self, graph: WaitGraph, confirmed: Collection[Event]) -> None:
         self._graph = graph

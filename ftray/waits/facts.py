@@ -57,18 +57,19 @@ class WorkFacts(Struct, omit_defaults=True):
     group_id: bytes = b""
     """The placement group that must be placed."""
     ends_anyway: bool = False
-    """It has a second attempt, or was cancelled."""
+    """Whether the work has a second attempt, or was cancelled."""
 
 
 class WaitFacts(Struct):
     """A thread or coroutine that waits for objects."""
 
     number: int
-    """Unique in its process. Two reports with the same number prove that it has waited all the time between them."""
+    """The wait's number, which is unique in its process. Two reports with the same number prove that it has waited all
+    the time between them."""
     task_id: bytes
     name: str
     job_id: bytes
-    """For a detached actor, the job of its caller."""
+    """The job of the waiting work. For a detached actor, that is the job of its caller."""
     call: str
     awaited: list[Work]
     needed: int
@@ -97,7 +98,7 @@ class ProcessFacts(Struct):
     running: list[bytes] = []
     running_names: list[str] = []
     ended: list[bytes] = []
-    """Its latest finished calls. Their replies may not have reached the callers."""
+    """The process's latest finished calls. Their replies may not have reached the callers."""
     waits: list[WaitFacts] = []
     work: list[WorkFacts] = []
     """The work that was asked for or is awaited here, and its inputs."""
@@ -112,7 +113,7 @@ class Holder(Struct, omit_defaults=True):
 
     lease_id: int
     resources: dict[str, float]
-    """Without the CPUs that it has released to wait."""
+    """The resources that the holder has, without the CPUs that it has released to wait."""
     job_id: bytes = b""
     is_blocked: bool = False
     worker_id: bytes = b""
@@ -136,12 +137,12 @@ class FactsWanted(Struct):
     """The arguments of the query."""
 
     processes: dict[str, list[bytes]] = {}
-    """By worker id in hexadecimal: the task ids of the work to report."""
+    """The task ids of the work to report, by worker id in hexadecimal."""
     resources: bool = False
     everyone: bool = False
     """All processes answer, and add their samples."""
     task_ids: list[bytes] = []
-    """With `everyone`: further work for its owner to report."""
+    """Further work for its owner to report, if `everyone` is set."""
 
 
 class NodeFacts(Struct):

@@ -34,7 +34,7 @@ class WaitEnds(Struct, frozen=True):
 
 
 class ThreadIsFree(Struct, frozen=True):
-    """In one concurrency group of an actor."""
+    """A thread becomes free in one concurrency group of an actor."""
 
     process: Process
     group: str

@@ -96,7 +96,7 @@ class Snapshot:
         return self._groups.get(group_id)
 
     def live_nodes(self) -> list[NodeRecord]:
-        """Empty while they are unknown."""
+        """The records of the live nodes; empty while they are unknown."""
         if not self._nodes:
             self._ask_gcs(Table.NODES, b"")
         return list(self._nodes.values())

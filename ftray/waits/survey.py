@@ -34,7 +34,7 @@ NEXT_PHASE = {
     (Phase.CONFIRMING, False): Phase.DONE,
     (Phase.CONFIRMING, True): Phase.DONE,
 }
-"""By the phase whose snapshot is complete, and whether anything in it is stuck."""
+"""The next phase, by the phase whose snapshot is complete, and whether anything in it is stuck."""
 
 
 class Survey:

@@ -18,7 +18,7 @@ from ftray.session.spec import NodeSpec
 log = logging.getLogger("ftray")
 
 INIT_ARGUMENTS = ("num_cpus", "num_gpus", "memory", "resources", "labels", "object_store_memory")
-"""These have the same meaning as in `init`."""
+"""The arguments of a node that have the same meaning as in `init`."""
 _RAY_ONLY_ARGUMENTS = (
     "dashboard", "include_", "metrics_", "min_worker_port", "max_worker_port", "node_ip_address", "node_manager_port",
     "node_name", "object_manager_port", "plasma_", "ray_client_server_port", "raylet_", "redis_",

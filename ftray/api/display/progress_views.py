@@ -33,7 +33,7 @@ class Figures(NamedTuple):
     total: int
     elapsed_s: float
     rate: float
-    """Per second; 0 if unknown."""
+    """Completions per second; 0 if unknown."""
     ended: bool = False
 
     @property
@@ -70,10 +70,10 @@ class View:
         raise NotImplementedError
 
     def hide(self) -> None:
-        """Only a terminal needs this."""
+        """Erases the display while other text is printed. Only a terminal needs this."""
 
     def unhide(self) -> None:
-        """Likewise."""
+        """Draws the display again after `hide`."""
 
 
 class LineView(View):

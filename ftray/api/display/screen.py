@@ -59,7 +59,7 @@ class Screen:
         self._open: dict[tuple[int, str], str] = {}
         """Partial lines on the terminal, by stream and worker."""
         self._drawn = False
-        """Whether they are drawn, with the cursor after them."""
+        """Whether the lines are drawn, with the cursor after them."""
         self._partial: dict[tuple[int, str], str] = {}
         """Partial lines written to a non-terminal."""
         self._colours: dict[str, int] = {}

@@ -28,7 +28,7 @@ REPORT_TIMEOUT_S = 1.0
 
 class _Pending:
     report: Callable[[], None] | None = None
-    """Of the last session: only its exception can end the program."""
+    """Reports the failure of the last session. Only that session's exception can end the program."""
 
 
 _pending = system.process_local(_Pending)

@@ -38,7 +38,8 @@ def attach(shell: Any) -> None:
 
 
 def _renderer(shell: Any, error: FtrayError) -> Callable[[], list[str]]:
-    """IPython uses its own format for an error without this attribute."""
+    """Returns the `_render_traceback_` hook for an error. IPython uses its own format for an error without this
+    attribute."""
     if not is_shortened(error):
         raise AttributeError("_render_traceback_")
 

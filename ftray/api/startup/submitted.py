@@ -30,7 +30,7 @@ class JobLink(msgspec.Struct, frozen=True):
     supervisor: bytes
     incarnation: int
     driver_key: bytes
-    """With a job id, the key of a `Driver` record."""
+    """The prefix that, with a job id, makes the key of a `Driver` record."""
     environment: str
     resources: dict[str, float] = {}
     """What the entrypoint holds."""

@@ -30,17 +30,19 @@ CONTAINER = "ftray"
 PORT = 6380
 TLS_DIR = "/etc/ftray/tls"
 NAME_LENGTH_MAX = 63
-"""Of label values and host names."""
+"""The longest label value or host name that Kubernetes accepts."""
 CANNOT_START = ("ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull", "CreateContainerConfigError")
 """Kubernetes keeps such a pod pending for ever."""
 NODE_BYTES = 256 * MIB
-"""For the node's own processes."""
+"""The memory that a pod reserves for the node's own processes."""
 EXIT_S = 10
 """The part of the grace period that is left after the drain."""
 SPILL_SHARE = 0.8
-"""Of a pod's disk. The rest is for logs, runtime environments and the tasks' files."""
+"""The share of a pod's disk that spilled objects may use. The rest is for logs, runtime environments and the tasks'
+files."""
 DISK_FREE_PERCENT = 16
-"""By default the kubelet evicts pods below 10 % of free disk, or 15 % if the images are on the same one."""
+"""The share of the disk that a node keeps free. By default the kubelet evicts pods below 10 % of free disk, or 15 % if
+the images are on the same one."""
 MARKET_KEYS = (
     "karpenter.sh/capacity-type", "eks.amazonaws.com/capacityType", "cloud.google.com/gke-provisioning",
     "kubernetes.azure.com/scalesetpriority",
@@ -85,7 +87,7 @@ class Options(PodOptions, kw_only=True, frozen=True):
     token_key: Text = "token"
     tls_secret: Name | None = None
     namespace: Name | None = None
-    """By default that of the credentials."""
+    """The namespace of the pods. The default is the namespace of the credentials."""
     kubeconfig: FilePath | None = None
     context: Text | None = None
     owner_config_map: Name | None = None
@@ -148,7 +150,8 @@ def _dns_label(text: str, length_max: int = NAME_LENGTH_MAX) -> str:
 
 
 def pod_name(access: ClusterAccess, launch_id: str) -> str:
-    """The same for each attempt, so the API server refuses a second pod for a launch."""
+    """The name of a launch's pod. It is the same for each attempt, so the API server refuses a second pod for a
+    launch."""
     return f"{_dns_label(access.name, max(1, NAME_LENGTH_MAX - len(launch_id) - 1))}-{launch_id}"
 
 

@@ -42,7 +42,7 @@ _OUTPUT = "output"
 
 
 class Options(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=True):
-    """There are none."""
+    """The settings of the local provider, which has none."""
 
 
 class NodeOptions(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=True):

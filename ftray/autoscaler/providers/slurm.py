@@ -43,7 +43,7 @@ class SlurmProvider:
         self._log_dir = os.path.abspath(os.path.expanduser(options.log_dir))
         self._lock = threading.Lock()
         self._jobs: dict[str, Job] = {}
-        """By launch id: the last listing, and the jobs submitted since."""
+        """The jobs of the last listing, and those submitted since, by launch id."""
         self._listed_at: float | None = None
         self._removed: set[str] = set()
         """The ids of terminated jobs, which Slurm lists for some more minutes."""

@@ -38,14 +38,14 @@ class NodeOptions(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fiel
     constraint: Text | None = None
     gpu_type: Text | None = None
     time_limit: str | int | None = None
-    """As for `sbatch --time`. By default the partition's."""
+    """The time limit of a job, as for `sbatch --time`. The default is the partition's limit."""
     drain_s: Annotated[int, msgspec.Meta(ge=1, le=65_535)] | None = None
     """How long before the time limit the node starts to drain."""
     sbatch_options: tuple[Text, ...] = ()
     setup_commands: tuple[Text, ...] = ()
     """Lines of bash that run before the node."""
     python: Text | None = None
-    """By default the head's interpreter."""
+    """The Python that runs the node. The default is the head's interpreter."""
 
     def __post_init__(self) -> None:
         if self.time_limit is not None:
@@ -126,7 +126,8 @@ def job_name(access: ClusterAccess, launch_id: str) -> str:
 
 
 def _notice_s(settings: NodeOptions) -> int:
-    """At most a quarter of the job's life, so that a short job is of use."""
+    """How long before its time limit a node starts to drain. That is at most a quarter of the job's life, so that a
+    short job is of use."""
     limit_s = None if settings.time_limit is None else seconds_of(settings.time_limit)
     wanted_s = settings.drain_s or DRAIN_S
     return wanted_s if limit_s is None else max(1, min(wanted_s, limit_s // 4))
@@ -227,12 +228,12 @@ class Job(NamedTuple):
 
     @property
     def is_held(self) -> bool:
-        """Whether it stays in the queue until someone releases or cancels it."""
+        """Whether the job stays in the queue until someone releases or cancels it."""
         return self.state in _HELD_STATES or (self.state == "PENDING" and _HELD.search(self.reason) is not None)
 
     @property
     def is_gone(self) -> bool:
-        """Whether it ended on request. Slurm's record of it cannot be removed, so it is hidden."""
+        """Whether the job ended on request. Slurm's record of it cannot be removed, so it is hidden."""
         return self.state in ("CANCELLED", "COMPLETED")
 
     @property

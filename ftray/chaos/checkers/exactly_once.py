@@ -88,7 +88,7 @@ class _Sums:
         return self._at(bisect_left(self._times, time_ms))
 
     def until(self, time_ms: float) -> tuple[int | float, int | float, int | float]:
-        """Like `before`, but inclusive."""
+        """The sums of the amounts up to and including a time."""
         return self._at(bisect_right(self._times, time_ms))
 
     def _at(self, count: int) -> tuple[int | float, int | float, int | float]:

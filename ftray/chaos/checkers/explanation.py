@@ -27,7 +27,7 @@ FORGET_MAX = 60
 FORGET_STEPS_MAX = 5_000
 """Budget of each such attempt."""
 STARTS_MAX = 16
-"""It is also skipped with more configurations than this at that point."""
+"""Minimization is skipped with more configurations than this at the quiescent point."""
 SHOWN_MAX = 8
 """Most operations of a list that are shown."""
 

@@ -55,7 +55,7 @@ class MalformedLineError(HistoryError):
         """Counted from 1."""
         self.reason = reason
         self.column = column
-        """From 1; 0 if it is the line as a whole."""
+        """The column of the error, counted from 1; 0 if the error concerns the whole line."""
 
     def __reduce__(self) -> tuple[type[MalformedLineError], tuple[int, str, int]]:
         return type(self), (self.line, self.reason, self.column)
@@ -135,12 +135,12 @@ class Operation:
 
     @property
     def unknown(self) -> bool:
-        """Whether its outcome is unknown."""
+        """Whether the operation's outcome is unknown."""
         return self.completed_ms is None
 
     @property
     def call(self) -> str:
-        """As it would be written in a program."""
+        """The operation as it would be written in a program."""
         return f"{self.action}({', '.join(_shortened(repr(each)) for each in self.arguments)})"
 
     def __str__(self) -> str:
@@ -203,7 +203,7 @@ class History:
         return f"<History of {counted(len(self), 'operation')} by {len({each.process for each in self})} processes>"
 
     def to_lines(self) -> Iterator[str]:
-        """As JSON, one operation a line: `file.writelines(history.to_lines())`."""
+        """Encodes the history as JSON, one operation a line: `file.writelines(history.to_lines())`."""
         for each in self.operations:
             fields = {name: getattr(each, name) for name in _FIELDS if name != "failed" or each.failed}
             yield json.dumps(fields, separators=(",", ":")) + "\n"
@@ -335,7 +335,7 @@ class Recorder:
         self._end(ticket, now_ms, frozen(result), False)
 
     def fail(self, ticket: int, now_ms: float) -> None:
-        """It is certain that the operation had no effect, and will have none.
+        """Records that the operation has certainly had no effect, and will have none.
 
         Raises RecorderError, MalformedOperationError.
         """

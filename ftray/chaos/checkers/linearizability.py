@@ -38,11 +38,11 @@ class Report:
     """How many parts (keys) the history has."""
     steps: int
     explanation: Explanation | None = None
-    """If it is not linearizable: why."""
+    """Why the history is not linearizable, if it is not."""
     undecided: tuple[Hashable, ...] = ()
     """The parts for which the budget was too small."""
     furthest: Operation | None = None
-    """In the first of these: the latest operation whose answer the search could not get past so far."""
+    """The latest operation whose answer the search could not get past, in the first undecided part."""
 
     @property
     def ok(self) -> bool:

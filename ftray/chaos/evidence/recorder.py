@@ -176,7 +176,7 @@ class Recorder(TaskObserver):
             self.add("file", path, offset=size)
 
     def watch_system(self) -> None:
-        """In a real process."""
+        """Starts to record what the program does through the operating system. It is for real processes only."""
         handle = self._guard(self._audited)
 
         def hook(event: str, arguments: tuple[Any, ...]) -> None:

@@ -120,7 +120,7 @@ def deposits_of(step: Account | Transfer) -> Iterator[Deposit]:
 
 
 def deposits_until(program: Program, end: int) -> list[Deposit]:
-    """Those that the steps up to and including `end` cause."""
+    """The deposits that the steps up to and including `end` cause."""
     steps = (step for step in program.steps if isinstance(step, Account | Transfer) and step.id <= end)
     return [deposit for step in steps for deposit in deposits_of(step)]
 

@@ -81,7 +81,7 @@ class Expectations:
         self._dequeued = program.dequeued()
         self._losses = faults.node_deaths + faults.corruptions
         self._events: list[s.Cancel | s.Kill | s.Exit | s.Drop] = []
-        """Those before the read that is being looked at."""
+        """The steps that end work, up to the read that is being evaluated."""
         self._known: dict[str, Expected] = {}
 
     def of_reads(self) -> dict[int, Expected]:
@@ -139,7 +139,7 @@ class Expectations:
         return self.actor(call.actor).retries if call.actor else DEFAULT_RETRIES
 
     def planned_retries(self, call: s.Call) -> int:
-        """How often it is retried because of its own exceptions and timeouts."""
+        """How often a call is retried because of its own exceptions and timeouts."""
         wanted = max(call.hangs, 0 if call.retry_exceptions == "no" else call.fails)
         budget = self.retries_of(call)
         return wanted if budget < 0 else min(wanted, budget)
@@ -278,7 +278,7 @@ class Expectations:
         return self._losses + faults.silences + (ALWAYS if faults.disk_full else 0)
 
     def _cut_by_drain(self, call: s.Call) -> bool:
-        """Whether it may still have been running at the deadline of a drain."""
+        """Whether a call may still have been running at the deadline of a drain."""
         faults = self._faults
         waits = call.children or call.saves or call.backpressure or call.args or faults.total > faults.drains
         seconds = SHORT_CALL_S + (call.sleep_ms * max(1, call.count) + call.hangs * call.timeout_ms) / 1000
@@ -307,7 +307,7 @@ class Expectations:
         return _may(*errors)
 
     def _is_spared(self, step: s.Call | s.Actor) -> bool:
-        """Whether it is known that its runs, results and owned objects were on no node that died."""
+        """Whether it is known that a step's runs, results and owned objects were on no node that died."""
         dead = self._faults.dead_nodes
         if step.where.place == "driver":
             return True

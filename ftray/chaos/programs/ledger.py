@@ -42,7 +42,7 @@ class Ledger:
         self._expectations = Expectations(program, faults)
         self._restarts = Counter(step.target for step in program.steps if isinstance(step, Kill))
         self._deposits: dict[int, Deposit] = {}
-        """Those of the steps so far."""
+        """The deposits that the steps so far have caused."""
         self._latest: dict[str, Statement] = {}
         self._answered: set[int] = set()
         self._reported: set[str] = set()

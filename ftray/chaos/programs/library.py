@@ -173,7 +173,7 @@ def retire(actor, name):
         remove_placement_group(get_placement_group(name))
 """,
 }
-"""By the feature that needs each, in the order in which they are rendered."""
+"""The source of the library's definitions, by the feature that needs each, in the order in which they are rendered."""
 
 CLASS = """\
 @ftray.remote

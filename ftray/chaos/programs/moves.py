@@ -36,7 +36,7 @@ T = TypeVar("T")
 SMALL_THRESHOLDS = (256, 1 << 10, 4 << 10, 8 << 10, 64 << 10)
 """Sizes at which replies, pages, batches of submissions and frames change their path."""
 LARGE_THRESHOLDS = {512 << 10: 12.0, 1 << 20: 6.0, 4 << 20: 1.0, 8 << 20: 0.3}
-"""The same for pieces of transfers, chunks of spill files, hashing and copying; with weights."""
+"""Sizes at which transfers, spill files, hashing and copying change their path, with the weight of each size."""
 LARGE_BYTES_MAX = 10 << 20
 """What the values of one program that are far above the inline limit may add up to."""
 BROADCAST_BYTES = (4 << 20) + 1000
@@ -72,7 +72,7 @@ class Ref:
     from_actor: bool = False
     """An actor contributes to it."""
     will_fail: bool = False
-    """It is likely to be an error even without faults, and so is all that is made of it."""
+    """Whether the result is likely to be an error even without faults, like all that is computed from it."""
 
 
 @dataclass(slots=True)

@@ -44,9 +44,9 @@ class Run(msgspec.Struct, frozen=True, omit_defaults=True):
     worker: str = ""
     node: str = ""
     incarnation: int = -1
-    """For methods: the attempt number of the actor's constructor."""
+    """The attempt number of the actor's constructor, if this is a run of a method."""
     sequence: int = -1
-    """For methods: how many calls the instance had begun before."""
+    """How many calls the instance had begun before, if this is a run of a method."""
 
 
 Standing = Literal["counts", "overtaken", "given up", "unknown"]
@@ -61,7 +61,7 @@ class ProgressEvent(msgspec.Struct, frozen=True):
     task: str
     """The task's id, and the position of the call in its batch."""
     attempt: str
-    """Its number and its worker."""
+    """The attempt's number and its worker."""
     value: str = ""
     """The name of the value, which no other has."""
     standing: Standing = "unknown"
@@ -73,7 +73,7 @@ class FaultSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     worker_kills: int = 0
     """Processes of workers and actors that were killed on nodes that lived on."""
     memory_kills: int = 0
-    """Those of them that the memory monitor killed."""
+    """How many of `worker_kills` were by the memory monitor."""
     node_deaths: int = 0
     """Kills, power losses, silences long enough to be declared dead, and drains that ended before all had moved."""
     drains: int = 0
@@ -95,11 +95,13 @@ class FaultSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     outages: int | None = None
     """How many faults have hit nodes, networks or disks, if known: a power loss is a death and a silence."""
     stable_nodes_served: bool = False
-    """It is known that no stable node was lost, and that each could take copies until the last loss of another."""
+    """Whether it is known that no stable node was lost, and that each could take copies until the last loss of
+    another."""
     simultaneous: int = 0
-    """Those deaths, drains and silences that happened at the same instant as another of their sort, in one fault."""
+    """The number of deaths, drains and silences that happened at the same instant as another of their sort, in one
+    fault."""
     lacked_copies: bool = False
-    """After 10 s with unreachable nodes, a result has become ready "with the copies that it has"."""
+    """Whether a result has become ready "with the copies that it has", after 10 s with unreachable nodes."""
 
     @property
     def may_lose_all_copies(self) -> bool:
@@ -127,7 +129,8 @@ class Violation(msgspec.Struct, frozen=True):
     step: int
     message: str
     error: str = ""
-    """For the kind `error`, the name of its type; for `deposit` and `progress`, what is wrong, such as `lost`."""
+    """A detail that tells violations of one kind apart. For the kind `error`, the name of its type; for `deposit` and
+    `progress`, what is wrong, such as `lost`."""
 
     @property
     def signature(self) -> tuple[str, str]:

@@ -209,7 +209,8 @@ class _Renderer:
         return False
 
     def _or_end(self, step: s.Take | s.Read, end: str) -> str:
-        """If an earlier step has taken the reference with a generator's error, only its end still tells of that."""
+        """Renders a fallback to the generator's end. If an earlier step has taken the reference with a generator's
+        error, only its end still tells of that."""
         return f" or {end}" if self._ranges[step.id].start else ""
 
     def _read(self, step: s.Read) -> str:

@@ -80,7 +80,7 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int = 3
     """Nodes besides the driver's, which must not be lost."""
     cpus: int = 2
-    """Of each of them."""
+    """The CPUs of each node besides the driver's."""
     driver_cpus: int = 0
     store_bytes: int = 64 << 20
     remote: str = "remote"
@@ -121,7 +121,7 @@ class Where(msgspec.Struct, frozen=True, omit_defaults=True):
 class _Step(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="do", tag=str.lower):
     id: int
     prefix: ClassVar[str] = ""
-    """Of the variable that it defines, if there is one."""
+    """The prefix of the variable that the step defines, if there is one."""
 
     @property
     def defines(self) -> tuple[str, ...]:
@@ -156,7 +156,7 @@ class Call(_Step, frozen=True):
     """Bytes in a box besides the reference."""
     sleep_ms: int = 0
     fails: int = 0
-    """So many first attempts raise ValueError; a generator does so halfway."""
+    """How many of the first attempts raise ValueError; a generator does so halfway."""
     retries: int | None = None
     """`max_retries`, or `max_task_retries` in place of the actor's."""
     retry_exceptions: Literal["no", "all", "listed"] = "no"
@@ -166,19 +166,20 @@ class Call(_Step, frozen=True):
     max_calls: int = 0
     where: Where = Where()
     copies: int = 1
-    """Of its results; for `put_box`, of the value that it puts."""
+    """The number of copies of the results; for `put_box`, of the value that it puts."""
     timeout_ms: int = 0
     hangs: int = 0
-    """So many first attempts never end."""
+    """How many of the first attempts never end."""
     checkpoint: bool = False
     memory: int = 0
     priority: int = 0
     heap_percent: int = 0
-    """In the simulator, its worker grows by this share of the machine's memory while it sleeps."""
+    """The share of the machine's memory by which the call's worker grows while it sleeps. Only the simulator uses
+    it."""
     source: str = ""
-    """For `recall`. That variable may have been dropped."""
+    """The variable whose value `recall` returns. That variable may have been dropped."""
     concurrency_group: Literal["", "one", "two"] = ""
-    """For a method of an actor that is not plain. The name is the group's limit."""
+    """The concurrency group of a method, if the actor is not plain. The name is the group's limit."""
     saves: int = 0
     """Each attempt of the task, or of its children, saves its progress so often, and loads it before and after."""
     saved_bytes: int = 0
@@ -215,7 +216,7 @@ class Actor(_Step, frozen=True):
     cpus: int = 0
     where: Where = Where()
     own_group: bool = False
-    """Its constructor creates a named placement group with the scarce resource, and runs a task in it."""
+    """Whether the constructor creates a named placement group with the scarce resource, and runs a task in it."""
     durable: bool = False
     checkpoint_every: int = 0
     prefix = "a"
@@ -333,7 +334,7 @@ class Payment(msgspec.Struct, frozen=True, omit_defaults=True):
     receipt_bytes: int = 0
     """The size of each deposit's result."""
     sleep_ms: int = 0
-    """In each deposit, and in the task that gives its amount."""
+    """The sleep in each deposit, and in the task that gives its amount."""
 
 
 class Account(_Step, frozen=True):
@@ -364,7 +365,7 @@ class Transfer(_OnTarget, frozen=True):
     payments: tuple[Payment, ...]
     receipts: Receipts = "drop"
     sleep_ms: int = 0
-    """After the deposits have been sent."""
+    """The sleep after the deposits have been sent."""
     background: bool = False
     """The driver does not wait for the answer."""
 
@@ -521,12 +522,12 @@ class Program(msgspec.Struct, frozen=True):
 
 
 def may_save(call: Call) -> bool:
-    """Whether its work is done by tasks that can have progress."""
+    """Whether a call's work is done by tasks that can have progress."""
     return call.kind == "task_box" or (not call.actor and call.kind in ("task", "nested", "put_box"))
 
 
 def is_box(step: Step) -> bool:
-    """Whether its value contains references, for which a reader has to wait."""
+    """Whether a step's value contains references, for which a reader has to wait."""
     return isinstance(step, Call) and step.kind in (*BOXES, "recall", "dynamic")
 
 

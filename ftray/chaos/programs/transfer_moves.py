@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 TRANSFERS_MAX = 12
 KILLS_MAX = 2
-"""Of one account. More would excuse the failure of its calls."""
+"""The most kills of one account. More would excuse the failure of its calls."""
 
 
 class TransferDrawer:

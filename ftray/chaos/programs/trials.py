@@ -37,7 +37,8 @@ LEFT_S = 15.0
 
 
 def draw_faults(rng: random.Random, program: Program, most: int) -> list[Fault]:
-    """Without a delay, the program waits for the fault. A target counts modulo the number of possible victims."""
+    """Draws the faults for a program. Without a delay, the program waits for the fault. A target counts modulo the
+    number of possible victims."""
     kinds = rng.choices(list(WEIGHTS), list(WEIGHTS.values()), k=rng.randint(min(most, 2), most))
     pauses = program.pauses
     return [Fault(x, "pause", rng.choice(pauses), rng.choice(DELAYS_MS), rng.randrange(60)) for x in kinds if pauses]
@@ -54,7 +55,7 @@ class Trials:
             home = cluster.add_node(shape.driver_cpus)
             cluster.connect()
             self._nodes = {slot: self._start(slot) for slot in range(shape.nodes)}
-            """Those that can be hit; a node that a fault has hit is missing until it is over."""
+            """The nodes that can be hit; a node that a fault has hit is missing until the fault is over."""
             for node in self._nodes.values():
                 node.wait_ready()
         except BaseException:

@@ -26,7 +26,7 @@ def judge(program: Program, outcomes: Sequence[Outcome], runs: Sequence[Run], fa
 def judge_resumed(
     program: Program, earlier: Sequence[Outcome], outcomes: Sequence[Outcome], runs: Sequence[Run]
 ) -> list[Violation]:
-    """The same for a second run, without faults, that has the checkpoints of a run with the outcomes `earlier`.
+    """Judges a second run, without faults, that has the checkpoints of a run with the outcomes `earlier`.
 
     A checkpoint may stand in for a task that would now fail. One that has been read must spare its task the run.
     """
@@ -185,7 +185,7 @@ class _Case:
                     yield Violation("runs", step_id, f"ran {self._counts[step_id]} times; the limit {when} is {limit}")
 
     def check_retries(self) -> Iterator[Violation]:
-        """Without faults, a call whose exception reaches the driver has had all its retries."""
+        """Checks that, without faults, a call whose exception reaches the driver has had all its retries."""
         texts = "".join(outcome.text for outcome in self._outcomes)
         for call in self._calls if not self._faults.total else ():
             if call.fails and f"step {call.id} fails" in texts and not self._restarts(call.actor):

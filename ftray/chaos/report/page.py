@@ -24,7 +24,7 @@ from ftray.chaos.report.markup import Markup, join, tag
 from ftray.chaos.report.style import SHEET
 
 ROWS_MAX = 300
-"""Per table."""
+"""The most rows that a table shows."""
 PLACES = 500
 """A timeline row has this many slots, with at most one mark in each."""
 BINS_MAX = 100
@@ -412,7 +412,7 @@ def _percent(part: float, whole: float) -> str:
 
 
 def _time(ms: float) -> str:
-    """For display: 35 ms, 1.2 s, 3 min 5 s."""
+    """Formats a duration: 35 ms, 1.2 s, 3 min 5 s."""
     if ms < 1000:
         return f"{ms:.0f} ms"
     if ms < 120_000:

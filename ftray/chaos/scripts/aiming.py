@@ -30,7 +30,8 @@ HALVED_MS_MIN = 10.0
 
 Target = Literal["worker", "actor", "node", "leader"]
 Moment = Literal["middle", "between", "end", "after"]
-"""While the call runs; before its own last call of an actor; when it has run and not replied; when it has replied."""
+"""When a fault strikes. The values mean, in order: while the call runs; before its own last call of an actor; when it
+has run and not replied; when it has replied."""
 
 
 class Site(msgspec.Struct, frozen=True):
@@ -43,7 +44,8 @@ class Site(msgspec.Struct, frozen=True):
     attempts: int = 0
     """The most retries that a call needed without faults."""
     last_call: str = ""
-    """If it calls actors several times: the last method, which typically releases or acknowledges something."""
+    """The last actor method that the site calls, if it calls several. That method typically releases or acknowledges
+    something."""
 
     @property
     def spared(self) -> bool:
@@ -56,10 +58,10 @@ class Aim(msgspec.Struct, frozen=True):
     target: Target
     site: Site
     call: int
-    """From 1, in the order in which the site's calls start."""
+    """The number of the call, counted from 1, in the order in which the site's calls start."""
     moment: Moment
     after_ms: float = 0.0
-    """For `middle`: since the start of the call."""
+    """The time since the start of the call, if the moment is `middle`."""
 
     def described(self, moment: Moment) -> str:
         """`moment` is when it hit: a call may end sooner than expected."""

@@ -76,7 +76,7 @@ class ScriptDriver(Driver):
         """When the program ended, while its check runs."""
         self._hang: tuple[str, ...] = ()
         self.finished: list[Round] = []
-        """For the engine to take."""
+        """The finished rounds that the engine has not taken yet."""
 
     @property
     def is_idle(self) -> bool:

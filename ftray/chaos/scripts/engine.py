@@ -77,7 +77,7 @@ class ScriptEngine(Engine):
         self._scripts: list[ScriptDriver] = []
         self._sites: list[Site] = []
         self._names: dict[int, str] = {}
-        """Of all nodes so far, by pid."""
+        """The names of all nodes so far, by pid."""
         self._rounds: list[Round] = []
         self._repeating = False
         """Whether each driver starts a new run as soon as one has ended."""
@@ -489,7 +489,7 @@ class AimedEngine(ScriptEngine):
         return Check("faults", "held", text)
 
     def _recoveries(self) -> Check | None:
-        """Without budgets: they are ftray's promises, not the program's."""
+        """Reports the recovery times without budgets, because budgets are ftray's promises, not the program's."""
         timed = any(fault.recovery_ms is not None for fault in self.run.faults)
         return judging.recoveries(self.suite, self.run) if timed else None
 

@@ -31,9 +31,10 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 
     module: bool = False
     hooks: list[tuple[str, str]] = []
-    """Those of the driver's node. Without them it could reach workers that are cut off."""
+    """The hooks of the driver's node. Without them the driver could reach workers that are cut off."""
     worker_hooks: HooksByNode = {}
-    """By node id, for nodes that were started without hooks. The job's environment takes them to its workers."""
+    """The workers' hooks, by node id, for nodes that were started without hooks. The job's environment takes them to
+    its workers."""
     watched: str = ""
     """The directory of `triggers.py`."""
     printed: dict[int, str] = {}

@@ -59,13 +59,13 @@ class Trigger(msgspec.Struct, frozen=True):
     site: str
     call: int
     hold: bool = False
-    """Before it replies, the call waits to be killed."""
+    """Whether the call waits to be killed before it replies."""
     delay_s: float = 0.0
-    """Or it sleeps there."""
+    """How long the call sleeps before it replies, instead of waiting to be killed."""
     nodes: list[str] | None = None
-    """Only on these."""
+    """The nodes on which the trigger applies; None means all."""
     before: str = ""
-    """It holds earlier, if it calls this method after another call of an actor."""
+    """A method at which the call waits instead, if it calls that method after another call of an actor."""
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -194,7 +194,7 @@ class _Observer(TaskObserver):
         self._lock = threading.Lock()
         self._folder = ""
         self._worker: _Worker | None = None
-        """That of the run in which the last call started."""
+        """The worker's record for the run in which the last call started."""
         self._actor: Callee | None = None
         self._submitted: set[tuple[bytes, int]] = set()
 
@@ -286,7 +286,7 @@ class Watch:
         self.triggered += [call for call in calls if call.triggered]
 
     def facts(self) -> tuple[Fact, ...]:
-        """Takes those that were recorded since the last call."""
+        """Takes the facts that were recorded since the last call."""
         return settled(msgspec.json.decode(line, type=Fact) for line in self._facts.new_lines())
 
     def release(self) -> None:

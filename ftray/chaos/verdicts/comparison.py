@@ -27,10 +27,10 @@ class Difference(msgspec.Struct, frozen=True):
     """How an output or a file differs."""
 
     text: str
-    """Continues its name: "has '12' instead of '30'"."""
+    """A phrase that follows the name of the output: "has '12' instead of '30'"."""
     details: list[str] = []
     growth: int = 0
-    """1 if it has more lines or larger numbers, -1 if fewer or smaller, else 0."""
+    """The direction of the change: 1 if the output has more lines or larger numbers, -1 if fewer or smaller, else 0."""
 
 
 class Expectation:
@@ -52,12 +52,12 @@ class Expectation:
 
     @property
     def _by_checksum(self) -> bool:
-        """Whether it is too long to keep, and always has the same lines."""
+        """Whether the text is too long to keep, and always has the same lines."""
         return bool(self._first.omitted) and self._same("checksum")
 
     @property
     def compared(self) -> str:
-        """How much of it is compared; empty if nothing is."""
+        """How much of the text is compared; empty if nothing is."""
         if self._binary:
             return f"{self._first.size_bytes:,} bytes" if self._same("digest") else ""
         count = len(self._first.lines) if self._by_checksum else self._template.compared
@@ -71,7 +71,7 @@ class Expectation:
 
     @property
     def is_stable(self) -> bool:
-        """Whether all of it is compared, except perhaps its order."""
+        """Whether the whole text is compared, except perhaps its order."""
         return self._same("digest") or (not self._binary and self._same("checksum"))
 
     @property
@@ -135,7 +135,7 @@ class Expectation:
 
     @property
     def is_whole(self) -> bool:
-        """Whether it is a text of which all lines are kept."""
+        """Whether the content is a text of which all lines are kept."""
         return not self._binary and not any(version.omitted for version in self._versions)
 
     def compare_log(self, content: Content) -> tuple[Difference | None, str]:

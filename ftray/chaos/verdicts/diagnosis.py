@@ -77,7 +77,7 @@ class _Effects:
             for method in facts.of("call", callee.name)
             if callee.durable and facts.of("durable", method.rpartition(".")[0])
         ]
-        """Those between durable actors, which take effect once if a repeated method makes them alike."""
+        """The calls between durable actors, which take effect once if a repeated method makes them alike."""
         self.calls = [
             method
             for name in names

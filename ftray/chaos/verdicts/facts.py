@@ -55,7 +55,7 @@ class Fact(msgspec.Struct, frozen=True):
     callee: str = ""
     what: str = ""
     offset: int = 0
-    """Of a file that is appended to: its size before."""
+    """The earlier size of a file that is appended to."""
 
 
 def settled(facts: Iterable[Fact]) -> tuple[Fact, ...]:
@@ -70,7 +70,7 @@ def settled(facts: Iterable[Fact]) -> tuple[Fact, ...]:
 
 
 class Facts:
-    """Those of all runs so far."""
+    """The facts of all runs so far."""
 
     def __init__(self, facts: Iterable[Fact] = ()) -> None:
         self._by_kind: dict[Kind, dict[str, dict[str, None]]] = {}

@@ -46,7 +46,7 @@ class Trial(msgspec.Struct, frozen=True):
     observation: Observation
     hits: tuple[Hit, ...] = ()
     label: str = ""
-    """Such as "run 5" or "seed 17"."""
+    """The name of the run, such as "run 5" or "seed 17"."""
 
 
 def failure_of(observation: Observation, under_faults: bool = False) -> Finding | None:
@@ -68,7 +68,8 @@ def failure_of(observation: Observation, under_faults: bool = False) -> Finding 
 
 
 class Judge:
-    """With `users_check`, that has judged the output (`Observation.objection`), and only files are compared."""
+    """Compares runs under faults with undisturbed ones. With `users_check`, the user's check has judged the output
+    (`Observation.objection`), and only files are compared."""
 
     def __init__(self, users_check: bool = False) -> None:
         self._users_check = users_check
@@ -111,7 +112,7 @@ class Judge:
 
     @property
     def _expected(self) -> dict[str, Expectation]:
-        """For the output, the log, and each file that all undisturbed runs have."""
+        """What is expected of the output, the log, and each file that all undisturbed runs have."""
         if self._expectations is None:
             runs = [self._contents(each) for each in self.references]
             duration_s = max((each.duration_s for each in self.references), default=0.0)
@@ -174,7 +175,7 @@ class Judge:
                 yield trial, finding
 
     def failures(self) -> Iterator[tuple[Trial, Finding]]:
-        """Those of `differences` that are not in doubt."""
+        """The entries of `differences` that are not in doubt."""
         return (each for each in self.differences() if each[0].label not in self.doubted)
 
     def diagnose(self, finding: Finding, hits: Sequence[Hit]) -> Diagnosis:
@@ -184,7 +185,7 @@ class Judge:
         return found
 
     def diagnosis(self) -> Diagnosis | None:
-        """Of the first read-only method that writes, or else the first failed trial."""
+        """Diagnoses the first read-only method that writes, or else the first failed trial."""
         if found := read_only_writes(self.facts):
             return found[0]
         return next((self.diagnose(finding, trial.hits) for trial, finding in self.failures()), None)

@@ -63,11 +63,12 @@ class Row(NamedTuple):
     values: tuple[str, ...]
     line: str
     order: tuple[int, ...] = ()
-    """How its items were moved to sort them."""
+    """How the line's items were moved to sort them."""
 
 
 def row_of(line: str, words: bool = False) -> Row:
-    """With `words`, each word is a value too. Padding and a trailing comma are ignored."""
+    """Splits a line into its shape and its values. With `words`, each word is a value too. Padding and a trailing comma
+    are ignored."""
     text = " ".join(line.replace(HOLE, "\\0").split()).removesuffix(",")
     parts = (_WORDS if words else _VALUES).split(text)
     row = Row(HOLE.join(parts[::2]).replace(f"= {HOLE}", f"={HOLE}"), tuple(parts[1::2]), line)
@@ -127,7 +128,7 @@ def number_of(value: str) -> float | None:
 
 
 def words_of(line: str) -> frozenset[str]:
-    """Those that are not values."""
+    """The words of a line that are not values."""
     return frozenset(_WORD.findall(row_of(line).shape))
 
 
@@ -136,7 +137,7 @@ def is_about_processes(line: str) -> bool:
 
 
 def is_about_recovery(line: str) -> bool:
-    """Whether it tells of retries or restarts, and so changes with a fault in a right program too."""
+    """Whether a line tells of retries or restarts, and so changes with a fault in a correct program too."""
     return _RECOVERY_WORD.search(line) is not None
 
 

@@ -62,11 +62,11 @@ class Content(msgspec.Struct, frozen=True):
     digest: str = ""
     binary: bool = False
     lines: tuple[str, ...] = ()
-    """All of them, or the first and the last."""
+    """All lines of the text, or only those at its start and its end."""
     omitted: int = 0
     """The number of lines in the middle that are not in `lines`."""
     checksum: int = 0
-    """Of all lines, whatever their order."""
+    """A checksum of all lines that does not depend on their order."""
     omitted_checksum: int = 0
     printed: tuple[str, ...] = ()
     """The distinct lines of tasks and actors, sorted. They are in none of the other fields."""
@@ -86,15 +86,15 @@ class Observation(msgspec.Struct, frozen=True):
     files: dict[str, Content] = {}
     duration_s: float = 0.0
     hang: tuple[str, ...] = ()
-    """If it did not end: what it waits for, then the stacks."""
+    """What the program waits for, and then the stacks, if it did not end."""
     slowed: bool = False
-    """No process died, but some were delayed."""
+    """Whether some processes were delayed, although none died."""
     objection: tuple[str, ...] = ()
-    """If the user's check has rejected the output: that, then what the check printed."""
+    """The rejection by the user's check, if any, and then what the check printed."""
     log: Content = EMPTY
-    """Its stderr, as `log_of` reads it."""
+    """The program's stderr, as `log_of` reads it."""
     written: dict[str, Content | None] = {}
-    """What it wrote to files other than `files`; None for those that were not read."""
+    """What the program wrote to files other than `files`; None for those that were not read."""
     facts: tuple[Fact, ...] = ()
 
 

@@ -58,7 +58,7 @@ class Mismatch:
     missing: list[str] = field(default_factory=list)
     unexpected: list[str] = field(default_factory=list)
     reordered: bool = False
-    """Its order differs, although that of the undisturbed runs did not."""
+    """Whether the text's order differs, although that of the undisturbed runs did not."""
 
     def __bool__(self) -> bool:
         return bool(self.missing or self.unexpected)
@@ -215,8 +215,8 @@ def _counts(table: Table, column: int) -> bool:
 
 
 def _tolerance(runs: Sequence[Sequence[str]], same: bool) -> tuple[float, float] | None:
-    """For a column of floats that vary at most in their last digits: by how much they may, relatively and
-    absolutely."""
+    """The relative and absolute tolerance of a column of floats that vary at most in their last digits, or else
+    None."""
     if same and not any(_LONG_FLOAT.fullmatch(value) for value in runs[0]):
         return None
     numbers = [[number for value in run if (number := number_of(value)) is not None] for run in runs]

@@ -19,19 +19,19 @@ class WorkloadInfo(NamedTuple):
     name: str
     about: str
     actors: bool = False
-    """Whether it has actors, which can be hit."""
+    """Whether the workload has actors, which can be hit."""
     tasks: bool = True
-    """Whether it has tasks, so that workers can be hit in the middle of one."""
+    """Whether the workload has tasks, so that workers can be hit in the middle of one."""
     sized: bool = False
-    """Whether it supports `size_mb`."""
+    """Whether the workload supports `size_mb`."""
     recovers: bool = True
-    """Whether it survives the death of its workers and nodes."""
+    """Whether the workload survives the death of its workers and nodes."""
     traced: bool = True
-    """Whether its tasks write to the trace. If not, workers record their current task (`task_marks.py`)."""
+    """Whether the workload's tasks write to the trace. If not, workers record their current task (`task_marks.py`)."""
     kinds: tuple[str, ...] | None = None
     """The fault kinds under which it can verify its results; None means all."""
     stem: str = ""
-    """That of its file, if it is not `name`."""
+    """The stem of the workload's file name, if it is not `name`."""
 
     @property
     def module(self) -> str:

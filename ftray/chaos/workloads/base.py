@@ -38,7 +38,7 @@ class WorkloadContext:
     trace: str
     """The file of the trace."""
     folder: str
-    """For the workload's files; visible to all processes of the cluster."""
+    """The folder for the workload's files. It is visible to all processes of the cluster."""
     rng: Random
     driver: int = 0
     """This driver's number, unique in the run."""

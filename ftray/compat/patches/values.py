@@ -30,7 +30,8 @@ def make_state_picklable(datastructures: Any) -> None:
 
 
 def join_the_only_head(addresses: Any) -> None:
-    """With "auto", a driver attaches to the head as if it had named it, so that all other nodes can be removed."""
+    """Makes a driver with the address "auto" attach to the head as if it had named it, so that all other nodes can be
+    removed."""
     own = addresses.node_to_join
 
     def node_to_join(address: str, sessions: list[dict[str, Any]], root: str) -> Any:

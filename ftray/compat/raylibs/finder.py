@@ -36,12 +36,12 @@ HELPERS = (
     "ray.dashboard.modules.metrics", "ray.util.common", "ray.util.iter", "ray.util.iter_metrics", "ray.util.timer",
 )  # fmt: skip
 NEWER_HELPERS = ("ray._common.observability.annotation", "ray._common.runtime_env_package")
-"""Not every tested version has these."""
+"""Helper modules that not every tested version of Ray has."""
 HELPER_PACKAGES = (
     "ray._private.accelerators.", "ray._private.event.", "ray._private.thirdparty.", "ray.core.", "ray.widgets.",
     "ray.dashboard.modules.metrics.dashboards.",
 )  # fmt: skip
-"""Helpers with all their modules."""
+"""Helper packages, which are loaded with all their modules."""
 SELF_CONTAINED = ("ray._common", "ray._private.log")
 """Helpers that use no private name, and that `private_names` itself imports."""
 ADDITIONS = {"ray.serve": "serve.names:add_all", "ray.rllib": "rllib_names:add_all"}
@@ -80,7 +80,7 @@ def find_spec(name: str) -> ModuleSpec | None:
 
 
 _prepared: list[bool] = []
-"""Not empty once the names that all libraries use have been added."""
+"""A flag: the list is not empty once the names that all libraries use have been added."""
 _refused: dict[str, list[str]] = {}
 """Library -> the names that it lacks."""
 

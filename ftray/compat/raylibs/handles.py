@@ -20,7 +20,8 @@ class StreamingGeneratorStats(NamedTuple):
 
 
 def _next_sync(generator: ObjectRefGenerator[Any], timeout_s: float | None = None) -> ObjectRef[Any]:
-    """Like `next`, but returns the nil reference if no item arrives in time. A negative timeout means none."""
+    """Returns the generator's next reference, or the nil reference if no item arrives in time. A negative timeout means
+    none."""
     if timeout_s is None or timeout_s < 0 or generator.next_ready() or generator.is_finished():
         return next(generator)
     ready, _ = wait([generator], timeout=timeout_s, fetch_local=False)

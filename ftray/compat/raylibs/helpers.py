@@ -66,7 +66,7 @@ def all_interfaces_ip() -> str:
 
 
 def documentation_version() -> str:
-    """For the links in Ray's messages."""
+    """The version of Ray's documentation to which the links in Ray's messages point."""
     return f"releases-{ftray.__version__}"
 
 

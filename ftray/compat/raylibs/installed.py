@@ -18,9 +18,10 @@ class InstalledRay(NamedTuple):
 
 
 in_use: list[InstalledRay] = []
-"""Once a module is loaded, all others come from the same Ray, even if `sys.path` changes."""
+"""The installed Ray that is in use, if any. Once a module is loaded, all others come from the same Ray, even if
+`sys.path` changes."""
 untested_libraries: set[str] = set()
-"""Those that were loaded although its version is not tested."""
+"""The libraries that were loaded although the installed version of Ray is not tested."""
 
 
 def installed_ray() -> InstalledRay | None:

@@ -34,7 +34,7 @@ def spec_or_refuse(name: str, reason: str) -> ModuleSpec | None:
 
 
 def fill_or_refuse(module: ModuleType, reason: str) -> None:
-    """The same for a library whose import has begun."""
+    """Turns a library whose import has begun into a placeholder, or raises as `spec_or_refuse` does."""
     spec_or_refuse(module.__name__, reason)
     _Placeholder(reason).exec_module(module)
 
@@ -44,7 +44,7 @@ def _module_of(frame: FrameType) -> str:
 
 
 def _no_session() -> None:
-    """Without Train, no process is in a training session."""
+    """Stands in for the lookup of a training session. Without Train, no process is in a training session."""
 
 
 class _Placeholder(Loader):

@@ -34,7 +34,7 @@ def refusal(library: str, installed_version: str | None, missing: Sequence[str] 
 
 
 def warning(library: str, installed_version: str) -> str:
-    """For a version that is not tested, but loads."""
+    """The warning for a version of Ray that is not tested, but loads."""
     return (
         f"ray.{library} of the installed Ray {installed_version} is not tested on ftray. Every name of Ray's core that "
         f"it uses exists, but may behave differently. Tested are {', '.join(TESTED_VERSIONS)}. {_advice(library)}"

@@ -32,7 +32,8 @@ DROPPABLE = {
     1: frozenset(("total_active_file", "total_inactive_file")),
     2: frozenset(("active_file", "inactive_file", "slab_reclaimable")),
 }
-"""By version, the reclaimable entries of `memory.stat`. Version 1 also lists the first two without descendants."""
+"""The reclaimable entries of `memory.stat`, by cgroup version. Version 1 also lists the first two without
+descendants."""
 
 
 class Group(NamedTuple):

@@ -43,7 +43,7 @@ class Candidate(NamedTuple):
     what: str
     """The task or actor class that it runs; empty when idle."""
     since_ms: float
-    """When it got its current work."""
+    """When the process got its current work."""
     retriable: bool
     idle: bool
     used_bytes: int

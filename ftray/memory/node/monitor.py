@@ -72,7 +72,7 @@ class MemoryMonitor:
         self._guard_poll = Debounced(reactor, self._poll_again)
         self._preloaded: set[int] = set()
         self._victim: Process | None = None
-        """Not its id, which a successor inherits."""
+        """The process that was last killed. Its id would not do, because a successor inherits that."""
         self._reason = ""
         self._nothing_to_kill = False
         self._read_failed = False

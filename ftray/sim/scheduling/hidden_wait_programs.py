@@ -42,7 +42,7 @@ def hidden_wait(rng: Random) -> Program:
 
 
 def _for_producers(rng: Random) -> Program:
-    """In each round, an actor reads its first block only when all blocks have been made."""
+    """Draws a program in which an actor reads its first block of each round only when all blocks have been made."""
     cluster, count = draw_small_stores(rng)
     rounds = rng.randint(1, 3) if cluster.nodes == 1 else 1
     load = Work("load", 1, BLOCK_BYTES)

@@ -52,7 +52,7 @@ def idle_cpus(record: Record) -> Iterator[str]:
 
 
 def _needed_ms(record: Record) -> list[float]:
-    """By request: since when it was needed."""
+    """Since when each request was needed."""
     needed_ms = [request.awaited_ms for request in record.requests]
     for call in record.requests:
         if call.follows is not None:
@@ -68,7 +68,7 @@ class _Replay:
         self._free = dict(record.cpus)
         self._levels = {node: Level(0.0, node, 0, 0, 0) for node in record.cpus}
         self._waiting: dict[_Demand, dict[Wait, float]] = defaultdict(dict)
-        """Each wait with its beginning, oldest first."""
+        """The waits of each demand with their start times, oldest first."""
         self._blocking = {request.work.function for request, attempt in record.attempts() if attempt.blocked}
         self._hungry = {request.work.function for request in record.requests if request.work.heap_bytes}
 

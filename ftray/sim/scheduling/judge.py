@@ -20,15 +20,15 @@ class Trait(enum.Enum):
 
     NONE = enum.auto()
     PLAIN_GRAPH = enum.auto()
-    """Its tasks take one CPU each, never block, and are submitted at once."""
+    """The program's tasks take one CPU each, never block, and are submitted at once."""
     PIPELINE = enum.auto()
-    """It reads each block once, and each store holds a few blocks for each CPU and consumer."""
+    """The program reads each block once, and each store holds a few blocks for each CPU and consumer."""
     BARRIER = enum.auto()
-    """It waits for all its blocks before it reads any, so holding a producer back gains nothing."""
+    """The program waits for all its blocks before it reads any, so holding a producer back gains nothing."""
     BUSY_JOBS = enum.auto()
-    """Each of its jobs submits a backlog at once."""
+    """Each of the program's jobs submits a backlog at once."""
     HIDDEN_WAITS = enum.auto()
-    """Its tasks wait for each other in a way that the runtime cannot see."""
+    """The program's tasks wait for each other in a way that the runtime cannot see."""
 
 
 _TIMED_UNDER_PRESSURE = (Trait.PIPELINE, Trait.BARRIER, Trait.HIDDEN_WAITS)

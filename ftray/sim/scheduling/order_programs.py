@@ -43,7 +43,7 @@ def many_tasks(rng: Random) -> Program:
 
 
 def _graph_of(rng: Random, works: list[Work], reach: int, arguments_max: int) -> Program:
-    """Each task takes its arguments from the `reach` tasks before it."""
+    """Draws a graph in which each task takes its arguments from the `reach` tasks before it."""
     earlier = [range(max(0, number - reach), number) for number in range(len(works))]
     arguments = [rng.sample(each, min(len(each), rng.randint(0, arguments_max))) for each in earlier]
 

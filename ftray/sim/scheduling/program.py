@@ -24,7 +24,7 @@ class Cluster:
     cpus: int
     store_bytes: int = 256 * MIB
     heap_bytes: int = 16_000 * MIB
-    """All three are those of each node."""
+    """The memory of each node. `cpus` and `store_bytes` are for each node too."""
     separate_head: bool = False
     """The drivers run on a further node without CPUs."""
 
@@ -43,7 +43,7 @@ class Cluster:
 class Program:
     cluster: Cluster
     jobs: dict[str, Script]
-    """By name. All begin at once, each in a driver of its own."""
+    """The script of each job, by name. All begin at once, each in a driver of its own."""
     trait: Trait = Trait.NONE
 
 

@@ -31,9 +31,9 @@ class Attempt:
     start_ms: float
     end_ms: float = NEVER
     blocked: list[Span] = field(default_factory=list)
-    """When it waited in `get`, and so needed no CPU."""
+    """When the attempt waited in `get`, and so needed no CPU."""
     lost_ms: float = NEVER
-    """When it was killed, or its result was lost."""
+    """When the attempt was killed, or its result was lost."""
 
     def busy_spans(self) -> Iterator[Span]:
         start_ms = self.start_ms
@@ -61,7 +61,7 @@ class Request:
     """A task, an actor call, an actor or a placement group."""
 
     number: int
-    """Its index in the record, which is in the order of submission."""
+    """The request's index in the record, which is in the order of submission."""
     work: Work
     submitted_ms: float
     kind: RequestKind = "task"
@@ -70,7 +70,7 @@ class Request:
     """The job whose driver submitted it, or the task that did."""
     arguments: tuple[int, ...] = ()
     follows: int | None = None
-    """For a call: the previous call of its actor, or the actor."""
+    """The previous call of the same actor, or the actor itself, if this request is a call."""
     attempts: list[Attempt] = field(default_factory=list)
     awaited_ms: float = NEVER
     """Since when a `get` has waited for this result alone."""
@@ -103,7 +103,7 @@ class Level(NamedTuple):
     time_ms: float
     node: str
     store_bytes: int
-    """With the results that its running tasks will store."""
+    """The bytes in the node's store, including the results that its running tasks will store."""
     heap_bytes: int
     blocked_workers: int
 
@@ -111,7 +111,7 @@ class Level(NamedTuple):
 @dataclass
 class Record:
     cpus: dict[str, int]
-    """By node."""
+    """The CPUs of each node."""
     store_bytes: int
     heap_bytes: int
     """The capacities of each node."""
@@ -135,11 +135,11 @@ class Record:
         return next((each.end_ms for each in request.attempts if each.end_ms < each.lost_ms), NEVER)
 
     def ready_ms(self, request: Request) -> float:
-        """When it first had all its arguments."""
+        """When a request first had all its arguments."""
         return max([request.submitted_ms, *map(self.done_ms, request.arguments)])
 
     def waits(self) -> Iterator[Wait]:
-        """Those for CPUs. The retry of a task with a heap is left out: it follows a deliberate pause."""
+        """Yields the waits for CPUs. The retry of a task with a heap is left out: it follows a deliberate pause."""
         for request in self.requests:
             if not request.work.cpus:
                 continue

@@ -19,7 +19,8 @@ from ftray.sim.scheduling.record import NEVER, Attempt, Level, Record, Request, 
 SAMPLE_MS = 10.0
 """Memory is sampled this often, and when a task that uses some starts."""
 QUIET_SAMPLES = 20
-"""While no task starts or ends, the time between samples grows to one in so many parts of that silence."""
+"""The time between samples grows to the length of a silence, in which no task starts or ends, divided by this
+number."""
 
 
 class Recorder:

@@ -48,7 +48,7 @@ def _goes_before(other: Wait, wait: Wait) -> bool:
 
 
 def unfair_shares(record: Record) -> Iterator[str]:
-    """While all jobs have a backlog, each gets its share of each node, rounded down to whole CPUs.
+    """Checks that, while all jobs have a backlog, each gets its share of each node, rounded down to whole CPUs.
 
     It is for programs whose jobs submit all their tasks at once.
     """

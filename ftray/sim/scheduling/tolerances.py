@@ -34,11 +34,12 @@ SHORT_SHARE = 0.5
 HEAP_FULL_SHARE = 0.75
 """A task may be held if its heap would fill a node's memory beyond this share. The rest is the estimate's margin."""
 CROWD = 8
-"""So many blocked workers on a node are a shortage of processes."""
+"""The number of blocked workers on a node that counts as a shortage of processes."""
 SLOWDOWN_MAX = 1.05
 """What the soft limits may cost without pressure."""
 PRESSED_SLOWDOWN_MAX = 1.2
-"""What they may cost a pipeline. Spilling takes no virtual time, so the run without limits is as fast as a window."""
+"""What the soft limits may cost a pipeline. Spilling takes no virtual time, so the run without limits is as fast as a
+window."""
 FAIR_SHARE_MIN = 0.9
 
 

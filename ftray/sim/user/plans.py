@@ -33,9 +33,9 @@ DEFAULT_KINDS = (Kind.KILL_WORKER, Kind.KILL_NODE)
 """The others take seconds, which a correct program's own timeouts may not allow."""
 FAULT_COUNTS = (1, 1, 2, 2, 3)
 AGAIN_SHARE = 0.25
-"""So many later faults hit the retry that the previous one has caused."""
+"""The share of later faults that hit the retry that the previous one has caused."""
 SENT_MS = 10.0
-"""After this time, the items of a generator have reached their reader."""
+"""The time after which the items of a generator have reached their reader."""
 DECLARED_DEAD_MS = (11_000.0, 15_000.0)
 
 

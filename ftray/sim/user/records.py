@@ -36,7 +36,7 @@ class Program:
     """Pickled, with its arguments."""
     arguments: tuple[str, ...] = ()
     folder: str
-    """Where it was started. Its files are the program's inputs."""
+    """Where the program was started. Its files are the program's inputs."""
     import_path: tuple[str, ...]
     sources: dict[str, tuple[str, bool]] = field(default_factory=dict)
     """The caller's own modules by name: the file, and whether pytest has rewritten its assertions."""
@@ -47,7 +47,7 @@ class Program:
     ignore: tuple[str, ...] = ()
     cpu_limit_s: float = CPU_LIMIT_S
     libraries: tuple[str, ...] = ()
-    """Those that are known to be needed."""
+    """The libraries that the program is known to need."""
     asserts: bool = False
     """The function checks its own results."""
 
@@ -65,9 +65,9 @@ class Trigger:
     delay_ms: float = 0.0
     duration_ms: float = 0.0
     again: bool = False
-    """It waits for the second run of that call."""
+    """Whether the fault waits for the second run of that call."""
     number: int = 0
-    """Its place in the seed's plan, from 1."""
+    """The fault's place in the seed's plan, from 1."""
 
 
 @dataclass
@@ -101,7 +101,7 @@ class Order:
     debug: bool = False
     """`breakpoint()` stops, at the caller's terminal."""
     breakpoints: tuple[tuple[str, int, str | None], ...] = ()
-    """Of the pdb that runs the caller: file, line and condition."""
+    """The breakpoints of the pdb that runs the caller: file, line and condition."""
 
 
 @dataclass(kw_only=True)
@@ -125,15 +125,15 @@ class Outcome:
     """What a fault has left alone, and why."""
     usage: dict[str, Usage] = field(default_factory=dict)
     out_of_time: bool = False
-    """It was stopped by its CPU limit, at a point that depends on the machine."""
+    """Whether the run was stopped by its CPU limit, at a point that depends on the machine."""
     libraries: tuple[str, ...] = ()
-    """Those that the run had to import."""
+    """The libraries that the run had to import."""
     overwritten: tuple[str, ...] = ()
     """Files of the program's folder that it wrote without reading them first."""
     outside: tuple[str, ...] = ()
-    """Files outside its working directory that it wrote."""
+    """The files outside its working directory that the run wrote."""
     urls: tuple[str, ...] = ()
-    """Of the checkpoint directories that it asked for."""
+    """The URLs of the checkpoint directories that the run asked for."""
     cluster: str = ""
     log: list[str] = field(default_factory=list)
     trace: str = ""

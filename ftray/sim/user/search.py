@@ -41,7 +41,7 @@ REPEAT_EVERY = 16
 OTHER_SEEDS = 12
 RECURRENCES_MIN = 2
 EXPLAINED_MAX = 3
-"""So many unlike failures are shrunk and told."""
+"""The most distinct failures that are shrunk and reported."""
 ENDLESS_MAX = 3
 """The search ends after so many runs that had to be stopped, because each takes many seconds."""
 STEPS_FACTOR = 20

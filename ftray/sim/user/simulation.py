@@ -67,7 +67,7 @@ def describe(name: str, first_path: str | None, as_ray: bool = False, **fields: 
 
 
 def simulate(search: Search, request: Request, on_seed: Callable[[], object] = bool) -> Result:
-    """Never raises for what the program does, nor for Ctrl-C: the result tells."""
+    """Runs a search. It never raises for what the program does, nor for Ctrl-C: the result reports both."""
     report = record.Run(
         suite=search.program.name,
         seed=request.seeds[0],
@@ -98,7 +98,7 @@ def simulate(search: Search, request: Request, on_seed: Callable[[], object] = b
 
 
 def _breakpoints() -> list[tuple[str, int, str | None]]:
-    """Those of a pdb that runs this process."""
+    """The breakpoints of a pdb that runs this process."""
     bdb = sys.modules.get("bdb")
     found = [each for each in bdb.Breakpoint.bpbynumber if each is not None and each.enabled] if bdb else []
     return [(each.file, each.line, each.cond) for each in found]

@@ -78,7 +78,7 @@ class Result:
 
     @property
     def ok(self) -> bool:
-        """No check has failed. `report.checks` says which held, and which were not checked."""
+        """Whether no check has failed. `report.checks` says which held, and which were not checked."""
         return self.report.outcome == "held"
 
     @property
@@ -88,7 +88,7 @@ class Result:
 
     @property
     def story(self) -> list[str]:
-        """Of the first failure."""
+        """The steps that led to the first failure, as lines of text."""
         return self.failures[0].story if self.failures else []
 
     def __str__(self) -> str:

@@ -109,7 +109,7 @@ class Hooks:
 
 
 def run_around(around: list[Any], key: Key, refs: list[Any], run: Callable[[], Any]) -> Any:
-    """In the worker: runs a task between its callbacks."""
+    """Runs a task between its callbacks, in the worker."""
     states = [before(key, refs) if before is not None else None for before, _ in around]
     result = run()
     for (_, after), state in zip(around, states):

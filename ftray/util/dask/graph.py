@@ -41,7 +41,7 @@ class Node:
     target: Key | None = None
     data: Any = None
     internal: bool = False
-    """It is not in Dask's graph, so callbacks do not see it."""
+    """Whether the node is absent from Dask's graph, so that callbacks do not see it."""
     shuffle: ShuffleStep | None = None
     is_piece: bool = False
     """The task of the key that it needs returns its value too (`fusion.py`)."""

@@ -23,7 +23,7 @@ if HAS_GRAPH_NODES:
 
 Path = tuple[Any, ...]
 _FOR_EACH_ITEM = frozenset(("map_chunk", "starmap_chunk", "filter", "remove"))
-"""These functions of `_PACKAGES` apply their first argument to each item of a partition."""
+"""The functions of `_PACKAGES` that apply their first argument to each item of a partition."""
 _PACKAGES = frozenset(("dask", "builtins", "toolz", "cytoolz"))
 
 
@@ -105,7 +105,8 @@ def _separate_old(part: Any, path: Path) -> Any:
 
 
 def _separate_subgraph(function: Any) -> Any:
-    """Before 2025, Dask makes one callable of the steps of a block."""
+    """Applies the separation to the steps inside a `SubgraphCallable`. Before 2025, Dask makes one callable of the
+    steps of a block."""
     kind = type(function)
     if kind.__name__ != "SubgraphCallable" or _package(kind) != "dask":
         return function

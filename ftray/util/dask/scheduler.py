@@ -106,7 +106,7 @@ def ftray_dask_get_sync(dsk: Any, keys: Any, **options: Any) -> Any:
 
 
 def run_node(key: Any, run: Any, needs: tuple[Any, ...], /, *values: Any) -> Any:
-    """In the worker: computes a node from the values of its dependencies."""
+    """Computes a node from the values of its dependencies, in the worker."""
     try:
         value = with_separate_calls(resolved(run))(dict(zip(needs, values)))
         # A generator cannot be pickled, and ftray would take its items for the task's results.
@@ -125,14 +125,15 @@ def _run_step(key: Any, /, *arguments: Any) -> Any:
 
 
 def run_watched(key: Any, run: Any, needs: tuple[Any, ...], around: list[Any], /, *values: Any) -> Any:
-    """Like `run_node`, wrapped in the per-task callbacks."""
+    """Computes a node like `run_node`, between the per-task callbacks."""
     return run_around(around, key, list(values), lambda: run_node(key, run, needs, *values))
 
 
 def run_shuffling(
     key: Any, run: Any, needs: tuple[Any, ...], step: ShuffleStep, around: list[Any] | None, /, *values: Any
 ) -> Any:
-    """As `run_watched`, for a task of a shuffle. Input shards follow the values, output shards follow the result."""
+    """Computes a task of a shuffle, like `run_watched`. Input shards follow the values, output shards follow the
+    result."""
     values, stores = values[: len(needs)], step.open(values[len(needs) :])
     result = run_around(
         around or [], key, list(values), lambda: run_node(key, run, (*needs, *stores), *values, *stores.values())

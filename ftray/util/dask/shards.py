@@ -63,9 +63,9 @@ class StoreAccess:
 
     inputs: list[Shard] = field(default_factory=list)
     buckets: list[list[int]] = field(default_factory=list)
-    """For each shard that it returns, the partitions in it."""
+    """The partitions in each shard that the task returns."""
     forwards: bool = False
-    """It returns the rows that it received, not those that it appended."""
+    """Whether the task returns the rows that it received, not those that it appended."""
 
 
 @dataclass(slots=True)
@@ -83,12 +83,12 @@ class ShuffleStep:
         return [Shard(task, key, number) for key, each in self.stores.items() for number in range(len(each.buckets))]
 
     def open(self, shards: Iterable[Chunks]) -> dict[Hashable, MemoryStore]:
-        """In the worker: the stores to run the task with."""
+        """Returns the stores to run the task with. It is called in the worker."""
         rest = iter(shards)
         return {key: MemoryStore(islice(rest, len(access.inputs))) for key, access in self.stores.items()}
 
     def close(self, stores: Mapping[Hashable, MemoryStore]) -> list[Chunks]:
-        """In the worker: the shards to return after the task has run."""
+        """Returns the shards after the task has run. It is called in the worker."""
         shards: list[Chunks] = []
         for key, access in self.stores.items():
             chunks = stores[key].received if access.forwards else stores[key].appended

@@ -23,10 +23,10 @@ from ftray.util.dask.shards import Shard, ShuffleStep, StoreAccess
 DIRECT_SHARDS_MAX = 1024
 """A shuffle with more pairs of writer and partition gets an intermediate stage: N * 2 * sqrt(M) shards, not N * M."""
 DIRECT_PARTITIONS_MAX = 8
-"""With so few partitions, an intermediate stage would save nothing."""
+"""The most partitions for which an intermediate stage would save nothing."""
 
 _READERS = {("dask.bag.core", "collect"), ("dask.dataframe.shuffle", "collect")}
-"""Both take the partition's number as their second argument."""
+"""Dask's functions that read a partition of a shuffle. Both take the partition's number as their second argument."""
 _WRITERS = {"partition", "_shuffle_group", "shuffle_group_3"}
 
 

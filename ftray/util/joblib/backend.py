@@ -45,7 +45,7 @@ class _Place:
 
 
 def run_batch(batch: Any, *arrays: Any) -> Any:
-    """In the worker: replaces the placeholders with the arrays and runs the batch."""
+    """Replaces the placeholders with the arrays and runs the batch, in the worker."""
     if arrays:
         batch.items = [
             (

@@ -304,7 +304,7 @@ def _default_processes(actor_options: dict[str, Any]) -> int:
 
 
 def _begin_session(address: str | None, processes: int | None) -> None:
-    """If there is no session, joins the cluster at `address` or starts a session with one CPU per process."""
+    """Joins the cluster at `address` or starts a session with one CPU per process, unless there is a session."""
     if is_initialized():
         return
     if address:

@@ -57,13 +57,13 @@ class AsyncResult:
         return self._done
 
     def successful(self) -> bool:
-        """Whether it completed without an exception. Raises ValueError when it is not ready."""
+        """Whether the call completed without an exception. Raises ValueError when it is not ready."""
         if not self._done:
             raise ValueError(f"{self!r} not ready")
         return self._success
 
     def wait(self, timeout: float | None = None) -> None:
-        """Waits until it is ready, at most `timeout` seconds."""
+        """Waits until the result is ready, at most `timeout` seconds."""
         if not self._done:
             self._engine.wait_until(self.ready, timeout)
 

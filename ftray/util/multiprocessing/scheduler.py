@@ -70,7 +70,7 @@ class Batch:
     """Position in submission order."""
     deaths: int = 0
     solo: bool = False
-    """Whether it must be its worker's only batch."""
+    """Whether the batch must be its worker's only batch."""
     expected_us: float = 0.0
     """The estimated duration when it was sent."""
 
@@ -122,13 +122,13 @@ class WorkerState:
     batches: dict[int, Batch] = field(default_factory=dict)
     """Batches in flight, by number, oldest first."""
     load_us: float = 0.0
-    """Their expected duration; infinite if unknown, or if nothing may queue behind them."""
+    """The expected duration of the batches in flight; infinite if unknown, or if nothing may queue behind them."""
     ran: int = 0
     """Number of batches finished."""
     slow: bool = False
-    """Whether it has returned queued batches because its current one is long."""
+    """Whether the worker has returned queued batches because its current one is long."""
     has_capacity: bool = False
-    """Whether it is listed as accepting batches ahead."""
+    """Whether the worker is listed as accepting batches ahead."""
 
 
 class PoolScheduler:

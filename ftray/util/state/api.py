@@ -112,7 +112,7 @@ def _rows(
 
 
 def _get(schema: type[S], kind: str, identifier: Any, address: str | None, timeout_s: float) -> list[S]:
-    """That nothing is found is an error while a node does not answer."""
+    """Looks up rows by their id. Finding none is an error while a node does not answer."""
     with connect(address, timeout_s) as connection:
         is_id = hasattr(identifier, "hex") and not isinstance(identifier, float)
         answer = ClusterState(connection, timeout_s).get(kind, identifier.hex() if is_id else identifier)

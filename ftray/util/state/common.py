@@ -14,7 +14,7 @@ class StateSchema:
 
     @classmethod
     def of(cls, row: dict[str, Any]) -> Self:
-        """From a row of `ClusterState`."""
+        """Builds the record from a row of `ClusterState`."""
         state = cls(*map(row.get, cls.__dataclass_fields__))
         for key in _OPTIONAL_IDS:
             if row.get(key) == "" and key in cls.__dataclass_fields__:

@@ -22,7 +22,8 @@ PublicAPI = DeveloperAPI = _unchanged
 
 
 def Deprecated(definition: Any = None, /, *, message: str = "", warning: bool = False) -> Any:
-    """With `warning`, each call of the function or class issues a `RayDeprecationWarning`."""
+    """Marks a function or class as deprecated. With `warning`, each call of the function or class issues a
+    `RayDeprecationWarning`."""
     if definition is None or isinstance(definition, str):
         return functools.partial(Deprecated, message=definition or message, warning=warning)
     if not warning or not callable(definition):

@@ -49,7 +49,7 @@ class Debugger(pdb.Pdb):
             self._on_pause(False)
 
     def do_EOF(self, arg: str) -> bool:
-        """Without more input, the run goes on to its end."""
+        """Lets the run go on to its end when the input ends."""
         self.message("")
         self._ended = True
         self.clear_all_breaks()

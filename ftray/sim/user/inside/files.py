@@ -59,7 +59,7 @@ class Files:
         self._on_write = on_write
         self._read: set[str] = set()
         self._locks: dict[int, tuple[Process, int]] = {}
-        """By descriptor: who has locked it, and its inode."""
+        """The process that has locked each descriptor, and the descriptor's inode."""
         self._real_open = builtins.open
         self._write = os.write.target  # type: ignore[attr-defined]
         builtins.open = io.open = stand_ins.StandIn("io", "open", self._open)

@@ -82,7 +82,7 @@ class Imports:
         return {name: sys.modules.pop(name) for name in names if name in sys.modules}
 
     def libraries(self) -> tuple[str, ...]:
-        """Those that the run has imported or failed to import, which is better done before the next run."""
+        """The libraries that the run has imported or failed to import, which is better done before the next run."""
         aliased = "ftray.compat" in sys.modules and sys.modules["ftray.compat"].is_installed()
         return (ALIAS,) * aliased + tuple(x for x in self._asked if x not in self._before and _is_library(x))
 

@@ -31,7 +31,7 @@ GENERATORS: dict[str, _Generator] = {
         lambda x, seed: x.default_generator.manual_seed(seed),
     ),
 }
-"""By module: how to read, set and seed its global generator."""
+"""How to read, set and seed the global random generator of each module."""
 
 
 class _State:
