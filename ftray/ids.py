@@ -212,6 +212,11 @@ def return_id(task_id: bytes, index: int) -> bytes:
     return task_id + (RETURN_INDEX[index] if index < 64 else index.to_bytes(4, "little"))
 
 
+def task_id_of(object_id: bytes) -> bytes:
+    """The id of the task that returns an object. For an actor's handle, that is the actor's id."""
+    return object_id[:TASK_ID_BYTES]
+
+
 _indices = list(RETURN_INDEX)
 """Grows to the largest number of returns seen in this process."""
 

@@ -13,6 +13,7 @@ from ftray.tasks.actor_calls import ALIVE, DEAD, RESTARTING, ActorCalls, TurnSta
 from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.tasks.states import QUEUED, SENT, WAITING
 from ftray.tasks.table import TaskTable
+from ftray.wire.task_messages import TaskOptions
 
 INFO = FunctionInfo(b"", "A.m")
 INFLIGHT_MAX = 2
@@ -102,7 +103,9 @@ class ActorCallsMachine(RuleBasedStateMachine):
         if self.calls.full:
             return
         self.count += 1
-        task = TaskRecord(self.count.to_bytes(16, "little"), INFO, 1, retries, deps_left=missing, group=group)
+        task = TaskRecord(
+            self.count.to_bytes(16, "little"), INFO, 1, retries, TaskOptions(concurrency_group=group), deps_left=missing
+        )
         call = Call(task, group, missing, retries)
         self.twin.submit(call)
         if missing == 0 and self.calls.try_push(task):
@@ -223,7 +226,7 @@ class ActorCallsMachine(RuleBasedStateMachine):
         queued = list(calls.queued())
         for group in GROUPS:
             mine = [call.task for call in twin.queued + twin.aside if call.group == group]
-            assert [task for task in queued if task.group == group] == mine
+            assert [task for task in queued if task.options.concurrency_group == group] == mine
         assert {task.task_id for task in calls.waiting.values()} == {call.task.task_id for call in twin.aside}
 
     @staticmethod

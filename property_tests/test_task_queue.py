@@ -11,6 +11,7 @@ from ftray.tasks import queue as task_queue
 from ftray.tasks.dispatch import ClassQueue
 from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.tasks.states import QUEUED, SENT, TAKEN
+from ftray.wire.task_messages import TaskOptions
 
 FUNCTION = FunctionInfo(b"f", "f")
 
@@ -35,7 +36,7 @@ class Queue(RuleBasedStateMachine):
 
     @rule(priority=st.sampled_from([0.0, 0.0, -1.0, 2.5]), wave=st.integers(0, 3), first=st.booleans())
     def add(self, priority, wave, first):
-        task = TaskRecord(b"t", FUNCTION, 1, 0, cls=self.queue, state=QUEUED, priority=priority)
+        task = TaskRecord(b"t", FUNCTION, 1, 0, TaskOptions(priority=priority), cls=self.queue, state=QUEUED)
         if first or self.queue.irregular or (priority, wave) != task_queue.PLAIN:
             self.queue.add(task, (priority, wave), first)
         else:
@@ -58,8 +59,8 @@ class Queue(RuleBasedStateMachine):
     def promote(self, number):
         task = self.pick(number)
         self.wave = self.wave + 1
-        self.places[task] = task.priority, self.wave, -next(self.numbers)
-        self.queue.promote(task, (task.priority, self.wave))
+        self.places[task] = task.options.priority, self.wave, -next(self.numbers)
+        self.queue.promote(task, (task.options.priority, self.wave))
 
     @precondition(lambda self: self.places)
     @rule(number=st.integers(0, 20))
@@ -71,8 +72,8 @@ class Queue(RuleBasedStateMachine):
 
     @rule(priority=st.sampled_from([0.0, -1.0]))
     def take_out(self, priority):
-        taken = self.queue.take_out(lambda task: task.priority == priority)
-        assert taken == [task for task in self.expected() if task.priority == priority]
+        taken = self.queue.take_out(lambda task: task.options.priority == priority)
+        assert taken == [task for task in self.expected() if task.options.priority == priority]
         for task in taken:
             del self.places[task]
 

@@ -24,7 +24,14 @@ from ftray.api.calls.actor_facts import ClassFacts, HandleFacts, NamedFacts
 from ftray.api.calls.adoption import have_adopted
 from ftray.api.calls.arguments import pack, serialize_code
 from ftray.api.calls.fallbacks import with_fallback
-from ftray.api.calls.options import ACTOR_OPTIONS, DECLARED_METHOD_OPTIONS, check_options, check_text, resource_needs
+from ftray.api.calls.options import (
+    ACTOR_OPTIONS,
+    DECLARED_METHOD_OPTIONS,
+    check_options,
+    check_text,
+    labels_of,
+    resource_needs,
+)
 from ftray.api.calls.placing import is_placed, placing_of
 from ftray.api.calls.typed import Makes, P, T, remote_attribute
 from ftray.api.cluster.gcs_queries import ask_gcs
@@ -224,7 +231,7 @@ class ActorClass(Makes[T, P]):
             if register.detached or creation.adopted or creation.durable:  # it may start without this process
                 core.functions.keep(info.function_id)
             made = core.actors.creation.create(
-                creation, register, deps, holds, bool(register.name), info.export, info.holds
+                creation, register, deps, holds, bool(register.name), info.export, info.captured_ids
             )
             handle_ref: ObjectRef[Any] = ObjectRef(actor_id + INDEX0, core.objects)
             if made == actor_id:
@@ -252,7 +259,7 @@ class ActorClass(Makes[T, P]):
         if kept:
             kept.clear()
         handle: ActorHandle = ActorHandle(handle_ref, facts)
-        handle._ftray_calls.labels = tuple((options.get("_labels") or {}).items())
+        handle._ftray_calls.labels = labels_of(options)
         return handle
 
     def _ftray_handle_facts(self, known: ClassFacts) -> HandleFacts:

@@ -13,11 +13,11 @@ import msgspec
 from ftray import system
 from ftray.api.calls.actor_facts import HandleFacts, MethodFacts, unknown_group
 from ftray.api.calls.arguments import NOTHING, pack
-from ftray.api.calls.options import METHOD_OPTIONS, backpressure_limit, check_options, exception_names, return_count
+from ftray.api.calls.options import METHOD_OPTIONS, check_options
 from ftray.api.calls.signatures import arity_from, text_of
 from ftray.api.calls.typed import Method, Of, P, R, T_co, remote_attribute
 from ftray.api.generators import generator_result
-from ftray.ids import ActorID, return_ids
+from ftray.ids import ActorID, return_ids, task_id_of
 from ftray.tasks.actor_calls import REFUSING, ActorCalls
 from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.worker.core import Core, core_or_none, get_core
@@ -32,46 +32,31 @@ if TYPE_CHECKING:
 class _Method:
     """One method of one actor with its call options, shared by `ActorMethod` objects."""
 
-    __slots__ = ("ahead_max", "arity", "group", "info", "name", "num_returns", "retries", "retry_exceptions")
+    __slots__ = ("arity", "facts", "info", "name", "num_returns", "options", "retries")
 
-    def __init__(self, name: str, facts: MethodFacts, handle: ActorHandle) -> None:
-        of = handle._ftray_facts
+    def __init__(self, name: str, facts: MethodFacts, handle: ActorHandle, info: FunctionInfo | None = None) -> None:
+        actor = handle._ftray_facts
+        config = handle._ftray_core.runtime.config
         self.name = name
-        self.info = FunctionInfo(b"", f"{of.class_name}.{name}", facts.name)
+        self.facts = facts
+        self.info = info or FunctionInfo(b"", f"{actor.class_name}.{name}", facts.name)
+        self.options = facts.task_options(config.generator_ahead_max, handle._ftray_calls.labels)
         self.num_returns = facts.num_returns
-        self.retries = of.max_task_retries if facts.max_task_retries is None else facts.max_task_retries
-        self.retry_exceptions: Any = facts.retry_exceptions
-        self.group = facts.group
+        self.retries = actor.max_task_retries if facts.max_task_retries is None else facts.max_task_retries
         self.arity = arity_from(facts.takes)
-        ahead_max = handle._ftray_core.runtime.config.generator_ahead_max
-        self.ahead_max = ahead_max if facts.ahead_max is None else facts.ahead_max
 
-    def with_options(self, options: dict[str, Any]) -> _Method:
+    def with_options(self, options: dict[str, Any], handle: ActorHandle) -> _Method:
         """Returns a copy with some options replaced."""
-        new = _Method.__new__(_Method)
-        new.name = self.name
-        new.arity = self.arity
-        new.info = FunctionInfo(b"", self.info.name, options["name"]) if options.get("name") else self.info
-        count = options.get("num_returns")
-        new.num_returns = self.num_returns if count is None else return_count(options, None)
-        retries = options.get("max_task_retries")
-        new.retries = self.retries if retries is None else retries
-        kinds = options.get("retry_exceptions")
-        new.retry_exceptions = self.retry_exceptions if kinds is None else exception_names(kinds)
-        new.group = options.get("concurrency_group") or self.group
-        new.ahead_max = backpressure_limit(options, self.ahead_max)
-        return new
+        info = FunctionInfo(b"", self.info.name, options["name"]) if options.get("name") else self.info
+        return _Method(self.name, self.facts.with_options(options), handle, info)
 
-    def facts(self) -> MethodFacts:
-        """Returns the metadata that rebuilds this method for another handle."""
-        return MethodFacts(
-            num_returns=self.num_returns,
-            group=self.group,
-            max_task_retries=self.retries,
-            retry_exceptions=self.retry_exceptions,
-            name=self.info.given,
-            ahead_max=self.ahead_max,
-            takes=text_of(self.arity.signature),
+    def resolved_facts(self, handle: ActorHandle) -> MethodFacts:
+        """Returns the metadata that rebuilds this method in another process, with this process's defaults filled in."""
+        ahead_max = self.facts.ahead_max
+        if ahead_max is None:
+            ahead_max = handle._ftray_core.runtime.config.generator_ahead_max
+        return msgspec.structs.replace(
+            self.facts, max_task_retries=self.retries, ahead_max=ahead_max, takes=text_of(self.arity.signature)
         )
 
 
@@ -109,7 +94,7 @@ class ActorHandle(Of[T_co]):
         self._ftray_core = core
         self._ftray_methods = {}
         with core.runtime.lock:
-            self._ftray_calls: ActorCalls = core.actors.watch(ref._id[:16], facts.class_name)
+            self._ftray_calls: ActorCalls = core.actors.watch(task_id_of(ref._id), facts.class_name)
             self._ftray_calls.out_of_order = facts.out_of_order
             self._ftray_calls.pending_max = facts.max_pending_calls
             if facts.durable:
@@ -118,11 +103,11 @@ class ActorHandle(Of[T_co]):
 
     @property
     def _actor_id(self) -> ActorID:
-        return ActorID(self._ftray_ref._id[:16])
+        return ActorID(task_id_of(self._ftray_ref._id))
 
     def _ftray_kill(self, no_restart: bool) -> None:
         check_current(self._ftray_ref)
-        get_core().actors.kill(self._ftray_ref._id[:16], no_restart)
+        get_core().actors.kill(task_id_of(self._ftray_ref._id), no_restart)
 
     def __getattr__(self, name: str) -> ActorMethod[..., Any]:
         found = self._ftray_methods.get(name)
@@ -146,10 +131,10 @@ class ActorHandle(Of[T_co]):
         return _load_handle, (self._ftray_ref, msgspec.msgpack.encode(self._ftray_facts))
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ActorHandle) and other._ftray_ref._id[:16] == self._ftray_ref._id[:16]
+        return isinstance(other, ActorHandle) and task_id_of(other._ftray_ref._id) == task_id_of(self._ftray_ref._id)
 
     def __hash__(self) -> int:
-        return hash(self._ftray_ref._id[:16])
+        return hash(task_id_of(self._ftray_ref._id))
 
     def __repr__(self) -> str:
         state = ""
@@ -195,10 +180,11 @@ class ActorMethod(Method[P, R]):
         group = options.get("concurrency_group")
         if group is not None and group not in facts.groups:
             raise unknown_group(group, f"{facts.class_name}.{self._method.name}", facts.groups)
-        return ActorMethod(self._handle, self._method.with_options(options))
+        return ActorMethod(self._handle, self._method.with_options(options, self._handle))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _load_method, (self._handle, self._method.name, msgspec.msgpack.encode(self._method.facts()))
+        facts = self._method.resolved_facts(self._handle)
+        return _load_method, (self._handle, self._method.name, msgspec.msgpack.encode(facts))
 
     def __getattr__(self, name: str) -> NoReturn:
         if name in ActorMethod.__slots__:
@@ -246,7 +232,7 @@ class ActorMethod(Method[P, R]):
             method.info,
             count,
             method.retries,
-            method.retry_exceptions,
+            method.options,
             (*holds, handle._ftray_ref._id),
             b"",
             deps,
@@ -258,10 +244,6 @@ class ActorMethod(Method[P, R]):
             system.wall_time(),
         )
         task.method = method.name
-        if method.group:
-            task.group = method.group
-        if count < 0:
-            task.ahead_max = method.ahead_max
         core.actors.submit(handle._ftray_calls, task, data)
         if kept:
             kept.clear()

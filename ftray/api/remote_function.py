@@ -15,18 +15,8 @@ from ftray import system
 from ftray.api.calls.arguments import NOTHING, pack, serialize_code
 from ftray.api.calls.copies import check_nodes
 from ftray.api.calls.fallbacks import with_fallback
-from ftray.api.calls.options import (
-    TASK_OPTIONS,
-    backpressure_limit,
-    check_checkpoint,
-    check_options,
-    check_speculative,
-    exception_names,
-    resource_needs,
-    return_count,
-    timeout_of,
-)
-from ftray.api.calls.placing import is_placed, placing_of
+from ftray.api.calls.options import check_task_options, resource_needs, retry_limits, return_count, task_options
+from ftray.api.calls.placing import Placing, is_placed, placing_of
 from ftray.api.calls.signatures import Arity, signature_of
 from ftray.api.calls.typed import F, Runs, remote_attribute
 from ftray.api.entry import get_core
@@ -35,9 +25,8 @@ from ftray.api.placement_groups import captured
 from ftray.exceptions import UsageTypeError, also
 from ftray.ids import GROUP_ID_BYTES, return_ids
 from ftray.tasks.dispatch import ClassQueue
-from ftray.tasks.records import FunctionInfo, TaskRecord
-from ftray.wire.messages import STREAMING
-from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN
+from ftray.tasks.records import DEFAULT_OPTIONS, FunctionInfo, TaskRecord
+from ftray.wire.task_messages import MAY_SLICE, NO_SLICES, SLICES_MIN, TaskOptions
 from ftray.worker.core import Core, core_or_none
 from ftray.worker.objects.call_sites import call_site
 from ftray.worker.objects.refs import ObjectRef
@@ -66,21 +55,14 @@ class RemoteFunction(Runs[F]):
         self._function: Any = function
         self._options = options
         self._what = f"the remote function {getattr(function, '__qualname__', function)}"
-        check_options(options, TASK_OPTIONS, self._what)
-        check_speculative(options, function, self._what)
-        check_checkpoint(options, function, self._what)
+        check_task_options(options, function, self._what)
         self._placing = placing_of(options, resource_needs(options, 1.0), self._what)
         self._needs = self._placing.needs
         self._by_placement_group: dict[bytes, RemoteFunction[F]] = {}
         """Variants of this function, one for each placement group that captures its calls."""
-        # A process that has used an accelerator holds device memory until it exits.
-        runs = options.get("max_calls")
-        self._max_calls: int = (1 if self._needs.get("GPU") else 0) if runs is None else runs
-        self._ahead_max = self._slices = 0
-        self._copies: int = options.get("copies") or 1
-        self._priority = float(options.get("priority") or 0)
+        self._task_options = DEFAULT_OPTIONS
+        self._slices = NO_SLICES
         self._solo = False
-        self._retry_exceptions = exception_names(options.get("retry_exceptions"))
         self._shared: dict[Any, Any] = {} if shared is None else shared
         """Session -> what it has exported; shared by all option sets of one function."""
         self._checkpointing: Submitter | None = None
@@ -136,7 +118,46 @@ class RemoteFunction(Runs[F]):
         self._core = None
 
     def _ftray_bind(self, core: Core) -> None:
-        """First call in a session: serialises and exports the function. Raises SerializationError, ValueError."""
+        """Exports the function and resolves its options, at its first call in a session.
+
+        Raises SerializationError or ValueError.
+        """
+        info, checkpointing = self._ftray_export(core)
+        config = core.runtime.config
+        placing = self._placing
+        if self._options.get("fallback_strategy"):
+            chosen = with_fallback(core, self._options, 1.0)
+            placing = placing_of(chosen, resource_needs(self._options, 1.0), self._what)
+        self._arity = Arity(signature_of(self._function))
+        self._num_returns = return_count(self._options, self._function)
+        self._max_retries, self._node_retries = retry_limits(self._options, config)
+        options = self._task_options = task_options(
+            self._options,
+            config,
+            num_returns=self._num_returns,
+            uses_gpus=bool(self._needs.get("GPU")),
+            place=placing.group,
+        )
+        self._ftray_info = info.measured_separately(options.name) if _is_measured_separately(options) else info
+        retriable = self._max_retries != 0
+        # A small value is safe with its owner. A container is only as safe as the task's lineage.
+        is_plain = retriable and options.copies == 1 and checkpointing is None and core.runtime.outbox is None
+        may_slice = is_plain and config.pack_returns and self._num_returns >= SLICES_MIN
+        self._slices = MAY_SLICE if may_slice else NO_SLICES
+        self._solo = not retriable or options.timeout_s > 0
+        environment = core.runtime.environment
+        if self._options.get("runtime_env"):
+            from ftray.api.startup.packaging import environment_of
+
+            environment = environment_of(core, self._options["runtime_env"])
+        self._ftray_class = _scheduling_class(core, self._ftray_info.name, placing, environment, retriable)
+        if checkpointing is not None:
+            checkpointing.set_environment(environment)
+        self._checkpointing = checkpointing
+        self._core = core
+
+    def _ftray_export(self, core: Core) -> tuple[FunctionInfo, Submitter | None]:
+        """Exports the function unless another option set has. Also returns its submitter in a job with checkpoints."""
         exported = self._shared.get(core.runtime.worker_id)
         if exported is None:
             self._shared.clear()
@@ -156,67 +177,7 @@ class RemoteFunction(Runs[F]):
                 core.runtime.outbox.on_exported(info.function_id, self._function, checkpointing is not None)
             info.first_site = call_site()
             exported[variant] = info
-        name = self._options.get("name")
-        placing = self._placing
-        if self._options.get("fallback_strategy"):
-            chosen = with_fallback(core, self._options, 1.0)
-            placing = placing_of(chosen, resource_needs(self._options, 1.0), self._what)
-        speculative = self._options.get("speculative")
-        timeout_s = timeout_of(self._options)
-        labels = tuple((self._options.get("_labels") or {}).items())
-        if self._max_calls or name or placing.group or speculative or timeout_s or self._copies > 1 or labels:
-            # Not shared with the function's other option sets: the name in errors, and the call limit.
-            info = FunctionInfo(info.function_id, info.name, name or "")
-            info.first_site = exported[variant].first_site
-            info.export = exported[variant].export
-            info.holds = exported[variant].holds
-            info.max_calls = self._max_calls
-            info.place = placing.group
-            info.speculative = bool(speculative)
-            info.copies = self._copies
-            info.timeout_s = timeout_s
-            info.labels = labels
-        self._ftray_info = info
-        self._arity = Arity(signature_of(self._function))
-        self._num_returns = return_count(self._options, self._function)
-        retries = self._options.get("max_retries")
-        self._max_retries = core.runtime.config.task_max_retries if retries is None else retries
-        self._node_retries = (
-            core.runtime.config.task_node_retries if retries is None and self._max_retries > 0 else None
-        )
-        if self._num_returns == STREAMING:
-            self._ahead_max = backpressure_limit(self._options, core.runtime.config.generator_ahead_max)
-        retriable = self._max_retries != 0
-        # A small value is safe with its owner. A container is only as safe as the task's lineage.
-        is_plain = retriable and self._copies == 1 and checkpointing is None and core.runtime.outbox is None
-        may_pack = is_plain and core.runtime.config.pack_returns
-        self._slices = MAY_SLICE if may_pack and self._num_returns >= SLICES_MIN else NO_SLICES
-        self._solo = not retriable or timeout_s > 0
-        info.speculative = info.speculative and retriable
-        environment = core.runtime.environment
-        if self._options.get("runtime_env"):
-            from ftray.api.startup.packaging import environment_of
-
-            environment = environment_of(core, self._options["runtime_env"])
-        key: tuple[Any, ...] = (retriable, *sorted(self._needs.items()))
-        if environment:
-            key = (*key, environment)
-        if placing.spread or placing.where is not None:
-            key = (*key, placing.spread, placing.where)
-        with core.runtime.lock:
-            self._ftray_class = core.submitter.dispatcher.class_for(key, self._needs, info.name, retriable)
-            self._ftray_class.environment = environment
-            self._ftray_class.spread = placing.spread
-            self._ftray_class.where = placing.where
-            if placing.group and not self._ftray_class.group:
-                self._ftray_class.group = placing.group[:GROUP_ID_BYTES]
-                core.groups.use(self._ftray_class)
-            if core.runtime.config.share_leases:
-                core.submitter.dispatcher.join_siblings(self._ftray_class)
-        if checkpointing is not None:
-            checkpointing.set_environment(environment)
-        self._checkpointing = checkpointing
-        self._core = core
+        return info, checkpointing
 
     @remote_attribute
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -240,23 +201,24 @@ class RemoteFunction(Runs[F]):
         arity = self._arity
         if kwargs or not arity.low <= len(args) <= arity.high:
             arity.check(self._function.__qualname__, args, kwargs)
-        if self._copies > 1:
-            check_nodes(core, self._copies, self._what)
+        options = self._task_options
+        if options.copies > 1:
+            check_nodes(core, options.copies, self._what)
         submit = None
         if self._checkpointing is not None:
             args, submit = self._checkpointing.prepare(context, args, kwargs)
         data, deps, holds, kept = pack(core, args, kwargs) if args or kwargs else NOTHING
         count = self._num_returns
         info = self._ftray_info
-        if info.holds:
-            holds += info.holds
+        if info.captured_ids:
+            holds += info.captured_ids
         task_id = context.prefix + context.counter().to_bytes(4, "little")
         task = TaskRecord(
             task_id,
             info,
             count,
             self._max_retries,
-            self._retry_exceptions,
+            options,
             holds,
             b"",
             deps,
@@ -266,10 +228,8 @@ class RemoteFunction(Runs[F]):
             0,
             context.task_id,
             system.wall_time(),
-            self._priority,
         )
         if count != 1:
-            task.ahead_max = self._ahead_max
             task.slices = self._slices
         if submit is None:
             core.submitter.submit(task, data)
@@ -302,6 +262,33 @@ class RemoteFunction(Runs[F]):
 
     def __repr__(self) -> str:
         return f"<remote function {self._function.__qualname__}>"
+
+
+def _is_measured_separately(options: TaskOptions) -> bool:
+    """Whether tasks with these options get their own estimates of time and memory, apart from the function's others."""
+    runs_differently = options.max_calls or options.place or options.speculative or options.timeout_s
+    return bool(runs_differently or options.copies > 1 or options.name or options.labels)
+
+
+def _scheduling_class(core: Core, name: str, placing: Placing, environment: str, retriable: bool) -> ClassQueue:
+    """Returns the queue of all tasks with these requirements. Call it without the lock."""
+    key: tuple[Any, ...] = (retriable, *sorted(placing.needs.items()))
+    if environment:
+        key = (*key, environment)
+    if placing.spread or placing.where is not None:
+        key = (*key, placing.spread, placing.where)
+    dispatcher = core.submitter.dispatcher
+    with core.runtime.lock:
+        cls = dispatcher.class_for(key, placing.needs, name, retriable)
+        cls.environment = environment
+        cls.spread = placing.spread
+        cls.where = placing.where
+        if placing.group and not cls.group:
+            cls.group = placing.group[:GROUP_ID_BYTES]
+            core.groups.use(cls)
+        if core.runtime.config.share_leases:
+            dispatcher.join_siblings(cls)
+    return cls
 
 
 @overload

@@ -159,7 +159,7 @@ class ActorCalls:
         if (
             self.queue
             or task.deps_left
-            or task.group
+            or task.options.concurrency_group
             or task.awaits_commit
             or not self.live
             or len(self.inflight) - self.grouped >= self.inflight_max
@@ -233,7 +233,7 @@ class ActorCalls:
         return None
 
     def _queue_of(self, task: TaskRecord) -> deque[TaskRecord]:
-        group = task.group
+        group = task.options.concurrency_group
         if not group:
             return self.queue
         lane = self.lanes.get(group)
@@ -246,8 +246,8 @@ class ActorCalls:
         task = self.inflight.pop(task_id, None)
         if task is not None:
             self.tasks.move(task, state)
-            if task.group:
-                self.lanes[task.group].inflight -= 1
+            if task.options.concurrency_group:
+                self.lanes[task.options.concurrency_group].inflight -= 1
                 self.grouped -= 1
         return task
 

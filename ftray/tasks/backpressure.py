@@ -358,7 +358,7 @@ class Backpressure:
         """Makes the tasks QUEUED that may start now, and lets sources go on. The caller queues the tasks."""
         for task in list(self._rerouted):
             consumer = self.consumers.of_results(task)
-            rank = (task.priority, task.wave)
+            rank = (task.options.priority, task.wave)
             if consumer is None:
                 self.take_out(task)
                 self._tasks.move(task, QUEUED)
@@ -403,7 +403,11 @@ class Backpressure:
             return None
         for _, object_id in islice(calls.queue[0].deps, SEARCHED_MAX):
             producer = self._tasks.by_id.get(object_id[:16])
-            if producer is not None and producer in pipeline.throttled and producer.priority == pipeline.rank[0]:
+            if (
+                producer is not None
+                and producer in pipeline.throttled
+                and producer.options.priority == pipeline.rank[0]
+            ):
                 return producer
         return None
 

@@ -43,7 +43,7 @@ class Deadlines:
 
     def on_pushed(self, lease: Lease, task: TaskRecord, now_ms: float) -> float:
         """Returns when the attempt expires unless its worker reports."""
-        clock = self._clocks[lease] = _Clock(task, now_ms + max(task.function.timeout_s * 1000.0, PICKUP_MS))
+        clock = self._clocks[lease] = _Clock(task, now_ms + max(task.options.timeout_s * 1000.0, PICKUP_MS))
         return clock.due_ms
 
     def on_clock(self, lease: Lease, task_id: bytes, ran_ms: float, running: bool, now_ms: float) -> float:
@@ -52,7 +52,7 @@ class Deadlines:
         if task is None or not running:
             self._clocks.pop(lease, None)
             return inf
-        clock = self._clocks[lease] = _Clock(task, now_ms + task.function.timeout_s * 1000.0 - ran_ms)
+        clock = self._clocks[lease] = _Clock(task, now_ms + task.options.timeout_s * 1000.0 - ran_ms)
         return clock.due_ms
 
     def postpone(self, lease: Lease, task: TaskRecord, until_ms: float) -> None:

@@ -419,7 +419,7 @@ class TaskDispatcher:
     def enqueue_new(self, task: TaskRecord) -> None:
         """Like `enqueue`, but its demand may be held back. The caller makes sure that a tick follows."""
         cls = task.cls
-        siblings = None if task.function.heap_bytes or task.priority or cls.priority else cls.siblings
+        siblings = None if task.function.heap_bytes or task.options.priority or cls.priority else cls.siblings
         if cls.want or siblings is None or not siblings.is_active or cls.leases or cls.size >= HELD_TASKS_MAX:
             self.enqueue(task)
             return
@@ -449,7 +449,7 @@ class TaskDispatcher:
         function = task.function
         return (
             0 <= function.mean_us < self.pipeline_work_us
-            and not (task.attempt or task.rerun or task.original or function.speculative or function.max_calls)
+            and not (task.attempt or task.rerun or task.original or task.options.speculative or task.options.max_calls)
             and not function.output_bytes
             and not any(task.cls.paused)
         )
@@ -513,7 +513,7 @@ class TaskDispatcher:
         mean_us = function.mean_us
         if cls.queue or not room or task.solo or not 0 <= mean_us < LONG_US:
             return None
-        if function.heap_bytes or function.output_bytes or task.priority != cls.priority:
+        if function.heap_bytes or function.output_bytes or task.options.priority != cls.priority:
             return None
         lease: Lease = room[0]
         inflight = lease.inflight
@@ -539,8 +539,8 @@ class TaskDispatcher:
             task.cls = self.with_heap(task.cls, max(task.function.heap_bytes, task.heap_bytes))
         cls = task.cls
         self.tasks.move(task, QUEUED)
-        if task.wave or task.priority or cls.priority or cls.irregular:
-            cls.add(task, (task.priority, task.wave))
+        if task.wave or task.options.priority or cls.priority or cls.irregular:
+            cls.add(task, (task.options.priority, task.wave))
             self._report_priority(cls)
         else:
             cls.queue.append(task)
@@ -567,20 +567,20 @@ class TaskDispatcher:
     def _put_first(self, task: TaskRecord) -> ClassQueue:
         cls: ClassQueue = task.cls
         self.tasks.move(task, QUEUED)
-        cls.add(task, (task.priority, cls.rank[1]), first=True)
+        cls.add(task, (task.options.priority, cls.rank[1]), first=True)
         return cls
 
     def promote(self, task: TaskRecord, wave: int) -> None:
         """Moves a task into this wave, if it waits for its turn."""
         if task.state is THROTTLED:
-            self.backpressure.throttled[task].promote(task, (task.priority, wave))
+            self.backpressure.throttled[task].promote(task, (task.options.priority, wave))
         elif task.state is QUEUED and task.actor is None:
-            task.cls.promote(task, (task.priority, wave))
+            task.cls.promote(task, (task.options.priority, wave))
 
     def let_pass(self, task: TaskRecord) -> None:
         """Queues a throttled task, whatever its pipeline holds."""
         self.backpressure.let_pass(task)
-        task.cls.add(task, (task.priority, task.wave))
+        task.cls.add(task, (task.options.priority, task.wave))
         self._serve([task.cls])
 
     def release_throttled(self) -> None:
@@ -923,7 +923,7 @@ class TaskDispatcher:
         task = lease.inflight.pop(task_id, None)
         if task is not None:
             self.tasks.move(task, SETTLING)
-            if work_us >= 0 and task.function.max_calls == 1:
+            if work_us >= 0 and task.options.max_calls == 1:
                 task.function.add_time(max(work_us, self.pipeline_work_us))
         unstarted = self._taken(list(lease.inflight.values()))
         lease.inflight.clear()
@@ -970,7 +970,7 @@ class TaskDispatcher:
                 if lease.slow_ticks >= STRAGGLES_TICKS and not lease.cls.queue:
                     task = next(iter(lease.inflight.values()))
                     mean_us = task.function.mean_us
-                    if task.function.speculative and 0 <= STRAGGLES * mean_us < lease.slow_ticks * self.tick_us:
+                    if task.options.speculative and 0 <= STRAGGLES * mean_us < lease.slow_ticks * self.tick_us:
                         self.stragglers.append((lease, task))
             elif not lease.cls.queue and not lease.ending:
                 lease.idle_ticks += 1

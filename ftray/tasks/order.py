@@ -98,7 +98,7 @@ class TaskOrder:
         return result is not None and result.origin == task.function.function_id
 
     def _take_along(self, task: TaskRecord) -> None:
-        plain = next((each for each in task.cls.front_of((task.priority, 0)) if not each.wave), None)
+        plain = next((each for each in task.cls.front_of((task.options.priority, 0)) if not each.wave), None)
         if plain is None:
             return
         if not plain.function.output_bytes or not self._dispatcher.backpressure.consumers.feeds_tasks(plain):

@@ -15,52 +15,48 @@ import msgspec
 
 from ftray.fatal_work import Losses
 from ftray.tasks.states import NEW, TaskState
+from ftray.wire.task_messages import TaskOptions
 
 Position: TypeAlias = int | str | tuple[int | str, int, int]
 """An argument's index or keyword. For a container: that, and the index and size of the argument's slice."""
 MEAN_WEIGHT = 0.125
-"""Of the latest time in a function's running mean."""
+"""The weight of the latest run time in a function's running mean."""
+DEFAULT_OPTIONS = TaskOptions()
 
 
 class FunctionInfo:
-    """The state that all submissions of a remote function or method share."""
+    """The identity of a remote function or method, and the measurements of its tasks in this process."""
 
     __slots__ = (
-        "copies", "function_id", "given", "labels", "max_calls", "mean_us", "name", "own_name", "place", "first_site",
-        "speculative", "timeout_s", "heap_bytes", "output_bytes", "export", "holds",
+        "captured_ids", "export", "first_site", "function_id", "heap_bytes", "mean_us", "name", "output_bytes",
+        "own_name",
     )  # fmt: skip
 
-    def __init__(self, function_id: bytes, name: str, given: str = "") -> None:
+    def __init__(self, function_id: bytes, own_name: str, given_name: str = "") -> None:
         self.function_id = function_id
-        self.name = given or name
-        self.own_name = name
+        self.name = given_name or own_name
+        """The name to display: the option `name` if it is set, or else `own_name`."""
+        self.own_name = own_name
         self.first_site = ""
-        """The line of the program that has called it first, if that is known."""
-        self.given = given
-        """The name from its options, which is sent to workers."""
-        self.max_calls = 0
-        """A worker exits after this many calls; 0 is no limit."""
-        self.place = b""
-        """Its placement group, as in `PushTask.place`."""
-        self.speculative = False
-        """A task that takes far longer than others gets a speculative attempt elsewhere."""
-        self.copies = 1
-        """On how many nodes its stored results are kept."""
-        self.timeout_s = 0.0
-        """The longest running time of an attempt; 0 is no limit. Tasks that have one are `solo`."""
-        self.labels: tuple[tuple[str, str], ...] = ()
-        """From the option `_labels`. They stay with the owner."""
+        """The line of the program that called the function first; empty if it is unknown."""
         self.export: Any = None
         """Keeps its code in the GCS (`function_table.Export`); None if that stays until the job ends."""
-        self.holds: tuple[bytes, ...] = ()
-        """What each task holds besides its arguments: the bundle of captured objects (`api/calls/arguments.py`), if
-        any."""
+        self.captured_ids: tuple[bytes, ...] = ()
+        """The bundle of the objects that the code has captured (`api/calls/arguments.py`), which each task pins."""
         self.mean_us = -1.0
         """Running mean of its measured time; negative until it has been measured."""
         self.output_bytes = 0
         """The expected size of a task's stored results; 0 if it has none."""
         self.heap_bytes = 0
         """The memory that its tasks are admitted by; 0 if they need too little to matter."""
+
+    def measured_separately(self, given_name: str) -> FunctionInfo:
+        """Returns the same function under another name, without measurements."""
+        copy = FunctionInfo(self.function_id, self.own_name, given_name)
+        copy.first_site = self.first_site
+        copy.export = self.export
+        copy.captured_ids = self.captured_ids
+        return copy
 
     def add_time(self, work_us: float) -> None:
         self.mean_us = work_us if self.mean_us < 0 else self.mean_us + (work_us - self.mean_us) * MEAN_WEIGHT
@@ -77,7 +73,7 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     function: FunctionInfo
     num_returns: int
     retries_left: int
-    retry_exceptions: Any = False
+    options: TaskOptions = DEFAULT_OPTIONS
     pinned_ids: tuple[bytes, ...] = ()
     """Object ids that this task keeps alive until it ends."""
     args: bytes = b""
@@ -93,7 +89,6 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     parent_id: bytes = b""
     """The task that submitted it, if any."""
     created_s: float = 0.0
-    priority: float = 0.0
     last_run: tuple[Any, int | None] | None = None
     """For the task log: the lease or site of the attempt that has just failed, and its run time in microseconds."""
     attempt: int = 0
@@ -115,10 +110,6 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
     actor: Any = None
     """The `calls.ActorCalls` of an actor call."""
     method: str = ""
-    ahead_max: int = 0
-    """For a generator: how many items may wait unread; 0 uses the configured limit."""
-    group: str = ""
-    """The concurrency group of an actor call."""
     saved_retries: tuple[int, int | None] | None = None
     """For a generator dropped by its reader: its two budgets, now used only to reconstruct its items."""
     unstarted: int = 0
@@ -170,7 +161,8 @@ class TaskRecord(msgspec.Struct, gc=False, eq=False):
             losses=None,
         )
         if self.saved_retries is not None:
-            (copy.retries_left, copy.node_retries_left), copy.saved_retries = self.saved_retries, None
+            copy.retries_left, copy.node_retries_left = self.saved_retries
+            copy.saved_retries = None
         return copy
 
     def spend_retry(self) -> bool:

@@ -34,7 +34,7 @@ _PASSED_ON = "ftray.exceptions.TaskError"
 
 def is_retriable(task: TaskRecord, failure: TaskFailed) -> bool:
     """Whether `retry_exceptions` covers the exception."""
-    allowed = task.retry_exceptions
+    allowed = task.options.retry_exceptions
     if _KILLS_NODES.issubset(failure.mro):
         return False
     if allowed is not True and allowed:

@@ -17,6 +17,7 @@ A peer of `PREVIOUS` differs as follows. Remove each branch when that release is
 | `WhatIsAwaited` | its refusal | a worker whose tasks wait for it shares its accelerators |
 | `ConstructorFailed` | its refusal | the error of an actor whose handle was dropped may go unreported |
 | `PackedLineage.pinned` | | as a successor it keeps only the objects that have borrowers |
+| `PackedTask.options` | None | tasks from or to it have only the options with legacy fields (`lineage_transfer.py`) |
 | `fence_messages.py` | no `LeaseDemand.takes_fences` or `LeaseGranted.fenceable` | its leases are never fenced |
 | `LeaseGranted.backfill_ms` | no `LeaseDemand.takes_fences` | its owners are offered no reserved CPUs |
 | `PoolTurn` | its refusal | progress raises in its pools |

@@ -1,7 +1,12 @@
-"""Messages between the owner of tasks and the workers that run them.
+"""The options of a task, and the messages between the owner of tasks and the workers that run them.
 
-Role: pure data, a part of the union in `messages.py`, which re-exports these names.
+Role: pure data. The messages are a part of the union in `messages.py`, which re-exports the common ones.
 """
+
+from functools import cached_property
+from typing import Any
+
+from msgspec import Struct
 
 from ftray.wire.values import Count, Dependency, Message, Value
 
@@ -13,6 +18,53 @@ NO_SLICES, MAY_SLICE, SLICED, NOT_SLICED = range(4)
 """Whether a task's returns may be slices of a container (`store/containers.py`); once it has run, whether they were.
 The container is an extra return, after all others."""
 SLICES_MIN = 8
+
+
+class TaskOptions(Struct, frozen=True, kw_only=True, omit_defaults=True, dict=True):
+    """The validated options of a task or actor call, as they apply to each of its attempts.
+
+    All calls of a remote function or method with the same options share one instance. Retries, backup attempts and
+    reruns refer to it, and successors and the logs of durable actors get it whole (`lineage_transfer.py`). It is
+    encoded by field name, so every field needs a default, and a released field keeps its name and type.
+
+    Three kinds of options are elsewhere. Resources, placement and the runtime environment select the scheduling class,
+    and `num_returns` and the retry limits initialize fields of the `TaskRecord`. The options of checkpoints are
+    compiled into the exported function.
+    """
+
+    name: str = ""
+    """The name in errors and status; empty for the function's own name."""
+    retry_exceptions: bool | tuple[str, ...] = False
+    """The exceptions that cause a retry: all, none, or the types with these `module.qualname`s."""
+    priority: float = 0.0
+    timeout_s: float = 0.0
+    """The longest running time of an attempt; 0 means unlimited."""
+    speculative: bool = False
+    """Whether a straggler gets a second attempt on another node."""
+    copies: int = 1
+    """The number of nodes that keep the stored results."""
+    max_calls: int = 0
+    """A worker exits after this many calls of the function; 0 means unlimited."""
+    ahead_max: int = 0
+    """The number of items of a generator that may wait unread; 0 selects the configured limit."""
+    place: bytes = b""
+    """The placement group, as in `PushTask.place`."""
+    concurrency_group: str = ""
+    """The concurrency group of an actor call; empty for the default group."""
+    labels: tuple[tuple[str, str], ...] = ()
+    """The option `_labels` of the task, or of the called actor. Workers do not get the labels."""
+
+    @cached_property
+    def push_type(self) -> "type[UntimedPush]":
+        """The shortest encoding of a `PushTask` that has all of `push_fields`."""
+        return PushTask if self.timeout_s else UntimedPush
+
+    @cached_property
+    def push_fields(self) -> tuple[Any, ...]:
+        """The fields of a `PushTask` from `name` on, which carry the options that the worker needs."""
+        kept = 0
+        fields = (self.name, self.ahead_max, self.max_calls, kept, self.place)
+        return (*fields, True) if self.timeout_s else fields
 
 
 class UntimedPush(Message, tag=2):
@@ -46,12 +98,6 @@ class PushTask(UntimedPush, tag=2):
     resources: dict[str, float] | None = None
     """What the task has asked for, if its lease has more (`tasks/siblings.py`)."""
     slices: int = NO_SLICES
-
-
-class TimedPush(PushTask, tag=2):
-    """The encoding of one that is."""
-
-    timed: bool = True
 
 
 class TaskClock(Message, tag=214):

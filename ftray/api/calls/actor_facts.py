@@ -15,6 +15,7 @@ import msgspec
 
 from ftray.api.calls.options import backpressure_limit, exception_names, return_count
 from ftray.api.calls.signatures import Arity, signature_of, text_of
+from ftray.wire.task_messages import TaskOptions
 
 _NOT_CALLED = frozenset(("__annotate_func__", "__class_getitem__", "__deepcopy__", "__del__", "__getattr__"))
 """Special methods that other code probes for on a handle, or that make no sense as remote calls. (The first one
@@ -29,13 +30,41 @@ class MethodFacts(msgspec.Struct, array_like=True, frozen=True):
     """The concurrency group; empty for the default group."""
     max_task_retries: int | None = None
     """None uses the actor's value."""
-    retry_exceptions: bool | frozenset[str] = False
+    retry_exceptions: bool | tuple[str, ...] = False
     name: str = ""
     """The name used in errors instead of `Class.method`."""
     ahead_max: int | None = None
     """For a generator: the maximum number of unread items (0: no limit). None uses the cluster's setting."""
     takes: str = ""
     """The signature without `self`, as text (`signatures.py`); empty if unknown."""
+
+    def with_options(self, options: Mapping[str, Any]) -> MethodFacts:
+        """Returns a copy with the valid options of `ftray.method` or `.options()` applied. None leaves one as it is."""
+        changes: dict[str, Any] = {}
+        if options.get("num_returns") is not None:
+            changes["num_returns"] = return_count(options, None)
+        if options.get("concurrency_group") is not None:
+            changes["group"] = options["concurrency_group"]
+        if options.get("max_task_retries") is not None:
+            changes["max_task_retries"] = options["max_task_retries"]
+        if options.get("retry_exceptions") is not None:
+            changes["retry_exceptions"] = exception_names(options["retry_exceptions"])
+        if options.get("name") is not None:
+            changes["name"] = options["name"]
+        if (ahead_max := backpressure_limit(options, -1)) >= 0:
+            changes["ahead_max"] = ahead_max
+        return msgspec.structs.replace(self, **changes)
+
+    def task_options(self, default_ahead_max: int, labels: tuple[tuple[str, str], ...]) -> TaskOptions:
+        """Returns the options that the method's calls share. `labels` are those of the actor."""
+        ahead_max = default_ahead_max if self.ahead_max is None else self.ahead_max
+        return TaskOptions(
+            name=self.name,
+            retry_exceptions=self.retry_exceptions,
+            ahead_max=ahead_max if self.num_returns < 0 else 0,
+            concurrency_group=self.group,
+            labels=labels,
+        )
 
 
 class HandleFacts(msgspec.Struct, array_like=True, frozen=True):
@@ -89,7 +118,9 @@ def _method_table(cls: type, members: list[tuple[str, Any]]) -> dict[str, Method
             if hasattr(object, name) or name in _NOT_CALLED:
                 continue
         takes = _signature_text(defined_as(cls, name), member)
-        table[name] = _method_facts(member, getattr(member, "__ftray_method_options__", {}), takes)
+        defaults = MethodFacts(num_returns=return_count({}, member), takes=takes)
+        options = getattr(member, "__ftray_method_options__", None)
+        table[name] = defaults.with_options(options) if options else defaults
     return table
 
 
@@ -116,19 +147,6 @@ def _signature_text(defined: Any, member: Any) -> str:
     if defined is member or isinstance(defined, staticmethod | classmethod):
         return text_of(signature_of(member))
     return ""  # another kind of descriptor: its value depends on the instance
-
-
-def _method_facts(method: Any, options: Mapping[str, Any], takes: str) -> MethodFacts:
-    ahead_max = backpressure_limit(options, -1)
-    return MethodFacts(
-        num_returns=return_count(options, method),
-        group=options.get("concurrency_group") or "",
-        max_task_retries=options.get("max_task_retries"),
-        retry_exceptions=exception_names(options.get("retry_exceptions")),
-        name=options.get("name") or "",
-        ahead_max=None if ahead_max < 0 else ahead_max,
-        takes=takes,
-    )
 
 
 def check_groups(facts: HandleFacts) -> None:

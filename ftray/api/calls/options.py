@@ -1,19 +1,23 @@
 """Task and actor options: names, types and ranges, validated where they are specified.
 
-Role: pure checks. An invalid option raises at the decorator or at `.options()`, not at the first call.
+Role: pure. An invalid option raises at the decorator or at `.options()`, not at the first call. `task_options` then
+converts the valid options of a remote function into the `TaskOptions` that its tasks share. docs/internals/tasks.md
+lists the steps for adding an option.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from numbers import Real
 from typing import Any
 
+from ftray.config import Config
 from ftray.exceptions import UsageTypeError, UsageValueError, did_you_mean
 from ftray.runtime_env import RuntimeEnv
 from ftray.scheduling.resources import parse_resources
-from ftray.wire.messages import DYNAMIC, STREAMING
+from ftray.wire.task_messages import DYNAMIC, STREAMING, TaskOptions
 from ftray.wire.text import is_text
 
 NUM_RETURNS_KEYWORDS = {"streaming": STREAMING, "dynamic": DYNAMIC}
@@ -25,15 +29,28 @@ GROUP_OPTIONS = ("placement_group", "placement_group_bundle_index", "placement_g
 PLACING_OPTIONS = frozenset(
     ("scheduling_strategy", "label_selector", "fallback_strategy", "accelerator_type", *GROUP_OPTIONS)
 )
-"""Validated together by `placing.py`."""
+"""The options that `placing.py` validates together."""
 HINTS = ("enable_task_events", "_labels", "_metadata")
 """Ray's options for its own bookkeeping. They are accepted, and change nothing."""
 COMMON = (*RESOURCE_OPTIONS, *PLACING_OPTIONS, *HINTS, "name", "runtime_env")
 AHEAD_OPTIONS = ("generator_backpressure_num_objects", "_generator_backpressure_num_objects")
 """Two names for one option: the maximum number of unread items of a streaming task."""
 TASK_OPTIONS = frozenset(
-    (*COMMON, "num_returns", "max_calls", "max_retries", "retry_exceptions", "speculative", *AHEAD_OPTIONS)
-) | {"copies", "timeout_s", "checkpoint", "checkpoint_version", "priority"}
+    (
+        *COMMON,
+        *AHEAD_OPTIONS,
+        "num_returns",
+        "max_calls",
+        "max_retries",
+        "retry_exceptions",
+        "speculative",
+        "copies",
+        "timeout_s",
+        "checkpoint",
+        "checkpoint_version",
+        "priority",
+    )
+)
 PRIORITY_MAX = 2**53
 """Larger whole numbers would be rounded."""
 ACTOR_OPTIONS = frozenset(
@@ -57,11 +74,11 @@ METHOD_OPTIONS = frozenset(
     ("num_returns", "name", "max_task_retries", "retry_exceptions", "concurrency_group", *AHEAD_OPTIONS, *HINTS)
 )
 DECLARED_METHOD_OPTIONS = METHOD_OPTIONS | {"read_only"}
-"""Those of `ftray.method`. A caller cannot declare that a method only reads."""
+"""The options of `ftray.method`. A caller cannot declare that a method only reads."""
 
 
 TASK_ONLY_OPTIONS = {
-    "speculative": "its state is in one process, and what a second run of a call did to another would be lost",
+    "speculative": "its state is in one process, so a call cannot run a second time on another node",
     "copies": "let a method return ftray.put(value, copies=...), or make the actor durable to keep its state",
     "timeout_s": "ending a call would kill the actor. Use ftray.get(ref, timeout=...), and then ftray.kill",
     "priority": "an actor runs a caller's calls in order; give urgent ones a concurrency group of their own",
@@ -95,107 +112,11 @@ def check_options(options: Mapping[str, Any], known: frozenset[str], what: str) 
         if name not in known:
             hint = did_you_mean(name, known, ".")
             raise UsageTypeError(f"unknown option {name!r} of {what}{hint} Known are: {', '.join(sorted(known))}")
-        _check_value(name, value, what)
+        if value is not None and name in VALUE_CHECKS:  # None means unset.
+            VALUE_CHECKS[name](name, value, what)
     resources = {name: options[name] for name in RESOURCE_OPTIONS if options.get(name) is not None}
     if resources:
         resource_needs(resources, 0.0)
-
-
-def _check_value(name: str, value: Any, what: str) -> None:
-    if value is None or name in PLACING_OPTIONS:
-        return  # None means unset
-    if name in ("max_retries", "max_restarts", "max_task_retries"):
-        check_integer(name, value, what, -1, "-1 for without end")
-    elif name == "max_calls":
-        check_integer(name, value, what, 0, "0 for without end")
-    elif name == "timeout_s":
-        _seconds(name, value, what)
-    elif name == "priority":
-        if isinstance(value, bool) or not isinstance(value, Real):
-            raise UsageTypeError(f"priority of {what} must be a number, not {value!r}")
-        if not -PRIORITY_MAX <= value <= PRIORITY_MAX:  # type: ignore[operator]
-            raise UsageValueError(f"priority of {what} must be between -2**53 and 2**53, not {value!r}")
-    elif name == "checkpoint_version":
-        if type(value) not in (str, int):
-            raise UsageTypeError(f"checkpoint_version of {what} must be a string or a whole number, not {value!r}")
-    elif name == "runtime_env":
-        RuntimeEnv.of(value)
-    elif name in ("copies", "max_concurrency", "checkpoint_every"):
-        check_integer(name, value, what, 1)
-    elif name == "max_pending_calls":
-        if value != -1:
-            check_integer(name, value, what, 1, "or -1 for without end")
-    elif name == "concurrency_groups":
-        _groups(value, what)
-    elif name == "concurrency_group":
-        if not isinstance(value, str) or not value:
-            raise UsageTypeError(f"{name} of {what} must be the name of a group, not {value!r}")
-    elif name == "num_returns":
-        if isinstance(value, str):
-            if value not in NUM_RETURNS_KEYWORDS:
-                raise UsageValueError(
-                    f'num_returns of {what} must be a whole number from 0, "streaming" or "dynamic", not {value!r}'
-                )
-        else:
-            check_integer(name, value, what, 0)
-    elif name in AHEAD_OPTIONS:
-        if value != NO_BOUND or isinstance(value, bool):
-            check_integer(name, value, what, 1, f"or {NO_BOUND} for no bound")
-    elif name == "retry_exceptions":
-        if isinstance(value, bool):
-            return
-        if not isinstance(value, list | tuple) or not all(
-            isinstance(item, type) and issubclass(item, BaseException) for item in value
-        ):
-            raise UsageTypeError(
-                f"retry_exceptions of {what} must be a bool or a list of exception types, not {value!r}"
-            )
-    elif name in ("name", "namespace"):
-        if not isinstance(value, str) or not value:
-            raise UsageTypeError(f"{name} of {what} must be a non-empty string, not {value!r}")
-        check_text(f"{name} of {what}", value)
-    elif name == "lifetime":
-        if value not in ("detached", "non_detached"):
-            raise UsageValueError(f"lifetime of {what} must be 'detached' or None, not {value!r}")
-    elif name in (
-        "get_if_exists",
-        "allow_out_of_order_execution",
-        "speculative",
-        "checkpoint",
-        "durable",
-        "read_only",
-        "enable_task_events",
-    ):
-        if not isinstance(value, bool):
-            raise UsageTypeError(f"{name} of {what} must be a bool, not {value!r}")
-    elif name in ("_labels", "_metadata"):
-        if not isinstance(value, Mapping):
-            raise UsageTypeError(f"{name} of {what} must be a dict, not {value!r}")
-    elif name == "event_loop" and value not in ("asyncio", "trio"):
-        raise UsageValueError(f"event_loop of {what} must be 'asyncio' or 'trio', not {value!r}")
-
-
-def _seconds(name: str, value: Any, what: str) -> None:
-    if isinstance(value, bool) or not isinstance(value, Real):
-        raise UsageTypeError(f"{name} of {what} must be a number of seconds, not {value!r}")
-    if not value > 0:  # type: ignore[operator]
-        raise UsageValueError(f"{name} of {what} must be more than 0 seconds (None for no limit), not {value!r}")
-
-
-def timeout_of(options: Mapping[str, Any]) -> float:
-    """A task's `timeout_s`, or 0 if it has no limit that could be reached."""
-    value = options.get("timeout_s")
-    return 0.0 if value is None or value > TIMEOUT_MAX_S else float(value)
-
-
-def _groups(value: Any, what: str) -> None:
-    if not isinstance(value, Mapping):
-        raise UsageTypeError(f"concurrency_groups of {what} must be a dict of names and numbers, not {value!r}")
-    for group, limit in value.items():
-        if not isinstance(group, str) or not group:
-            raise UsageTypeError(f"a name in concurrency_groups of {what} must be a non-empty string, not {group!r}")
-        check_text(f"a name in concurrency_groups of {what}", group)
-        check_integer(f"concurrency group {group!r}", limit, what, 1)
 
 
 def check_text(what: str, value: str) -> None:
@@ -205,7 +126,8 @@ def check_text(what: str, value: str) -> None:
 
 
 def check_integer(name: str, value: Any, what: str, least: int, also: str = "") -> None:
-    """Raises TypeError or ValueError."""
+    """Raises TypeError unless the value is a whole number, and ValueError if it is less than `least` or too large.
+    `also` explains a special value in the error."""
     if isinstance(value, bool) or not isinstance(value, int):
         raise UsageTypeError(f"{name} of {what} must be a whole number, not {value!r}")
     if value < least:
@@ -216,21 +138,148 @@ def check_integer(name: str, value: Any, what: str, least: int, also: str = "") 
         raise UsageValueError(f"{name} of {what} must be less than 2**63")
 
 
-def check_speculative(options: Mapping[str, Any], function: Any, what: str) -> None:
+def _check_limit(name: str, value: Any, what: str) -> None:
+    """Checks a positive number, or -1 for no limit."""
+    if value != NO_BOUND:
+        check_integer(name, value, what, 1, f"or {NO_BOUND}, which means unlimited")
+
+
+def _check_bool(name: str, value: Any, what: str) -> None:
+    if not isinstance(value, bool):
+        raise UsageTypeError(f"{name} of {what} must be a bool, not {value!r}")
+
+
+def _check_dict(name: str, value: Any, what: str) -> None:
+    if not isinstance(value, Mapping):
+        raise UsageTypeError(f"{name} of {what} must be a dict, not {value!r}")
+
+
+def _check_name(name: str, value: Any, what: str) -> None:
+    if not isinstance(value, str) or not value:
+        raise UsageTypeError(f"{name} of {what} must be a non-empty string, not {value!r}")
+    check_text(f"{name} of {what}", value)
+
+
+def _check_seconds(name: str, value: Any, what: str) -> None:
+    if isinstance(value, bool) or not isinstance(value, Real):
+        raise UsageTypeError(f"{name} of {what} must be a number of seconds, not {value!r}")
+    if not value > 0:  # type: ignore[operator]
+        raise UsageValueError(f"{name} of {what} must be more than 0 seconds (None for no limit), not {value!r}")
+
+
+def _check_priority(name: str, value: Any, what: str) -> None:
+    if isinstance(value, bool) or not isinstance(value, Real):
+        raise UsageTypeError(f"{name} of {what} must be a number, not {value!r}")
+    if not -PRIORITY_MAX <= value <= PRIORITY_MAX:  # type: ignore[operator]
+        raise UsageValueError(f"{name} of {what} must be between -2**53 and 2**53, not {value!r}")
+
+
+def _check_version(name: str, value: Any, what: str) -> None:
+    if type(value) not in (str, int):
+        raise UsageTypeError(f"{name} of {what} must be a string or a whole number, not {value!r}")
+
+
+def _check_return_count(name: str, value: Any, what: str) -> None:
+    if not isinstance(value, str):
+        check_integer(name, value, what, 0)
+    elif value not in NUM_RETURNS_KEYWORDS:
+        raise UsageValueError(
+            f'{name} of {what} must be a whole number from 0, "streaming" or "dynamic", not {value!r}'
+        )
+
+
+def _check_exception_types(name: str, value: Any, what: str) -> None:
+    if isinstance(value, bool):
+        return
+    if not isinstance(value, list | tuple) or not all(
+        isinstance(item, type) and issubclass(item, BaseException) for item in value
+    ):
+        raise UsageTypeError(f"{name} of {what} must be a bool or a list of exception types, not {value!r}")
+
+
+def _check_group_name(name: str, value: Any, what: str) -> None:
+    if not isinstance(value, str) or not value:
+        raise UsageTypeError(f"{name} of {what} must be the name of a group, not {value!r}")
+
+
+def _check_groups(name: str, value: Any, what: str) -> None:
+    if not isinstance(value, Mapping):
+        raise UsageTypeError(f"{name} of {what} must be a dict of names and numbers, not {value!r}")
+    for group, limit in value.items():
+        _check_name(f"a name in {name}", group, what)
+        check_integer(f"concurrency group {group!r}", limit, what, 1)
+
+
+def _check_lifetime(name: str, value: Any, what: str) -> None:
+    if value not in ("detached", "non_detached"):
+        raise UsageValueError(f"{name} of {what} must be 'detached' or None, not {value!r}")
+
+
+def _check_event_loop(name: str, value: Any, what: str) -> None:
+    if value not in ("asyncio", "trio"):
+        raise UsageValueError(f"{name} of {what} must be 'asyncio' or 'trio', not {value!r}")
+
+
+_check_positive = partial(check_integer, least=1)
+_check_retries = partial(check_integer, least=-1, also="-1 means unlimited")
+
+VALUE_CHECKS: dict[str, Callable[[str, Any, str], object]] = {
+    **dict.fromkeys(AHEAD_OPTIONS, _check_limit),
+    "_labels": _check_dict,
+    "_metadata": _check_dict,
+    "allow_out_of_order_execution": _check_bool,
+    "checkpoint": _check_bool,
+    "checkpoint_every": _check_positive,
+    "checkpoint_version": _check_version,
+    "concurrency_group": _check_group_name,
+    "concurrency_groups": _check_groups,
+    "copies": _check_positive,
+    "durable": _check_bool,
+    "enable_task_events": _check_bool,
+    "event_loop": _check_event_loop,
+    "get_if_exists": _check_bool,
+    "lifetime": _check_lifetime,
+    "max_calls": partial(check_integer, least=0, also="0 means unlimited"),
+    "max_concurrency": _check_positive,
+    "max_pending_calls": _check_limit,
+    "max_restarts": _check_retries,
+    "max_retries": _check_retries,
+    "max_task_retries": _check_retries,
+    "name": _check_name,
+    "namespace": _check_name,
+    "num_returns": _check_return_count,
+    "priority": _check_priority,
+    "read_only": _check_bool,
+    "retry_exceptions": _check_exception_types,
+    "runtime_env": lambda name, value, what: RuntimeEnv.of(value),
+    "speculative": _check_bool,
+    "timeout_s": _check_seconds,
+}
+"""The function `check(name, value, what)` of each option, except for those of resources and placement."""
+
+
+def check_task_options(options: Mapping[str, Any], function: Any, what: str) -> None:
+    """Checks each option of a remote function, and their combination. Raises TypeError or ValueError."""
+    check_options(options, TASK_OPTIONS, what)
+    _check_speculative(options, function, what)
+    _check_checkpoint(options, function, what)
+
+
+def _check_speculative(options: Mapping[str, Any], function: Any, what: str) -> None:
     """Raises ValueError if a speculative task cannot run twice concurrently."""
     if not options.get("speculative"):
         return
     if options.get("max_retries") == 0:
-        raise UsageValueError(f"speculative=True of {what} has it run twice, which max_retries=0 forbids")
+        raise UsageValueError(f"speculative=True of {what} may run a task twice, which max_retries=0 forbids")
     generates = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
     if generates or isinstance(options.get("num_returns"), str):
         raise UsageValueError(
-            f"speculative=True is not for generators, such as {what}: what one run has yielded may have been read when "
-            "the other one ends first"
+            f"speculative=True is not for generators, such as {what}: the items of one attempt may have been read "
+            "before the other attempt wins"
         )
 
 
-def check_checkpoint(options: Mapping[str, Any], function: Any, what: str) -> None:
+def _check_checkpoint(options: Mapping[str, Any], function: Any, what: str) -> None:
     """Raises ValueError for a checkpointed task without a fixed number of results, or a version without one."""
     if options.get("checkpoint_version") is not None and options.get("checkpoint") is None:
         raise UsageValueError(f"checkpoint_version of {what} is an option of checkpointed tasks: add checkpoint=True")
@@ -239,6 +288,48 @@ def check_checkpoint(options: Mapping[str, Any], function: Any, what: str) -> No
             f"checkpoint=True is not for generators, such as {what}: a call is stored when it ends, but its items are "
             "read before. Return a list, set num_returns to their number, or make each item a task"
         )
+
+
+# --- converting valid options -----------------------------------------------------------------------------------------
+
+
+def task_options(
+    options: Mapping[str, Any], config: Config, *, num_returns: int, uses_gpus: bool, place: bytes
+) -> TaskOptions:
+    """Converts the valid options of a remote function, and fills in the session's defaults."""
+    max_calls = options.get("max_calls")
+    if max_calls is None:
+        max_calls = 1 if uses_gpus else 0  # A process that has used an accelerator holds device memory until it exits.
+    timeout_s = options.get("timeout_s")
+    return TaskOptions(
+        name=options.get("name") or "",
+        retry_exceptions=exception_names(options.get("retry_exceptions")),
+        priority=float(options.get("priority") or 0),
+        timeout_s=0.0 if timeout_s is None or timeout_s > TIMEOUT_MAX_S else float(timeout_s),
+        speculative=bool(options.get("speculative")) and retry_limits(options, config)[0] != 0,
+        copies=options.get("copies") or 1,
+        max_calls=max_calls,
+        ahead_max=backpressure_limit(options, config.generator_ahead_max) if num_returns == STREAMING else 0,
+        place=place,
+        labels=labels_of(options),
+    )
+
+
+def retry_limits(options: Mapping[str, Any], config: Config) -> tuple[int, int | None]:
+    """Returns the initial `retries_left` and `node_retries_left` of a task (`tasks/records.py`)."""
+    if (retries := options.get("max_retries")) is not None:
+        return retries, None
+    return config.task_max_retries, config.task_node_retries if config.task_max_retries > 0 else None
+
+
+def labels_of(options: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
+    """Returns the option `_labels` as pairs of valid text. Any dict is accepted, but a successor must decode it."""
+    labels = options.get("_labels")
+    return tuple((_as_text(key), _as_text(value)) for key, value in labels.items()) if labels else ()
+
+
+def _as_text(value: object) -> str:
+    return str(value).encode(errors="replace").decode()
 
 
 def return_count(options: Mapping[str, Any], function: Any) -> int:
@@ -270,8 +361,8 @@ def resource_needs(options: Mapping[str, Any], default_cpus: float) -> dict[str,
     )
 
 
-def exception_names(types: Any) -> Any:
+def exception_names(types: Any) -> bool | tuple[str, ...]:
     """Converts `retry_exceptions` for the submitter: a bool, or the `module.qualname` of each type."""
     if types is None or isinstance(types, bool):
         return bool(types)
-    return frozenset(f"{item.__module__}.{item.__qualname__}" for item in types)
+    return tuple(sorted({f"{item.__module__}.{item.__qualname__}" for item in types}))

@@ -171,8 +171,8 @@ class Call:
         function = self.find()
         if self.here.local_actor is None:
             context.function_name = getattr(function, "__name__", self.own_name)
-        if self.task.function.given:
-            context.rename(self.task.function.given)
+        if self.task.options.name:
+            context.rename(self.task.options.name)
         self.name = context.function_name
         args, kwargs = arguments(self.core, self.payload, self.task.deps)
         if not self.environment:
@@ -242,7 +242,7 @@ class Call:
         """Handles an exception. Returns True to retry. Re-raises an error that is not meant for `get`."""
         core = self.core
         task = self.task
-        allowed = task.retry_exceptions
+        allowed = task.options.retry_exceptions
         if allowed is not True and allowed:
             allowed = any(f"{c.__module__}.{c.__qualname__}" in allowed for c in type(error).__mro__)
         ends = propagates_directly(error)

@@ -80,7 +80,7 @@ def ongoing_reconstructions() -> list[tuple[Rerun, int]]:
     core = running_core()
     with core.runtime.lock:
         reruns = core.reconstruction.reruns()
-        counts = Counter((task.function.name, (task.actor or task.function).labels) for task in reruns)
+        counts = Counter((task.function.name, task.options.labels) for task in reruns)
     return [(Rerun(name, dict(labels)), count) for (name, labels), count in counts.items()]
 
 

@@ -226,7 +226,7 @@ class Origins:
             return own_environment, _placement(actor.resources, actor.where)
         if task.cls is None:  # Calls of an actor have their ordinal numbers.
             return None
-        return task.function.given, _placement(task.cls.family.resources, task.cls.family.where)
+        return task.options.name, _placement(task.cls.family.resources, task.cls.family.where)
 
     def _names_of(self, object_id: bytes) -> _Names:
         """The names of a result, of a new put by its contents, and of any other object by its id."""

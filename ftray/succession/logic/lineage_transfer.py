@@ -6,10 +6,14 @@ data and recreated. The references that the lineage holds are sent with the refe
 
 Consecutive releases share a cluster, and durable actors store their unfinished calls in this form: the structures here
 may only grow by trailing fields with defaults.
+
+A task's `TaskOptions` are packed whole, so a new option needs no change here. Earlier releases packed some options as
+separate fields. Those *legacy fields* are still written for the previous release, and read only if `options` is absent.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 import msgspec
@@ -19,12 +23,15 @@ from ftray.tasks.actor_calls import ActorCalls
 from ftray.tasks.dispatch import ClassQueue, TaskDispatcher
 from ftray.tasks.records import FunctionInfo, Position, TaskRecord
 from ftray.wire.placement import Where
+from ftray.wire.task_messages import TaskOptions
 
 Copies = dict[bytes, tuple[int, tuple[bytes, ...]]]
-"""By object that has several copies: their number and their nodes."""
+"""The number of copies and their nodes, for each object that has several."""
 
 
 class _Class(msgspec.Struct, array_like=True):
+    """The requirements of a scheduling class. Each field is the attribute of `ClassQueue` with the same name."""
+
     resources: dict[str, float]
     name: str
     retriable: bool
@@ -33,30 +40,32 @@ class _Class(msgspec.Struct, array_like=True):
     where: Where | None
     group: bytes
     want_max: int
+    workers_max: int = sys.maxsize
 
 
 class _Function(msgspec.Struct, array_like=True, frozen=True):
     function_id: bytes
-    name: str
-    given: str
-    max_calls: int
-    place: bytes
-    copies: int = 1
-    timeout_s: float = 0.0
+    own_name: str
+    legacy_name: str
+    legacy_max_calls: int
+    legacy_place: bytes
+    legacy_copies: int = 1
+    legacy_timeout_s: float = 0.0
 
 
-class _Task(msgspec.Struct, array_like=True):
+class PackedTask(msgspec.Struct, array_like=True):
+    """A `TaskRecord` and its `LineageEntry`. The fields in `RECORD_FIELDS` are those of the record, unchanged."""
+
     task_id: bytes
     function: _Function
     class_id: int | None
     actor: tuple[bytes, str] | None
-    """Its id and class name."""
-    retry_exceptions: bool | tuple[str, ...]
+    """The id and class name of the called actor."""
+    legacy_retry_exceptions: bool | tuple[str, ...]
     size: int
     needs: tuple[bytes, ...]
     held: tuple[bytes, ...]
     yielded: Yielded
-    # The rest are `_COPIED`.
     num_returns: int
     retries_left: int
     node_retries_left: int | None
@@ -68,28 +77,44 @@ class _Task(msgspec.Struct, array_like=True):
     attempt: int
     last_attempt: int
     method: str
-    ahead_max: int
-    group: str
+    legacy_ahead_max: int
+    legacy_group: str
     unstarted: int = 0
     key: bytes = b""
     slices: int = 0
-    priority: float = 0.0
+    legacy_priority: float = 0.0
     durable_caller: bytes = b""
+    options: TaskOptions | None = None
+    """The task's options; None in the data of earlier releases."""
 
 
-_COPIED = (
-    "num_returns", "retries_left", "node_retries_left", "pinned_ids", "args", "deps", "frame", "solo", "attempt",
-    "last_attempt", "method", "ahead_max", "group", "unstarted", "key", "slices", "priority", "durable_caller",
-)  # fmt: skip
+RECORD_FIELDS = (
+    "task_id",
+    "num_returns",
+    "retries_left",
+    "node_retries_left",
+    "pinned_ids",
+    "args",
+    "deps",
+    "frame",
+    "solo",
+    "attempt",
+    "last_attempt",
+    "method",
+    "unstarted",
+    "key",
+    "slices",
+    "durable_caller",
+)
 
 
 class PackedLineage(msgspec.Struct, array_like=True):
-    """Oldest task first."""
+    """An owner's lineage as plain data, with the oldest task first."""
 
-    tasks: list[_Task]
+    tasks: list[PackedTask]
     classes: dict[int, _Class]
     functions: dict[bytes, bytes]
-    """Serialized, by id. The GCS forgets them when their job ends, which a successor may outlive."""
+    """The serialized functions, by id. The GCS forgets them when their job ends, which a successor may outlive."""
     lost_nodes: dict[bytes, str]
     """The nodes on which objects were lost, and why."""
     copies: Copies = {}
@@ -106,7 +131,7 @@ def pack(
     copies: Copies | None = None,
     pinned: tuple[bytes, ...] = (),
 ) -> bytes:
-    """No task of the lineage may be running."""
+    """Serializes the lineage of an exiting owner. None of its tasks may be running."""
     packed = pack_tasks(lineage.tasks.values())
     packed.functions = {x: functions[x] for x in (each.function.function_id for each in packed.tasks if not each.actor)}
     packed.lost_nodes, packed.copies, packed.evicted = dict(lost_nodes), copies or {}, lineage.evicted()
@@ -114,37 +139,63 @@ def pack(
     return msgspec.msgpack.encode(packed)
 
 
-def pack_tasks(entries: Iterable[LineageEntry], not_held: Collection[bytes] = ()) -> PackedLineage:
-    """Without their functions. The packed tasks do not hold the arguments in `not_held`."""
+def pack_tasks(entries: Iterable[LineageEntry], not_pinned: Collection[bytes] = ()) -> PackedLineage:
+    """Packs tasks and their classes, without their functions. They do not pin the arguments in `not_pinned`."""
     packed = PackedLineage([], {}, {}, {})
-    for found in entries:
-        task: TaskRecord = found.task
-        info = task.function
-        cls = task.cls.family if task.actor is None else None
-        if cls is not None:
-            packed.classes[cls.class_id] = _Class(
-                cls.resources, cls.name, cls.retriable, cls.environment, cls.spread, cls.where, cls.group, cls.want_max
-            )
-        exceptions = task.retry_exceptions
-        packed.tasks.append(
-            _Task(
-                task.task_id,
-                _Function(
-                    info.function_id, info.name, info.given, info.max_calls, info.place, info.copies, info.timeout_s
-                ),
-                cls.class_id if cls is not None else None,
-                (task.actor.actor_id, task.actor.name) if cls is None else None,
-                exceptions if exceptions is True else tuple(sorted(exceptions or ())),
-                found.size,
-                found.needs,
-                tuple(sorted(found.held)),
-                found.yielded,
-                **{name: getattr(task, name) for name in _COPIED},
-            )
-        )
-        if not_held:
-            packed.tasks[-1].pinned_ids = tuple(x for x in task.pinned_ids if x not in not_held)
+    for entry in entries:
+        each = _pack_task(entry)
+        if not_pinned:
+            each.pinned_ids = tuple(x for x in each.pinned_ids if x not in not_pinned)
+        packed.tasks.append(each)
+        if each.class_id is not None and each.class_id not in packed.classes:
+            cls = entry.task.cls.family
+            packed.classes[each.class_id] = _Class(*[getattr(cls, name) for name in _Class.__struct_fields__])
     return packed
+
+
+def _pack_task(entry: LineageEntry) -> PackedTask:
+    task: TaskRecord = entry.task
+    options = task.options
+    function = _Function(
+        task.function.function_id,
+        task.function.own_name,
+        legacy_name=options.name,
+        legacy_max_calls=options.max_calls,
+        legacy_place=options.place,
+        legacy_copies=options.copies,
+        legacy_timeout_s=options.timeout_s,
+    )
+    return PackedTask(
+        function=function,
+        options=options,
+        class_id=task.cls.family.class_id if task.actor is None else None,
+        actor=None if task.actor is None else (task.actor.actor_id, task.actor.name),
+        size=entry.size,
+        needs=entry.needs,
+        held=tuple(sorted(entry.held)),
+        yielded=entry.yielded,
+        legacy_retry_exceptions=options.retry_exceptions or (),
+        legacy_ahead_max=options.ahead_max,
+        legacy_group=options.concurrency_group,
+        legacy_priority=options.priority,
+        **{name: getattr(task, name) for name in RECORD_FIELDS},
+    )
+
+
+def _legacy_options(task: PackedTask) -> TaskOptions:
+    """The options of a task that an earlier release has packed."""
+    function = task.function
+    return TaskOptions(
+        name=function.legacy_name,
+        retry_exceptions=task.legacy_retry_exceptions or False,
+        priority=task.legacy_priority,
+        timeout_s=function.legacy_timeout_s,
+        copies=function.legacy_copies,
+        max_calls=function.legacy_max_calls,
+        ahead_max=task.legacy_ahead_max,
+        place=function.legacy_place,
+        concurrency_group=task.legacy_group,
+    )
 
 
 def unpack(data: bytes) -> PackedLineage:
@@ -156,11 +207,8 @@ def make_classes(packed: PackedLineage, dispatcher: TaskDispatcher) -> dict[int,
     classes = {}
     for class_id, each in packed.classes.items():
         cls = classes[class_id] = dispatcher.class_for(("former", class_id), each.resources, each.name, each.retriable)
-        cls.environment = each.environment
-        cls.spread = each.spread
-        cls.where = each.where
-        cls.group = each.group
-        cls.want_max = each.want_max
+        for name in _Class.__struct_fields__:
+            setattr(cls, name, getattr(each, name))
     return classes
 
 
@@ -169,22 +217,17 @@ def make_tasks(
 ) -> Iterable[LineageEntry]:
     """The successor's lineage. `actor(actor_id, class_name)` returns an actor's call queue."""
     functions: dict[_Function, FunctionInfo] = {}
+    shared_options: dict[TaskOptions, TaskOptions] = {}
     for each in packed.tasks:
+        options = _legacy_options(each) if each.options is None else each.options
         function = each.function
-        if (info := functions.get(function)) is None:
-            info = functions[function] = FunctionInfo(function.function_id, function.name, function.given)
-            info.max_calls = function.max_calls
-            info.place = function.place
-            info.copies = function.copies
-            info.timeout_s = function.timeout_s
+        if function not in functions:
+            functions[function] = FunctionInfo(function.function_id, function.own_name, options.name)
         task = TaskRecord(
-            each.task_id,
-            info,
-            retry_exceptions=each.retry_exceptions,
+            function=functions[function],
+            options=shared_options.setdefault(options, options),
             cls=classes[each.class_id] if each.class_id is not None else None,
             actor=actor(*each.actor) if each.actor is not None else None,
-            **{name: getattr(each, name) for name in _COPIED},
+            **{name: getattr(each, name) for name in RECORD_FIELDS},
         )
-        found = LineageEntry(each.task_id, task, each.size, each.needs, each.yielded)
-        found.held.update(each.held)
-        yield found
+        yield LineageEntry(each.task_id, task, each.size, each.needs, each.yielded, set(each.held))

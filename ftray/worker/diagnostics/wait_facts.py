@@ -190,7 +190,11 @@ class FactReporter:
         calls = task.actor
         if task.state not in (QUEUED, SENT) or task.awaits_commit:
             return
-        queue = calls.lanes[task.group].queue if task.group in calls.lanes else calls.queue
+        queue = (
+            calls.lanes[task.options.concurrency_group].queue
+            if task.options.concurrency_group in calls.lanes
+            else calls.queue
+        )
         if task.state is QUEUED and queue and queue[0].state is WAITING:
             facts.behind = Work(queue[0].task_id, self._own)
         elif calls.live:

@@ -239,9 +239,9 @@ class ActorSubmitter:
                     0,
                     len(payload),
                     (),
-                    task.group,
-                    task.ahead_max,
-                    task.function.given,
+                    task.options.concurrency_group,
+                    task.options.ahead_max,
+                    task.options.name,
                     0,
                     False,
                     task.key,
@@ -294,7 +294,7 @@ class ActorSubmitter:
                     runtime.reactor.dirty.append(link)
             else:
                 calls.submit(task)
-                if task.group and link is not None:
+                if task.options.concurrency_group and link is not None:
                     self.pump(calls)
             if runtime.released:  # last, while the actor is already busy
                 runtime.process_releases()

@@ -16,7 +16,7 @@ from ftray.ids import return_id
 from ftray.ownership.objects import PENDING, Location
 from ftray.tasks.dispatch import Lease, TaskDispatcher
 from ftray.tasks.held_results import HeldResults
-from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import item_id
 from ftray.wire import values as kinds
 from ftray.wire.messages import Message, TaskDone, TaskFailed, TaskReturns, TaskYield
@@ -64,7 +64,7 @@ class CopiedResults:
         if (task := _copied_task(lease, message)) is not None:
             for object_id, location in _stored(task, message):
                 if self._is_expected(task, object_id):
-                    self._copies.keep_result(object_id, task.function.copies, location, task.attempt, holds.add())
+                    self._copies.keep_result(object_id, task.options.copies, location, task.attempt, holds.add())
         holds.release()
 
     def on_closed(self, lease: Lease, handle: Callable[[], None]) -> None:
@@ -98,8 +98,8 @@ class CopiedResults:
         event.handle()
         if task is not None:
             for object_id, location in _stored(task, event.message):
-                self._copies.on_delivered(object_id, task.function.copies, location, attempt)
-                self._warn_if_short(task.function, object_id)
+                self._copies.on_delivered(object_id, task.options.copies, location, attempt)
+                self._warn_if_short(task, object_id)
                 self._free_if_unused(object_id, location, attempt)
 
     def _free_if_unused(self, object_id: bytes, value: Location, attempt: int) -> None:
@@ -108,14 +108,15 @@ class CopiedResults:
         if kept is not None and kept.origin == (value.node_id, attempt) and object_id not in self._runtime.entries:
             self._store.free_in_store(object_id, value.node_id)
 
-    def _warn_if_short(self, function: FunctionInfo, object_id: bytes) -> None:
+    def _warn_if_short(self, task: TaskRecord, object_id: bytes) -> None:
+        function = task.function
         kept = self._copies.kept.get(object_id)
         if kept is not None and kept.missing and function.name not in self._warned:
             self._warned.add(function.name)
             log.warning(
                 "a result of %s has fewer than %d copies: %s. The others are made as soon as possible",
                 function.name,
-                function.copies,
+                task.options.copies,
                 kept.missing,
             )
 
@@ -128,4 +129,4 @@ def _has_references(message: Message | None) -> bool:
 
 def _copied_task(lease: Lease, message: Message | None) -> TaskRecord | None:
     task = lease.inflight.get(message.task_id) if isinstance(message, TaskYield | TaskReturns) else None
-    return task if task is not None and task.function.copies > 1 and not task.cancelled else None
+    return task if task is not None and task.options.copies > 1 and not task.cancelled else None

@@ -6,7 +6,6 @@ Role: shell, under the runtime's lock. An argument that was ready may be lost ag
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from ftray.lineage.reconstruction import Reconstruction
@@ -22,7 +21,7 @@ from ftray.wire import values as kinds
 from ftray.wire.frames import PREFIX
 from ftray.wire.messages import Dependency, PushActorTask, Value, decode, encode
 from ftray.wire.metrics import RETRIES
-from ftray.wire.task_messages import PushTask, TimedPush, UntimedPush
+from ftray.wire.task_messages import PushTask
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.borrowing import value_of
 from ftray.worker.runtime.metrics import recorder
@@ -169,15 +168,7 @@ class DependencyResolver:
             if self._runtime.escapes is not None:
                 self._runtime.escapes.on_task_changed(task.task_id)
         if task.frame:
-            header_len, _ = PREFIX.unpack_from(task.frame)
-            message: Any = decode(task.frame[8 : 8 + header_len])
-            message.attempt, message.kept = task.attempt, self._streams.kept(task)
-            if task.actor is not None:
-                message.actor_id = task.actor.actor_id
-                message.rerun = task.rerun
-            header = encode(message)
-            payload = task.frame[8 + header_len :]
-            return PREFIX.pack(len(header), len(payload)) + header + payload
+            return self._frame_of_retry(task)
         deps: list[Dependency] = []
         parts = [task.args]
         for position, object_id in task.deps:
@@ -205,44 +196,53 @@ class DependencyResolver:
         if len(payload) > self._runtime.config.frame_bytes_max:
             deps, payload = self._oversized_arguments(task, len(payload))
         kept = self._streams.kept(task) if task.attempt else 0
+        options = task.options
+        push: Any
         if task.actor is not None:
-            header = encode(
-                PushActorTask(
-                    task.task_id,
-                    task.actor.actor_id,
-                    task.method,
-                    task.num_returns,
-                    task.attempt,
-                    len(task.args),
-                    tuple(deps),
-                    task.group,
-                    task.ahead_max,
-                    task.function.given,
-                    kept,
-                    task.rerun,
-                    task.key,
-                    task.durable_caller,
-                )
+            push = PushActorTask(
+                task.task_id,
+                task.actor.actor_id,
+                task.method,
+                task.num_returns,
+                task.attempt,
+                len(task.args),
+                tuple(deps),
+                options.concurrency_group,
+                options.ahead_max,
+                options.name,
+                kept,
+                task.rerun,
+                task.key,
+                task.durable_caller,
             )
         else:
-            kind: Any = TimedPush if task.function.timeout_s else UntimedPush
-            if task.slices:
-                kind = partial(PushTask, timed=task.function.timeout_s > 0, slices=task.slices)
-            header = encode(
-                kind(
-                    task.task_id,
-                    task.function.function_id,
-                    task.num_returns,
-                    task.attempt,
-                    len(task.args),
-                    tuple(deps),
-                    task.function.given,
-                    task.ahead_max,
-                    task.function.max_calls,
-                    kept,
-                    task.function.place,
-                )
+            push = (PushTask if task.slices else options.push_type)(
+                task.task_id,
+                task.function.function_id,
+                task.num_returns,
+                task.attempt,
+                len(task.args),
+                tuple(deps),
+                *options.push_fields,
             )
+            push.kept = kept
+            if task.slices:
+                push.slices = task.slices
+        header = encode(push)
+        return PREFIX.pack(len(header), len(payload)) + header + payload
+
+    def _frame_of_retry(self, task: TaskRecord) -> bytes:
+        """Adapts the frame that was encoded at submission to a later attempt."""
+        header_bytes, _ = PREFIX.unpack_from(task.frame)
+        header_end = PREFIX.size + header_bytes
+        push: Any = decode(task.frame[PREFIX.size : header_end])
+        push.attempt = task.attempt
+        push.kept = self._streams.kept(task)
+        if task.actor is not None:
+            push.actor_id = task.actor.actor_id
+            push.rerun = task.rerun
+        header = encode(push)
+        payload = task.frame[header_end:]
         return PREFIX.pack(len(header), len(payload)) + header + payload
 
     def _oversized_arguments(self, task: TaskRecord, size: int) -> tuple[list[Dependency], bytes]:

@@ -81,7 +81,6 @@ class Retirement:
             calls = retired.current = self._creator.reserve(actor_id, original.name)
             calls.stand_in = original.stand_in
             calls.out_of_order = True
-            calls.labels = original.labels
             retired.started = False
             self._runtime.reactor.call_later(0, partial(self._check, retired, calls))
         return retired.current

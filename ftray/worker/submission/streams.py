@@ -137,7 +137,7 @@ class StreamManager:
     def open(self, task: TaskRecord) -> None:
         """Adds a streaming task's completion, handle and head before submission, each with a local reference."""
         config = self._runtime.config
-        state = Stream(task.ahead_max, config.generator_ahead_max, config.generator_ahead_bytes_max)
+        state = Stream(task.options.ahead_max, config.generator_ahead_max, config.generator_ahead_bytes_max)
         record = StreamRecord(task, state)
         self.records[task.task_id] = record
         completion = self._runtime.table.add_owned(record.completion_id)

@@ -45,7 +45,7 @@ from ftray.wire.messages import (
 from ftray.wire.node_messages import AvoidNode
 from ftray.wire.reactor import Link
 from ftray.wire.store_messages import TasksThrottled
-from ftray.wire.task_messages import AttemptReport, PauseOutput, TaskClock, TimedPush, UntimedPush
+from ftray.wire.task_messages import AttemptReport, PauseOutput, TaskClock
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.rpc.liveness import Liveness
@@ -170,20 +170,10 @@ class TaskSubmitter:
         entries = runtime.entries
         task_id = task.task_id
         if not (task.deps or task.slices):
-            function = task.function
+            options = task.options
             header = encode(
-                (TimedPush if function.timeout_s else UntimedPush)(
-                    task_id,
-                    function.function_id,
-                    task.num_returns,
-                    0,
-                    len(payload),
-                    (),
-                    function.given,
-                    task.ahead_max,
-                    function.max_calls,
-                    0,
-                    function.place,
+                options.push_type(
+                    task_id, task.function.function_id, task.num_returns, 0, len(payload), (), *options.push_fields
                 )
             )
             task.frame = PREFIX.pack(len(header), len(payload)) + header + payload
@@ -347,7 +337,7 @@ class TaskSubmitter:
                 frame = task.frame if task.attempt == 0 and task.frame else self._resolver.frame(task)
                 out += frame if task.cls is lease.cls else _with_resources(frame, task, lease)
                 if len(lease.inflight) == 1 or len(out) > FLUSH_BYTES:
-                    if task.solo and task.function.timeout_s:
+                    if task.solo and task.options.timeout_s:
                         self.timeouts.on_pushed(lease, task)
                     link.flush()
                 elif not link.dirty:

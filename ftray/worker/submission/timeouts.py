@@ -87,7 +87,7 @@ class TaskTimeouts:
         self._runtime.flush()
 
     def _kill(self, lease: Lease, task: TaskRecord) -> None:
-        lease.kill_pending = TimedOut(f"{task.function.name} ran for more than {task.function.timeout_s:g} s")
+        lease.kill_pending = TimedOut(f"{task.function.name} ran for more than {task.options.timeout_s:g} s")
         self._dispatcher.end_worker(lease)
         self._dispatcher.close(lease)
         grace_ms = self._runtime.config.task_timeout_grace_ms
@@ -105,7 +105,7 @@ class TaskTimeouts:
         function = task.function
         fault = worker_fault(lease.worker_id)
         where = f"worker pid {lease.pid} on node {short(lease.node_id)}"
-        how = f"ran for more than {function.timeout_s:g} s"
+        how = f"ran for more than {task.options.timeout_s:g} s"
         text = f"{where} was killed: {clip(function.name, NAME_CHARS_MAX)} {how}"
         history.record(
             Event(
@@ -122,5 +122,5 @@ class TaskTimeouts:
         history.on_interrupted([task], fault, lease.node_id)
         if not self._retries.on_crash(lease, task, runtime.reactor.now_ms()):
             attempts = task.attempt + 1 - task.unstarted
-            error = TaskTimeoutError(task.task_id.hex(), function.name, function.timeout_s, attempts, where)
+            error = TaskTimeoutError(task.task_id.hex(), function.name, task.options.timeout_s, attempts, where)
             self._tasks.fail(task, error)

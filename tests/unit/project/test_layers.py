@@ -131,7 +131,13 @@ FEATURES = ("ftray.durable", "ftray.succession", "ftray.memory")
 """Packages whose parts lie in different layers."""
 API_GROUPS = ("ftray.api.calls", "ftray.api.cluster", "ftray.api.display", "ftray.api.startup", "ftray.checkpoints.api")
 """Packages that group the modules of one layer by subject."""
-OWNER_LOGIC = (*LEAVES, "ftray.wire.messages", "ftray.wire.placement", "ftray.wire.store_messages")
+OWNER_LOGIC = (
+    *LEAVES,
+    "ftray.wire.messages",
+    "ftray.wire.placement",
+    "ftray.wire.store_messages",
+    "ftray.wire.task_messages",
+)
 
 
 def layered(layers: tuple[str, ...], below: tuple[str, ...]) -> dict[str, tuple[str, ...]]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from ftray.tasks.actor_calls import ALIVE, DEAD, RESTARTING, ActorCalls
 from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.tasks.table import TaskTable
+from ftray.wire.task_messages import TaskOptions
 
 INFO = FunctionInfo(b"", "A.m")
 
 
 def call(number: int, retries: int = 0, group: str = "", deps_left: int = 0) -> TaskRecord:
-    task = TaskRecord(b"%d" % number, INFO, 1, retries, group=group, deps_left=deps_left)
+    task = TaskRecord(b"%d" % number, INFO, 1, retries, TaskOptions(concurrency_group=group), deps_left=deps_left)
     task.method = f"m{number}"
     return task
 

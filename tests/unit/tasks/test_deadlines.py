@@ -7,14 +7,14 @@ from math import inf
 from ftray.tasks.deadlines import GRACE_MS, Deadlines
 from ftray.tasks.dispatch import ClassQueue, Lease
 from ftray.tasks.records import FunctionInfo, TaskRecord
+from ftray.wire.task_messages import TaskOptions
 
 
 def running() -> tuple[Deadlines, Lease, TaskRecord]:
     """A task with a timeout of 1 s, which started at 100 ms."""
     function = FunctionInfo(b"f", "f")
-    function.timeout_s = 1.0
     lease = Lease(1, ClassQueue(1, {}, "f"), b"w", "", b"n", 1)
-    task = lease.inflight[b"t"] = TaskRecord(b"t", function, 1, 3)
+    task = lease.inflight[b"t"] = TaskRecord(b"t", function, 1, 3, TaskOptions(timeout_s=1.0))
     deadlines = Deadlines()
     assert deadlines.on_clock(lease, b"t", 0.0, True, 100.0) == deadlines.next_ms == 1_100.0
     return deadlines, lease, task

@@ -10,6 +10,7 @@ from ftray.tasks.records import FunctionInfo, TaskRecord
 from ftray.tasks.states import QUEUED
 from ftray.tasks.table import TaskTable
 from ftray.wire.placement import labels_of
+from ftray.wire.task_messages import TaskOptions
 
 
 class Setup:
@@ -17,6 +18,7 @@ class Setup:
         self.dispatcher = TaskDispatcher(TaskTable(), want_max=64, depth_max=depth, pipeline_work_us=work_us)
         self.cls: ClassQueue = self.dispatcher.class_for("c", {"CPU": 1.0}, "f")
         self.function = FunctionInfo(b"f", "f")
+        self.options = TaskOptions()
         self.count = 0
         self.lease_count = 0
         self.leases: list[Lease] = []
@@ -35,7 +37,7 @@ class Setup:
 
     def submit(self, retries: int = 3) -> TaskRecord:
         self.count += 1
-        task = TaskRecord(b"t%d" % self.count, self.function, 1, retries, cls=self.cls, solo=retries == 0)
+        task = TaskRecord(b"t%d" % self.count, self.function, 1, retries, self.options, cls=self.cls, solo=retries == 0)
         self.dispatcher.enqueue(task)
         return task
 
@@ -460,7 +462,7 @@ def test_a_worker_that_owns_something_is_kept_by_a_program_of_one_function() -> 
 
 def test_stragglers_are_reported_when_nothing_else_waits() -> None:
     setup = Setup(leases=2, work_us=1.0)
-    setup.function.speculative = True
+    setup.options = TaskOptions(speculative=True)
     long = setup.submit()
     other = setup.submit()
     first, second = setup.leases

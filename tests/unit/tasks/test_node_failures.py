@@ -14,6 +14,7 @@ from ftray.tasks.retries import Retries
 from ftray.tasks.states import QUEUED, SENT
 from ftray.tasks.table import TaskTable
 from ftray.wire.messages import TaskFailed
+from ftray.wire.task_messages import TaskOptions
 
 NODES = [b"a", b"b", b"c"]
 STEP_MS = 10
@@ -29,7 +30,9 @@ class Run:
         cls = dispatcher.class_for("c", {"CPU": 1.0}, "f")
         function = FunctionInfo(b"f", "f")
         for number in range(60):
-            dispatcher.enqueue(TaskRecord(bytes([number]), function, 1, retries, True, cls=cls))
+            dispatcher.enqueue(
+                TaskRecord(bytes([number]), function, 1, retries, TaskOptions(retry_exceptions=True), cls=cls)
+            )
         self.failed = self.now_ms = 0
         self.ids = itertools.count(1)
         running = {}

@@ -91,7 +91,7 @@ class Calls(TaskObserver):
             self._add(task, f"{actor_name}.{task.method}", True)
 
     def _add(self, task: TaskRecord, name: str, actor: bool) -> None:
-        call = Call(name, actor, task.retries_left, task.function.timeout_s, task.num_returns < 0)
+        call = Call(name, actor, task.retries_left, task.options.timeout_s, task.num_returns < 0)
         self.by_id.setdefault(task.task_id, call)
 
     def on_task_finished(self, task: TaskRecord, returns: object) -> None:

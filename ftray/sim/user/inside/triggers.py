@@ -290,7 +290,7 @@ class FaultTriggers:
                 if 0 < state.creation.max_restarts <= state.incarnation:
                     self.excuse = f"`{state.creation.class_name}` had used up its restarts"
         elif isinstance(error, WorkerCrashedError) or (
-            task.retry_exceptions and not task.retries_left and any(call is each.call for each in self.fired)
+            task.options.retry_exceptions and not task.retries_left and any(call is each.call for each in self.fired)
         ):
             self.excuse = f"`{call.name}` had used up its retries"
 
