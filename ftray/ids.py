@@ -14,7 +14,7 @@ from __future__ import annotations
 import builtins
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
-from typing import ClassVar, Self
+from typing import ClassVar, NewType, Self
 
 JOB_ID_BYTES = 4
 NODE_ID_BYTES = 16
@@ -22,6 +22,9 @@ WORKER_ID_BYTES = 16
 PREFIX_BYTES = 12
 TASK_ID_BYTES = 16
 OBJECT_ID_BYTES = 20
+
+BinaryTaskId = NewType("BinaryTaskId", bytes)
+"""The id of a task, an actor call or an actor, for code in which it could be confused with an object id."""
 
 GROUP_ID_BYTES = 16
 """Placement group ids."""
@@ -212,9 +215,9 @@ def return_id(task_id: bytes, index: int) -> bytes:
     return task_id + (RETURN_INDEX[index] if index < 64 else index.to_bytes(4, "little"))
 
 
-def task_id_of(object_id: bytes) -> bytes:
+def task_id_of(object_id: bytes) -> BinaryTaskId:
     """The id of the task that returns an object. For an actor's handle, that is the actor's id."""
-    return object_id[:TASK_ID_BYTES]
+    return BinaryTaskId(object_id[:TASK_ID_BYTES])
 
 
 _indices = list(RETURN_INDEX)

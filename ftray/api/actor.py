@@ -115,6 +115,12 @@ class _Definition:
         self.statics: set[str] = set()
         """Names of static methods that were replaced."""
 
+    def inspected(self) -> ClassFacts:
+        """Returns the facts of the class, and caches them."""
+        if self.facts is None:
+            self.facts = ClassFacts(self.cls)
+        return self.facts
+
     def changed(self) -> None:
         """Clears the caches after a class attribute changed, so that new actors see the change."""
         self.facts = None
@@ -197,9 +203,7 @@ class ActorClass(Makes[T, P]):
         if len(place) > GROUP_ID_BYTES and not is_placed(options):
             return self.options(**captured(place, options)).remote(*args, **kwargs)  # type: ignore[no-any-return]
         definition = self._ftray_definition
-        known = definition.facts
-        if known is None:
-            known = definition.facts = ClassFacts(definition.cls)
+        known = definition.inspected()
         facts = self._ftray_handle_facts(known)
         actor_facts.check_groups(facts)
         known.arity.check(facts.class_name, args, kwargs)
@@ -209,17 +213,15 @@ class ActorClass(Makes[T, P]):
 
             watched = export_actor(core, definition.cls, options)
         info = self._ftray_exported(core) if watched is None else watched[0]
-        lasts = not facts.durable and _is_detached(core, options) and actor_facts.restart_limit(options, "max_restarts")
-        packed, deps, holds, kept = pack(core, args, kwargs, facts.class_name if lasts else "")
+        lasting_class = facts.class_name if _may_rerun_constructor_on_another_cluster(core, options) else ""
+        packed, deps, holds, kept = pack(core, args, kwargs, lasting_class)
         context = core.runtime.context()
         while True:
             actor_id = context.prefix + context.counter().to_bytes(4, "little")
             creation, register = self._ftray_specs(core, actor_id, info, packed, facts, known.asynchronous)
             if core.checkpoints is not None:
                 number_actor(core, creation)
-            worker = core.worker_state
-            if worker is not None and worker.creation is not None and worker.creation.durable and not register.detached:
-                register = have_adopted(core, worker.actor_id, creation, register)
+            register = _adopted_if_creator_is_durable(core, creation, register)
             if register.name:
                 named = msgspec.msgpack.encode(NamedFacts(core.runtime.endpoint, facts, _handle_owner(creation)))
                 with core.runtime.lock:
@@ -496,6 +498,20 @@ def _keeps_actor_alive(core: Core, ref: ObjectRef[Any]) -> bool:
 
 def _is_detached(core: Core, options: Mapping[str, Any]) -> bool:
     return (options.get("lifetime") or default_lifetime(core.runtime.environment)) == "detached"
+
+
+def _may_rerun_constructor_on_another_cluster(core: Core, options: Mapping[str, Any]) -> bool:
+    """Whether the actor is detached and restarts by running its constructor again."""
+    if options.get("durable") or not _is_detached(core, options):
+        return False
+    return actor_facts.restart_limit(options, "max_restarts") != 0
+
+
+def _adopted_if_creator_is_durable(core: Core, creation: ActorCreation, register: RegisterActor) -> RegisterActor:
+    worker = core.worker_state
+    if worker is not None and worker.creation is not None and worker.creation.durable and not register.detached:
+        return have_adopted(core, worker.actor_id, creation, register)
+    return register
 
 
 def _handle_owner(creation: ActorCreation) -> bytes:

@@ -14,7 +14,7 @@ from ftray.exceptions import (
     ObjectReconstructionFailedMaxAttemptsExceededError,
     OwnerDiedError,
 )
-from ftray.ids import PUT_INDEX
+from ftray.ids import PUT_INDEX, TASK_ID_BYTES
 from ftray.lineage.table import Lineage
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import item_id
@@ -26,7 +26,7 @@ def no_lineage_error(object_id: bytes, lineage: Lineage | None, node_id: bytes, 
     node = node_id.hex()
     if lineage is None:
         return ObjectLostError(name, why, node_id=node)
-    if object_id[16:] == PUT_INDEX:
+    if object_id[TASK_ID_BYTES:] == PUT_INDEX:
         return ObjectLostError(name, f"{why}; objects from ftray.put cannot be reconstructed", node_id=node)
     if lineage.was_evicted(object_id):
         text = (

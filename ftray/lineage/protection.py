@@ -24,6 +24,7 @@ from math import inf
 from msgspec import Struct
 
 from ftray.backoff import Backoff
+from ftray.ids import TASK_ID_BYTES
 from ftray.lineage.references import LineageReferences
 from ftray.lineage.table import Lineage, LineageEntry
 from ftray.ownership.objects import location_of
@@ -102,7 +103,7 @@ class Protection:
     def on_remembered(self, found: LineageEntry, now_ms: float) -> None:
         """A task has entered the lineage, or has run again. It still holds its arguments."""
         self._measure(found, now_ms)
-        self._pin(found, [x for x in found.needs if self._lineage.tasks[x[:16]].is_protected])
+        self._pin(found, [x for x in found.needs if self._lineage.tasks[x[:TASK_ID_BYTES]].is_protected])
         self._schedule(found)
 
     def on_freed(self, object_id: bytes) -> None:
@@ -132,7 +133,7 @@ class Protection:
         found.risk_s = 0.0
         consumers = [self._lineage.tasks[x] for x in sorted(found.needed_by)]
         for consumer in consumers:
-            self._pin(consumer, [x for x in consumer.needs if x[:16] == task_id])
+            self._pin(consumer, [x for x in consumer.needs if x[:TASK_ID_BYTES] == task_id])
         self._sweep_in -= 1
         if all(map(self._is_final, found.held)):
             self._references.cut(found)
@@ -175,7 +176,7 @@ class Protection:
         found.since_ms = now_ms - work_s * 1000.0
         found.since_work_s = self._work_s
         self._work_s += work_s
-        for task_id in dict.fromkeys(x[:16] for x in found.needs):
+        for task_id in dict.fromkeys(x[:TASK_ID_BYTES] for x in found.needs):
             if (maker := self._lineage.tasks[task_id]).risk_s:
                 found.risk_s += maker.risk_s
                 found.since_ms = min(found.since_ms, maker.since_ms)

@@ -33,7 +33,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ftray.exceptions import FtrayError, TaskCancelledError
-from ftray.ids import short
+from ftray.ids import TASK_ID_BYTES, short
 from ftray.lineage import effects as e
 from ftray.lineage.effects import Effect, SearchCopies, TaskResubmitter
 from ftray.lineage.errors import no_lineage_error, replay_error, replay_raised, retry_error
@@ -252,7 +252,7 @@ class Reconstruction:
         if run.provisional is not None:
             holds, task.pinned_ids = task.pinned_ids, ()
             self._table.remove_submitted(holds)
-            self._abandon_unneeded(object_id[:16] for object_id in holds)
+            self._abandon_unneeded(object_id[:TASK_ID_BYTES] for object_id in holds)
 
     def _end_replay(self, run: Rerun, items: int, error: object) -> object:
         """Accepts the staged items, or else returns the error for them."""
@@ -279,7 +279,7 @@ class Reconstruction:
                 self.effects.append(e.FreeCopies(object_id, value.node_id))
 
     def _await(self, object_id: bytes) -> None:
-        self.awaited.setdefault(object_id[:16], {})[object_id] = None
+        self.awaited.setdefault(object_id[:TASK_ID_BYTES], {})[object_id] = None
 
     def _take_awaited(self, task_id: bytes) -> list[bytes]:
         return [x for x in self.awaited.pop(task_id, ()) if self._states.is_pending(x)]
@@ -294,7 +294,7 @@ class Reconstruction:
                 continue
             if not any(map(self._states.is_pending, self.awaited.get(task_id, ()))):
                 self.awaited.pop(task_id, None)
-                left += [object_id[:16] for object_id in run.task.pinned_ids]
+                left += [object_id[:TASK_ID_BYTES] for object_id in run.task.pinned_ids]
                 self._undo(run)
 
     def _undo(self, run: Rerun) -> None:
@@ -309,7 +309,7 @@ class Reconstruction:
     def on_freed(self, object_id: bytes, node_id: bytes | None) -> None:
         """An object that was stored on this node, or is in `moved`, has no references left."""
         self.effects.append(e.FreeCopies(object_id, None if object_id in self.moved else node_id))
-        if self._references.runs and (run := self._references.runs.get(object_id[:16])) is not None:
+        if self._references.runs and (run := self._references.runs.get(object_id[:TASK_ID_BYTES])) is not None:
             run.staged.pop(object_id, None)
         if object_id in self._entries:
             return  # it has been revived since
@@ -338,7 +338,7 @@ class Reconstruction:
         for object_id in object_ids:
             location = self._states.location(object_id)
             is_reported = location is not None and location.node_id in (from_node, to_node)  # A rerun replaces others.
-            if not is_reported and (task := self._tasks.find(object_id[:16])) is not None:
+            if not is_reported and (task := self._tasks.find(object_id[:TASK_ID_BYTES])) is not None:
                 self.early_moves.setdefault(task.task_id, []).append((object_id, from_node, to_node))
                 self.moved.add(object_id)
             else:
@@ -383,7 +383,9 @@ class Reconstruction:
     def _refill(self, container_id: bytes, node_id: bytes) -> None:
         """Runs the task of a trimmed container again, unless the reader is only an attempt that no longer counts."""
         reruns = self._references.runs.values()
-        is_needed = any(x[:16] == container_id[:16] for run in reruns for x in run.task.pinned_ids)
+        is_needed = any(
+            x[:TASK_ID_BYTES] == container_id[:TASK_ID_BYTES] for run in reruns for x in run.task.pinned_ids
+        )
         if is_needed and container_id not in self._stays_trimmed:
             self._mark_lost(container_id, SLICE_TRIMMED)
             if (error := self._reconstruct(container_id, node_id, SLICE_TRIMMED)) is not None:
@@ -553,12 +555,12 @@ class Reconstruction:
     def _accept_copy(self, object_id: bytes, old: Location, copy: Location) -> bool:
         """A copy may be from another attempt that has counted. That is as good as a rerun's result, except for an item
         of a generator that has divided its data differently."""
-        run = self._references.runs.get(object_id[:16])
+        run = self._references.runs.get(object_id[:TASK_ID_BYTES])
         if run is not None and run.is_staging and copy != old:
             return False  # it may be an item of the replay, which does not count yet
         if copy.size != old.size:
             found = self.lineage.of(object_id)
-            task = found.task if found is not None else self._tasks.find(object_id[:16])
+            task = found.task if found is not None else self._tasks.find(object_id[:TASK_ID_BYTES])
             if task is not None and task.num_returns < 0:
                 if run is None:  # else it may be the replay's item, which is about to be reported
                     self.effects.append(e.FreeCopies(object_id, copy.node_id))
@@ -588,7 +590,7 @@ class Reconstruction:
 
     def _reconstruct(self, object_id: bytes, node_id: bytes, why: str, provisional: bool = False) -> object:
         """Starts the reconstruction of a pending object, or returns the error why it is impossible."""
-        if object_id[:16] not in self._references.runs:
+        if object_id[:TASK_ID_BYTES] not in self._references.runs:
             if self.lineage.producer(object_id) is None:
                 return self._await_item(object_id, node_id, why)
             plan = self.lineage.plan(object_id, self._entries.__contains__)
@@ -615,7 +617,7 @@ class Reconstruction:
 
     def _await_item(self, object_id: bytes, node_id: bytes, why: str) -> FtrayError | None:
         """For an object without lineage: its task may be a generator that has not ended."""
-        task = self._tasks.find(object_id[:16])
+        task = self._tasks.find(object_id[:TASK_ID_BYTES])
         if task is None or task.cancelled:
             return no_lineage_error(object_id, self.lineage if self.enabled else None, node_id, why)
         if task.saved_retries is None and not self._tasks.will_yield(task, object_id):  # a dropped one ends soon

@@ -26,6 +26,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from ftray.exceptions import FtrayError
+from ftray.ids import TASK_ID_BYTES
 from ftray.lineage.errors import may_rerun
 from ftray.lineage.kept_arguments import KeptArguments, value_bytes
 from ftray.lineage.table import Lineage, LineageEntry, Yielded
@@ -137,7 +138,7 @@ class LineageReferences:
 
     def _can_reconstruct(self, object_id: bytes) -> bool:
         found = self._lineage.producer(object_id)
-        run = self.runs.get(object_id[:16])
+        run = self.runs.get(object_id[:TASK_ID_BYTES])
         return found is not None and may_rerun(found.task if run is None else run.task)
 
     def forget(self, gone: Iterable[LineageEntry]) -> None:
@@ -213,11 +214,11 @@ class LineageReferences:
         if found.needed_by and not self.trimmed.isdisjoint(found.held):
             return
         consumers = [self._lineage.tasks[x] for x in sorted(found.needed_by)]
-        needs = [[x for x in each.needs if x[:16] == found.task_id] for each in consumers]
+        needs = [[x for x in each.needs if x[:TASK_ID_BYTES] == found.task_id] for each in consumers]
         if any(each.runs for each in consumers) or not all(found.held.issuperset(each) for each in needs):
             return
         for consumer, object_ids in zip(consumers, needs):
-            consumer.pins = tuple(x for x in consumer.pins if x[:16] != found.task_id)
+            consumer.pins = tuple(x for x in consumer.pins if x[:TASK_ID_BYTES] != found.task_id)
             consumer.keeps = (*consumer.keeps, *object_ids)
             self.arguments.add(consumer.task_id, object_ids)
             self._table.effects += map(ReviewLineage, object_ids)
@@ -262,7 +263,7 @@ class LineageReferences:
         for object_id in object_ids:
             if object_id not in self._table.entries:
                 self._table.entries[object_id] = Entry(None, "")
-                self._lineage.tasks[object_id[:16]].held.add(object_id)
+                self._lineage.tasks[object_id[:TASK_ID_BYTES]].held.add(object_id)
                 self._on_revived(object_id)
         self._table.add_submitted(object_ids)
 
@@ -291,7 +292,7 @@ class LineageReferences:
     def _retain(self, loss: Loss, inputs: Iterable[tuple[bytes, LineageEntry]]) -> None:
         wanted: dict[LineageEntry, list[bytes]] = {}
         for object_id, consumer in inputs:
-            if self._is_current(consumer) and not consumer.runs and object_id[:16] in self._lineage.tasks:
+            if self._is_current(consumer) and not consumer.runs and object_id[:TASK_ID_BYTES] in self._lineage.tasks:
                 wanted.setdefault(consumer, []).append(object_id)
         for consumer, object_ids in wanted.items():
             self._hold(object_ids)

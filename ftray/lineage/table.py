@@ -23,6 +23,8 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from ftray.ids import TASK_ID_BYTES
+
 EVICTED_MAX = 100_000
 """How many evicted task ids are remembered."""
 
@@ -83,16 +85,16 @@ class Lineage:
 
     def of(self, object_id: bytes) -> LineageEntry | None:
         """The task that produced an object, if it is in the lineage."""
-        return self.tasks.get(object_id[:16])
+        return self.tasks.get(object_id[:TASK_ID_BYTES])
 
     def producer(self, object_id: bytes) -> LineageEntry | None:
         """Like `of`, for a referenced object, but only if a rerun would produce it."""
-        found = self.tasks.get(object_id[:16])
+        found = self.tasks.get(object_id[:TASK_ID_BYTES])
         return found if found is not None and object_id in found.held else None
 
     def was_evicted(self, object_id: bytes) -> bool:
         """Whether the object's lineage was evicted for lack of space."""
-        return object_id[:16] in self._evicted
+        return object_id[:TASK_ID_BYTES] in self._evicted
 
     def keep(
         self,
@@ -112,15 +114,15 @@ class Lineage:
         made.held.update(results)
         self._bytes += size
         for object_id in wanted:
-            self.tasks[object_id[:16]].needed_by.add(task_id)
+            self.tasks[object_id[:TASK_ID_BYTES]].needed_by.add(task_id)
         gone: list[LineageEntry] = []
         if former is not None:
             self._bytes -= former.size
             made.needed_by = former.needed_by
             made.held |= former.held
-            makers = {object_id[:16] for object_id in wanted}
+            makers = {object_id[:TASK_ID_BYTES] for object_id in wanted}
             for object_id in former.needs:
-                if object_id[:16] not in makers:
+                if object_id[:TASK_ID_BYTES] not in makers:
                     self._unneeded(task_id, object_id, gone)
         while self._bytes > self.bytes_max and self.tasks and not self.has_unfinished:
             gone += self.evict_for_space(next(iter(self.tasks.values())))
@@ -132,7 +134,7 @@ class Lineage:
         for found in self.tasks.values():
             self._bytes += found.size
             for object_id in found.needs:
-                self.tasks[object_id[:16]].needed_by.add(found.task_id)
+                self.tasks[object_id[:TASK_ID_BYTES]].needed_by.add(found.task_id)
 
     def evict(self, found: LineageEntry) -> list[LineageEntry]:
         """Evicts a task. Returns all tasks removed with it."""
@@ -144,7 +146,7 @@ class Lineage:
         """The consumers of a task hold its results from now on, instead of needing it."""
         for task_id in found.needed_by:
             consumer = self.tasks[task_id]
-            consumer.needs = tuple(x for x in consumer.needs if x[:16] != found.task_id)
+            consumer.needs = tuple(x for x in consumer.needs if x[:TASK_ID_BYTES] != found.task_id)
         found.needed_by = set()
 
     def evict_for_space(self, found: LineageEntry) -> list[LineageEntry]:
@@ -164,7 +166,7 @@ class Lineage:
 
     def freed(self, object_id: bytes) -> list[LineageEntry]:
         """Records that a result was freed. Returns the tasks removed as a result."""
-        found = self.tasks.get(object_id[:16])
+        found = self.tasks.get(object_id[:TASK_ID_BYTES])
         gone: list[LineageEntry] = []
         if found is not None:
             found.held.discard(object_id)
@@ -187,7 +189,7 @@ class Lineage:
         """
         order: list[LineageEntry] = []
         seen: set[bytes] = set()
-        stack: list[tuple[LineageEntry, bool]] = [(self.tasks[object_id[:16]], False)]
+        stack: list[tuple[LineageEntry, bool]] = [(self.tasks[object_id[:TASK_ID_BYTES]], False)]
         while stack:
             found, ready = stack.pop()
             if ready:
@@ -199,7 +201,7 @@ class Lineage:
             stack.append((found, True))
             for each in found.needs:
                 if not is_there(each):
-                    stack.append((self.tasks[each[:16]], False))
+                    stack.append((self.tasks[each[:TASK_ID_BYTES]], False))
         return order
 
     def inputs_at_risk(self, lost: Iterable[bytes]) -> dict[bytes, list[tuple[bytes, LineageEntry]]]:
@@ -210,7 +212,7 @@ class Lineage:
         while left:
             consumer = left.pop()
             for object_id in consumer.needs:
-                maker = self.tasks[object_id[:16]]
+                maker = self.tasks[object_id[:TASK_ID_BYTES]]
                 inputs.setdefault(maker.task_id, []).append((object_id, consumer))
                 if maker.task_id not in seen and object_id not in maker.held:
                     seen[maker.task_id] = maker
@@ -224,7 +226,7 @@ class Lineage:
             self._forget(found, gone)
 
     def _unneeded(self, task_id: bytes, object_id: bytes, gone: list[LineageEntry]) -> None:
-        found = self.tasks.get(object_id[:16])
+        found = self.tasks.get(object_id[:TASK_ID_BYTES])
         if found is not None:
             found.needed_by.discard(task_id)
             self._check(found, gone)
@@ -243,7 +245,7 @@ class Lineage:
                     self._evicted[task_id] = None
                     left.append(self.tasks[task_id])
             for object_id in found.needs:
-                other = self.tasks.get(object_id[:16])
+                other = self.tasks.get(object_id[:TASK_ID_BYTES])
                 if other is not None:
                     other.needed_by.discard(found.task_id)
                     if not other.held and not other.needed_by and not other.runs:

@@ -8,14 +8,13 @@ Work is held only if all of this is true:
 - Its consumer is *fed*: it has its next input already, or will end sooner than a spill would take.
 - Neither a barrier nor the program waits for the result, and it is no retry or reconstruction.
 
-A held task is THROTTLED: it leaves its queue, so other tasks get its leases. A held source is asked to pause. A pause
-expires unless it is renewed, so no lost message or stopped owner can hang a source.
+A held task is THROTTLED: it leaves its queue, so other tasks get its leases. A held source is asked to pause
+(`source_pauses.py`).
 
 When a pipeline stalls (`holds.py`), its budget doubles. It keeps that budget if a reader then ends at once, as when an
 actor gathers a batch. If not, the reader was only slow, and the pipeline is more patient from then on.
 
-Rejected: letting the store refuse a result (its task would keep a worker and its heap meanwhile); holding an actor's
-calls in the owner (they are sent before the size of their results is known).
+Rejected: letting the store refuse a result (its task would keep a worker and its heap meanwhile).
 """
 
 from __future__ import annotations
@@ -29,11 +28,13 @@ from msgspec import Struct
 
 from ftray.config import Config
 from ftray.holds import Hold, Patience
+from ftray.ids import task_id_of
 from ftray.ownership.references import Entry
-from ftray.tasks.pipelines import Consumer, Consumers, Pipeline, Source, origin_of
+from ftray.tasks.pipelines import SEARCHED_MAX, Consumer, Consumers, Pipeline, Source
 from ftray.tasks.queue import Rank
 from ftray.tasks.records import TaskRecord
-from ftray.tasks.states import QUEUED, SENT, THROTTLED
+from ftray.tasks.source_pauses import SourcePauses
+from ftray.tasks.states import QUEUED, THROTTLED
 from ftray.tasks.stored_results import StoredResult, StoredResults
 from ftray.tasks.table import TaskTable
 
@@ -45,9 +46,6 @@ MINOR_SHARE: Final = 0.2
 """This much of the stores is divided among the pipelines. Each may use its part whatever the others hold."""
 SPILL_BYTES_PER_US: Final = 100
 """A task is *quick* if it takes less time than spilling its data at this rate."""
-PAUSE_MS: Final = 2_000
-SEARCHED_MAX: Final = 16
-"""How many pipelines, readers, calls and leases one decision looks at."""
 REMEMBERED_MAX: Final = 64
 
 
@@ -69,8 +67,7 @@ class Backpressure:
         self.stall_after_ms = Config().stall_after_ms
         self.on_due: Callable[[], None] = lambda: None
         """Asks the shell to call `release` soon."""
-        self.pauses: list[tuple[Source, int]] = []
-        """Effects: for how many milliseconds a source should pause. 0 lets it go on."""
+        self.sources = SourcePauses(self.consumers, self._saturated_pipeline, self._on_source_paused, self._on_changed)
         self.inputs: dict[TaskRecord, _Count] = {}
         self.outputs: dict[TaskRecord, _Count] = {}
         self.throttled: dict[TaskRecord, Pipeline] = {}
@@ -79,7 +76,6 @@ class Backpressure:
         self._pipelines: dict[Consumer, Pipeline] = {}
         self._remembered: dict[Consumer, Pipeline] = {}
         """The latest ones that have stalled, also while they are empty."""
-        self._paused: dict[Any, Source] = {}
         self._changed: dict[Pipeline, None] = {}
         self._rerouted: dict[TaskRecord, None] = {}
         """Throttled tasks whose results have got new waiters."""
@@ -373,7 +369,7 @@ class Backpressure:
         for pipeline in visited:
             yield from self._release_tasks(pipeline)
             for source in list(pipeline.sources):
-                self._review(source)
+                self.sources.review(source, self._now_ms)
             if pipeline in self.held:
                 self.held[pipeline] = self.held.pop(pipeline)  # to the back
 
@@ -402,7 +398,7 @@ class Backpressure:
         if calls is None or not calls.queue:
             return None
         for _, object_id in islice(calls.queue[0].deps, SEARCHED_MAX):
-            producer = self._tasks.by_id.get(object_id[:16])
+            producer = self._tasks.by_id.get(task_id_of(object_id))
             if (
                 producer is not None
                 and producer in pipeline.throttled
@@ -423,60 +419,17 @@ class Backpressure:
 
     def on_output(self, source: Source) -> None:
         """A generator or an actor has stored a result."""
-        known = self._paused.get(source.key, source)
-        known.worker_id = source.worker_id
-        known.endpoint = source.endpoint
-        known.renewal_ms = 0.0
-        self._review(known)
+        self.sources.on_output(source, self._now_ms)
 
-    def _review(self, source: Source) -> None:
-        former = source.paused_for
-        pipeline = self._pauses_for(source)
-        if pipeline is not former:
-            source.paused_for = pipeline
-            if former is not None:
-                del former.sources[source], self._paused[source.key]
-                self._on_changed(former)
-            if pipeline is None:
-                self.pauses.append((source, 0))
-            else:
-                self._paused[source.key] = source
-                pipeline.sources[source] = self.held[pipeline] = None
-        if pipeline is not None and source.renewal_ms <= self._now_ms:
-            source.renewal_ms = self._now_ms + PAUSE_MS / 4
-            self.pauses.append((source, PAUSE_MS))
+    def _saturated_pipeline(self, consumer: Consumer) -> Pipeline | None:
+        """The consumer's pipeline, if it needs no more results from a source."""
+        pipeline = None if consumer.program_reads else self._pipelines.get(consumer)
+        if pipeline is None or not self._is_full(pipeline, 0, SOURCE_SHARE) or not self._is_fed(pipeline, None):
+            return None
+        return pipeline
 
-    def _pauses_for(self, source: Source) -> Pipeline | None:
-        """The pipeline that gets the source's next result, if none of its consumers needs more."""
-        first = None
-        for consumer in self._consumers_of(source):
-            pipeline = None if consumer is None or consumer.program_reads else self._pipelines.get(consumer)
-            if pipeline is None or self._is_paused_for(pipeline.consumer.actor, source.task.actor):
-                return None
-            if not self._is_full(pipeline, 0, SOURCE_SHARE) or not self._is_fed(pipeline, None):
-                return None
-            first = first or pipeline
-        return first
-
-    def _consumers_of(self, source: Source) -> Iterator[Consumer | None]:
-        """Of an actor, those of its next and its latest calls: a pause delays them all."""
-        task = source.task
-        if source.is_generator:
-            if task.state is SENT and not task.cancelled:
-                yield self.consumers.latest.get(origin_of(task))
-            return
-        calls = task.actor.inflight.values()
-        for call in chain(islice(calls, SEARCHED_MAX // 2), islice(reversed(calls), 2)):
-            yield None if call.attempt else self.consumers.of_results(call)
-
-    def _is_paused_for(self, actor: Any, other: Any) -> bool:
-        """Whether the actor is the other one, or waits for it through a chain of pauses."""
-        for _ in range(SEARCHED_MAX):
-            source = self._paused.get(actor)
-            if actor is other or source is None or source.paused_for is None:
-                break
-            actor = source.paused_for.consumer.actor
-        return actor is not None and actor is other
+    def _on_source_paused(self, pipeline: Pipeline) -> None:
+        self.held[pipeline] = None
 
 
 def _is_quick(task: TaskRecord, size_bytes: int) -> bool:

@@ -956,22 +956,7 @@ class TaskDispatcher:
         self.blocked_classes.clear()
         for lease in list(self.leases.values()):
             if lease.inflight:
-                lease.idle_ticks = 0
-                if lease.has_waited and lease.cls.queue:
-                    self.blocked_classes[lease.cls] = None
-                stuck = lease.seen_count == lease.done_count
-                if stuck and len(lease.inflight) > 1 and not lease.blocked:
-                    self._block(lease)
-                    self.recalls.append((lease, tuple(lease.inflight)[1:]))
-                if stuck and lease.amounts is not None:
-                    self._shrink(lease)
-                lease.slow_ticks = lease.slow_ticks + 1 if stuck else 0
-                lease.seen_count = lease.done_count
-                if lease.slow_ticks >= STRAGGLES_TICKS and not lease.cls.queue:
-                    task = next(iter(lease.inflight.values()))
-                    mean_us = task.function.mean_us
-                    if task.options.speculative and 0 <= STRAGGLES * mean_us < lease.slow_ticks * self.tick_us:
-                        self.stragglers.append((lease, task))
+                self._tick_busy(lease)
             elif not lease.cls.queue and not lease.ending:
                 lease.idle_ticks += 1
                 if lease.idle_ticks > linger_ticks:
@@ -982,6 +967,24 @@ class TaskDispatcher:
             if siblings.oldest() is None and not siblings.asking():
                 del self._holding[siblings]
         return bool(self.leases or self.backpressure.held) or any(siblings.oldest() for siblings in self._holding)
+
+    def _tick_busy(self, lease: Lease) -> None:
+        """Notices whether a lease with tasks in flight is blocked, is stuck, or runs a straggler."""
+        lease.idle_ticks = 0
+        if lease.has_waited and lease.cls.queue:
+            self.blocked_classes[lease.cls] = None
+        stuck = lease.seen_count == lease.done_count
+        if stuck and len(lease.inflight) > 1 and not lease.blocked:
+            self._block(lease)
+            self.recalls.append((lease, tuple(lease.inflight)[1:]))
+        if stuck and lease.amounts is not None:
+            self._shrink(lease)
+        lease.slow_ticks = lease.slow_ticks + 1 if stuck else 0
+        lease.seen_count = lease.done_count
+        if lease.slow_ticks >= STRAGGLES_TICKS and not lease.cls.queue:
+            task = next(iter(lease.inflight.values()))
+            if task.options.speculative and 0 <= STRAGGLES * task.function.mean_us < lease.slow_ticks * self.tick_us:
+                self.stragglers.append((lease, task))
 
     def withdraw(self, class_id: int) -> list[TaskRecord]:
         """Removes the queued tasks and the demand of an infeasible class."""

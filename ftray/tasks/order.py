@@ -30,7 +30,7 @@ from typing import Final
 from msgspec import Struct
 
 from ftray.holds import Patience, Stall
-from ftray.ids import PUT_INDEX
+from ftray.ids import PUT_INDEX, TASK_ID_BYTES
 from ftray.ownership.objects import IN_STORE
 from ftray.ownership.references import Entry
 from ftray.tasks.dispatch import ClassQueue, TaskDispatcher
@@ -69,8 +69,8 @@ class TaskOrder:
 
     def on_stored(self, consumer: TaskRecord, object_id: bytes) -> None:
         """A waiting task has got a stored argument. `pursue` follows when all consumers have."""
-        if object_id[:16] != self._producer:
-            self._producer = object_id[:16]
+        if object_id[:TASK_ID_BYTES] != self._producer:
+            self._producer = object_id[:TASK_ID_BYTES]
             self._wave = self._wave + 1
         if consumer.deps_left and consumer.deps_left < self.lacking.setdefault(object_id, consumer).deps_left:
             self.lacking[object_id] = consumer
@@ -128,7 +128,7 @@ class TaskOrder:
         found = [task]
         for each in found:
             for object_id in islice(each.pinned_ids, AWAITED_MAX - len(found)):
-                producer = tasks.get(object_id[:16])
+                producer = tasks.get(object_id[:TASK_ID_BYTES])
                 if producer is not None and producer.state in _UNSTARTED and producer not in found:
                     found.append(producer)
         for each in found:
@@ -160,7 +160,9 @@ class TaskOrder:
                 self._dispatcher.promote(task, wave)
             elif not task.pursued:
                 task.pursued = True
-                ahead += [x for _, object_id in reversed(task.deps) if (x := tasks.get(object_id[:16])) is not None]
+                ahead += [
+                    x for _, object_id in reversed(task.deps) if (x := tasks.get(object_id[:TASK_ID_BYTES])) is not None
+                ]
 
     def forget_idle_classes(self) -> None:
         if self._overtaken:

@@ -31,6 +31,8 @@ STAGES_MAX: Final = 8
 RETURNS_MAX: Final = 4
 WAITERS_MAX: Final = 8
 """How many stages, returns of a task, and waiters of a return one search follows."""
+SEARCHED_MAX: Final = 16
+"""How many pipelines, readers, calls and leases one decision looks at."""
 ORIGINS_MAX: Final = 1_024
 
 

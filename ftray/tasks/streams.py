@@ -23,7 +23,7 @@ from collections import deque
 from enum import Enum
 from typing import Final
 
-from ftray.ids import return_id
+from ftray.ids import TASK_ID_BYTES, return_id
 from ftray.wire.messages import DYNAMIC
 
 DROPPED: Final = -1
@@ -41,7 +41,7 @@ def item_id(task_id: bytes, num_returns: int, index: int) -> bytes:
 
 def item_index(object_id: bytes, num_returns: int) -> int:
     """The inverse of `item_id`."""
-    return int.from_bytes(object_id[16:], "little") - (num_returns == DYNAMIC)
+    return int.from_bytes(object_id[TASK_ID_BYTES:], "little") - (num_returns == DYNAMIC)
 
 
 class Verdict(Enum):

@@ -50,6 +50,7 @@ from ftray.worker.submission.resubmission import Resubmitter
 from ftray.worker.submission.streams import StreamManager
 from ftray.worker.submission.task_log import TaskLog
 from ftray.worker.submission.task_manager import TaskManager
+from ftray.worker.submission.task_replies import TaskReplies
 from ftray.worker.submission.task_submitter import TaskSubmitter
 from ftray.worker.submission.timeouts import TaskTimeouts
 from ftray.worker.submission.trimming import ContainerTrimming
@@ -124,7 +125,7 @@ class Submission:
             )
 
         def channels_to(worker_id: bytes) -> list[Link]:
-            links = [submitter.channels.get(worker_id), *submitter.fences.channels_to(worker_id)]
+            links = [submitter.channels.get(worker_id), *replies.fences.channels_to(worker_id)]
             links += [calls.link for calls in actors.calls.values() if calls.worker_id == worker_id]
             return [link for link in links if link is not None]
 
@@ -160,9 +161,8 @@ class Submission:
         attempts = AttemptCanceller(runtime, raylet, peers, dispatcher)
         copied = CopiedResults(runtime, objects, dispatcher)
         timeouts = TaskTimeouts(runtime, raylet, dispatcher, retries, tasks, logic, copied)
-        self.submitter: TaskSubmitter = submitter_type(
+        submitter = submitter_type(
             runtime,
-            raylet,
             liveness,
             objects,
             peers,
@@ -171,19 +171,30 @@ class Submission:
             streams,
             tasks,
             logic,
-            recovery,
             resolver,
             leases,
             attempts,
-            copied,
             timeouts,
-            on_lease_lost,
         )
-        submitter = self.submitter
+        self.submitter: TaskSubmitter = submitter
+        replies = TaskReplies(runtime, raylet, objects, retries, streams, tasks, copied, submitter, on_lease_lost)
+        submitter.connect(replies, replies.fences)
         oom = OomRetries(runtime, raylet, tasks, retries, submitter)
         fatal = FatalTasks(runtime, gcs, dispatcher, retries, tasks, dispatch)
         self.failures = failures = WorkerFailures(
-            runtime, raylet, dispatcher, retries, tasks, logic, recovery, groups, attempts, submitter, oom, fatal
+            runtime,
+            raylet,
+            dispatcher,
+            retries,
+            tasks,
+            logic,
+            recovery,
+            groups,
+            attempts,
+            submitter,
+            copied,
+            oom,
+            fatal,
         )
         self.actors = actors = actors_type(runtime, gcs, liveness, objects, peers, streams, tasks, resolver, raylet)
         reasons = WaitReasons(runtime, submitter, actors, groups)
@@ -209,7 +220,7 @@ class Submission:
         objects.describe = reasons.of_object
         register = raylet.router.register
         register(messages.LeaseGranted, submitter.on_lease_granted)
-        raylet.router.register_with_payload(LeaseFenced, submitter.fences.on_raylet_message)
+        raylet.router.register_with_payload(LeaseFenced, replies.fences.on_raylet_message)
         register(messages.LeaseReclaim, oom.on_reclaim)
         register(messages.LeaseHeap, oom.on_measured)
         register(messages.LeaseInfeasible, leases.on_infeasible)

@@ -79,7 +79,7 @@ def placing_of(options: Mapping[str, Any], needs: Mapping[str, float], what: str
     if isinstance(strategy, PlacementGroupSchedulingStrategy):
         if hard:
             raise UsageValueError(
-                f"label_selector of {what} is of no use in a placement group, which has its nodes already"
+                f"label_selector of {what} cannot be used in a placement group, which has its nodes already"
             )
         return _in_group(strategy, wanted, what)
     if isinstance(strategy, NodeAffinitySchedulingStrategy):

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ftray.ids import TASK_ID_BYTES
 from ftray.serialization.codec import serialize
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import DROPPED, FREE
@@ -164,7 +165,7 @@ class LocalStreams(StreamManager):
             return
         for object_id in object_ids:
             while self.core.objects.is_pending(object_id):
-                producer = self.producers.get(object_id[:16])
+                producer = self.producers.get(object_id[:TASK_ID_BYTES])
                 if producer is None:
                     break
                 before = producer.index

@@ -66,7 +66,7 @@ class JobLink(msgspec.Struct, frozen=True):
             time.time_ns() // 1_000_000, job_id, os.getpid(), self.incarnation, core.checkpoints is not None
         )
         with core.runtime.lock:
-            core.submitter.entrypoint_resources = self.resources
+            core.leases.entrypoint_resources = self.resources
             core.gcs.command(
                 KvPut(JOB_SUBMISSIONS, self.driver_key + job_id, msgspec.msgpack.encode(driver)), stored.give
             )

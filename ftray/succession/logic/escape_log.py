@@ -33,13 +33,13 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ftray.ids import PUT_INDEX
+from ftray.ids import OBJECT_ID_BYTES, PUT_INDEX, TASK_ID_BYTES, BinaryTaskId, task_id_of
 from ftray.lineage.errors import may_rerun
 from ftray.lineage.references import TASK_BYTES
 from ftray.lineage.table import ALL_RETURNS, Lineage, LineageEntry, Yielded
 from ftray.ownership.objects import FAILED, IN_STORE, INLINE, PENDING
 from ftray.ownership.references import COVERED, Entry, ReferenceTable
-from ftray.succession.logic.lineage_transfer import PackedLineage, pack_tasks, unpack
+from ftray.succession.logic.lineage_transfer import PackedClass, PackedLineage, PackedTask, pack_tasks, unpack
 from ftray.succession.logic.snapshot import EntrySnapshot, OwnerSnapshot, TableSnapshot
 from ftray.tasks.records import TaskRecord
 from ftray.tasks.streams import item_index
@@ -232,7 +232,7 @@ class EscapeLog:
         self.objects[object_id] = len(data)
         self._put(object_id, data)
         if entry.owner is None and (entry.state is PENDING or entry.state is IN_STORE):
-            task_id = object_id[:16]
+            task_id = object_id[:TASK_ID_BYTES]
             self._results.setdefault(task_id, {})[object_id] = None
             if task_id not in self._tasks:
                 self._write_tasks(task_id, left)
@@ -242,7 +242,7 @@ class EscapeLog:
 
     def _drop_result(self, object_id: bytes) -> None:
         self._errors.pop(object_id, None)
-        results = self._results.get(task_id := object_id[:16])
+        results = self._results.get(task_id := object_id[:TASK_ID_BYTES])
         if results is not None:
             results.pop(object_id, None)
             if not results:
@@ -268,7 +268,7 @@ class EscapeLog:
             self._tasks[each.task_id] = len(data), function_id
             self._put(each.task_id, data)
             left += task.pinned_ids
-            tasks += [self._lineage.tasks[x[:16]] for x in each.needs]
+            tasks += [self._lineage.tasks[task_id_of(x)] for x in each.needs]
         return found is not None
 
     def _with_rerun(self, found: LineageEntry) -> LineageEntry:
@@ -320,10 +320,10 @@ class EscapeLog:
                 found.append(key)
             if key in self.objects and (entry := self._entries.get(key)) is not None:
                 left += entry.contains or ()
-                if key in self._results.get(key[:16], ()):
-                    left.append(key[:16])
+                if key in self._results.get(task_id_of(key), ()):
+                    left.append(task_id_of(key))
             elif key in self._tasks and (each := self._lineage.tasks.get(key) or self._unfinished(key)) is not None:
-                left += [*each.task.pinned_ids, *(x[:16] for x in each.needs)]
+                left += [*each.task.pinned_ids, *(task_id_of(x) for x in each.needs)]
         return found
 
     def results_of(self, task_id: bytes) -> list[bytes]:
@@ -334,63 +334,94 @@ class EscapeLog:
 # --- reading ---------------------------------------------------------------------------------------------------------
 
 
+class _Records(msgspec.Struct):
+    """The decoded records of one owner."""
+
+    objects: dict[bytes, ObjectRecord] = {}
+    tasks: dict[BinaryTaskId, PackedTask] = {}
+    actors: dict[bytes, Arguments] = {}
+    functions: dict[bytes, bytes] = {}
+    classes: dict[BinaryTaskId, dict[int, PackedClass]] = {}
+    """The scheduling class of each task, by its id in the owner. An actor call has none."""
+
+
 def read_records(
     worker_id: bytes, records: Mapping[bytes, bytes], only_kept: bool, attempts_skipped: int
 ) -> tuple[OwnerSnapshot, PackedLineage]:
-    """What a successor takes over. The snapshot has no borrowers but durable actors, and may have pending objects.
-    `only_kept`: only what actors need in order to restart."""
-    recorded: dict[bytes, ObjectRecord] = {}
-    packed: dict[bytes, PackedLineage] = {}
-    actors: dict[bytes, Arguments] = {}
-    lineage = PackedLineage([], {}, {}, {}, {})
-    for key, data in records.items():
-        if len(key) == 20:
-            record = msgspec.msgpack.decode(data, type=ObjectRecord)
-            if record.lender is None or record.lender[0] != worker_id:  # else it came back after it was freed
-                recorded[key] = record
-        elif len(key) == 16:
-            packed[key] = unpack(data)
-        elif key.startswith(FUNCTION):
-            lineage.functions[key.removeprefix(FUNCTION)] = data
-        elif key.startswith(ACTOR):
-            actors[key.removeprefix(ACTOR)] = msgspec.msgpack.decode(data, type=Arguments)
-    _drop_incomplete(packed, recorded)
+    """Returns the state that a successor takes over from a crashed owner.
 
-    left = [x for x, each in recorded.items() if each.lender is None and (each.keepers or not only_kept)]
-    left += [x for each in actors.values() for x in each.holds]
-    objects: dict[bytes, ObjectRecord] = {}
-    tasks: dict[bytes, PackedLineage] = {}
-    results: dict[bytes, list[bytes]] = {}
-    while left:
-        key = left.pop()
-        if key in recorded and key not in objects:
-            record = objects[key] = recorded[key]
-            left += record.contains
-            if record.lender is None and record.state in (_PENDING, _IN_STORE):
-                results.setdefault(key[:16], []).append(key)
-                left.append(key[:16])
-        elif key in packed and key not in tasks:
-            tasks[key] = packed[key]
-            left += [*packed[key].tasks[0].pinned_ids, *(x[:16] for x in packed[key].tasks[0].needs)]
-
-    for task_id, each in tasks.items():
-        (task,) = each.tasks
-        task.held = tuple(results.get(task_id, ()))
-        if task.num_returns < 0:  # only items can be made again
-            indexes = {x: item_index(x, task.num_returns) for x in task.held}
-            if not task.yielded.complete:
-                stored = (index for x, index in indexes.items() if objects[x].state == _IN_STORE)
-                task.yielded = Yielded(max(task.yielded.items, max(stored, default=-1) + 1), complete=False)
-            task.held = tuple(x for x, index in indexes.items() if 0 <= index < task.yielded.items)
+    The snapshot has no borrowers but durable actors, and may have pending objects. With `only_kept` it has only what
+    actors need in order to restart.
+    """
+    decoded = _decode(worker_id, records)
+    _drop_incomplete(decoded.tasks, decoded.objects)
+    objects, tasks, results = _reachable(decoded, only_kept)
+    lineage = PackedLineage([], {}, decoded.functions, {})
+    for task_id, task in tasks.items():
+        _set_results(task, results.get(task_id, []), objects)
         task.last_attempt = max(task.attempt, task.last_attempt) + attempts_skipped
         task.unstarted += attempts_skipped
         lineage.tasks.append(task)
-        lineage.classes.update(each.classes)
+        lineage.classes.update(decoded.classes[task_id])
     for object_id, record in objects.items():
-        if record.state == _IN_STORE and (record.copies or object_id[16:] == PUT_INDEX):
+        if record.state == _IN_STORE and (record.copies or object_id.endswith(PUT_INDEX)):
             lineage.copies[object_id] = record.copies or 2, ()
-    lineage.evicted = tuple(x[:16] for x, record in objects.items() if record.evicted)
-    return _snapshot(objects, lineage, actors), lineage
+    lineage.evicted = tuple(task_id_of(x) for x, record in objects.items() if record.evicted)
+    return _snapshot(objects, lineage, decoded.actors), lineage
+
+
+def _decode(worker_id: bytes, records: Mapping[bytes, bytes]) -> _Records:
+    decoded = _Records()
+    for key, data in records.items():
+        if len(key) == OBJECT_ID_BYTES:
+            record = msgspec.msgpack.decode(data, type=ObjectRecord)
+            if record.lender is None or record.lender[0] != worker_id:  # else it came back after it was freed
+                decoded.objects[key] = record
+        elif len(key) == TASK_ID_BYTES:
+            packed = unpack(data)
+            task_id = BinaryTaskId(key)
+            decoded.tasks[task_id] = packed.tasks[0]
+            decoded.classes[task_id] = packed.classes
+        elif key.startswith(FUNCTION):
+            decoded.functions[key.removeprefix(FUNCTION)] = data
+        elif key.startswith(ACTOR):
+            decoded.actors[key.removeprefix(ACTOR)] = msgspec.msgpack.decode(data, type=Arguments)
+    return decoded
+
+
+def _reachable(
+    decoded: _Records, only_kept: bool
+) -> tuple[dict[bytes, ObjectRecord], dict[BinaryTaskId, PackedTask], dict[BinaryTaskId, list[bytes]]]:
+    """Returns the objects and tasks that the successor needs, and the pending or stored results of each task."""
+    left = [x for x, each in decoded.objects.items() if each.lender is None and (each.keepers or not only_kept)]
+    left += [x for each in decoded.actors.values() for x in each.holds]
+    objects: dict[bytes, ObjectRecord] = {}
+    tasks: dict[BinaryTaskId, PackedTask] = {}
+    results: dict[BinaryTaskId, list[bytes]] = {}
+    while left:
+        key = left.pop()
+        task_id = task_id_of(key)
+        if key in decoded.objects and key not in objects:
+            record = objects[key] = decoded.objects[key]
+            left += record.contains
+            if record.lender is None and record.state in (_PENDING, _IN_STORE):
+                results.setdefault(task_id, []).append(key)
+                left.append(task_id)
+        elif key == task_id and task_id in decoded.tasks and task_id not in tasks:
+            task = tasks[task_id] = decoded.tasks[task_id]
+            left += [*task.pinned_ids, *map(task_id_of, task.needs)]
+    return objects, tasks, results
+
+
+def _set_results(task: PackedTask, results: list[bytes], objects: Mapping[bytes, ObjectRecord]) -> None:
+    """Records which of its results a rerun of the task can make again. For a generator, those are only its items."""
+    task.held = tuple(results)
+    if task.num_returns < 0:
+        indexes = {x: item_index(x, task.num_returns) for x in results}
+        if not task.yielded.complete:
+            stored = (index for x, index in indexes.items() if objects[x].state == _IN_STORE)
+            task.yielded = Yielded(max(task.yielded.items, max(stored, default=-1) + 1), complete=False)
+        task.held = tuple(x for x, index in indexes.items() if 0 <= index < task.yielded.items)
 
 
 def _snapshot(
@@ -412,16 +443,15 @@ def _snapshot(
     return OwnerSnapshot(TableSnapshot(tuple(entries), ()), values, {}, {}, detached)
 
 
-def _drop_incomplete(packed: dict[bytes, PackedLineage], objects: Collection[bytes]) -> None:
+def _drop_incomplete(tasks: dict[BinaryTaskId, PackedTask], objects: Collection[bytes]) -> None:
     """Removes the tasks with an argument that is not recorded and cannot be made again."""
-    for task in (each.tasks[0] for each in packed.values()):
+
+    def lacks_argument(task: PackedTask) -> bool:
+        return any(x not in objects for x in task.pinned_ids) or any(task_id_of(x) not in tasks for x in task.needs)
+
+    for task in tasks.values():
         needs = set(task.needs)
         task.pinned_ids = tuple(x for x in task.pinned_ids if x in objects or x not in needs)
-    while broken := [
-        task_id
-        for task_id, each in packed.items()
-        if any(x not in objects for x in each.tasks[0].pinned_ids)
-        or any(x[:16] not in packed for x in each.tasks[0].needs)
-    ]:
+    while broken := [task_id for task_id, task in tasks.items() if lacks_argument(task)]:
         for task_id in broken:
-            del packed[task_id]
+            del tasks[task_id]

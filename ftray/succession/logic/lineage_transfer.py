@@ -29,7 +29,7 @@ Copies = dict[bytes, tuple[int, tuple[bytes, ...]]]
 """The number of copies and their nodes, for each object that has several."""
 
 
-class _Class(msgspec.Struct, array_like=True):
+class PackedClass(msgspec.Struct, array_like=True):
     """The requirements of a scheduling class. Each field is the attribute of `ClassQueue` with the same name."""
 
     resources: dict[str, float]
@@ -112,7 +112,7 @@ class PackedLineage(msgspec.Struct, array_like=True):
     """An owner's lineage as plain data, with the oldest task first."""
 
     tasks: list[PackedTask]
-    classes: dict[int, _Class]
+    classes: dict[int, PackedClass]
     functions: dict[bytes, bytes]
     """The serialized functions, by id. The GCS forgets them when their job ends, which a successor may outlive."""
     lost_nodes: dict[bytes, str]
@@ -149,7 +149,7 @@ def pack_tasks(entries: Iterable[LineageEntry], not_pinned: Collection[bytes] = 
         packed.tasks.append(each)
         if each.class_id is not None and each.class_id not in packed.classes:
             cls = entry.task.cls.family
-            packed.classes[each.class_id] = _Class(*[getattr(cls, name) for name in _Class.__struct_fields__])
+            packed.classes[each.class_id] = PackedClass(*[getattr(cls, name) for name in PackedClass.__struct_fields__])
     return packed
 
 
@@ -207,7 +207,7 @@ def make_classes(packed: PackedLineage, dispatcher: TaskDispatcher) -> dict[int,
     classes = {}
     for class_id, each in packed.classes.items():
         cls = classes[class_id] = dispatcher.class_for(("former", class_id), each.resources, each.name, each.retriable)
-        for name in _Class.__struct_fields__:
+        for name in PackedClass.__struct_fields__:
             setattr(cls, name, getattr(each, name))
     return classes
 

@@ -20,7 +20,7 @@ from ftray.exceptions import ActorDiedError, ActorExistsError, GcsUnavailableErr
 from ftray.gcs.state.commands import OUT_OF_SCOPE, ActorOutOfScope, KillActor, KvDelete, RegisterActor
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import Code
-from ftray.ids import RETURN_INDEX
+from ftray.ids import RETURN_INDEX, TASK_ID_BYTES
 from ftray.ownership.objects import FAILED, INLINE, PENDING
 from ftray.ownership.references import Entry
 from ftray.serialization.errors import load_task_error
@@ -320,8 +320,8 @@ class ActorCreator:
         """In a successor: takes over the end of the adopted actors whose handle objects it has inherited."""
         for object_id, entry in list(self._runtime.entries.items()):
             if entry.owner is None and entry.state is INLINE and entry.value in ADOPTED:
-                self._actors.watch(object_id[:16], "")
-                self._note_adopted(object_id[:16], bool(ADOPTED.index(entry.value)))
+                self._actors.watch(object_id[:TASK_ID_BYTES], "")
+                self._note_adopted(object_id[:TASK_ID_BYTES], bool(ADOPTED.index(entry.value)))
 
     def _note_adopted(self, actor_id: bytes, detached: bool) -> None:
         self.owned.add(actor_id)

@@ -101,6 +101,19 @@ def death_error(calls: ActorCalls, task: TaskRecord | None = None) -> Exception:
     return error
 
 
+def _creation_error(calls: ActorCalls, cause: DeathCause | None) -> Exception:
+    """The error of an actor whose runtime environment, saved state or constructor has failed."""
+    actor_id = calls.actor_id.hex()
+    text = cause.reason if cause is not None else ""
+    if cause is not None and cause.what == SETUP:
+        return RuntimeEnvSetupError(
+            f"actor {calls.name} was not created: its runtime environment could not be set up: {text}"
+        )
+    if (start := text.rfind(f"FtrayError: {STATE_LOST}")) >= 0:
+        return ActorDiedError(text[start:].partition(": ")[2].strip(), actor_id=actor_id, class_name=calls.name)
+    return ActorDiedError(TaskError(f"{calls.name}.__init__", text), actor_id=actor_id, class_name=calls.name)
+
+
 def _death_error(calls: ActorCalls, task: TaskRecord | None) -> Exception:
     record = calls.cause
     actor_id = calls.actor_id.hex()
@@ -115,14 +128,7 @@ def _death_error(calls: ActorCalls, task: TaskRecord | None) -> Exception:
         return parked_error(record)
     cause = cause_of(record.cause)
     if record.kind == DeathKind.CREATION_FAILED:
-        text = cause.reason if cause is not None else ""
-        if cause is not None and cause.what == SETUP:
-            return RuntimeEnvSetupError(
-                f"actor {calls.name} was not created: its runtime environment could not be set up: {text}"
-            )
-        if (start := text.rfind(f"FtrayError: {STATE_LOST}")) >= 0:
-            return ActorDiedError(text[start:].partition(": ")[2].strip(), actor_id=actor_id, class_name=calls.name)
-        return ActorDiedError(TaskError(f"{calls.name}.__init__", text), actor_id=actor_id, class_name=calls.name)
+        return _creation_error(calls, cause)
     if record.kind == DeathKind.REMOVED:
         return ActorPlacementGroupRemoved(cause.reason if cause else "", actor_id=actor_id, class_name=calls.name)
     if record.kind == DeathKind.UNSCHEDULABLE:

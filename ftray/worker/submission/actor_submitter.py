@@ -20,7 +20,7 @@ from ftray.exceptions import ActorDiedError, ActorUnavailableError, GcsUnavailab
 from ftray.gcs.state.commands import DeathCauseRecord, KillActor, KvDelete
 from ftray.gcs.state.namespaces import HANDLES
 from ftray.gcs.state.tables import ActorRecord, ActorState, Code, DeathKind
-from ftray.ids import RETURN_INDEX, return_ids
+from ftray.ids import RETURN_INDEX, TASK_ID_BYTES, return_ids
 from ftray.ownership.objects import FAILED, PENDING
 from ftray.ownership.references import Entry
 from ftray.tasks.actor_calls import ALIVE, DEAD, PARKED, REFUSING, RESTARTING, ActorCalls
@@ -75,6 +75,13 @@ LAST_REPLIES_MS = 2_000.0
 """How long the news of an actor's exit on another node waits for the end of its channel, which it may overtake."""
 RECHECK_MS = 2_000.0
 """How long after losing a channel the actor's record is read, if the GCS has reported nothing."""
+
+
+def _state_in(record: ActorRecord, former: str) -> str:
+    """The state of an actor for its callers. An actor that was alive or parked, and is pending again, restarts."""
+    if record.parked:
+        return PARKED
+    return _STATES.get(record.state, RESTARTING if former in (ALIVE, PARKED) else former)
 
 
 class ActorSubmitter:
@@ -158,8 +165,8 @@ class ActorSubmitter:
 
     def on_handle_freed(self, object_id: bytes) -> None:
         """No handle is left here or, for an actor created here, anywhere."""
-        self.retirement.on_handle_freed(object_id[:16])
-        calls = self.calls.get(object_id[:16])
+        self.retirement.on_handle_freed(object_id[:TASK_ID_BYTES])
+        calls = self.calls.get(object_id[:TASK_ID_BYTES])
         if calls is None:
             self.handles.discard(object_id)
         elif self.creation.on_handle_freed(calls):
@@ -479,11 +486,10 @@ class ActorSubmitter:
         self._placement_waits.on_actor(actor_id, record)
         ended = calls.cause if calls.state == DEAD else None
         if isinstance(ended, ActorRecord) and record.detached and record.incarnation > ended.incarnation:
-            # It has been restored from a backup.
+            # The actor has been restored from a backup.
             calls.state = RESTARTING
             calls.cause = None
-        state = _STATES.get(record.state, calls.state if calls.state not in (ALIVE, PARKED) else RESTARTING)
-        state = PARKED if record.parked else state
+        state = _state_in(record, calls.state)
         link = calls.link
         if link is not None and (state in REFUSING or (state == ALIVE and record.incarnation > calls.linked)):
             # The old incarnation's channel may hold unread replies, which still count.
@@ -493,6 +499,12 @@ class ActorSubmitter:
                 self._exits[actor_id] = record
                 self._runtime.reactor.call_later(LAST_REPLIES_MS, partial(self._apply_exit, actor_id))
                 return
+        self._enter_state(calls, state, record, link)
+        self._settle_lifetime(calls, record)
+
+    def _enter_state(self, calls: ActorCalls, state: str, record: ActorRecord, link: Link | None) -> None:
+        """Applies the actor's new state to its calls, and replaces `link` if a new incarnation is alive."""
+        actor_id = calls.actor_id
         if state == RESTARTING and record.cause is not None:
             self._last_deaths[actor_id] = record.cause
         if record.incarnation > calls.linked >= 0:
@@ -513,6 +525,10 @@ class ActorSubmitter:
             self._connect(calls)
         if actor_id in self.unanswered and (calls.state != ALIVE or reconnected):
             self._fail_unanswered(calls)
+
+    def _settle_lifetime(self, calls: ActorCalls, record: ActorRecord) -> None:
+        """Fails the calls of an actor that has ended, and releases what was kept only for its start or restarts."""
+        actor_id = calls.actor_id
         if calls.state in REFUSING:
             if calls.state == DEAD and record.detached and record.name:
                 # It has no owner to do this. All watchers send it; the command is idempotent.

@@ -12,7 +12,7 @@ from __future__ import annotations
 from functools import partial
 
 from ftray.gcs.state.tables import ActorRecord, ActorState
-from ftray.ids import GROUP_READY_SUFFIX, PUT_INDEX, RETURN_INDEX, children_prefix
+from ftray.ids import GROUP_READY_SUFFIX, PUT_INDEX, RETURN_INDEX, TASK_ID_BYTES, children_prefix
 from ftray.ownership.objects import PENDING
 from ftray.ownership.references import Entry
 from ftray.tasks.actor_calls import ActorCalls
@@ -61,9 +61,9 @@ class TaskCanceller:
         """
         if object_id.endswith(GROUP_READY_SUFFIX):
             return  # no task runs for it
-        if object_id[16:] == PUT_INDEX:
+        if object_id[TASK_ID_BYTES:] == PUT_INDEX:
             raise ValueError("the object was created by ftray.put: there is no task to cancel")
-        if object_id[16:] == RETURN_INDEX[0] and object_id[:16] in self._actors.calls:
+        if object_id[TASK_ID_BYTES:] == RETURN_INDEX[0] and object_id[:TASK_ID_BYTES] in self._actors.calls:
             raise TypeError("the creation of an actor cannot be cancelled: use ftray.kill")
         entry = self._runtime.entries.get(object_id)
         if entry is not None:
@@ -75,11 +75,11 @@ class TaskCanceller:
             if link is not None:
                 link.send(CancelObject(object_id, force, recursive))
             return
-        self.cancel_task(object_id[:16], force, recursive)
+        self.cancel_task(object_id[:TASK_ID_BYTES], force, recursive)
 
     def _may_be_running(self, object_id: bytes, entry: Entry) -> bool:
         """Whether an object's task may still run: a generator may already have yielded the object."""
-        return entry.state is PENDING or object_id[:16] in self._tasks.partial
+        return entry.state is PENDING or object_id[:TASK_ID_BYTES] in self._tasks.partial
 
     def cancel_task(self, task_id: bytes, force: bool, recursive: bool) -> None:
         """Cancels a task submitted here, if it has not ended. Raises ValueError for force on an actor call."""
@@ -97,9 +97,9 @@ class TaskCanceller:
     def on_cancel_object(self, message: CancelObject) -> None:
         """Handles a borrower's request to cancel the task of an object owned here."""
         entry = self._runtime.entries.get(message.object_id)
-        if entry is None or entry.owner is not None or message.object_id[16:] == PUT_INDEX:
+        if entry is None or entry.owner is not None or message.object_id[TASK_ID_BYTES:] == PUT_INDEX:
             return
-        task = self.find(message.object_id[:16]) if self._may_be_running(message.object_id, entry) else None
+        task = self.find(message.object_id[:TASK_ID_BYTES]) if self._may_be_running(message.object_id, entry) else None
         if task is not None:
             is_orphaned = self._runtime.successor is not None and task.state is not SENT
             # Only the owner knows whether it is an actor call, which cannot be forced.

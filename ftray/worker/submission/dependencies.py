@@ -150,6 +150,10 @@ class DependencyResolver:
         if runtime.escapes is not None:
             runtime.escapes.on_task_changed(task.task_id)
 
+    def recover_arguments(self, task: TaskRecord) -> None:
+        """Starts the recovery of a waiting task's arguments that were on a lost node."""
+        self._recovery.on_arguments_needed(task)
+
     def has_lost_argument(self, task: TaskRecord) -> bool:
         """Whether an argument was lost after it had been ready."""
         if self._reconstruction.stranded:

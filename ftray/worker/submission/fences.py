@@ -47,7 +47,6 @@ class Submitter(Protocol):
 
     def push(self) -> None: ...
     def dispatch(self) -> None: ...
-    def on_message(self, link: Link, message: Message, payload: bytes | bytearray, was_held: bool = False) -> None: ...
 
 
 def _replies_in(frames: bytes) -> Iterator[tuple[TaskDone | TaskReturns, bytes | bytearray]]:
@@ -60,7 +59,16 @@ def _replies_in(frames: bytes) -> Iterator[tuple[TaskDone | TaskReturns, bytes |
 
 
 class Fences:
-    def __init__(self, runtime: Runtime, raylet: RayletClient, submitter: Submitter) -> None:
+    """The fenced leases of one owner. `on_reply` handles a reply that was read from a worker's scoreboard."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        raylet: RayletClient,
+        submitter: Submitter,
+        on_reply: Callable[[Link, Message, bytes | bytearray], None],
+    ) -> None:
+        self._on_reply = on_reply
         self._runtime = runtime
         self._raylet = raylet
         self._submitter = submitter
@@ -156,6 +164,6 @@ class Fences:
         self._dispatcher.on_tasks_returned(lease, unstarted, False)
         for reply, payload in _replies_in(bytes(replies)):
             if reply.task_id in lease.inflight:
-                submitter.on_message(lease.link, reply, payload, was_held=True)
+                self._on_reply(lease.link, reply, payload)
         submitter.dispatch()
         self._runtime.flush()

@@ -11,12 +11,14 @@ import logging
 from collections.abc import Callable
 
 from ftray.exceptions import RuntimeEnvSetupError, TaskUnschedulableError
-from ftray.ids import group_of_resource
+from ftray.ids import group_of_resource, short
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import IN_STORE
-from ftray.tasks.dispatch import ClassQueue, TaskDispatcher
+from ftray.tasks.dispatch import ClassQueue, Lease, TaskDispatcher
+from ftray.waits.wording import amounts
 from ftray.wire.messages import LeaseDemand, LeaseEnvironmentFailed, LeaseInfeasible, ReturnLeases
-from ftray.wire.store_messages import RemoteLocation
+from ftray.wire.node_messages import AvoidNode
+from ftray.wire.store_messages import RemoteLocation, TasksThrottled
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
@@ -27,6 +29,7 @@ log = logging.getLogger("ftray.worker")
 
 NEAR_BYTES = 1 << 20
 """Remote arguments smaller than this do not affect where a task runs."""
+ENTRYPOINT_OPTIONS = {"CPU": "entrypoint_num_cpus", "GPU": "entrypoint_num_gpus", "memory": "entrypoint_memory"}
 
 
 def _needs_only_group_resources(cls: ClassQueue) -> bool:
@@ -63,6 +66,10 @@ class LeaseRequests:
         self._dispatch = dispatch
         self.infeasible_classes: dict[int, str] = {}
         """Class id -> why no node can run its tasks."""
+        self.entrypoint_resources: dict[str, float] = {}
+        """In the driver of a submitted job: the resources that the job's entrypoint holds."""
+        self.throttled_names: tuple[str, ...] = ()
+        """The throttled functions, as last reported to the raylet."""
 
     def send(self) -> None:
         """Sends changed demands and returned leases to the raylet, at once."""
@@ -124,6 +131,39 @@ class LeaseRequests:
             if entry.state is IN_STORE and not isinstance(position, tuple):
                 found[object_id] = self._objects.locate(entry)
         return found if sum(each.size for each in found.values()) >= NEAR_BYTES else {}
+
+    def report_throttled(self) -> None:
+        """Tells the raylet which functions backpressure holds back, if that has changed."""
+        names = self._dispatcher.backpressure.throttled_names()
+        link = self._raylet.link
+        if names != self.throttled_names and link is not None:
+            link.send(TasksThrottled(names))
+        self.throttled_names = names
+
+    def avoid_node(self, node_id: bytes, reason: str) -> None:
+        """Reports a node on which tasks keep failing, so that it gets no leases for a while."""
+        log.warning(
+            "node %s is avoided for %g s: %s", short(node_id), self._runtime.config.node_avoid_ms / 1000, reason
+        )
+        self._raylet.send(AvoidNode(node_id, reason))
+
+    def describe_worker(self, lease: Lease) -> str:
+        suspect = lease.node_id in self._reconstruction.suspects
+        return f"worker pid {lease.pid}" + (f" of node {short(lease.node_id)}, which is unreachable" if suspect else "")
+
+    def describe_queue(self, cls: ClassQueue) -> str:
+        """Says which lease the queued tasks of a class wait for, and why it has not come if that is known."""
+        why = self.infeasible_classes.get(cls.class_id)
+        needs = amounts(cls.resources.items())
+        if cls.heap_bytes:
+            needs += f" with {cls.heap_bytes >> 20:,} MiB of free memory, as measured"
+        if not why and (held := [name for name in cls.resources if self.entrypoint_resources.get(name)]):
+            option = ENTRYPOINT_OPTIONS.get(held[0], "entrypoint_resources")
+            why = (
+                f"this job's entrypoint keeps the {self.entrypoint_resources[held[0]]:g} {held[0]} of its {option} "
+                "while it waits; if entrypoints hold all, stop a job and submit it with less"
+            )
+        return f"queued for a lease of {needs}" + (f" ({why})" if why else "")
 
     def lacks_machines(self) -> bool:
         """Whether a ready task fits no live node. Those of placement groups wait for their group instead."""

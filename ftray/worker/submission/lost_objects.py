@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ftray import system
+from ftray.ids import TASK_ID_BYTES
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.ownership.objects import FAILED, PENDING, ObjectTable, location_of
 from ftray.worker.submission.history import OwnerHistory
@@ -35,7 +36,7 @@ class LostObjects:
         producer = self._logic.lineage.of(object_id)
         name = f"result of {producer.task.function.name}" if producer is not None else ""
         self._history.objects.lose(object_id, name, self._history.fault_of(node_id), system.wall_time(), node_id)
-        self.by_task.setdefault(object_id[:16], {})[object_id] = node_id, is_dead
+        self.by_task.setdefault(object_id[:TASK_ID_BYTES], {})[object_id] = node_id, is_dead
 
     def on_task_ended(self, task_id: bytes, returned: bool) -> None:
         self.review(list(self.by_task.get(task_id, ())), "objects_reconstructed", rerun=returned)
@@ -46,7 +47,7 @@ class LostObjects:
     def review(self, object_ids: Iterable[bytes], kind: str, rerun: bool = False) -> None:
         """Reports those that have an outcome: `kind` if they are readable. A `rerun` may use a node that rejoined."""
         for object_id in object_ids:
-            objects = self.by_task.get(object_id[:16])
+            objects = self.by_task.get(object_id[:TASK_ID_BYTES])
             if objects is None or object_id not in objects:
                 continue
             (old_node, is_dead), entry = objects[object_id], self._states.entries.get(object_id)
@@ -62,4 +63,4 @@ class LostObjects:
             self._history.objects.settle(object_id, outcome, system.wall_time(), node_id)
             del objects[object_id]
             if not objects:
-                del self.by_task[object_id[:16]]
+                del self.by_task[object_id[:TASK_ID_BYTES]]

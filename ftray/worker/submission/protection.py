@@ -8,6 +8,7 @@ from __future__ import annotations
 from functools import partial
 from math import inf
 
+from ftray.ids import TASK_ID_BYTES
 from ftray.lineage.protection import Copying, Protection
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.tasks.held_results import Holds
@@ -90,5 +91,5 @@ class ResultProtection:
 
     def _on_safe(self, object_id: bytes) -> None:
         if object_id in self._logic.sizes:
-            self._logic.on_safe(object_id[:16])
+            self._logic.on_safe(object_id[:TASK_ID_BYTES])
             self._runtime.run_effects()

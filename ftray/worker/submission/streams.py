@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ftray.exceptions import FtrayError
-from ftray.ids import return_id
+from ftray.ids import TASK_ID_BYTES, return_id
 from ftray.lineage.errors import replay_error
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.lineage.table import Yielded
@@ -227,7 +227,7 @@ class StreamManager:
         if record is None or record.task is None:
             return False
         newest = record.newest if record.state.attempt == task.attempt else -1
-        return int.from_bytes(object_id[16:], "little") - record.offset > newest
+        return int.from_bytes(object_id[TASK_ID_BYTES:], "little") - record.offset > newest
 
     def lift(self, task: TaskRecord) -> None:
         """Lifts backpressure: the reader waits for something that comes only after the task ends."""
@@ -501,7 +501,7 @@ class StreamManager:
     def on_freed(self, object_id: bytes, record: StreamRecord) -> None:
         """The handle has been freed, or the completion while it was pending."""
         state = record.state
-        if object_id[16:] == HANDLE_INDEX.to_bytes(4, "little"):
+        if object_id[TASK_ID_BYTES:] == HANDLE_INDEX.to_bytes(4, "little"):
             unread = state.leave()
             self._drop_head(record)
             self._release_items(record, unread)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 from ftray.exceptions import TaskCancelledError
-from ftray.ids import RETURN_INDEX, return_id, return_ids
+from ftray.ids import RETURN_INDEX, TASK_ID_BYTES, return_id, return_ids
 from ftray.lineage.reconstruction import Reconstruction
 from ftray.lineage.table import ALL_RETURNS, Yielded
 from ftray.ownership.objects import IN_STORE, PENDING, Location
@@ -131,7 +131,7 @@ class TaskManager:
         if task is not None and message.store_bytes:
             self._policy.before_stored(task, message.value.node_id, message.store_bytes, message.store_used)
             self._policy.on_source_output(task, worker_id, endpoint)
-            if self._backpressure.pauses:
+            if self._backpressure.sources.requests:
                 self._dispatch()
         if task is not None and task.rerun and task.num_returns < 0:
             self._replay_item(task, message, payload, worker_id, endpoint)
@@ -236,7 +236,7 @@ class TaskManager:
         if task.num_returns < 0:
             return self._streams.will_yield(task, object_id)
         attempt, newest = self.partial.get(task.task_id, (-1, -1))
-        return attempt >= 0 and (attempt < task.attempt or newest < int.from_bytes(object_id[16:], "little"))
+        return attempt >= 0 and (attempt < task.attempt or newest < int.from_bytes(object_id[TASK_ID_BYTES:], "little"))
 
     def is_cut_off(self, task: TaskRecord) -> bool:
         """Whether a generator has returned because it was closed for a retry."""
@@ -306,7 +306,7 @@ class TaskManager:
             self._runtime.run_effects()
         if task.actor is not None and stored and message.store_used is not None:
             self._policy.on_source_output(task, worker_id, endpoint)
-            if self._backpressure.pauses:
+            if self._backpressure.sources.requests:
                 self._dispatch()
 
     def _add_container(self, task: TaskRecord, value: Value) -> bytes:

@@ -1,4 +1,4 @@
-"""Task submission: from a call to a frame on a worker's channel, and from the reply to a value.
+"""Task submission: from a call to a frame on the channel to a leased worker. `task_replies.py` handles the replies.
 
 Role: shell around `tasks/dispatch.py`. A task without dependencies is encoded at submission. Any other is encoded
 once its dependencies are ready, with small values inline.
@@ -12,58 +12,40 @@ submitting thread).
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
-from ftray.ids import RETURN_INDEX, return_ids, short
+from ftray.ids import RETURN_INDEX, return_ids
 from ftray.lineage.reconstruction import Reconstruction
-from ftray.ownership.objects import IN_STORE, location_of
+from ftray.ownership.objects import location_of
 from ftray.ownership.references import Entry
-from ftray.tasks.dispatch import ClassQueue, Lease, TaskDispatcher
+from ftray.tasks.dispatch import Lease, TaskDispatcher
 from ftray.tasks.order import make_senior
 from ftray.tasks.records import TaskRecord
-from ftray.tasks.retries import Retries, is_retriable
+from ftray.tasks.retries import Retries
 from ftray.tasks.states import DEFERRED, TAKEN, WAITING
-from ftray.waits.wording import amounts
-from ftray.wire.fence_messages import LeaseBegins, LeaseFenced
+from ftray.wire.fence_messages import LeaseBegins
 from ftray.wire.frames import PREFIX
 from ftray.wire.handshake import ROLE_TASK
 from ftray.wire.messages import (
     LeaseGranted,
     LeaseReclaim,
-    Message,
-    TaskDone,
-    TaskFailed,
-    TaskReturns,
-    TasksReturned,
-    TaskYield,
     decode,
     encode,
 )
-from ftray.wire.node_messages import AvoidNode
-from ftray.wire.reactor import Link
-from ftray.wire.store_messages import TasksThrottled
-from ftray.wire.task_messages import AttemptReport, PauseOutput, TaskClock
+from ftray.wire.reactor import Handler, Link
+from ftray.wire.task_messages import PauseOutput
 from ftray.worker.objects.access import ObjectAccess
 from ftray.worker.objects.call_sites import note_site
 from ftray.worker.rpc.liveness import Liveness
 from ftray.worker.rpc.peers import Peers
-from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
-from ftray.worker.submission.copied_results import CopiedResults
 from ftray.worker.submission.dependencies import DependencyResolver
 from ftray.worker.submission.fences import Fences
 from ftray.worker.submission.lease_requests import NEAR_BYTES, LeaseRequests
-from ftray.worker.submission.recovery import Recovery
 from ftray.worker.submission.streams import StreamManager
-from ftray.worker.submission.task_log import lease_site
 from ftray.worker.submission.task_manager import TaskManager
 from ftray.worker.submission.timeouts import TaskTimeouts
-
-log = logging.getLogger("ftray.worker")
 
 INDEX0 = RETURN_INDEX[0]
 FLUSH_BYTES = 8192
@@ -81,16 +63,12 @@ def _with_resources(frame: bytes, task: TaskRecord, lease: Lease) -> bytes:
     return PREFIX.pack(len(header), payload_bytes) + header + frame[end:]
 
 
-ENTRYPOINT_OPTIONS = {"CPU": "entrypoint_num_cpus", "GPU": "entrypoint_num_gpus", "memory": "entrypoint_memory"}
-
-
 class TaskSubmitter:
-    """Manages leases, pushes tasks and handles their replies. Methods run under the runtime's lock unless noted."""
+    """Manages leases and pushes tasks. Methods run under the runtime's lock unless noted."""
 
     def __init__(
         self,
         runtime: Runtime,
-        raylet: RayletClient,
         liveness: Liveness,
         objects: ObjectAccess,
         peers: Peers,
@@ -99,16 +77,12 @@ class TaskSubmitter:
         streams: StreamManager,
         tasks: TaskManager,
         reconstruction: Reconstruction,
-        recovery: Recovery,
         resolver: DependencyResolver,
         leases: LeaseRequests,
         attempts: AttemptCanceller,
-        copied: CopiedResults,
         timeouts: TaskTimeouts,
-        on_lease_lost: Callable[[Lease, str], None],
     ) -> None:
         self._runtime = runtime
-        self._raylet = raylet
         self._liveness = liveness
         self._objects = objects
         self._peers = peers
@@ -116,34 +90,28 @@ class TaskSubmitter:
         self._retries = retries
         self._streams = streams
         self._tasks = tasks
-        self._on_finished = tasks.log.on_finished
         self._reconstruction = reconstruction
-        self._recovery = recovery
         self._resolver = resolver
         self._policy = resolver.policy
-        self._order = resolver.policy.order
+        self.order = resolver.policy.order
         self._backpressure = dispatcher.backpressure
         self._backpressure.on_due = self._dispatch_soon
         self._is_dispatch_due = False
-        self._throttled_names: tuple[str, ...] = ()
-        """As last reported to the raylet."""
-        self._leases = leases
+        self.leases = leases
         self.attempts = attempts
-        self.copied = copied
         self.timeouts = timeouts
-        self._held = copied.leases
-        self._on_lease_lost = on_lease_lost
         self.channels: dict[bytes, Link] = {}
-        """Worker -> open task channel, reused across leases."""
-        self.fences = Fences(runtime, raylet, self)
+        """The open task channel to each worker, which is reused across leases."""
         self.table = tasks.table
         self.backups = tasks.backups
-        self.infeasible_classes = leases.infeasible_classes
-        self.entrypoint_resources: dict[str, float] = {}
-        """In the driver of a submitted job: what its entrypoint holds."""
+        self._infeasible_classes = leases.infeasible_classes
         self._linger_ticks = 1
         self.adopt_config()
-        self._watched = retries.nodes.watched
+
+    def connect(self, replies: Handler, fences: Fences) -> None:
+        """Completes the construction with the components that need this one. `replies` handles the task channels."""
+        self._replies = replies
+        self._fences = fences
 
     def adopt_config(self) -> None:
         """Applies the runtime's settings. A driver gets the session's when it registers, before its first task."""
@@ -156,7 +124,7 @@ class TaskSubmitter:
         dispatcher.tick_us = config.recall_after_ms * 1000.0
         self._policy.throttles = bool(config.throttle_producers)
         self._backpressure.stall_after_ms = config.stall_after_ms
-        self._order.enabled = bool(config.reorder_tasks)
+        self.order.enabled = bool(config.reorder_tasks)
 
     # --- submission --------------------------------------------------------------------------------------------------
 
@@ -224,9 +192,9 @@ class TaskSubmitter:
             if dispatcher.pushes:
                 self.push()
             if dispatcher.demands:
-                if task.cls.class_id in self.infeasible_classes:
-                    self._leases.fail_if_still_infeasible(task.cls, runtime.config.infeasible_timeout_ms)
-                self._leases.send()
+                if task.cls.class_id in self._infeasible_classes:
+                    self.leases.fail_if_still_infeasible(task.cls, runtime.config.infeasible_timeout_ms)
+                self.leases.send()
 
     def defer(self, task: TaskRecord, payload: bytes, reason: str) -> None:
         """Like `submit` for a task with a fixed number of returns, but it waits for `start`. `reason` says why."""
@@ -259,9 +227,9 @@ class TaskSubmitter:
         self.dispatcher.enqueue(task)
         self.push()
         if self.dispatcher.demands:
-            if task.cls.class_id in self.infeasible_classes:
-                self._leases.fail_if_still_infeasible(task.cls, self._runtime.config.infeasible_timeout_ms)
-            self._leases.send()
+            if task.cls.class_id in self._infeasible_classes:
+                self.leases.fail_if_still_infeasible(task.cls, self._runtime.config.infeasible_timeout_ms)
+            self.leases.send()
 
     def waits(self, task: TaskRecord) -> bool:
         """Makes a task wait for its pending dependencies. True if there are any, or one has failed."""
@@ -281,14 +249,14 @@ class TaskSubmitter:
         self.dispatcher.enqueue_new(task)
         self._runtime.tick_soon()
         self.push()
-        self._leases.send()
+        self.leases.send()
 
     def wait_for_lost_arguments(self) -> None:
         """Makes tasks wait for arguments lost with a node. Otherwise each would discover the loss in a worker that
         reconstruction could use."""
         backups = [race.queued for race in self.backups.races.values() if race.queued is not None]
         for task in [task for task in (*self.table.by_id.values(), *backups) if task.state is WAITING]:
-            self._recovery.on_arguments_needed(task)
+            self._resolver.recover_arguments(task)
         tasks = self.dispatcher.take_out(lambda task: bool(task.deps) and self._resolver.has_lost_argument(task))
         for task in tasks:
             make_senior(task)
@@ -368,7 +336,7 @@ class TaskSubmitter:
     def _open_channel(self, lease: Lease) -> Link:
         link = self.channels.get(lease.worker_id)
         if link is None or link.closed:
-            link = self._liveness.dial(lease.worker_id, lease.endpoint, ROLE_TASK, self)
+            link = self._liveness.dial(lease.worker_id, lease.endpoint, ROLE_TASK, self._replies)
             link.send(self._peers.hello())
             self.channels[lease.worker_id] = link
         if lease.is_fenceable:
@@ -386,9 +354,9 @@ class TaskSubmitter:
         cls = dispatcher.by_id.get(message.class_id)
         if cls is None or (message.backfill_ms and not self._policy.may_backfill(cls, message.backfill_ms)):
             dispatcher.returns.append(message.lease_id)
-            self._leases.send()
+            self.leases.send()
             return
-        self.infeasible_classes.pop(message.class_id, None)
+        self._infeasible_classes.pop(message.class_id, None)
         lease = Lease(message.lease_id, cls, message.worker_id, message.endpoint, message.node_id, message.pid)
         lease.is_fenceable = message.fenceable
         if cls.siblings is not None:
@@ -406,7 +374,7 @@ class TaskSubmitter:
 
     def on_awaited(self, task: TaskRecord) -> None:
         """Another process's worker blocks until this task has ended."""
-        self._order.on_awaited(task)
+        self.order.on_awaited(task)
         self.dispatch()
 
     def _dispatch_soon(self) -> None:
@@ -420,7 +388,8 @@ class TaskSubmitter:
             self.dispatch()
 
     def _send_pauses(self) -> None:
-        pauses, self._backpressure.pauses = self._backpressure.pauses, []
+        sources = self._backpressure.sources
+        pauses, sources.requests = sources.requests, []
         for source, duration_ms in pauses:
             if (link := self._peers.link_to(source.worker_id, source.endpoint)) is not None:
                 task_id = source.task.task_id if source.is_generator else b""
@@ -429,11 +398,11 @@ class TaskSubmitter:
     def dispatch(self) -> None:
         """Carries out everything that the dispatcher has decided."""
         dispatcher = self.dispatcher
-        if self._order.lacking:
-            self._order.pursue()
+        if self.order.lacking:
+            self.order.pursue()
         if self._backpressure.held:
             dispatcher.release_throttled()
-        if self._backpressure.pauses:
+        if self._backpressure.sources.requests:
             self._send_pauses()
         if dispatcher.ended:
             ended, dispatcher.ended = dispatcher.ended, []
@@ -452,65 +421,34 @@ class TaskSubmitter:
                 self._peers.recall(lease.worker_id, lease.endpoint, task_ids)
             dispatcher.recalls.clear()
         if dispatcher.demands or dispatcher.returns or dispatcher.shrunk:
-            self._leases.send()
+            self.leases.send()
 
     def tick(self) -> bool:
         """Housekeeping; True while there is more to do."""
         busy = self.dispatcher.tick(self._linger_ticks)
-        self.fences.tick()
+        self._fences.tick()
         while self.dispatcher.stragglers:
             self.backups.on_straggler(*self.dispatcher.stragglers.pop())
-        if self._watched:
-            busy |= self._tick_node_failures()
+        nodes = self._retries.nodes
+        if nodes.watched:
+            nodes.tick(self._runtime.reactor.now_ms())
+            while nodes.reports:
+                self.leases.avoid_node(*nodes.reports.pop())
+            busy |= nodes.paused
         self._policy.tick()
         self.dispatch()
-        if self._throttled_names or self._backpressure.held:
-            self._report_throttled()
+        if self.leases.throttled_names or self._backpressure.held:
+            self.leases.report_throttled()
         if self.dispatcher.lagging:
-            self._leases.send()
+            self.leases.send()
         return busy or self.table.waiting > 0
-
-    def _report_throttled(self) -> None:
-        names = self._backpressure.throttled_names()
-        link = self._raylet.link
-        if names != self._throttled_names and link is not None:
-            link.send(TasksThrottled(names))
-        self._throttled_names = names
-
-    def _tick_node_failures(self) -> bool:
-        nodes = self._retries.nodes
-        nodes.tick(self._runtime.reactor.now_ms())
-        while nodes.reports:
-            node_id, reason = nodes.reports.pop()
-            log.warning(
-                "node %s is avoided for %g s: %s", short(node_id), self._runtime.config.node_avoid_ms / 1000, reason
-            )
-            self._raylet.send(AvoidNode(node_id, reason))
-        return nodes.paused
-
-    def describe_worker(self, lease: Lease) -> str:
-        suspect = lease.node_id in self._reconstruction.suspects
-        return f"worker pid {lease.pid}" + (f" of node {short(lease.node_id)}, which is unreachable" if suspect else "")
-
-    def describe_queue(self, cls: ClassQueue) -> str:
-        why = self.infeasible_classes.get(cls.class_id)
-        needs = amounts(cls.resources.items())
-        if cls.heap_bytes:
-            needs += f" with {cls.heap_bytes >> 20:,} MiB of free memory, as measured"
-        if not why and (held := [name for name in cls.resources if self.entrypoint_resources.get(name)]):
-            option = ENTRYPOINT_OPTIONS.get(held[0], "entrypoint_resources")
-            why = (
-                f"this job's entrypoint keeps the {self.entrypoint_resources[held[0]]:g} {held[0]} of its {option} "
-                "while it waits; if entrypoints hold all, stop a job and submit it with less"
-            )
-        return f"queued for a lease of {needs}" + (f" ({why})" if why else "")
 
     def leave(self) -> None:
         """Returns idle leases before this process exits, so that their workers are not killed with it."""
         for lease in list(self.dispatcher.leases.values()):
             if not lease.inflight:
                 self.dispatcher.give_back(lease)
-        self._leases.send()
+        self.leases.send()
         self._tasks.history.close()
         self._objects.error_reports.close(job_ends=False)
 
@@ -528,144 +466,5 @@ class TaskSubmitter:
             cls = self.dispatcher.class_for(("prepare", environment), {"CPU": 1.0}, "the job")
             cls.environment = environment
             self.dispatcher.demands[cls.class_id] = cls
-            self._leases.send()
+            self.leases.send()
             self._runtime.flush()
-
-    # --- replies -----------------------------------------------------------------------------------------------------
-
-    def on_message(self, link: Link, message: Message, payload: bytes | bytearray, was_held: bool = False) -> None:
-        if self._runtime.close_reason:  # The session's end has failed all results.
-            return
-        lease: Lease = link.tag
-        if type(message) is not TaskDone or self._held:
-            if not was_held and self._must_wait(lease, message):
-                self.copied.hold(lease, message, partial(self.on_message, link, message, payload, True))
-                return
-            if type(message) is not TaskDone:
-                self._on_other(link, lease, message, payload)
-                return
-        dispatcher = self.dispatcher
-        task = dispatcher.done(lease, message.task_id, message.work_us)
-        if task is not None and (task.original is not None or self._watched):
-            task = self._on_returned(lease, task, message)
-        if task is not None:
-            if task.cancelled:
-                self._tasks.discard_cancelled(task)
-                self.dispatch()
-                return
-            self._on_finished(task, lease if task.cls is lease.cls else lease_site(lease, task), message.work_us)
-            self._tasks.done(task, payload)
-        if dispatcher.pushes or dispatcher.returns or self.backups.cancels:
-            self.dispatch()
-
-    def _must_wait(self, lease: Lease, message: Message) -> bool:
-        return type(message) is not TaskClock if lease in self._held else self.copied.needs_copies(lease, message)
-
-    def _on_other(self, link: Link, lease: Lease, message: Message, payload: bytes | bytearray) -> None:
-        if isinstance(message, TaskYield):
-            self._on_item(lease, lease.inflight.get(message.task_id), message, payload)
-        elif isinstance(message, TaskReturns):
-            self._on_returns(lease, message, payload)
-        elif isinstance(message, TaskFailed):
-            self._on_failed(lease, message, payload)
-        elif isinstance(message, TasksReturned):
-            self._on_unstarted(lease, message)
-        elif isinstance(message, LeaseFenced):
-            self.fences.on_report(message, b"")
-        elif isinstance(message, TaskClock):
-            self.timeouts.on_clock(lease, message)
-        elif isinstance(message, AttemptReport):
-            self._tasks.costs.on_report(lease, message)
-        else:
-            self._runtime.reactor.drop(link, f"a worker answered with an unexpected {type(message).__name__}")
-
-    def _on_item(self, lease: Lease, task: TaskRecord | None, message: TaskYield, payload: bytes | bytearray) -> None:
-        if task is not None and task.original is not None:
-            replay = task.rerun and task.num_returns < 0  # wins with its first item, since none counts yet
-            if task.cancelled or (not replay and message.index < self._streams.kept(task)):
-                self._tasks.replayed(lease, task, message, payload)
-                return
-            task = self.backups.win(task)  # the next tick cancels the others
-        self._tasks.yielded(task, message, payload, lease.worker_id, lease.endpoint)
-
-    def _on_returns(self, lease: Lease, message: TaskReturns, payload: bytes | bytearray) -> None:
-        if message.exits:
-            task = self._on_exiting(lease, message.task_id, message.work_us)
-        else:
-            task = self.dispatcher.done(lease, message.task_id, message.work_us, refills=False)
-            self.dispatcher.prefer(lease)
-        if task is not None and (task.original is not None or self._watched):
-            task = self._on_returned(lease, task, message)
-        if task is not None:
-            if not task.cancelled:
-                self._on_finished(task, lease if task.cls is lease.cls else lease_site(lease, task), message.work_us)
-            self._tasks.finish(task, message, payload, lease.worker_id, lease.endpoint)
-        if self._order.lacking:
-            self._order.pursue()
-        self.dispatcher.refill(lease)  # only now, since its results decide which task is next
-        self.dispatch()
-
-    def _on_failed(self, lease: Lease, message: TaskFailed, payload: bytes | bytearray) -> None:
-        if message.exits:
-            task = self._on_exiting(lease, message.task_id)
-        elif message.absent:
-            task = None
-        else:
-            # Quick failures on a broken node must not make the function look short, or it would get whole batches.
-            task = self.dispatcher.done(lease, message.task_id, -1 if self._retries.has_peers else message.work_us)
-        if message.cancelled:
-            self.attempts.on_not_running(lease, message.task_id)
-        if task is not None:
-            self._on_raised(lease, task, message, payload)
-        self.dispatch()
-
-    def _on_exiting(self, lease: Lease, task_id: bytes, work_us: int = -1) -> TaskRecord | None:
-        """The worker exits after its reply to this task."""
-        self.channels.pop(lease.worker_id, None)
-        return self.dispatcher.leaving(lease, task_id, work_us)
-
-    def _on_unstarted(self, lease: Lease, message: TasksReturned) -> None:
-        if message.owns:
-            self.dispatcher.owns(lease)
-        for object_id in message.lost:  # a borrower does not know yet
-            entry = self._runtime.entries.get(object_id)
-            if entry is not None and entry.owner is not None and entry.state is IN_STORE:
-                self._objects.report_unreadable(object_id, entry, "a worker could not read it")
-        self.dispatcher.on_tasks_returned(lease, message.task_ids, message.blocked)
-        self.dispatch()
-
-    def _on_returned(self, lease: Lease, attempt: TaskRecord, message: TaskDone | TaskReturns) -> TaskRecord | None:
-        """Returns the task if this attempt's result counts."""
-        task = attempt if attempt.original is None else self.backups.win(attempt)
-        if task is None:
-            self._tasks.costs.on_unused(lease, attempt, message.work_us)
-            self._tasks.discard(lease, attempt, message if isinstance(message, TaskReturns) else None)
-        else:
-            self._retries.nodes.on_success(task, lease.node_id)
-        return task
-
-    def _on_raised(self, lease: Lease, attempt: TaskRecord, message: TaskFailed, payload: bytes | bytearray) -> None:
-        work = self._tasks.costs.ended(attempt, message.work_us)
-        final = False
-        number = attempt.attempt
-        task = self._tasks.on_attempt_ended(lease, attempt, not is_retriable(attempt, message), message.work_us)
-        if task is not None:
-            task.cancelled = task.cancelled or message.cancelled
-            if final := not self._retries.on_exception(lease, task, message, self._runtime.reactor.now_ms()):
-                self._tasks.fail(task, bytes(payload))
-        if not (final or message.cancelled):
-            self._tasks.costs.on_retried(lease, attempt, number, bytes(payload), message.work_us)
-        self._tasks.costs.add(work, useful=final and not attempt.rerun)
-
-    def on_closed(self, link: Link, reason: str) -> None:
-        lease = link.tag
-        if isinstance(lease, Lease):
-            if link.handshake is not None:
-                lease.ending = True  # it died before receiving anything: no task is blamed or spends a retry
-            settle = partial(self.fences.on_channel_closed, lease, partial(self._on_lease_lost, lease, reason))
-            if lease in self._held:
-                self.copied.on_closed(lease, settle)
-            else:
-                settle()
-        if link.error is not None:
-            log.error("a worker refused the task channel: %s", link.error)

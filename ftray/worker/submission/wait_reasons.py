@@ -35,8 +35,8 @@ class WaitReasons:
         self._groups = groups
 
     def of_object(self, object_id: bytes) -> str:
-        """Why the object is not ready, as far as this process knows."""
-        if (task := self._submitter.table.by_id.get(object_id[:16])) is not None:
+        """Says why an object is not ready, as far as this process knows."""
+        if (task := self._submitter.table.by_id.get(object_id[:TASK_ID_BYTES])) is not None:
             return with_reason(self.name_of(task), self.of_task(task))
         if object_id.endswith(GROUP_READY_SUFFIX) and (group_id := self._groups.group_of(object_id)):
             return with_reason(GROUP_READY, awaits_group(group_id))
@@ -55,7 +55,7 @@ class WaitReasons:
         if state is WAITING:
             return self._missing_arguments(task)
         if state is QUEUED and calls is None:
-            return self._submitter.describe_queue(task.cls)
+            return self._submitter.leases.describe_queue(task.cls)
         if state is QUEUED:
             return f"waits for the actor ({self._actors.describe_state(calls)})"
         if state is SENT and calls is not None:
@@ -65,7 +65,7 @@ class WaitReasons:
         return task.reason
 
     def on_lease(self, lease: Lease, is_first: bool) -> str:
-        return f"{'running on' if is_first else 'queued at'} {self._submitter.describe_worker(lease)}"
+        return f"{'running on' if is_first else 'queued at'} {self._submitter.leases.describe_worker(lease)}"
 
     def _argument(self, object_id: bytes) -> str:
         producer = self._submitter.table.by_id.get(object_id[:TASK_ID_BYTES])

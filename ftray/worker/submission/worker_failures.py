@@ -21,6 +21,7 @@ from ftray.wire.messages import GetDeathCause, KillWorker
 from ftray.worker.rpc.raylet_client import RayletClient
 from ftray.worker.runtime.state import Runtime
 from ftray.worker.submission.attempt_cancellation import AttemptCanceller
+from ftray.worker.submission.copied_results import CopiedResults
 from ftray.worker.submission.fatal_tasks import FatalTasks
 from ftray.worker.submission.oom_retries import OomRetries
 from ftray.worker.submission.placement_groups import GroupWatcher
@@ -45,6 +46,7 @@ class WorkerFailures:
         groups: GroupWatcher,
         attempts: AttemptCanceller,
         submitter: TaskSubmitter,
+        copied: CopiedResults,
         oom: OomRetries,
         fatal: FatalTasks,
     ) -> None:
@@ -58,6 +60,7 @@ class WorkerFailures:
         self._groups = groups
         self._attempts = attempts
         self._submitter = submitter
+        self._copied = copied
         self._oom = oom
         self.fatal = fatal
         self.interrupted: Counter[bytes] = Counter()
@@ -69,7 +72,7 @@ class WorkerFailures:
         if lease is None:
             return
         lease.node_lost = True
-        self._submitter.copied.give_up(lease)
+        self._copied.give_up(lease)
         if lease.link is not None and not lease.link.closed:
             self._runtime.reactor.drop(lease.link, why)
         else:
@@ -161,23 +164,10 @@ class WorkerFailures:
             killer.on_killed(lease, running)
             tasks = [task for task in tasks if task is not running]
             running = None
-        failing: list[TaskRecord] = []
-        history = self._tasks.history
         if lease.node_lost and not lease.ending and not lease.kill_pending:
-            self.interrupted[lease.node_id] += len(tasks)
-            history.on_interrupted(tasks, history.fault_of(lease.node_id), lease.node_id)
-            self._dispatcher.close_on(lease.cls.family, lease.node_id)
-            for task in tasks:  # Replies are batched, so any of them may have been running.
-                self.fatal.on_loss(task, loss)
-            failing = self._retries.on_node_lost([task for task in tasks if not self.fatal.holds_back(task)])
-            # Otherwise the autoscaler would replace the node for a lease that no task needs.
-            self._dispatcher.lower_demand(lease.cls, self._dispatcher.demands)
+            failing = self._retry_after_node_loss(lease, tasks, loss)
         else:
-            if running is not None:
-                history.on_interrupted([running], worker_fault(lease.worker_id), lease.node_id)
-            self._retries.requeue_unstarted([task for task in tasks if task is not running])
-            if running is not None and not self._retries.on_crash(lease, running, self._runtime.reactor.now_ms()):
-                failing = [running]
+            failing = self._retry_after_crash(lease, tasks, running)
         if lease.cls.group_removed is not None:
             self._groups.fail_queued(lease.cls)
         self._tasks.pause(failing, AWAITS_CAUSE)
@@ -187,6 +177,28 @@ class WorkerFailures:
             self._fail_with_cause(failing, lease.worker_id, reason)
         self._submitter.dispatch()
         self._runtime.flush()
+
+    def _retry_after_node_loss(self, lease: Lease, tasks: list[TaskRecord], loss: Loss) -> list[TaskRecord]:
+        """Charges each task's node budget. Returns the tasks that have to fail."""
+        history = self._tasks.history
+        self.interrupted[lease.node_id] += len(tasks)
+        history.on_interrupted(tasks, history.fault_of(lease.node_id), lease.node_id)
+        self._dispatcher.close_on(lease.cls.family, lease.node_id)
+        for task in tasks:  # Replies are batched, so any of them may have been running.
+            self.fatal.on_loss(task, loss)
+        failing = self._retries.on_node_lost([task for task in tasks if not self.fatal.holds_back(task)])
+        # Otherwise the autoscaler would replace the node for a lease that no task needs.
+        self._dispatcher.lower_demand(lease.cls, self._dispatcher.demands)
+        return failing
+
+    def _retry_after_crash(self, lease: Lease, tasks: list[TaskRecord], running: TaskRecord | None) -> list[TaskRecord]:
+        """Charges only the running task. Returns that task if it has to fail."""
+        if running is not None:
+            self._tasks.history.on_interrupted([running], worker_fault(lease.worker_id), lease.node_id)
+        self._retries.requeue_unstarted([task for task in tasks if task is not running])
+        if running is None or self._retries.on_crash(lease, running, self._runtime.reactor.now_ms()):
+            return []
+        return [running]
 
     def _fail_with_cause(self, tasks: list[TaskRecord], worker_id: bytes, reason: str) -> None:
         """Asks the raylet why a worker died, then fails the tasks with that."""

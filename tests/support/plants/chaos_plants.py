@@ -121,9 +121,9 @@ def a_handler_raises(_: str) -> None:
 
 def deaths_are_acted_on_late(_: str) -> None:
     """An owner takes a second until it repeats the task of a dead worker."""
-    from ftray.worker.submission.task_submitter import TaskSubmitter
+    from ftray.worker.submission.task_replies import TaskReplies
 
-    closed = TaskSubmitter.on_closed
+    closed = TaskReplies.on_closed
     _patch(
-        TaskSubmitter, "on_closed", lambda own, *more: own._runtime.reactor.call_later(1000, lambda: closed(own, *more))
+        TaskReplies, "on_closed", lambda own, *more: own._runtime.reactor.call_later(1000, lambda: closed(own, *more))
     )
